@@ -1,4 +1,4 @@
 //! The checks of the seeded tests, for the fuzz targets.
 
-#[path = "../../tests/checks/mod.rs"]
+#[path = "../../tests/it/checks/mod.rs"]
 pub mod checks;

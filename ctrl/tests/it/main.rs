@@ -1,0 +1,10 @@
+//! The integration tests of this crate, linked as one binary to keep builds short.
+
+mod bootstrap;
+mod cluster;
+mod harness;
+mod kill;
+mod process;
+mod program;
+mod resources;
+mod rights;

@@ -1,0 +1,19 @@
+//! The integration tests of this crate, linked as one binary to keep builds short.
+
+mod crash;
+mod damage;
+mod engine;
+mod faults;
+mod format;
+mod full;
+mod inspect;
+mod machine;
+mod misread;
+mod nospace;
+mod pool;
+mod real;
+mod recreate;
+mod slots;
+mod space;
+mod stalls;
+mod support;

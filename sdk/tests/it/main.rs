@@ -1,0 +1,33 @@
+//! The integration tests of this crate, linked as one binary to keep builds short.
+
+mod cache;
+#[cfg(feature = "cli")]
+mod cli;
+#[cfg(feature = "cli")]
+mod cli_broker;
+#[cfg(feature = "cli")]
+mod cli_cache;
+#[cfg(feature = "cli")]
+mod cli_dev;
+#[cfg(feature = "cli")]
+mod cli_dev_commits;
+#[cfg(feature = "cli")]
+mod cli_dev_listing;
+#[cfg(feature = "cli")]
+mod cli_dev_shards;
+#[cfg(feature = "cli")]
+mod cli_dev_watch;
+#[cfg(feature = "cli")]
+mod cli_group;
+#[cfg(feature = "cli")]
+mod cli_usage;
+mod connect;
+mod fake;
+mod forms;
+mod group;
+mod publish;
+mod publish_idempotent;
+#[cfg(feature = "cli")]
+mod rig;
+mod state;
+mod subscribe;

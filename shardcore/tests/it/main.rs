@@ -1,0 +1,5 @@
+//! The integration tests of this crate, linked as one binary to keep builds short.
+
+mod inspect_log;
+mod process;
+mod record_formats;
