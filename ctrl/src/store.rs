@@ -4,6 +4,9 @@
 //! process (and, for a durable store, of the machine); a reader sees only committed rows.
 //! Not here: what the rows mean (`row`), who may write when (`ledger`).
 
+mod directory;
+pub mod dump;
+mod journal;
 mod memory;
 mod sled;
 
@@ -78,7 +81,7 @@ pub enum StoreError {
     NewerFormat { found: u32, known: u32 },
     #[error("the store is damaged: {0}")]
     Damaged(String),
-    #[error("the store is in use by another process or cannot be opened: {0}")]
+    #[error("cannot open the store: {0}")]
     Open(String),
     #[error("an earlier write failed, and nothing is written until a restart")]
     Poisoned,

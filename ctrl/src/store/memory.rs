@@ -6,19 +6,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 use super::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want};
 
 /// The rows of a store at one point.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Image {
-    rows: BTreeMap<Key, Row>,
+    pub(super) rows: BTreeMap<Key, Row>,
     /// Number of the newest commit.
     pub(super) version: u64,
 }
 
 impl Image {
-    /// Puts a row that was read back from a durable store.
-    pub(super) fn restore(&mut self, key: Key, row: Row) {
-        self.rows.insert(key, row);
-    }
-
     pub(super) fn read(&self, wants: &[Want]) -> Vec<Vec<(Key, Row)>> {
         wants
             .iter()
@@ -61,7 +56,14 @@ impl Image {
 /// A store that ends with the process.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
-    image: RwLock<Image>,
+    pub(super) image: RwLock<Image>,
+}
+
+impl MemoryStore {
+    /// Loads a backup or a journal.
+    pub fn from_dump(bytes: &[u8]) -> Result<MemoryStore, StoreError> {
+        Ok(MemoryStore { image: RwLock::new(super::dump::decode(bytes)?) })
+    }
 }
 
 impl Store for MemoryStore {

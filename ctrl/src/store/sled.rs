@@ -1,6 +1,6 @@
-//! Rows in an embedded sled tree under one folder, with an image of the durable rows for reading.
-//! Owns: the folder. Invariants: what a reader sees is on the disk; a failed write ends writing until a restart; a
-//! folder of a newer format is refused untouched.
+//! Rows in an embedded sled tree, backed by a journal, with an image of the durable rows for reading.
+//! Invariants: readers see only durable rows; a failed write stops all writes until a restart; a newer format is refused
+//! untouched; at startup the newer intact copy repairs the other, and a damaged store never passes for a new one.
 //!
 //! sled's own `flush` asks the kernel to write but not the device to keep: after it the data file is synced through a
 //! second descriptor (and the files of values too large for it one by one). Its timed background flush is off, since
@@ -11,7 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use super::memory::Image;
+use super::directory::Directory;
+use super::journal::Journal;
+use super::memory::{Image, MemoryStore};
 use super::{Batch, CommitError, Key, Row, Store, StoreError, Want};
 
 /// Format of the rows this program writes; a greater one is refused.
@@ -31,37 +33,88 @@ pub struct SledStore {
 }
 
 struct Disk {
+    tree: Tree,
+    journal: Journal,
+    /// A write failed, so the state of the files is unknown.
+    poisoned: bool,
+    _directory: Directory,
+}
+
+struct Tree {
     db: ::sled::Db,
     data: File,
     blobs: PathBuf,
-    poisoned: bool,
 }
 
 impl SledStore {
-    /// Opens the folder, or makes it. Fails when another process has it open, when it is damaged, and when its format
-    /// is newer than this program knows.
-    pub fn open(folder: &Path) -> Result<SledStore, StoreError> {
-        fs::create_dir_all(folder).map_err(|e| StoreError::Open(e.to_string()))?;
-        restrict(folder).map_err(|e| StoreError::Open(e.to_string()))?;
-        let db = ::sled::Config::new()
-            .path(folder)
-            .cache_capacity(PAGE_CACHE_BYTES)
-            .flush_every_ms(None)
-            .open()
-            .map_err(|e| match e {
-                ::sled::Error::Corruption { .. } => StoreError::Damaged(e.to_string()),
-                other => StoreError::Open(other.to_string()),
-            })?;
-        let data = File::open(folder.join("db")).map_err(|e| StoreError::Open(e.to_string()))?;
-        let mut disk = Disk { db, data, blobs: folder.join("blobs"), poisoned: false };
-        let image = disk.load()?;
-        if image.is_none() {
-            disk.begin()?;
+    /// Opens or creates the store. Fails if another process has it open, if both copies are damaged, or if its format is
+    /// newer than this binary knows.
+    pub fn open(data_dir: &Path) -> Result<SledStore, StoreError> {
+        let directory = Directory::lock(data_dir)?;
+        if directory.is_new().map_err(io_error)? {
+            // The journal comes first, so an empty tree without a journal always means damage.
+            Journal::create(&directory.path, &Image::default()).map_err(io_error)?;
         }
-        sync_folder(folder).map_err(|e| StoreError::Io(e.to_string()))?;
-        let image = RwLock::new(image.unwrap_or_default());
-        Ok(SledStore { disk: Mutex::new(disk), image })
+        directory.remove_partial_snapshots().map_err(io_error)?;
+        let (tree, image) = recover(&directory)?;
+        let journal = Journal::create(&directory.path, &image).map_err(io_error)?;
+        let disk = Disk { tree, journal, poisoned: false, _directory: directory };
+        Ok(SledStore { disk: Mutex::new(disk), image: RwLock::new(image) })
     }
+
+    /// Creates a store with the rows of `source`. Fails if `data_dir` already holds a store.
+    pub fn create_from(data_dir: &Path, source: &MemoryStore) -> Result<(), StoreError> {
+        let directory = Directory::lock(data_dir)?;
+        if !directory.is_new().map_err(io_error)? {
+            let path = data_dir.display();
+            return Err(StoreError::Open(format!("{path} already holds a catalog; pass a new --data-dir")));
+        }
+        let image = source.image.read().unwrap_or_else(PoisonError::into_inner);
+        Journal::create(&directory.path, &image).map_err(io_error)?;
+        recover(&directory).map(drop)
+    }
+}
+
+/// Returns the newer intact copy of the rows and a tree that matches it.
+fn recover(directory: &Directory) -> Result<(Tree, Image), StoreError> {
+    let journaled = match Journal::read(&directory.path) {
+        Err(StoreError::Damaged(why)) => {
+            tracing::warn!(why, "the catalog's journal is damaged; using the database");
+            None
+        }
+        other => other?,
+    };
+    let lost = |why: &str| {
+        StoreError::Damaged(format!(
+            "{}: {why}; restore a backup with `felix-ctrl restore FILE --data-dir NEW_DIRECTORY`",
+            directory.path.display()
+        ))
+    };
+    let stored = Tree::open(&directory.path).and_then(|tree| Ok((tree.load()?, tree)));
+    let (tree, image) = match (stored, journaled) {
+        (Ok((Some(stored), tree)), None) => return Ok((tree, stored)),
+        // The tree is ahead after a release without the journal has run.
+        (Ok((Some(stored), tree)), Some(image)) if stored.version > image.version || stored == image => {
+            return Ok((tree, stored));
+        }
+        (Ok((stored, tree)), Some(image)) => {
+            if image.version > 0 {
+                let from = stored.map_or(0, |stored| stored.version);
+                tracing::warn!(from, to = image.version, "replaying catalog commits from the journal");
+            }
+            (tree, image)
+        }
+        (Err(StoreError::Damaged(why)), Some(image)) => {
+            let aside = directory.set_sled_aside().map_err(io_error)?;
+            tracing::warn!(why, moved_to = %aside.display(), "rebuilding the damaged catalog from its journal");
+            (Tree::open(&directory.path)?, image)
+        }
+        (Ok((None, _)), None) => return Err(lost("the database is empty and there is no usable journal")),
+        (Err(StoreError::Damaged(why)), None) => return Err(lost(&why)),
+        (Err(error), _) => return Err(error),
+    };
+    tree.replace(&image).map_err(io_error)?;
+    Ok((tree, image))
 }
 
 impl Store for SledStore {
@@ -72,21 +125,36 @@ impl Store for SledStore {
     fn commit(&self, batch: &Batch) -> Result<(), CommitError> {
         // The disk's lock is held from the check to the application, so commits are one after the other.
         let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
-        let version = {
-            let image = self.image.read().unwrap_or_else(PoisonError::into_inner);
-            if !image.holds(batch) {
-                return Err(CommitError::Conflict);
-            }
-            image.version + 1
-        };
-        disk.write(batch, version)?;
+        let image = self.image.read().unwrap_or_else(PoisonError::into_inner);
+        if !image.holds(batch) {
+            return Err(CommitError::Conflict);
+        }
+        if std::mem::replace(&mut disk.poisoned, true) {
+            return Err(StoreError::Poisoned.into());
+        }
+        disk.journal.append(&image, batch).map_err(io_error)?;
+        disk.tree.write(batch, image.version + 1).map_err(io_error)?;
+        disk.poisoned = false;
+        drop(image);
         self.image.write().unwrap_or_else(PoisonError::into_inner).apply(batch);
         Ok(())
     }
 }
 
-impl Disk {
-    /// Every row, or None for a folder that was just made.
+impl Tree {
+    fn open(path: &Path) -> Result<Tree, StoreError> {
+        use io::ErrorKind::{InvalidData, UnexpectedEof};
+        let config = ::sled::Config::new().path(path).cache_capacity(PAGE_CACHE_BYTES).flush_every_ms(None);
+        let db = config.open().map_err(|error| match error {
+            ::sled::Error::Io(e) if !matches!(e.kind(), InvalidData | UnexpectedEof) => {
+                StoreError::Open(format!("{}: {e}", path.display()))
+            }
+            other => StoreError::Damaged(other.to_string()),
+        })?;
+        Ok(Tree { db, data: File::open(path.join("db")).map_err(io_error)?, blobs: path.join("blobs") })
+    }
+
+    /// Every row, or None if the tree is empty.
     fn load(&self) -> Result<Option<Image>, StoreError> {
         let get = |key| self.db.get(key).map_err(|e| StoreError::Damaged(e.to_string()));
         let Some(format) = get(FORMAT_KEY)? else {
@@ -109,19 +177,25 @@ impl Disk {
             if row.version > image.version {
                 return Err(StoreError::Damaged("a row is newer than the newest commit".to_owned()));
             }
-            image.restore(key.to_vec(), row);
+            image.rows.insert(key.to_vec(), row);
         }
         Ok(Some(image))
     }
 
-    fn begin(&mut self) -> Result<(), StoreError> {
-        let mut first = ::sled::Batch::default();
-        first.insert(FORMAT_KEY, &FORMAT.to_be_bytes());
-        first.insert(COMMIT_KEY, &0_u64.to_be_bytes());
-        self.apply(first)
+    fn replace(&self, image: &Image) -> io::Result<()> {
+        let mut writes = ::sled::Batch::default();
+        for key in self.db.iter().keys() {
+            writes.remove(key?);
+        }
+        writes.insert(FORMAT_KEY, &FORMAT.to_be_bytes());
+        writes.insert(COMMIT_KEY, &image.version.to_be_bytes());
+        for (key, row) in &image.rows {
+            writes.insert(key.as_slice(), encode_row(row.version, &row.value));
+        }
+        self.apply(writes)
     }
 
-    fn write(&mut self, batch: &Batch, version: u64) -> Result<(), StoreError> {
+    fn write(&self, batch: &Batch, version: u64) -> io::Result<()> {
         let mut writes = ::sled::Batch::default();
         writes.insert(COMMIT_KEY, &version.to_be_bytes());
         for (key, value) in &batch.writes {
@@ -134,19 +208,17 @@ impl Disk {
         self.apply(writes)
     }
 
-    /// Applies and makes durable. After a failure nothing is written any more: what is on the disk is not known.
-    fn apply(&mut self, writes: ::sled::Batch) -> Result<(), StoreError> {
-        if self.poisoned {
-            return Err(StoreError::Poisoned);
-        }
-        self.poisoned = true;
-        self.db.apply_batch(writes).map_err(|e| StoreError::Io(e.to_string()))?;
-        self.db.flush().map_err(|e| StoreError::Io(e.to_string()))?;
-        self.data.sync_data().map_err(|e| StoreError::Io(e.to_string()))?;
-        sync_files(&self.blobs).map_err(|e| StoreError::Io(e.to_string()))?;
-        self.poisoned = false;
-        Ok(())
+    /// Applies the writes and makes them durable.
+    fn apply(&self, writes: ::sled::Batch) -> io::Result<()> {
+        self.db.apply_batch(writes)?;
+        self.db.flush()?;
+        self.data.sync_data()?;
+        sync_files(&self.blobs)
     }
+}
+
+fn io_error(error: io::Error) -> StoreError {
+    StoreError::Io(error.to_string())
 }
 
 fn encode_row(version: u64, value: &[u8]) -> Vec<u8> {
@@ -191,19 +263,4 @@ fn sync_files(folder: &Path) -> io::Result<()> {
         File::open(folder)?.sync_all()?;
     }
     Ok(())
-}
-
-/// Makes the names of the store's files, and of the folder itself, durable.
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()?;
-    match folder.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
-        _ => File::open(".")?.sync_all(),
-    }
-}
-
-/// The folder holds signing keys: nobody but its owner may enter.
-fn restrict(folder: &Path) -> io::Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o700))
 }

@@ -143,7 +143,97 @@ fn rows_that_cannot_be_ours_are_damage() {
         let folder = tempfile::tempdir().unwrap();
         drop(SledStore::open(folder.path()).unwrap());
         change_raw(folder.path(), damage);
+        drop(SledStore::open(folder.path()).expect("the journal repairs it"));
+        change_raw(folder.path(), damage);
+        std::fs::remove_file(folder.path().join("journal")).unwrap();
         let refused = SledStore::open(folder.path()).err();
         assert!(matches!(refused, Some(StoreError::Damaged(_))), "{what}: {refused:?}");
     }
+}
+
+/// A closed store that holds the rows `a` and `b` after three commits.
+fn written() -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let store = SledStore::open(directory.path()).unwrap();
+    write(&store, vec![put("r/a", "1"), put("r/gone", "")]);
+    drop(store);
+    let store = SledStore::open(directory.path()).unwrap();
+    write(&store, vec![(key("r/gone"), None)]);
+    write(&store, vec![put("r/b", "2")]);
+    directory
+}
+
+fn assert_whole(store: &dyn Store, case: &str) {
+    assert_eq!(under(store, "r/"), [("r/a".into(), "1".into()), ("r/b".into(), "2".into())], "{case}");
+    assert_eq!((version(store, "r/a"), version(store, "r/b")), (Some(1), Some(3)), "{case}");
+}
+
+#[test]
+fn damage_to_any_one_file_loses_no_row() {
+    let damages: [fn(&mut Vec<u8>); 4] = [
+        Vec::clear,
+        |bytes| bytes.truncate(bytes.len() / 2),
+        |bytes| bytes.fill(0x55),
+        |bytes| bytes.iter_mut().skip(150).take(8).for_each(|byte| *byte ^= 1),
+    ];
+    for prefix in ["db", "conf", "snap.", "journal"] {
+        for (number, damage) in damages.iter().enumerate() {
+            let directory = written();
+            let mut entries = directory.path().read_dir().unwrap().map(Result::unwrap);
+            let path = entries.find(|e| e.file_name().to_str().unwrap().starts_with(prefix)).unwrap().path();
+            let mut bytes = std::fs::read(&path).unwrap();
+            damage(&mut bytes);
+            std::fs::write(path, bytes).unwrap();
+            let case = format!("{prefix}, damage {number}");
+            assert_whole(&SledStore::open(directory.path()).expect(&case), &case);
+        }
+    }
+}
+
+#[test]
+fn a_partial_snapshot_does_not_block_startup() {
+    let directory = written();
+    std::fs::remove_file(directory.path().join("journal")).unwrap();
+    std::fs::write(directory.path().join("snap.FFFFFFFFFFFFFFFF.generating"), "").unwrap();
+    assert_whole(&SledStore::open(directory.path()).unwrap(), "partial snapshot");
+}
+
+#[test]
+fn an_emptied_database_without_a_journal_does_not_pass_for_a_new_store() {
+    let directory = tempfile::tempdir().unwrap();
+    write(&SledStore::open(directory.path()).unwrap(), vec![put("a", "1")]);
+    std::fs::remove_file(directory.path().join("journal")).unwrap();
+    std::fs::write(directory.path().join("db"), "").unwrap();
+    for _ in 0..2 {
+        let error = SledStore::open(directory.path()).err().unwrap().to_string();
+        assert!(error.contains("felix-ctrl restore"), "{error}");
+    }
+}
+
+#[test]
+fn the_journal_matches_its_golden_file_and_only_its_last_line_may_be_torn() {
+    let golden = include_str!("../../tests/golden/v1-journal.jsonl");
+    assert_eq!(std::fs::read_to_string(written().path().join("journal")).unwrap(), golden);
+    assert_whole(&MemoryStore::from_dump(golden.as_bytes()).unwrap(), "golden");
+    let ends: Vec<usize> = golden.match_indices('\n').map(|(at, _)| at).collect();
+    for length in 0..golden.len() {
+        let commit = dump::decode(&golden.as_bytes()[..length]).map_or(0, |image| image.version);
+        assert_eq!(commit, ends.partition_point(|end| *end <= length) as u64);
+    }
+    assert!(dump::decode(golden.replace("\"version\":2", "\"version\":7").as_bytes()).is_err());
+    assert!(dump::decode(&golden.as_bytes()[ends[0]..]).is_err());
+}
+
+#[test]
+fn the_journal_stays_bounded() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut image = memory::Image::default();
+    let mut journal = journal::Journal::create(directory.path(), &image).unwrap();
+    for round in 0..8 {
+        let batch = Batch { expect: Vec::new(), writes: vec![put("a", &round.to_string().repeat(2 << 20))] };
+        journal.append(&image, &batch).unwrap();
+        image.apply(&batch);
+    }
+    assert!(directory.path().join("journal").metadata().unwrap().len() < 16 << 20);
+    assert!(journal::Journal::read(directory.path()).unwrap() == Some(image));
 }

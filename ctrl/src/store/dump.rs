@@ -1,0 +1,114 @@
+//! The portable encoding of rows, shared by the journal and by backups.
+//! A file is a sequence of JSON lines. The first holds every row; each later line holds the writes of one commit.
+//! Invariants: the checksum covers a line's content rather than its text, so reformatting a backup does not break it.
+
+use aws_lc_rs::digest::{Context, SHA256};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use super::memory::Image;
+use super::{Batch, Key, Row, StoreError};
+
+const FORMAT: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct Line {
+    format: u32,
+    /// Whether `rows` is the whole store.
+    full: bool,
+    commit: u64,
+    rows: Vec<Write>,
+    sha256: String,
+}
+
+/// Key and value are base64. A missing value is a deletion.
+#[derive(Serialize, Deserialize)]
+struct Write {
+    key: String,
+    version: u64,
+    value: Option<String>,
+}
+
+/// Encodes a whole store whose newest commit is `commit`.
+pub fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -> Vec<u8> {
+    Line::encode(
+        true,
+        commit,
+        rows.map(|(key, row)| Write::new(key, row.version, Some(&row.value))).collect(),
+    )
+}
+
+pub(super) fn encode_commit(commit: u64, batch: &Batch) -> Vec<u8> {
+    let writes = batch.writes.iter().map(|(key, value)| Write::new(key, commit, value.as_deref()));
+    Line::encode(false, commit, writes.collect())
+}
+
+/// Decodes a file. A bad last line is a commit torn by a crash and is ignored; any other bad line is damage.
+pub(super) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
+    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+    let mut lines = serde_json::Deserializer::from_slice(bytes).into_iter::<Line>();
+    let mut image: Option<Image> = None;
+    loop {
+        let rest = bytes[lines.byte_offset()..].trim_ascii();
+        match lines.next() {
+            Some(Ok(line)) if line.format > FORMAT && line.is_intact() => {
+                return Err(StoreError::NewerFormat { found: line.format, known: FORMAT });
+            }
+            Some(Ok(line)) if line.is_intact() => {
+                if !image.as_ref().map_or(line.full, |image| line.commit == image.version + 1) {
+                    return Err(StoreError::Damaged(format!("commits before {} are missing", line.commit)));
+                }
+                line.apply(image.get_or_insert_default())?;
+            }
+            _ => {
+                return image.filter(|_| !rest.contains(&b'\n')).ok_or_else(|| {
+                    StoreError::Damaged(
+                        "the file is truncated, corrupt or not a copy of a catalog".to_owned(),
+                    )
+                });
+            }
+        }
+    }
+}
+
+impl Write {
+    fn new(key: &[u8], version: u64, value: Option<&[u8]>) -> Write {
+        Write { key: STANDARD.encode(key), version, value: value.map(|value| STANDARD.encode(value)) }
+    }
+}
+
+impl Line {
+    fn encode(full: bool, commit: u64, rows: Vec<Write>) -> Vec<u8> {
+        let mut line = Line { format: FORMAT, full, commit, rows, sha256: String::new() };
+        line.sha256 = line.checksum();
+        let mut bytes = serde_json::to_vec(&line).expect("a line has string keys only");
+        bytes.push(b'\n');
+        bytes
+    }
+
+    fn checksum(&self) -> String {
+        let mut sum = Context::new(&SHA256);
+        sum.update(format!("{} {} {}\n", self.format, self.full, self.commit).as_bytes());
+        for Write { key, version, value } in &self.rows {
+            sum.update(format!("{key} {version} {}\n", value.as_deref().unwrap_or("-")).as_bytes());
+        }
+        hex::encode(sum.finish())
+    }
+
+    fn is_intact(&self) -> bool {
+        self.sha256 == self.checksum()
+    }
+
+    fn apply(self, image: &mut Image) -> Result<(), StoreError> {
+        let bytes = |text: String| STANDARD.decode(text).map_err(|e| StoreError::Damaged(e.to_string()));
+        for Write { key, version, value } in self.rows {
+            match value {
+                Some(value) => image.rows.insert(bytes(key)?, Row { version, value: bytes(value)?.into() }),
+                None => image.rows.remove(&bytes(key)?),
+            };
+        }
+        image.version = self.commit;
+        Ok(())
+    }
+}
