@@ -8,6 +8,7 @@
 
 mod assignments;
 mod auth;
+mod backup;
 mod bootstrap;
 mod caches;
 mod error;
@@ -59,6 +60,7 @@ pub fn public(plane: Arc<Plane>) -> Router {
         .route("/v1/shard-assignments", get(assignments::list))
         .route("/v1/shard-assignments/snapshot", get(assignments::snapshot))
         .route("/v1/shard-assignments/changes", get(assignments::changes))
+        .route("/v1/cluster/backup", get(backup::export))
         .route("/v1/system/info", get(system::info))
         .route("/v1/system/health", get(system::health))
         .route("/v1/system/live", get(system::live))

@@ -70,7 +70,7 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
             key: seat.key.clone(),
             leader: seat.leader.clone(),
             replicas: seat.replicas.clone(),
-            generation: seat.replaces.unwrap_or(floor) + 1,
+            generation: seat.replaces.unwrap_or(0).max(floor) + 1,
             state: seat.state,
             successor: None,
             joining: None,

@@ -26,7 +26,7 @@ const ATTEMPTS_MAX: u32 = 5;
 pub enum Counter {
     /// Incarnation of the next stream or cache.
     Incarnation,
-    /// Highest generation of any assignment that was deleted.
+    /// New generations exceed this: the highest deleted generation, or the time of the last start in milliseconds.
     GenerationFloor,
     /// Held by the instance that runs placement; a plan made under an older one is refused.
     PlacementToken,
@@ -55,6 +55,7 @@ pub enum WriteError {
 
 /// The store, and the order of writing to it.
 pub struct Ledger {
+    cluster_id: String,
     store: Arc<dyn Store>,
     turn: Arc<Mutex<()>>,
     /// Next sequence of each feed, in the order of [`Feed::ALL`].
@@ -65,7 +66,7 @@ pub struct Ledger {
 
 impl Ledger {
     /// Takes over a store. A fresh one gets counters that begin at `birth` (a wall clock in microseconds), so that
-    /// sequences and incarnations rise even over a store that was thrown away.
+    /// sequences, incarnations and generations rise even over a store that was thrown away.
     pub fn open(store: Arc<dyn Store>, retention_rows: u64, birth: u64) -> Result<Ledger, StoreError> {
         let mut tx = Tx::new(&*store, retention_rows);
         let mut firsts = vec![(Counter::Incarnation.key(), birth)];
@@ -75,6 +76,13 @@ impl Ledger {
                 tx.put(key, &first);
             }
         }
+        let floor = tx.counter(Counter::GenerationFloor)?;
+        tx.raise(Counter::GenerationFloor, floor.max(birth / 1_000))?;
+        let cluster_id = tx.get(&row::cluster_id())?.unwrap_or_else(|| {
+            let id = hex::encode(rand::random::<[u8; 16]>());
+            tx.put(row::cluster_id(), &id);
+            id
+        });
         feed::trim_all(&mut tx)?;
         let (batch, _) = tx.finish();
         match store.commit(&batch) {
@@ -91,7 +99,12 @@ impl Ledger {
                 sender.send_replace(parse(row)?);
             }
         }
-        Ok(Ledger { store, turn: Arc::new(Mutex::new(())), next_seqs, retention_rows })
+        Ok(Ledger { cluster_id, store, turn: Arc::new(Mutex::new(())), next_seqs, retention_rows })
+    }
+
+    /// The random id that the store got at its first start. A restore keeps it.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
     }
 
     /// One row, as it is now.
@@ -133,7 +146,8 @@ impl Ledger {
         }
     }
 
-    fn write_now<T, E: From<WriteError>>(
+    /// The body of [`Ledger::write`]. The caller must be the only writer.
+    pub(crate) fn write_now<T, E: From<WriteError>>(
         &self,
         decide: impl Fn(&mut Tx<'_>) -> Result<T, E>,
     ) -> Result<T, E> {

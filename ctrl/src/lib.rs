@@ -9,6 +9,7 @@
 
 pub mod api;
 pub mod assignment;
+pub mod backup;
 pub mod catalog;
 pub mod clock;
 pub mod config;

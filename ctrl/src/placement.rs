@@ -110,10 +110,10 @@ pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
                 plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
                 continue;
             }
-            failovers += 1;
         }
         match planner.seat(shard) {
             Ok(seat) => {
+                failovers += usize::from(seat.replaces.is_some());
                 plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
                 plan.seats.push(seat);
             }

@@ -22,14 +22,12 @@ const PASS_PAUSE_MIN: Duration = Duration::from_millis(5);
 
 /// Places shards until the process drains: at once when woken, and on a timer.
 pub async fn place_shards(plane: Arc<Plane>) {
-    let token = match plane.ledger.write(assignment::take_over).await {
-        Ok(token) => token,
-        Err(error) => {
-            tracing::error!(%error, "placement does not run");
-            if let WriteError::Store(error) = &error {
-                plane.note_store_failure(error);
-            }
-            return;
+    let token = loop {
+        match plane.ledger.write(assignment::take_over).await {
+            Ok(token) => break token,
+            Err(WriteError::Busy) if plane.is_draining() => return,
+            Err(WriteError::Busy) => tokio::time::sleep(PASS_PAUSE_MIN).await,
+            Err(WriteError::Store(error)) => return plane.note_store_failure(&error),
         }
     };
     plane.metrics.placement_lease_held.set(1);
@@ -44,7 +42,8 @@ pub async fn place_shards(plane: Arc<Plane>) {
         }
         let began = clock::since_boot();
         match run_pass(&plane, token).await {
-            Ok(Applied { stale: 0, .. }) => {}
+            // A plan that reached the cap may have left failovers for the next pass.
+            Ok(Applied { stale: 0, written }) if written < placement::FAILOVERS_PER_PLAN_MAX => {}
             Ok(_) => plane.wake_placement(),
             Err(ApplyError::Fenced) => {
                 tracing::warn!("another instance took over placement");
@@ -107,7 +106,9 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
         shards.extend(shards_of_cache(&parse(row)?));
     }
     for (_, row) in &streams {
-        shards.extend(shards_of_stream(&parse(row)?));
+        let mut stream: Stream = parse(row)?;
+        stream.durable |= plane.ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
+        shards.extend(shards_of_stream(&stream));
     }
     shards.sort_by(|a, b| a.key.cmp(&b.key));
     let mut seats = seats.into_iter().peekable();

@@ -98,6 +98,15 @@ pub fn bootstrap(tenant: &str) -> Key {
     key(&["bootstrap", tenant])
 }
 
+pub fn cluster_id() -> Key {
+    key(&["cluster", "id"])
+}
+
+/// Marks a stream that was changed from durable to in-memory: its leaders still hold logs.
+pub fn once_durable(incarnation: u64) -> Key {
+    key(&["once-durable", &incarnation.to_string()])
+}
+
 pub fn counter(name: &str) -> Key {
     key(&["counter", name])
 }

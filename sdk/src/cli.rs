@@ -34,7 +34,9 @@ use clap::{Parser, Subcommand};
 
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
-use self::nouns::{Context, cache, commit, counter, group, namespace, node, shard, stream, tenant, token};
+use self::nouns::{
+    Context, cache, cluster, commit, counter, group, namespace, node, shard, stream, tenant, token,
+};
 use self::output::Format;
 use self::settings::{Settings, TargetArgs};
 use self::subscribe::Rendering;
@@ -94,6 +96,9 @@ enum Command {
     /// Brokers of the cluster
     #[command(subcommand)]
     Node(node::Verb),
+    /// Back up and recover the catalog
+    #[command(subcommand)]
+    Cluster(cluster::Verb),
     /// Tokens
     #[command(subcommand)]
     Token(token::Verb),
@@ -150,6 +155,7 @@ impl Command {
             Command::State(verb) => verb.run(&context(settings()?)),
             Command::Shard(verb) => verb.run(&context(settings()?)),
             Command::Node(verb) => verb.run(&context(settings()?)),
+            Command::Cluster(verb) => verb.run(&context(settings()?)),
             Command::Token(verb) => verb.run(&context(settings()?)),
         }
     }
@@ -167,6 +173,7 @@ impl Command {
             Command::State(verb) => verb.output().output,
             Command::Shard(verb) => verb.output().output,
             Command::Node(verb) => verb.output().output,
+            Command::Cluster(verb) => verb.output().output,
             Command::Token(verb) => verb.output().output,
             Command::Dev(_) | Command::Sub(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
         }

@@ -64,6 +64,9 @@ pub fn patch_stream(
         durable: patch.durable.unwrap_or(found.durable),
         ..found.clone()
     };
+    if found.durable && !patched.durable {
+        tx.put(row::once_durable(found.incarnation), &true);
+    }
     if patched != found {
         tx.put(key, &patched);
         announce(tx, CatalogOp::Updated, &patched)?;
@@ -76,6 +79,7 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     tx.delete(key);
+    tx.delete(row::once_durable(found.incarnation));
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;
     announce(tx, CatalogOp::Deleted, &found)
 }

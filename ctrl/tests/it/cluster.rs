@@ -33,10 +33,11 @@ async fn with_one_broker_every_shard_is_assigned_to_it_at_once() {
     world.register("b", 7_000).await;
     world.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c", "shards": 2})).await;
     let all = world.assignments(6).await;
+    let generation = &all[0]["generation"];
     for item in &all {
         assert_eq!(
             (&item["leader"], &item["generation"], &item["state"]),
-            (&json!("b"), &json!(1), &json!("active"))
+            (&json!("b"), generation, &json!("active"))
         );
         assert!(item["incarnation"].as_u64().unwrap() > 0);
         assert_eq!(item["replicas"], json!([]));
@@ -55,7 +56,7 @@ async fn with_one_broker_every_shard_is_assigned_to_it_at_once() {
     // A broker that registers again keeps its shards at their generation.
     world.register("b", 7_100).await;
     world.create_stream(many("later", 1)).await;
-    assert!(world.assignments(7).await.iter().all(|a| a["generation"] == 1));
+    assert!(world.assignments(7).await.iter().all(|a| a["generation"] == *generation));
 }
 
 #[tokio::test]
@@ -74,7 +75,7 @@ async fn a_deleted_stream_is_unassigned_in_the_feed_and_its_namesake_gets_greate
     })
     .await;
     let [gone, new] = &changes.items[..] else { unreachable!() };
-    assert!(gone.assignment.is_none() && gone.generation == 1);
+    assert!(gone.assignment.is_none() && gone.generation == first["generation"]);
     assert_eq!(gone.incarnation, first["incarnation"].as_u64().unwrap());
     let new = new.assignment.as_ref().unwrap();
     assert!(new.incarnation > gone.incarnation && new.generation > gone.generation);
@@ -263,6 +264,7 @@ async fn a_silent_broker_goes_down_and_its_shards_without_a_log_go_elsewhere() {
     let token = world.plane.ledger.write(felix_ctrl::assignment::take_over).await.unwrap();
     let placed = reconcile::run_pass(&world.plane, token).await.unwrap();
     assert_eq!(placed.written, 3);
+    let first = world.assignments(3).await[0]["generation"].as_u64().unwrap();
 
     let window = world.plane.settings.lease.window();
     let soon = clock::since_boot() + window - Duration::from_secs(1);
@@ -280,7 +282,7 @@ async fn a_silent_broker_goes_down_and_its_shards_without_a_log_go_elsewhere() {
     for item in world.assignments(3).await {
         let moved = item["stream"] == "volatile";
         assert_eq!(item["leader"], if moved { "b" } else { "a" });
-        assert_eq!(item["generation"], if moved { 2 } else { 1 });
+        assert_eq!(item["generation"], first + u64::from(moved));
     }
     // Back again: it serves its log at the generation it had.
     world.register("a", 7_000).await;

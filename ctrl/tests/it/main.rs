@@ -1,9 +1,11 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
+mod backup;
 mod bootstrap;
 mod cluster;
 mod harness;
 mod kill;
+mod placement;
 mod process;
 mod program;
 mod resources;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// Puts `bytes` at `path`, whole, through a file beside it.
 ///
 /// # Errors
-/// Any failure of writing, syncing or renaming; then `path` is as it was.
+/// Any failure of writing, syncing or renaming; `path` is never left partly written.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(format!(".{}.tmp", std::process::id()));
@@ -19,7 +19,9 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&beside, path)
+        fs::rename(&beside, path)?;
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
     })();
     if written.is_err() {
         // The error that is returned says more than one about the left-over file.

@@ -1,0 +1,53 @@
+//! `felix cluster`: operations on the cluster as a whole.
+
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::{Api, Context, Failure, Outcome, OutputArgs, remark};
+use crate::cli::private_file;
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Verb {
+    /// Save the catalog and signing keys (not the records) for `felix-ctrl restore`
+    Backup {
+        /// File to create or replace
+        file: PathBuf,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+}
+
+impl Verb {
+    pub fn output(&self) -> OutputArgs {
+        match self {
+            Verb::Backup { output, .. } => *output,
+        }
+    }
+
+    /// # Errors
+    /// The control plane's error, or a failure to write the backup.
+    pub fn run(self, context: &Context) -> Outcome {
+        let api = Api::of(&context.settings)?;
+        match self {
+            Verb::Backup { file, .. } => backup(context, &api, &file),
+        }
+    }
+}
+
+fn backup(context: &Context, api: &Api, file: &Path) -> Outcome {
+    if file.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(Failure::usage(format!("{} is not a regular file", file.display())));
+    }
+    let backup: Value = api.get(&["v1", "cluster", "backup"])?;
+    let Some(rows) = backup["rows"].as_array().filter(|_| backup["sha256"].is_string()) else {
+        return Err(Failure::other("the response is not a catalog backup; check --controlplane-url"));
+    };
+    private_file::write(file, format!("{backup}\n").as_bytes())
+        .map_err(|error| Failure::other(format!("cannot write {}: {error}", file.display())))?;
+    remark("the backup contains signing keys; keep it secret");
+    context
+        .format
+        .one(&json!({"file": file.to_string_lossy(), "rows": rows.len(), "commit": backup["commit"]}))
+}
