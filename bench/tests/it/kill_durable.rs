@@ -4,8 +4,6 @@
 //!
 //! `FELIX_KILLS=1000` kills that often, `SEED=n` replays the choices (not the timing).
 
-use crate::durable;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

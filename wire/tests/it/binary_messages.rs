@@ -1,6 +1,5 @@
 //! Messages in their binary form: the vectors, what is refused, and that nothing is copied that need not be.
 
-#[expect(dead_code, reason = "what holds of other decoders is checked in `fuzz_seeded`")]
 use crate::checks;
 
 use std::borrow::Cow;

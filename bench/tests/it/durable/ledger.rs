@@ -100,11 +100,6 @@ impl Ledger {
         self.unknown.len()
     }
 
-    /// Records that are said not to have been written.
-    pub fn not_written(&self) -> usize {
-        self.not_written.len()
-    }
-
     /// Which record these bytes are.
     ///
     /// # Errors

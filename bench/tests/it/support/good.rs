@@ -30,7 +30,6 @@ pub struct Good {
 pub struct Undisturbed {
     pub records: u64,
     pub p99: Duration,
-    pub worst: Duration,
 }
 
 impl Good {
@@ -95,6 +94,6 @@ impl Good {
         let at = |per_cent: usize| {
             took.get(took.len() * per_cent / 100).or(took.last()).copied().unwrap_or_default()
         };
-        Undisturbed { records, p99: at(99), worst: at(100) }
+        Undisturbed { records, p99: at(99) }
     }
 }

@@ -26,7 +26,7 @@ pub fn announced() -> (u32, u32) {
 #[derive(Clone)]
 pub struct Raw {
     pub conn: Connection,
-    endpoint: Endpoint,
+    _endpoint: Endpoint,
 }
 
 /// The settings of a client connection, for tests that change some.
@@ -72,7 +72,7 @@ impl Raw {
         let endpoint = Endpoint::client(any.parse().unwrap()).unwrap();
         let connecting = endpoint.connect_with(config, addr, "localhost").unwrap();
         let conn = within("a handshake", connecting).await?;
-        Ok(Raw { conn, endpoint })
+        Ok(Raw { conn, _endpoint: endpoint })
     }
 
     /// A bidirectional stream with nothing on it.
