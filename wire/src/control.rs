@@ -14,6 +14,7 @@ mod name;
 mod node;
 mod page;
 mod permission;
+mod retention;
 mod token;
 
 pub use assignment::{
@@ -34,6 +35,7 @@ pub use page::{Changes, ErrorBody, Page, Snapshot, SystemFeatures, SystemHealth,
 pub use permission::{
     Action, ActionSet, Object, ObjectKind, ObjectPattern, Permission, PermissionError, expand_implied,
 };
+pub use retention::StreamView;
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,
     DevTokenRequest, GroupingRule, IdpIssuer, Jwk, Jwks, PolicyRule, TOKEN_ISSUER,

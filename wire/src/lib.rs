@@ -1,4 +1,4 @@
-//! Every layout two processes share. No I/O, no async, no clock.
+//! Every layout two processes share. No async, no clock, and no I/O outside `input`.
 //!
 //! A stream is a run of frames (`frame`); a frame's `flags` choose between one JSON message (`client::Message`) and
 //! a binary layout (`client::BinaryPublish`, `client::PublishAck`, `client::EventBatch`). Both ends must agree on
@@ -14,6 +14,8 @@ pub mod flags;
 pub mod frame;
 pub mod generated;
 pub mod id;
+#[doc(hidden)]
+pub mod input;
 pub mod limits;
 pub mod routing;
 

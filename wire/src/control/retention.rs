@@ -1,0 +1,64 @@
+//! How a stream's retention limits combine with a broker's defaults.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Retention, Stream};
+
+/// Starts the entry of a node's `features` that reports its defaults, as `SECONDS,BYTES` with 0 for no limit.
+/// Every control plane release stores that list and, unlike labels, operators cannot edit it.
+const DEFAULTS_FEATURE: &str = "default_retention=";
+
+impl Retention {
+    /// A limit that is never reached, which overrides the broker's default. It is the largest integer that every JSON
+    /// parser keeps exact, and older servers treat it as an ordinary limit.
+    pub const UNLIMITED: u64 = (1 << 53) - 1;
+
+    /// The limits that a broker with these defaults enforces. In the result, `None` means no limit.
+    #[must_use]
+    pub fn effective(self, defaults: Retention) -> Retention {
+        let limit = |own: Option<u64>, default| own.or(default).filter(|n| (1..Self::UNLIMITED).contains(n));
+        Retention {
+            max_age_seconds: limit(self.max_age_seconds, defaults.max_age_seconds),
+            max_size_bytes: limit(self.max_size_bytes, defaults.max_size_bytes),
+        }
+    }
+
+    /// The node feature that reports a broker's defaults.
+    pub fn defaults_feature(seconds: u64, bytes: u64) -> String {
+        format!("{DEFAULTS_FEATURE}{seconds},{bytes}")
+    }
+
+    /// The defaults among a node's features. Older brokers report none.
+    pub fn defaults_in(features: &[String]) -> Option<Retention> {
+        let (seconds, bytes) =
+            features.iter().find_map(|f| f.strip_prefix(DEFAULTS_FEATURE))?.split_once(',')?;
+        Some(Retention {
+            max_age_seconds: Some(seconds.parse().ok()?),
+            max_size_bytes: Some(bytes.parse().ok()?),
+        })
+    }
+}
+
+/// A stream as the REST API returns it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StreamView {
+    #[serde(flatten)]
+    pub stream: Stream,
+    /// The strictest limits enforced on any shard. Absent for in-memory streams and when a broker's defaults are unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effective_retention: Option<Retention>,
+}
+
+impl StreamView {
+    /// `defaults` has one entry for each broker that serves the stream.
+    pub fn new(stream: Stream, defaults: &[Option<Retention>]) -> StreamView {
+        let known = stream.durable && !defaults.is_empty() && !defaults.contains(&None);
+        let limits = || defaults.iter().flatten().map(|defaults| stream.retention.effective(*defaults));
+        let effective_retention = known.then(|| Retention {
+            max_age_seconds: limits().filter_map(|limit| limit.max_age_seconds).min(),
+            max_size_bytes: limits().filter_map(|limit| limit.max_size_bytes).min(),
+        });
+        StreamView { stream, effective_retention }
+    }
+}

@@ -1,0 +1,27 @@
+//! Values and files as people type and save them, parsed the same way by every Felix binary.
+//!
+//! The file readers, escaping and addresses need only the standard library, so the SDK uses them too. The rest is
+//! behind the `input` feature. Parse errors are complete messages that quote a bounded excerpt of the value.
+//!
+//! This module exists for Felix's own crates and is not a stable API.
+
+mod address;
+#[cfg(feature = "input")]
+pub mod command;
+mod file;
+#[cfg(feature = "input")]
+pub mod settings;
+#[cfg(all(test, feature = "input"))]
+mod tests;
+mod text;
+#[cfg(feature = "input")]
+mod value;
+
+pub use address::{host_port, socket_addr};
+pub use file::{FILE_BYTES_MAX, read_pem, read_text, read_text_from, read_token};
+pub use text::{escape, excerpt};
+#[cfg(feature = "input")]
+pub use value::{
+    TimeUnit, boolean, choice, duration, is_unlimited, number, positive_duration, seconds, show_seconds,
+    show_size, size,
+};

@@ -1,0 +1,90 @@
+//! Reads small text files (configuration, certificates, tokens), whichever editor saved them.
+//! Errors never quote the contents, which may be secret. The caller adds the path.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+/// The largest file accepted: several times a bundle of every public certificate authority.
+pub const FILE_BYTES_MAX: u64 = 4 << 20;
+/// A longer token would not fit in an authentication frame.
+const TOKEN_BYTES_MAX: usize = 64 << 10;
+const BOM: char = '\u{feff}';
+
+/// Reads a UTF-8 file, or a UTF-16 file that has a byte order mark. The mark is removed.
+///
+/// # Errors
+/// The file is unreadable, larger than [`FILE_BYTES_MAX`], or in another encoding.
+pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
+    read_text_from(File::open(path)?)
+}
+
+/// [`read_text`] for any reader, such as standard input.
+///
+/// # Errors
+/// As [`read_text`].
+pub fn read_text_from(source: impl Read) -> io::Result<String> {
+    let text = String::from_utf8(read_bytes(source)?).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        invalid(format!("line {line} is not UTF-8 text; save the file as UTF-8"))
+    })?;
+    Ok(text.trim_start_matches(BOM).to_owned())
+}
+
+/// Reads a PEM file. Removes indentation, and byte order marks on any line, since chains are often concatenated.
+/// Comments may be in any encoding.
+///
+/// # Errors
+/// The file is unreadable or larger than [`FILE_BYTES_MAX`].
+pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let bytes = read_bytes(File::open(path)?)?;
+    let mut pem = Vec::with_capacity(bytes.len());
+    for line in String::from_utf8_lossy(&bytes).lines() {
+        pem.extend_from_slice(line.trim_start_matches(BOM).trim().as_bytes());
+        pem.push(b'\n');
+    }
+    Ok(pem)
+}
+
+/// Reads a file that holds one bearer token, without the surrounding whitespace.
+///
+/// # Errors
+/// As [`read_text`], or the file holds anything but one word of printable ASCII.
+pub fn read_token(path: impl AsRef<Path>) -> io::Result<String> {
+    let text = read_text(path)?;
+    let token = text.trim();
+    if token.is_empty() {
+        return Err(invalid("the file is empty; expected a token"));
+    }
+    if token.len() > TOKEN_BYTES_MAX || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(invalid("expected only a token: one line of at most 64 KiB, without spaces"));
+    }
+    Ok(token.to_owned())
+}
+
+/// Reads up to the limit and converts UTF-16, which Windows PowerShell writes by default, to UTF-8.
+fn read_bytes(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(invalid(format!(
+            "the file is too large (over {} MiB); check the path",
+            FILE_BYTES_MAX >> 20
+        )));
+    }
+    let decode = match bytes[..] {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return Ok(bytes),
+    };
+    let (pairs, rest) = bytes.as_chunks();
+    match char::decode_utf16(pairs.iter().copied().map(decode)).collect::<Result<String, _>>() {
+        Ok(text) if rest.is_empty() => Ok(text.into_bytes()),
+        _ => Err(invalid("the file is not valid UTF-16; save it as UTF-8")),
+    }
+}
+
+fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, message.into())
+}

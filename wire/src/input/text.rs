@@ -1,0 +1,35 @@
+//! Makes user-supplied text safe to print on one line of a terminal.
+
+use std::borrow::Cow;
+
+const EXCERPT_CHARS: usize = 80;
+
+/// Replaces control characters, line separators and bidirectional overrides with escapes such as `\n` and `\u{1b}`.
+pub fn escape(text: &str) -> Cow<'_, str> {
+    let is_control =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if !text.contains(is_control) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_control(c) {
+            escaped.extend(c.escape_default());
+        } else {
+            escaped.push(c);
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+/// The escaped start of `text`, for quoting in a message.
+pub fn excerpt(text: &str) -> String {
+    truncate(text, EXCERPT_CHARS)
+}
+
+pub(super) fn truncate(text: &str, chars: usize) -> String {
+    match text.char_indices().nth(chars) {
+        Some((end, _)) => format!("{}...", escape(&text[..end])),
+        None => escape(text).into_owned(),
+    }
+}
