@@ -3,27 +3,29 @@
 //! unknown `FELIX_*` variable is a warning, since brokers read theirs from the same environment.
 //! Not here: what the settings do.
 
+mod flags;
 mod validate;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
-use figment::providers::{Format, Serialized, Toml};
-use figment::value::{Dict, Map, Value};
-use figment::{Figment, Metadata, Profile, Provider};
+use felix_wire::input::settings::{Kind, Parser, from_toml, nearest};
+use felix_wire::input::{excerpt, read_text};
+use figment::Figment;
+use figment::providers::Serialized;
 use serde::{Deserialize, Serialize};
 
+pub use flags::Flags;
 pub use validate::ConfigError;
 
 /// Where rows are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum StorageBackend {
-    /// Lost with the process; only when asked for.
+    /// In memory; lost when the process exits.
     Memory,
-    /// Under `data_dir`.
+    /// On disk, under `data_dir`.
     Sled,
 }
 
@@ -73,33 +75,34 @@ pub struct Config {
     pub shutdown_drain_timeout_ms: u64,
 }
 
-/// Key in the file and its environment variable. The file key is also the flag, with dashes.
-const SETTINGS: [(&str, &str); 25] = [
-    ("bind", "FELIX_CONTROLPLANE_BIND"),
-    ("metrics_bind", "FELIX_CONTROLPLANE_METRICS_BIND"),
-    ("data_dir", "FELIX_CONTROLPLANE_DATA_DIR"),
-    ("storage_backend", "FELIX_CONTROLPLANE_STORAGE_BACKEND"),
-    ("ready_file", "FELIX_CONTROLPLANE_READY_FILE"),
-    ("dev", "FELIX_CONTROLPLANE_DEV"),
-    ("region_id", "FELIX_REGION_ID"),
-    ("log_format", "FELIX_LOG_FORMAT"),
-    ("log_level", "FELIX_LOG_LEVEL"),
-    ("bootstrap_enabled", "FELIX_BOOTSTRAP_ENABLED"),
-    ("bootstrap_bind", "FELIX_BOOTSTRAP_BIND_ADDR"),
-    ("bootstrap_token", "FELIX_BOOTSTRAP_TOKEN"),
-    ("bootstrap_token_previous", "FELIX_BOOTSTRAP_TOKEN_PREVIOUS"),
-    ("bootstrap_dev_tokens", "FELIX_BOOTSTRAP_DEV_TOKENS"),
-    ("token_ttl_seconds", "FELIX_EXCHANGE_TOKEN_TTL_SECONDS"),
-    ("heartbeat_interval_ms", "FELIX_NODE_HEARTBEAT_INTERVAL_MS"),
-    ("expiry_timeout_ms", "FELIX_NODE_EXPIRY_TIMEOUT_MS"),
-    ("regrant_margin_ms", "FELIX_NODE_REGRANT_MARGIN_MS"),
-    ("expiry_sweep_interval_ms", "FELIX_NODE_EXPIRY_SWEEP_INTERVAL_MS"),
-    ("reconcile_interval_ms", "FELIX_SHARD_RECONCILE_INTERVAL_MS"),
-    ("changes_limit", "FELIX_CONTROLPLANE_CHANGES_LIMIT"),
-    ("change_retention_rows", "FELIX_CONTROLPLANE_CHANGE_RETENTION_MAX_ROWS"),
-    ("shutdown_predrain_ms", "FELIX_SHUTDOWN_PREDRAIN_MS"),
-    ("shutdown_drain_timeout_ms", "FELIX_SHUTDOWN_DRAIN_TIMEOUT_MS"),
-    ("config", "FELIX_CONTROLPLANE_CONFIG"),
+/// Names the configuration file when `--config` is absent.
+const CONFIG_ENV: &str = "FELIX_CONTROLPLANE_CONFIG";
+/// Each setting's key, environment variable and syntax. The flag is the key with dashes.
+const SETTINGS: &[(&str, &str, Kind)] = &[
+    ("bind", "FELIX_CONTROLPLANE_BIND", Kind::Address),
+    ("metrics_bind", "FELIX_CONTROLPLANE_METRICS_BIND", Kind::Address),
+    ("data_dir", "FELIX_CONTROLPLANE_DATA_DIR", Kind::Path),
+    ("storage_backend", "FELIX_CONTROLPLANE_STORAGE_BACKEND", Kind::Choice(&["memory", "sled"])),
+    ("ready_file", "FELIX_CONTROLPLANE_READY_FILE", Kind::Path),
+    ("dev", "FELIX_CONTROLPLANE_DEV", Kind::Switch),
+    ("region_id", "FELIX_REGION_ID", Kind::Text),
+    ("log_format", "FELIX_LOG_FORMAT", Kind::Choice(&["text", "json"])),
+    ("log_level", "FELIX_LOG_LEVEL", Kind::LogLevel),
+    ("bootstrap_enabled", "FELIX_BOOTSTRAP_ENABLED", Kind::Switch),
+    ("bootstrap_bind", "FELIX_BOOTSTRAP_BIND_ADDR", Kind::Address),
+    ("bootstrap_token", "FELIX_BOOTSTRAP_TOKEN", Kind::Text),
+    ("bootstrap_token_previous", "FELIX_BOOTSTRAP_TOKEN_PREVIOUS", Kind::Text),
+    ("bootstrap_dev_tokens", "FELIX_BOOTSTRAP_DEV_TOKENS", Kind::Switch),
+    ("token_ttl_seconds", "FELIX_EXCHANGE_TOKEN_TTL_SECONDS", Kind::Number),
+    ("heartbeat_interval_ms", "FELIX_NODE_HEARTBEAT_INTERVAL_MS", Kind::Number),
+    ("expiry_timeout_ms", "FELIX_NODE_EXPIRY_TIMEOUT_MS", Kind::Number),
+    ("regrant_margin_ms", "FELIX_NODE_REGRANT_MARGIN_MS", Kind::Number),
+    ("expiry_sweep_interval_ms", "FELIX_NODE_EXPIRY_SWEEP_INTERVAL_MS", Kind::Number),
+    ("reconcile_interval_ms", "FELIX_SHARD_RECONCILE_INTERVAL_MS", Kind::Number),
+    ("changes_limit", "FELIX_CONTROLPLANE_CHANGES_LIMIT", Kind::Number),
+    ("change_retention_rows", "FELIX_CONTROLPLANE_CHANGE_RETENTION_MAX_ROWS", Kind::Number),
+    ("shutdown_predrain_ms", "FELIX_SHUTDOWN_PREDRAIN_MS", Kind::Number),
+    ("shutdown_drain_timeout_ms", "FELIX_SHUTDOWN_DRAIN_TIMEOUT_MS", Kind::Number),
 ];
 /// Keys whose values are never printed.
 const SECRETS: [&str; 2] = ["bootstrap_token", "bootstrap_token_previous"];
@@ -135,63 +138,6 @@ impl Default for Config {
     }
 }
 
-/// Flags. Secrets have none: an argument is visible to every process of the machine.
-#[derive(Clone, Debug, Default, Args, Serialize)]
-pub struct Flags {
-    /// Settings file (TOML)
-    #[arg(long, global = true, value_name = "FILE")]
-    #[serde(skip)]
-    pub config: Option<PathBuf>,
-    /// Address of the API
-    #[arg(long, global = true, value_name = "IP:PORT")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub bind: Option<SocketAddr>,
-    /// Address of metrics and probes
-    #[arg(long, global = true, value_name = "IP:PORT")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub metrics_bind: Option<SocketAddr>,
-    /// Folder of the store
-    #[arg(long, global = true, value_name = "DIR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub data_dir: Option<PathBuf>,
-    /// Where rows are kept
-    #[arg(long, global = true, value_enum)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub storage_backend: Option<StorageBackend>,
-    /// Written with the real addresses once everything listens
-    #[arg(long, global = true, value_name = "FILE")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ready_file: Option<PathBuf>,
-    /// Development: loopback binds only, no pause before draining
-    #[arg(long, global = true)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub dev: bool,
-    /// Region of this control plane
-    #[arg(long, global = true)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub region_id: Option<String>,
-    /// Form of log lines
-    #[arg(long, global = true, value_enum)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub log_format: Option<LogFormat>,
-    /// Filter of log lines
-    #[arg(long, global = true)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub log_level: Option<String>,
-    /// Serve the bootstrap listener
-    #[arg(long, global = true)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub bootstrap_enabled: bool,
-    /// Address of the bootstrap listener
-    #[arg(long, global = true, value_name = "IP:PORT")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub bootstrap_bind: Option<SocketAddr>,
-    /// Mint development tokens
-    #[arg(long, global = true)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub bootstrap_dev_tokens: bool,
-}
-
 /// The settings, and where each came from.
 #[derive(Debug)]
 pub struct Loaded {
@@ -207,31 +153,54 @@ pub fn load(
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Loaded, ConfigError> {
     let environment: BTreeMap<String, String> =
-        environment.into_iter().filter(|(name, _)| name.starts_with("FELIX_")).collect();
-    let file =
-        flags.config.clone().or_else(|| environment.get("FELIX_CONTROLPLANE_CONFIG").map(PathBuf::from));
+        environment.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+    let path = flags.config.clone().or_else(|| environment.get(CONFIG_ENV).map(PathBuf::from));
+    let file = path.as_deref().map(read_file).transpose()?.unwrap_or_default();
+    let path = path.unwrap_or_default();
+    let flags = toml::Table::try_from(flags)
+        .map_err(|error| ConfigError::Setting { origin: "flag".to_owned(), reason: error.to_string() })?;
+    let mut parser = Parser {
+        home: environment.get("HOME").map(String::as_str),
+        warnings: unknown_variables(&environment),
+    };
     let mut figment = Figment::from(Serialized::defaults(Config::default()));
-    if let Some(path) = &file {
-        check_file(path)?;
-        figment = figment.merge(Toml::file_exact(path));
+    let mut origins = BTreeMap::new();
+    for &(key, variable, kind) in SETTINGS {
+        let (value, origin) = if let Some(value) = flags.get(key) {
+            if SECRETS.contains(&key) {
+                parser
+                    .warnings
+                    .push(format!("other users can see {key} in the process list; prefer {variable}"));
+            }
+            (value.clone(), format!("flag --{}", key.replace('_', "-")))
+        } else if let Some(text) = environment.get(variable) {
+            (text.as_str().into(), format!("environment {variable}"))
+        } else if let Some(value) = file.get(key) {
+            (value.clone(), format!("file {}", path.display()))
+        } else {
+            origins.insert(key, "default".to_owned());
+            continue;
+        };
+        let value = parser
+            .parse(key, kind, &value)
+            .map_err(|reason| ConfigError::Setting { origin: format!("{origin}: {key}"), reason })?;
+        figment = figment.merge((key, value));
+        origins.insert(key, origin);
     }
-    figment = figment.merge(Environment(&environment)).merge(FlagSource(flags));
     let config: Config = figment.extract().map_err(|e| ConfigError::Value(Box::new(e)))?;
     validate::check(&config)?;
-    let origins = keys().map(|key| (key, origin(&figment, key, file.as_deref()))).collect();
-    Ok(Loaded { config, warnings: unknown_variables(&environment), origins })
+    Ok(Loaded { config, warnings: parser.warnings, origins })
 }
 
 impl Loaded {
     /// One `key = value` line per setting, with its origin when asked for. Secrets are shown as `"***"`.
     pub fn print(&self, with_origin: bool) -> String {
-        let Ok(toml::Value::Table(values)) = toml::Value::try_from(&self.config) else {
-            unreachable!("the settings are a flat table");
-        };
+        let values = serde_json::json!(self.config);
         let mut text = String::new();
         for key in keys() {
-            let value = match values.get(key) {
+            let value = match values.get(key).filter(|value| !value.is_null()) {
                 Some(_) if SECRETS.contains(&key) => "\"***\"".to_owned(),
+                Some(serde_json::Value::String(text)) => toml::Value::from(text.as_str()).to_string(),
                 Some(value) => value.to_string(),
                 None => "# unset".to_owned(),
             };
@@ -248,23 +217,21 @@ impl Loaded {
 }
 
 fn keys() -> impl Iterator<Item = &'static str> {
-    SETTINGS.iter().map(|(key, _)| *key).filter(|key| *key != "config")
+    SETTINGS.iter().map(|(key, ..)| *key)
 }
 
-/// Refuses keys that are no settings, before their values are looked at.
-fn check_file(path: &Path) -> Result<(), ConfigError> {
-    let read = |e: std::io::Error| ConfigError::File { path: path.to_owned(), error: e.to_string() };
-    let text = std::fs::read_to_string(path).map_err(read)?;
-    let table: toml::Table = text
-        .parse()
-        .map_err(|e: toml::de::Error| ConfigError::File { path: path.to_owned(), error: e.to_string() })?;
+/// Reads the configuration file and rejects unknown keys.
+fn read_file(path: &Path) -> Result<toml::Table, ConfigError> {
+    let invalid = |error: String| ConfigError::File { path: path.to_owned(), error };
+    let text = read_text(path).map_err(|error| invalid(error.to_string()))?;
+    let table: toml::Table = from_toml(&text).map_err(invalid)?;
     for key in table.keys() {
         if !keys().any(|known| known == key) {
             let nearest = nearest(key, keys());
-            return Err(ConfigError::UnknownKey { path: path.to_owned(), key: key.clone(), nearest });
+            return Err(ConfigError::UnknownKey { path: path.to_owned(), key: excerpt(key), nearest });
         }
     }
-    Ok(())
+    Ok(table)
 }
 
 /// Variables of other programs that begin like ours.
@@ -278,7 +245,7 @@ const OF_OTHERS: [&str; 5] = [
 
 /// Variables of the control plane's own families that name no setting.
 fn unknown_variables(environment: &BTreeMap<String, String>) -> Vec<String> {
-    let known = || SETTINGS.iter().map(|(_, variable)| *variable);
+    let known = || SETTINGS.iter().map(|(_, variable, _)| *variable).chain([CONFIG_ENV]);
     let ours = ["FELIX_CONTROLPLANE_", "FELIX_BOOTSTRAP_"];
     environment
         .keys()
@@ -290,76 +257,6 @@ fn unknown_variables(environment: &BTreeMap<String, String>) -> Vec<String> {
             None => format!("{name} is not a setting"),
         })
         .collect()
-}
-
-/// The known name with the fewest edits, if it is close enough to be meant.
-fn nearest(given: &str, known: impl Iterator<Item = &'static str>) -> Option<&'static str> {
-    let scored = known.map(|name| (edits(given.as_bytes(), name.as_bytes()), name));
-    let (edits, name) = scored.min()?;
-    (edits <= name.len() / 2).then_some(name)
-}
-
-/// Insertions, deletions and replacements that make one of the other.
-fn edits(a: &[u8], b: &[u8]) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.iter().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(x != y);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
-}
-
-fn origin(figment: &Figment, key: &str, file: Option<&Path>) -> String {
-    let Some(metadata) = figment.find_metadata(key) else { return "default".to_owned() };
-    match (&*metadata.name, file) {
-        ("flag", _) => format!("flag --{}", key.replace('_', "-")),
-        ("environment", _) => {
-            let variable = SETTINGS.iter().find(|(k, _)| *k == key).map(|(_, variable)| *variable);
-            format!("environment {}", variable.unwrap_or_default())
-        }
-        (name, Some(path)) if name.starts_with("TOML") => format!("file {}", path.display()),
-        _ => "default".to_owned(),
-    }
-}
-
-/// The environment as a source: values are read as TOML would read them, or else as text.
-struct Environment<'a>(&'a BTreeMap<String, String>);
-
-impl Provider for Environment<'_> {
-    fn metadata(&self) -> Metadata {
-        Metadata::named("environment")
-    }
-
-    fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
-        let mut dict = Dict::new();
-        for (key, variable) in SETTINGS.iter().filter(|(key, _)| *key != "config") {
-            let Some(text) = self.0.get(*variable).filter(|text| !text.is_empty()) else { continue };
-            let number = text.parse::<u64>().ok().map(Value::from);
-            let boolean = || text.to_ascii_lowercase().parse::<bool>().ok().map(Value::from);
-            // A secret or a name may look like a number.
-            let is_text = SECRETS.contains(key) || matches!(*key, "region_id" | "data_dir" | "ready_file");
-            let value = if is_text { None } else { number.or_else(boolean) };
-            dict.insert((*key).to_owned(), value.unwrap_or_else(|| Value::from(text.as_str())));
-        }
-        Ok(Map::from([(Profile::Default, dict)]))
-    }
-}
-
-/// Flags as a source: those that were given.
-struct FlagSource<'a>(&'a Flags);
-
-impl Provider for FlagSource<'_> {
-    fn metadata(&self) -> Metadata {
-        Metadata::named("flag")
-    }
-
-    fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
-        Serialized::defaults(self.0).data()
-    }
 }
 
 #[cfg(test)]

@@ -4,15 +4,16 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use felix_ctrl::config::{self, Config, Flags, LogFormat};
 use felix_ctrl::service;
+use felix_wire::input::command;
 use tracing_subscriber::EnvFilter;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The control plane of Felix: catalog, tokens, brokers, and who owns which shard
+/// The Felix control plane: stores the catalog, issues tokens and assigns shards to brokers
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
@@ -24,7 +25,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Look at the configuration
+    /// Inspect the configuration
     Config {
         #[command(subcommand)]
         command: ConfigCommand,
@@ -33,9 +34,9 @@ enum Command {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Print every setting as it would be used
+    /// Print the effective settings
     Print {
-        /// Say where each value comes from
+        /// Show where each value comes from
         #[arg(long)]
         origin: bool,
     },
@@ -48,7 +49,9 @@ enum Failure {
 }
 
 fn main() -> ExitCode {
-    let (error, status) = match run(Arguments::parse()) {
+    let matches = command::lenient(Arguments::command()).get_matches();
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let (error, status) = match run(arguments) {
         Ok(()) => return ExitCode::SUCCESS,
         Err(Failure::Configuration(error)) => (error, 2),
         Err(Failure::Service(error)) => (error, 1),
@@ -93,4 +96,14 @@ fn start_logs(config: &Config) -> anyhow::Result<tracing_appender::non_blocking:
         LogFormat::Json => logs.json().init(),
     }
     Ok(guard)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_argument_has_help() {
+        assert_eq!(command::lint(&Arguments::command()), [""; 0]);
+    }
 }

@@ -152,3 +152,47 @@ fn every_setting_has_one_key_and_one_variable() {
     known.sort_unstable();
     assert_eq!(fields, known);
 }
+
+#[test]
+fn every_setting_has_a_flag_and_accepts_everyday_spellings() {
+    use clap::{Args, FromArgMatches};
+    let command = felix_wire::input::command::lenient(Flags::augment_args(clap::Command::new("ctrl")));
+    for key in keys() {
+        assert!(command.get_arguments().any(|arg| arg.get_long() == Some(&key.replace('_', "-"))), "{key}");
+    }
+    let line = "ctrl --token-ttl-seconds 1h --log-format JSON --log-level warning --bind localhost:1";
+    let flags = Flags::from_arg_matches(&command.try_get_matches_from(line.split(' ')).unwrap()).unwrap();
+    let file =
+        file("\u{feff}data_dir = '~/felix'\r\nmetrics_bind = 'localhost:2'\r\nexpiry_timeout_ms = '1m'");
+    for yes in ["1", "yes", "TRUE"] {
+        let environment = [
+            ("FELIX_CONTROLPLANE_DEV", yes),
+            ("HOME", "/home/me"),
+            (CONFIG_ENV, file.path().to_str().unwrap()),
+        ];
+        let expected = Config {
+            token_ttl_seconds: 3_600,
+            log_format: LogFormat::Json,
+            log_level: "warn".into(),
+            bind: ([127, 0, 0, 1], 1).into(),
+            metrics_bind: ([127, 0, 0, 1], 2).into(),
+            data_dir: Some("/home/me/felix".into()),
+            expiry_timeout_ms: 60_000,
+            dev: true,
+            ..Config::default()
+        };
+        assert_eq!(load(&flags, env(&environment)).unwrap().config, expected);
+    }
+}
+
+#[test]
+fn bad_log_levels_and_huge_files_get_a_short_error() {
+    for level in ["inof", "a[b]=c"] {
+        assert!(refusal(&memory(), &[("FELIX_LOG_LEVEL", level)]).contains("log_level"), "{level}");
+    }
+    let file = file(&"x".repeat(10_000));
+    let flags = Flags { config: Some(file.path().to_owned()), ..memory() };
+    assert!(refusal(&flags, &[]).len() < 300);
+    file.as_file().set_len(100 << 20).unwrap();
+    assert!(refusal(&flags, &[]).contains("too large"));
+}

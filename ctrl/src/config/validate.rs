@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_wire::input::excerpt;
+
 use super::{Config, StorageBackend};
 use crate::lease::LeaseRules;
 use crate::plane::{BootstrapSettings, Settings};
@@ -24,6 +26,8 @@ pub enum ConfigError {
     Value(Box<figment::Error>),
     #[error("{0}")]
     Pair(String),
+    #[error("{origin}: {reason}")]
+    Setting { origin: String, reason: String },
 }
 
 fn suggestion(nearest: Option<&str>) -> String {
@@ -33,6 +37,13 @@ fn suggestion(nearest: Option<&str>) -> String {
 /// Refuses settings that do not go together.
 pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     let refuse = |why: String| Err(ConfigError::Pair(why));
+    if let Err(error) = tracing_subscriber::EnvFilter::try_new(&config.log_level) {
+        return refuse(format!(
+            "log_level `{}`: {}",
+            excerpt(&config.log_level),
+            excerpt(&error.to_string())
+        ));
+    }
     if config.dev {
         let binds = [("bind", config.bind), ("metrics_bind", config.metrics_bind)];
         for (name, addr) in binds.into_iter().chain([("bootstrap_bind", config.bootstrap_bind)]) {

@@ -85,15 +85,11 @@ fn with_settings(command: Command) -> Command {
     command.arg(file).args(SETTINGS.iter().map(|setting| {
         let arg = Arg::new(setting.key)
             .long(setting.key.replace('_', "-"))
-            .value_name(match setting.kind {
-                Kind::Switch => "BOOL",
-                Kind::Number => "NUMBER",
-                Kind::Text => "VALUE",
-            })
+            .value_name(setting.kind.value_name(setting.key))
             .help(format!("{} [env: {}]", setting.help.trim(), setting.env));
         match setting.kind {
-            Kind::Switch => arg.num_args(0..=1).require_equals(true).default_missing_value("true"),
-            Kind::Number | Kind::Text => arg,
+            Kind::Switch => arg.num_args(0..=1).default_missing_value("true"),
+            _ => arg.allow_negative_numbers(true),
         }
     }))
 }
@@ -103,7 +99,7 @@ fn load(matches: &ArgMatches, environment: Vec<(String, String)>) -> Result<Conf
     let path = matches.get_one::<String>("config").cloned().or_else(|| named.map(|(_, value)| value.clone()));
     let text = match &path {
         Some(path) => Some(
-            std::fs::read_to_string(path)
+            felix_wire::input::read_text(path)
                 .map_err(|error| ConfigError::File { path: path.clone(), reason: error.to_string() })?,
         ),
         None => None,
@@ -133,6 +129,37 @@ mod tests {
         let config = run(&["--cores", "0", "--shed", "--pin=false", "--quic-bind", "127.0.0.1:0"]);
         assert_eq!(config.settings.cores.to_string(), "0");
         assert!(config.settings.shed && !config.settings.pin);
+    }
+
+    #[test]
+    fn every_argument_has_help() {
+        assert_eq!(felix_wire::input::command::lint(&command()), [""; 0]);
+    }
+
+    #[test]
+    fn flags_accept_everyday_spellings() {
+        for (flag, typed, canonical) in [
+            ("--segment-bytes", "256MB", "256000000"),
+            ("--segment-bytes", "100MB", "100003840"),
+            ("--memory", "8Gi", "8589934592"),
+            ("--retention-seconds", "7d", "604800"),
+            ("--retention-bytes", "unlimited", "0"),
+            ("--fsync-interval-ms", "1.5s", "1500"),
+            ("--spin-us", "1ms", "1000"),
+            ("--fsync", "on-commit", "on_commit"),
+            ("--sub-queue-policy", "DropOld", "drop_old"),
+            ("--log-format", "JSON", "json"),
+            ("--log-level", "warning", "warn"),
+            ("--pin", "no", "false"),
+            ("--cores", "[0, 1]", "0-1"),
+            ("--quic-bind", "localhost:5000", "127.0.0.1:5000"),
+        ] {
+            assert_eq!(
+                run(&[flag, typed]).settings,
+                run(&[&format!("{flag}={canonical}")]).settings,
+                "{flag}"
+            );
+        }
     }
 
     #[test]

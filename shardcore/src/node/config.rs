@@ -7,7 +7,6 @@
 
 mod check;
 mod load;
-mod nearest;
 mod print;
 mod settings;
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! Invariants: a full log queue drops lines instead of holding a core (the writer counts them); installed once.
 //! Not here: what is logged.
 
+use felix_wire::input::excerpt;
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -22,8 +23,7 @@ pub enum LogError {
 /// # Errors
 /// A level that does not parse, or a logger that is already there.
 pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> {
-    let filter = EnvFilter::try_new(level)
-        .map_err(|error| LogError::Level { level: level.to_owned(), reason: error.to_string() })?;
+    let filter = filter(level)?;
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false);
     match format {
@@ -32,6 +32,25 @@ pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> 
     }
     .map_err(|_| LogError::Installed)?;
     Ok(guard)
+}
+
+/// Parses `log_level`.
+///
+/// # Errors
+/// It is not a valid filter.
+pub fn filter(level: &str) -> Result<EnvFilter, LogError> {
+    EnvFilter::try_new(level)
+        .map_err(|error| LogError::Level { level: excerpt(level), reason: excerpt(&error.to_string()) })
+}
+
+/// Logs the error that stops the process. It bypasses the filter and the queue, either of which could drop it.
+pub fn fatal(format: LogFormat, error: &dyn std::error::Error) {
+    let lines = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false);
+    let _logger = match format {
+        LogFormat::Text => lines.finish().set_default(),
+        LogFormat::Json => lines.json().flatten_event(true).finish().set_default(),
+    };
+    tracing::error!(target: "felix_shardcore::node", %error, "ended");
 }
 
 #[cfg(test)]

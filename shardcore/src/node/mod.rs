@@ -112,20 +112,24 @@ impl Node {
     /// What is wrong with the configuration or the machine, before anything is served; or a core that ended by itself.
     pub fn run(config: Config) -> Result<(), NodeError> {
         config.settings.check()?;
-        let _logs = logs::install(config.settings.log_format, &config.settings.log_level)?;
+        let log_queue = logs::install(config.settings.log_format, &config.settings.log_level)?;
         for warning in config.warnings.iter().chain(&config.settings.doubts()) {
             tracing::warn!("{warning}");
         }
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(NodeError::io("admin thread"))?;
-        let ended = runtime.block_on(serve(&config.settings));
-        // A call that still runs (name resolution) must not hold the end up.
-        runtime.shutdown_background();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let ended = runtime.map_err(NodeError::io("admin thread")).and_then(|runtime| {
+            let ended = runtime.block_on(serve(&config.settings));
+            // A blocking call, such as name resolution, must not delay the exit.
+            runtime.shutdown_background();
+            ended
+        });
         match &ended {
             Ok(()) => tracing::info!("ended"),
-            Err(error) if error.is_logged() => tracing::error!(%error, "ended"),
+            Err(error) if error.is_logged() => {
+                // Flush first, so that the error is the last line.
+                drop(log_queue);
+                logs::fatal(config.settings.log_format, error);
+            }
             Err(_) => {}
         }
         ended
@@ -222,7 +226,9 @@ fn certificate(settings: &Settings) -> Result<(Option<Certificate>, Arc<rustls::
 
 fn control_plane(settings: &Settings) -> Result<ControlPlane, NodeError> {
     let ca = match &settings.controlplane_ca {
-        Some(path) => Some(std::fs::read(path).map_err(NodeError::io(format!("controlplane_ca {path}")))?),
+        Some(path) => Some(
+            felix_wire::input::read_pem(path).map_err(NodeError::io(format!("controlplane_ca {path}")))?,
+        ),
         None => None,
     };
     let credential = match (&settings.node_token, &settings.node_token_file) {

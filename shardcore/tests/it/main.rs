@@ -3,3 +3,4 @@
 mod inspect_log;
 mod process;
 mod record_formats;
+mod settings;

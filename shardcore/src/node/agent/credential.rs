@@ -3,13 +3,11 @@
 //! Invariants: the token is never logged or shown.
 //! Not here: what it permits (the control plane decides).
 
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 
+use felix_wire::input::read_token;
 use jsonwebtoken::dangerous;
-
-/// A token file larger than this is not one.
-const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 /// A bearer token or the file that holds one.
 pub enum Credential {
@@ -40,16 +38,6 @@ impl Credential {
     }
 }
 
-fn read_token(path: &Path) -> io::Result<String> {
-    let mut text = String::new();
-    std::fs::File::open(path)?.take(TOKEN_BYTES_MAX).read_to_string(&mut text)?;
-    let token = text.trim();
-    if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "no token in it"));
-    }
-    Ok(token.to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -62,7 +50,7 @@ mod tests {
         assert!(credential.bearer().is_err());
         std::fs::write(&path, "first\n").unwrap();
         assert_eq!(credential.bearer().unwrap(), "first");
-        std::fs::write(&path, "second").unwrap();
+        std::fs::write(&path, "\u{feff}second\r\n").unwrap();
         assert_eq!(credential.bearer().unwrap(), "second");
         std::fs::write(&path, " \n").unwrap();
         assert!(credential.bearer().is_err());

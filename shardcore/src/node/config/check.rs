@@ -4,6 +4,7 @@
 //! Not here: whether files exist or addresses can be bound; the start finds that out.
 
 use felix_wire::control::check_node_id;
+use felix_wire::input::excerpt;
 
 use super::{ConfigError, Settings, Size, is_loopback};
 
@@ -45,6 +46,9 @@ impl Settings {
         self.check_storage(&mut problems);
         self.check_tls(&mut problems);
         self.check_node(&mut problems);
+        if let Err(error) = crate::node::logs::filter(&self.log_level) {
+            problems.push(error.to_string());
+        }
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Refused(problems)) }
     }
 
@@ -296,7 +300,7 @@ impl Settings {
             None => refuse(true, "controlplane_url is required".to_owned()),
             Some(url) => refuse(
                 !(url.starts_with("http://") || url.starts_with("https://")),
-                format!("controlplane_url is `{url}`; it starts with http:// or https://"),
+                format!("controlplane_url is `{}`; it must start with http:// or https://", excerpt(url)),
             ),
         }
         refuse(
@@ -311,7 +315,7 @@ impl Settings {
         if let Some(addr) = &self.node_advertise_addr {
             refuse(
                 addr.parse::<std::net::SocketAddr>().map_or(true, |a| a.port() == 0),
-                format!("node_advertise_addr is `{addr}`; it is ip:port with a port that is not 0"),
+                format!("node_advertise_addr is `{}`; expected ip:port with a port above 0", excerpt(addr)),
             );
         }
         refuse(self.region_id.is_empty(), "region_id is empty".to_owned());

@@ -4,12 +4,12 @@
 //! counts as unset.
 //! Not here: which values go together (`check`).
 
+use felix_wire::input::settings::{Parser, cores_warning, from_toml, is_typo, nearest};
+use felix_wire::input::{excerpt, is_unlimited};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::nearest::{is_slip, nearest};
 use super::settings::{SETTINGS, Setting, Settings};
-use super::values::Kind;
 use super::{Config, ConfigError, Origin};
 
 /// The file that was read, if any.
@@ -22,7 +22,7 @@ pub struct FileText<'a> {
 #[derive(Default)]
 pub struct Sources<'a> {
     pub file: Option<FileText<'a>>,
-    /// Variables of the process; those not starting with `FELIX_` are ignored.
+    /// Variables of the process; only `HOME` and `FELIX_*` are used.
     pub environment: Vec<(String, String)>,
     /// (key, value) of each flag given.
     pub flags: Vec<(&'static str, String)>,
@@ -48,6 +48,11 @@ const KNOWN_OTHERS: &[&str] = &[
 const FAMILIES_OF_OTHERS: &[&str] =
     &["FELIX_BOOTSTRAP_", "FELIX_CONTROLPLANE_", "FELIX_NODE_EXPIRY_", "FELIX_SHARD_"];
 
+/// Log files are sized in blocks.
+const BLOCK_BYTES: u64 = 4_096;
+/// Unknown keys listed in one error.
+const UNKNOWN_KEYS_MAX: usize = 8;
+
 /// Name of the layer of defaults in `Origin` look-ups.
 const DEFAULTS: &str = "default";
 const ENVIRONMENT: &str = "environment";
@@ -56,30 +61,40 @@ const FLAGS: &str = "flag";
 /// Merges the sources.
 ///
 /// # Errors
-/// A file that is not TOML, has an unknown key, or any value of the wrong type. All problems of the kind are named.
+/// A file that is not TOML, has an unknown key, or any value of the wrong type.
 pub fn load(sources: Sources<'_>) -> Result<Config, ConfigError> {
-    let mut warnings = Vec::new();
+    let home = sources.environment.iter().find(|(name, _)| name == "HOME");
+    let mut parser = Parser { home: home.map(|(_, path)| path.as_str()), warnings: Vec::new() };
     let mut figment = Figment::from(Layer {
         name: DEFAULTS.to_owned(),
         values: Value::serialize(Settings::default()).map_err(|e| ConfigError::invalid(DEFAULTS, &e))?,
     });
     if let Some(file) = &sources.file {
-        figment = figment.merge(file_layer(file)?);
+        figment = figment.merge(file_layer(file, &mut parser)?);
     }
-    figment = figment.merge(environment_layer(&sources.environment, &mut warnings)?);
-    figment = figment.merge(flag_layer(&sources.flags)?);
-    let settings: Settings = figment.extract().map_err(|e| wrong_value(&e))?;
+    figment = figment.merge(environment_layer(&sources.environment, &mut parser)?);
+    figment = figment.merge(flag_layer(&sources.flags, &mut parser)?);
+    let mut settings: Settings = figment.extract().map_err(|e| wrong_value(&e))?;
+    // Decimal sizes such as 100MB are rarely whole blocks.
+    for size in [&mut settings.segment_bytes.0, &mut settings.commit_slot_bytes.0] {
+        *size = size.checked_next_multiple_of(BLOCK_BYTES).unwrap_or(*size);
+    }
     let origins = SETTINGS.iter().map(|s| origin(&figment, s)).collect();
-    Ok(Config { settings, origins, warnings })
+    Ok(Config { settings, origins, warnings: parser.warnings })
 }
 
-fn file_layer(file: &FileText<'_>) -> Result<Layer, ConfigError> {
+fn file_layer(file: &FileText<'_>, parser: &mut Parser<'_>) -> Result<Layer, ConfigError> {
     let bad = |reason: String| ConfigError::File { path: file.path.to_owned(), reason };
-    let table: toml::Table = file.text.parse().map_err(|e: toml::de::Error| bad(e.to_string()))?;
+    let table: toml::Table = from_toml(file.text).map_err(bad)?;
+    let name = format!("file {}", file.path);
+    let mut values = Dict::new();
     let mut unknown = Vec::new();
-    for key in table.keys() {
-        if !SETTINGS.iter().any(|s| s.key == key) {
-            unknown.push(match nearest(key, SETTINGS.iter().map(|s| s.key)) {
+    for (key, value) in &table {
+        if let Some(setting) = SETTINGS.iter().find(|s| s.key == key) {
+            values.insert(key.clone(), value_of(parser, setting, value, &name)?);
+        } else if unknown.len() < UNKNOWN_KEYS_MAX {
+            let key = excerpt(key);
+            unknown.push(match nearest(&key, SETTINGS.iter().map(|s| s.key)) {
                 Some(near) => format!("unknown key `{key}`; did you mean `{near}`?"),
                 None => format!("unknown key `{key}`"),
             });
@@ -88,30 +103,27 @@ fn file_layer(file: &FileText<'_>) -> Result<Layer, ConfigError> {
     if !unknown.is_empty() {
         return Err(bad(unknown.join("; ")));
     }
-    let values = Value::serialize(&table).map_err(|e| bad(e.to_string()))?;
-    Ok(Layer { name: format!("file {}", file.path), values })
+    Ok(Layer { name, values: values.into() })
 }
 
 /// A variable of another program, and no slip for one of ours.
 fn is_of_others(name: &str) -> bool {
     FAMILIES_OF_OTHERS.iter().any(|family| name.starts_with(family))
-        && !is_slip(name, SETTINGS.iter().map(|s| s.env))
+        && !is_typo(name, SETTINGS.iter().map(|s| s.env))
 }
 
-fn environment_layer(
-    variables: &[(String, String)],
-    warnings: &mut Vec<String>,
-) -> Result<Layer, ConfigError> {
+fn environment_layer(variables: &[(String, String)], parser: &mut Parser<'_>) -> Result<Layer, ConfigError> {
     let mut values = Dict::new();
     for (name, text) in variables.iter().filter(|(name, _)| name.starts_with("FELIX_")) {
         match SETTINGS.iter().find(|s| s.env == name) {
             Some(_) if text.is_empty() => {}
             Some(setting) => {
-                values.insert(setting.key.to_owned(), value_of(setting, text, name)?);
+                values
+                    .insert(setting.key.to_owned(), value_of(parser, setting, &text.as_str().into(), name)?);
             }
             None if KNOWN_OTHERS.contains(&name.as_str()) => {}
             None if is_of_others(name) => {}
-            None => warnings.push(match nearest(name, SETTINGS.iter().map(|s| s.env)) {
+            None => parser.warnings.push(match nearest(name, SETTINGS.iter().map(|s| s.env)) {
                 Some(near) => format!("environment variable {name} is not known; did you mean {near}?"),
                 None => format!("environment variable {name} is not known"),
             }),
@@ -120,34 +132,34 @@ fn environment_layer(
     Ok(Layer { name: ENVIRONMENT.to_owned(), values: values.into() })
 }
 
-fn flag_layer(flags: &[(&'static str, String)]) -> Result<Layer, ConfigError> {
+fn flag_layer(flags: &[(&'static str, String)], parser: &mut Parser<'_>) -> Result<Layer, ConfigError> {
     let mut values = Dict::new();
     for (key, text) in flags {
         let setting = SETTINGS.iter().find(|s| s.key == *key).ok_or_else(|| ConfigError::Value {
             origin: FLAGS.to_owned(),
             reason: format!("`{key}` is not a setting"),
         })?;
-        values.insert((*key).to_owned(), value_of(setting, text, &setting.flag())?);
+        values.insert((*key).to_owned(), value_of(parser, setting, &text.as_str().into(), &setting.flag())?);
     }
     Ok(Layer { name: FLAGS.to_owned(), values: values.into() })
 }
 
-/// Reads a string by the setting's kind, so that a node called `7` stays a name.
-fn value_of(setting: &Setting, text: &str, origin: &str) -> Result<Value, ConfigError> {
-    let bad = |reason: String| ConfigError::Value { origin: origin.to_owned(), reason };
-    match setting.kind {
-        Kind::Text => Ok(Value::from(text)),
-        Kind::Number => text
-            .trim()
-            .parse::<u64>()
-            .map(Value::from)
-            .map_err(|_| bad(format!("`{text}` is not a whole number"))),
-        Kind::Switch => match text.trim().to_ascii_lowercase().as_str() {
-            "true" | "1" | "yes" | "on" => Ok(Value::from(true)),
-            "false" | "0" | "no" | "off" => Ok(Value::from(false)),
-            _ => Err(bad(format!("`{text}` is neither true nor false"))),
-        },
+fn value_of(
+    parser: &mut Parser<'_>,
+    setting: &Setting,
+    value: &toml::Value,
+    origin: &str,
+) -> Result<Value, ConfigError> {
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    match setting.key {
+        "retention_bytes" | "retention_seconds" if is_unlimited(&text) => return Ok(Value::from(0_u64)),
+        "cores" => parser.warnings.extend(cores_warning(&text)),
+        _ => {}
     }
+    let origin = format!("{origin}: {}", setting.key);
+    let parsed =
+        parser.parse(setting.key, setting.kind, value).map_err(|e| ConfigError::invalid(&origin, &e))?;
+    Value::serialize(parsed).map_err(|e| ConfigError::invalid(&origin, &e))
 }
 
 fn origin(figment: &Figment, setting: &Setting) -> Origin {

@@ -24,7 +24,7 @@ pub struct Setting {
 }
 
 macro_rules! settings {
-    ($( $(#[doc = $doc:literal])+ $key:ident: $type:ty = $default:expr, $env:literal; )+) => {
+    ($( $(#[doc = $doc:literal])+ $key:ident: $type:ty = $default:expr, $env:literal $(, $kind:ident)?; )+) => {
         /// The settings as they were asked for, before they are checked against each other.
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -44,7 +44,8 @@ macro_rules! settings {
                 key: stringify!($key),
                 env: $env,
                 help: concat!($($doc),+),
-                kind: <$type as SettingType>::KIND,
+                // The row's own kind, if it has one.
+                kind: [$(Kind::$kind,)? <$type as SettingType>::KIND][0],
             }, )+
         ];
     };
@@ -78,9 +79,9 @@ settings! {
     /// Drop unacknowledged publishes of a full shard instead of holding them back.
     shed: bool = false, "FELIX_SHED";
     /// Folder for the broker's data.
-    data_dir: Option<String> = None, "FELIX_DATA_DIR";
+    data_dir: Option<String> = None, "FELIX_DATA_DIR", Path;
     /// Folders for the logs of durable streams, one per drive, separated by commas; by default `log` in the data folder.
-    storage_dir: Option<String> = None, "FELIX_DURABLE_STORAGE_DIR";
+    storage_dir: Option<String> = None, "FELIX_DURABLE_STORAGE_DIR", Paths;
     /// When a publish to a durable stream is acknowledged: written (`none`, `periodic`) or synced (`on_commit`).
     fsync: FsyncMode = FsyncMode::Periodic, "FELIX_DURABLE_FSYNC_MODE";
     /// With `periodic`: from one sync to the next, in milliseconds.
@@ -112,21 +113,21 @@ settings! {
     /// How long a poll may wait for a first record, in milliseconds.
     group_max_wait_ms: u64 = 30_000, "FELIX_GROUP_MAX_WAIT_MS";
     /// File to write, once serving, with the addresses in use (JSON, mode 0600, complete or absent).
-    ready_file: Option<String> = None, "FELIX_READY_FILE";
+    ready_file: Option<String> = None, "FELIX_READY_FILE", Path;
 
     /// Certificate chain (PEM). Without one a certificate is generated, on loopback only.
-    tls_cert: Option<String> = None, "FELIX_TLS_CERT";
+    tls_cert: Option<String> = None, "FELIX_TLS_CERT", Path;
     /// Private key of the certificate (PEM).
-    tls_key: Option<String> = None, "FELIX_TLS_KEY";
+    tls_key: Option<String> = None, "FELIX_TLS_KEY", Path;
     /// Refuse to start without a certificate of one's own.
     tls_require_cert: bool = false, "FELIX_TLS_REQUIRE_CERT";
     /// File to write the generated certificate to, so that clients can trust it.
-    tls_cert_export: Option<String> = None, "FELIX_TLS_CERT_EXPORT";
+    tls_cert_export: Option<String> = None, "FELIX_TLS_CERT_EXPORT", Path;
 
     /// Base address of the control plane, `http://` or `https://`. Required.
     controlplane_url: Option<String> = None, "FELIX_CONTROLPLANE_URL";
     /// Certificate authority to trust for the control plane (PEM) instead of the system's.
-    controlplane_ca: Option<String> = None, "FELIX_CONTROLPLANE_CA";
+    controlplane_ca: Option<String> = None, "FELIX_CONTROLPLANE_CA", Path;
     /// Time between two reads of the catalog, in milliseconds.
     controlplane_sync_interval_ms: u64 = 2_000, "FELIX_CONTROLPLANE_SYNC_INTERVAL_MS";
 
@@ -143,7 +144,7 @@ settings! {
     /// Credential for the control plane.
     node_token: Option<String> = None, "FELIX_NODE_TOKEN";
     /// File with that credential, read again when it changes.
-    node_token_file: Option<String> = None, "FELIX_NODE_TOKEN_FILE";
+    node_token_file: Option<String> = None, "FELIX_NODE_TOKEN_FILE", Path;
 
     /// Largest frame payload accepted.
     max_frame_bytes: Size = Size(16 * MIB), "FELIX_MAX_FRAME_BYTES";
@@ -201,11 +202,11 @@ settings! {
     /// Receive buffer of each client socket, as far as the system grants it.
     udp_recv_buffer: Size = Size(8 * MIB), "FELIX_UDP_RECV_BUFFER";
     /// Largest datagram that path discovery tries, in bytes.
-    mtu_upper_bound: u64 = 8_900, "FELIX_MTU_UPPER_BOUND";
+    mtu_upper_bound: u64 = 8_900, "FELIX_MTU_UPPER_BOUND", Size;
     /// Size of the first datagrams, in bytes.
-    initial_mtu: u64 = 1_200, "FELIX_INITIAL_MTU";
+    initial_mtu: u64 = 1_200, "FELIX_INITIAL_MTU", Size;
     /// Largest datagram announced as welcome, in bytes.
-    max_udp_payload: u64 = 8_900, "FELIX_MAX_UDP_PAYLOAD";
+    max_udp_payload: u64 = 8_900, "FELIX_MAX_UDP_PAYLOAD", Size;
     /// Keep-alive of a silent connection, in milliseconds; 0 sends none.
     keepalive_ms: u64 = 2_000, "FELIX_KEEPALIVE_MS";
     /// A connection silent for this long is gone, in milliseconds.
@@ -218,5 +219,5 @@ settings! {
     /// `text` or `json`, one event a line on standard error.
     log_format: LogFormat = LogFormat::Text, "FELIX_LOG_FORMAT";
     /// Least level logged (`error`, `warn`, `info`, `debug`, `trace`), or per-target rules.
-    log_level: String = "info".to_owned(), "FELIX_LOG_LEVEL";
+    log_level: String = "info".to_owned(), "FELIX_LOG_LEVEL", LogLevel;
 }

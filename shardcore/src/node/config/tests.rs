@@ -136,6 +136,41 @@ fn sizes_and_core_lists_read_as_people_write_them() {
 }
 
 #[test]
+fn the_file_takes_lists_units_and_home_relative_paths() {
+    let text =
+        "cores = [0, 1]\nstorage_dir = ['a', '~/b']\ndata_dir = '~/felix'\npin = 'no'\nkeepalive_ms = '1s'";
+    let environment = vec![("HOME".to_owned(), "/home/me".to_owned())];
+    let file = Some(FileText { path: "b.toml", text });
+    let settings = load(Sources { file, environment, flags: Vec::new() }).unwrap().settings;
+    assert_eq!(settings.cores, CoreList::Cpus(vec![0, 1]));
+    assert_eq!(settings.storage_dirs(), ["a", "/home/me/b"].map(PathBuf::from));
+    assert_eq!(settings.data_dir.as_deref(), Some("/home/me/felix"));
+    assert_eq!((settings.pin, settings.keepalive_ms), (false, 1_000));
+    assert!(from_file(text).unwrap_err().to_string().contains("HOME is not set"));
+    assert!(from_file("storage_dir = ['a,b']").unwrap_err().to_string().contains("comma"));
+}
+
+#[test]
+fn a_bare_number_of_cores_selects_one_cpu_and_warns() {
+    for (text, warns) in [("cores = 2", true), ("cores = '2'", true), ("cores = [2]", false)] {
+        let config = from_file(text).unwrap();
+        assert_eq!(config.settings.cores, CoreList::Cpus(vec![2]));
+        assert_eq!(config.warnings.concat().contains("CPU 2 alone; write \"0-1\""), warns, "{text}");
+    }
+}
+
+#[test]
+fn errors_about_huge_lines_are_short() {
+    let long = "x".repeat(10_000);
+    for pattern in
+        ["@", "@ = 1", "fsync = '@'", "cores = '@'", "memory = '@'", "log_level = '@'", "pin = ['@']"]
+    {
+        let error = from_file(&pattern.replace('@', &long)).unwrap_err().to_string();
+        assert!(error.len() < 300, "{error}");
+    }
+}
+
+#[test]
 fn what_is_printed_reads_back_the_same() {
     let settings = Settings { tls_cert: Some("a \"quoted\" path".to_owned()), shed: true, ..usable() };
     let origins = vec![Origin::Default; SETTINGS.len()];

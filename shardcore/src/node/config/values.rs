@@ -1,28 +1,16 @@
-//! The types a setting can have, and how a string from a flag or the environment becomes one.
-//! Scope: values.
-//! Owns: the spellings (`64MiB`, `0,2-3`, `drop_new`).
-//! Not here: the settings themselves (`settings`).
+//! The types a setting can have, and the syntax that each accepts.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
 use felix_logstore::id::Fsync;
+pub use felix_wire::input::settings::Kind;
+use felix_wire::input::{self, excerpt};
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::snapshot::SlowSubscriber;
-
-/// How a string is read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Kept as it is; the setting's own type reads it.
-    Text,
-    /// `true`/`false`, `1`/`0`, `yes`/`no`, `on`/`off`.
-    Switch,
-    /// A whole number, not negative.
-    Number,
-}
 
 /// A type that a setting may have.
 pub trait SettingType {
@@ -42,25 +30,25 @@ impl SettingType for Option<String> {
     const KIND: Kind = Kind::Text;
 }
 impl SettingType for SocketAddr {
-    const KIND: Kind = Kind::Text;
+    const KIND: Kind = Kind::Address;
 }
 impl SettingType for Size {
-    const KIND: Kind = Kind::Text;
+    const KIND: Kind = Kind::Size;
 }
 impl SettingType for CoreList {
-    const KIND: Kind = Kind::Text;
+    const KIND: Kind = Kind::List;
 }
 impl SettingType for QueuePolicy {
-    const KIND: Kind = Kind::Text;
+    const KIND: Kind = Kind::Choice(&["block", "drop_new", "drop_old"]);
 }
 impl SettingType for FsyncMode {
-    const KIND: Kind = Kind::Text;
+    const KIND: Kind = Kind::Choice(&["none", "periodic", "on_commit"]);
 }
 impl SettingType for LogFormat {
-    const KIND: Kind = Kind::Text;
+    const KIND: Kind = Kind::Choice(&["text", "json"]);
 }
 
-/// A number of bytes: `4096`, `64KiB`, `8MiB`, `1GiB` (also `K`, `M`, `G`, always powers of 1,024).
+/// A size in bytes, such as `4096`, `64KiB` or `10GB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
@@ -75,29 +63,13 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Size, String> {
-        let text = text.trim();
-        let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-        let shift = match text[digits.len()..].trim().to_ascii_lowercase().as_str() {
-            "" | "b" => 0,
-            "k" | "kib" => 10,
-            "m" | "mib" => 20,
-            "g" | "gib" => 30,
-            "t" | "tib" => 40,
-            other => return Err(format!("unknown unit `{other}`; use KiB, MiB, GiB or TiB")),
-        };
-        let count: u64 = digits.parse().map_err(|_| format!("`{text}` is not a number of bytes"))?;
-        count.checked_mul(1 << shift).map(Size).ok_or_else(|| format!("`{text}` is too large"))
+        input::size(text).map(Size)
     }
 }
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (shift, unit) in [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")] {
-            if self.0 != 0 && self.0.is_multiple_of(1 << shift) {
-                return write!(f, "{}{unit}", self.0 >> shift);
-            }
-        }
-        write!(f, "{}", self.0)
+        f.write_str(&input::show_size(self.0))
     }
 }
 
@@ -119,15 +91,16 @@ impl FromStr for CoreList {
     type Err = String;
 
     fn from_str(text: &str) -> Result<CoreList, String> {
-        if text.trim() == "auto" {
+        let text = text.trim();
+        let text = text.strip_prefix('[').and_then(|list| list.strip_suffix(']')).unwrap_or(text);
+        if text.eq_ignore_ascii_case("auto") {
             return Ok(CoreList::Auto);
         }
         let cpu = |part: &str| {
             let part = part.trim();
-            part.parse::<usize>()
-                .ok()
-                .filter(|n| *n <= CPU_MAX)
-                .ok_or_else(|| format!("`{part}` is not a CPU"))
+            part.parse::<usize>().ok().filter(|n| *n <= CPU_MAX).ok_or_else(|| {
+                format!("`{}` is not a CPU number; expected `auto` or a list such as 0,2-3", excerpt(part))
+            })
         };
         let mut cpus = Vec::new();
         for part in text.split(',') {
@@ -136,11 +109,11 @@ impl FromStr for CoreList {
                 None => (cpu(part)?, cpu(part)?),
             };
             if first > last {
-                return Err(format!("`{}` runs backwards", part.trim()));
+                return Err(format!("the range {first}-{last} is reversed"));
             }
             for n in first..=last {
                 if cpus.contains(&n) {
-                    return Err(format!("CPU {n} is named twice"));
+                    return Err(format!("CPU {n} is listed twice"));
                 }
                 cpus.push(n);
             }

@@ -1,0 +1,94 @@
+//! The command-line flags: one for each setting.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use felix_wire::input::socket_addr;
+use serde::Serialize;
+
+use super::{LogFormat, StorageBackend};
+
+/// Flags as given. `load` parses the text ones, as it does environment variables.
+#[derive(Clone, Debug, Default, Args, Serialize)]
+pub struct Flags {
+    /// Configuration file (TOML)
+    #[arg(long, global = true, value_name = "FILE")]
+    #[serde(skip)]
+    pub config: Option<PathBuf>,
+    /// Listen address of the REST API
+    #[arg(long, global = true, value_name = "HOST:PORT", value_parser = socket_addr)]
+    pub bind: Option<SocketAddr>,
+    /// Listen address for metrics and health probes
+    #[arg(long, global = true, value_name = "HOST:PORT", value_parser = socket_addr)]
+    pub metrics_bind: Option<SocketAddr>,
+    /// Directory that stores the catalog
+    #[arg(long, global = true, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Where to store the catalog
+    #[arg(long, global = true, value_enum)]
+    pub storage_backend: Option<StorageBackend>,
+    /// Write the bound addresses to this file once listening
+    #[arg(long, global = true, value_name = "FILE")]
+    pub ready_file: Option<PathBuf>,
+    /// Development mode: bind only to loopback and shut down without delay
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dev: bool,
+    /// Region of this control plane
+    #[arg(long, global = true, value_name = "NAME")]
+    pub region_id: Option<String>,
+    /// Log format
+    #[arg(long, global = true, value_enum)]
+    pub log_format: Option<LogFormat>,
+    /// Log level (off, error, warn, info, debug, trace) or a filter such as `info,felix_ctrl=debug`
+    #[arg(long, global = true, value_name = "LEVEL")]
+    pub log_level: Option<String>,
+    /// Serve the bootstrap API, which initializes tenants
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub bootstrap_enabled: bool,
+    /// Listen address of the bootstrap API
+    #[arg(long, global = true, value_name = "HOST:PORT", value_parser = socket_addr)]
+    pub bootstrap_bind: Option<SocketAddr>,
+    /// Secret for the bootstrap API. Other users can see flags, so prefer `FELIX_BOOTSTRAP_TOKEN`
+    #[arg(long, global = true, value_name = "SECRET")]
+    pub bootstrap_token: Option<String>,
+    /// Previous bootstrap secret, still accepted during a rotation
+    #[arg(long, global = true, value_name = "SECRET")]
+    pub bootstrap_token_previous: Option<String>,
+    /// Let the bootstrap API issue development tokens (loopback only)
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub bootstrap_dev_tokens: bool,
+    /// Default lifetime of issued tokens
+    #[arg(long, global = true, value_name = "TIME")]
+    pub token_ttl_seconds: Option<String>,
+    /// How often brokers send a heartbeat
+    #[arg(long, global = true, value_name = "TIME")]
+    pub heartbeat_interval_ms: Option<String>,
+    /// Mark a broker down after this long without a heartbeat
+    #[arg(long, global = true, value_name = "TIME")]
+    pub expiry_timeout_ms: Option<String>,
+    /// Extra wait before reassigning a down broker's shards
+    #[arg(long, global = true, value_name = "TIME")]
+    pub regrant_margin_ms: Option<String>,
+    /// How often to check for missed heartbeats
+    #[arg(long, global = true, value_name = "TIME")]
+    pub expiry_sweep_interval_ms: Option<String>,
+    /// How often to assign shards that have no broker
+    #[arg(long, global = true, value_name = "TIME")]
+    pub reconcile_interval_ms: Option<String>,
+    /// Maximum entries in one change feed response
+    #[arg(long, global = true, value_name = "NUMBER")]
+    pub changes_limit: Option<String>,
+    /// Entries kept in each change feed
+    #[arg(long, global = true, value_name = "NUMBER")]
+    pub change_retention_rows: Option<String>,
+    /// How long to keep serving, while reporting not ready, after a shutdown signal
+    #[arg(long, global = true, value_name = "TIME")]
+    pub shutdown_predrain_ms: Option<String>,
+    /// How long to wait for requests in flight at shutdown
+    #[arg(long, global = true, value_name = "TIME")]
+    pub shutdown_drain_timeout_ms: Option<String>,
+}
