@@ -30,6 +30,11 @@ enum Command {
         #[command(subcommand)]
         command: ConfigCommand,
     },
+    /// Load a catalog backup into a new --data-dir; stop the old control plane first
+    Restore {
+        /// A file written by `felix cluster backup`, or the `journal` file of a store
+        file: std::path::PathBuf,
+    },
 }
 
 #[derive(Subcommand)]
@@ -61,6 +66,18 @@ fn main() -> ExitCode {
     ExitCode::from(status)
 }
 
+fn restore(file: &std::path::Path, config: &Config) -> Result<(), Failure> {
+    let Some(data_dir) = config.store_folder() else {
+        return Err(Failure::Configuration(anyhow::anyhow!("restore needs --data-dir and a durable store")));
+    };
+    let id = felix_ctrl::backup::restore(file, &data_dir).map_err(|error| Failure::Service(error.into()))?;
+    println!("Restored cluster {id} into {}.", data_dir.display());
+    println!(
+        "Repeat any deletions made since the backup. `felix cluster adopt` recovers newer streams and caches."
+    );
+    Ok(())
+}
+
 fn run(arguments: Arguments) -> Result<(), Failure> {
     let configuration = |error| Failure::Configuration(error);
     let environment = std::env::vars_os()
@@ -72,6 +89,9 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         }
         print!("{}", loaded.print(origin));
         return Ok(());
+    }
+    if let Some(Command::Restore { file }) = &arguments.command {
+        return restore(file, &loaded.config);
     }
     let _flushed_at_the_end = start_logs(&loaded.config).map_err(configuration)?;
     for warning in &loaded.warnings {
