@@ -9,6 +9,7 @@
 
 mod buffer;
 mod carry;
+mod descriptors;
 mod error;
 mod files;
 mod op;
@@ -20,6 +21,7 @@ mod volume;
 mod watch;
 
 pub use buffer::{AlignedBuf, BLOCK_BYTES, BufPool, PoolEmpty, ReadBuf, ReadRoom, SharedBuf};
+pub use descriptors::raise_descriptor_limit;
 pub use error::DiskError;
 pub use files::{Files, FilesSettings};
 pub use op::{Done, Entry, EntryKind, FileId, LockKind, Op, OpenFlags, OpenMode, Outcome, Space, Token};

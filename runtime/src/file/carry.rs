@@ -134,7 +134,7 @@ pub(super) fn by_name(root: &Path, op: Op) -> Option<Job> {
     })
 }
 
-fn open(path: &Path, flags: OpenFlags) -> Result<(File, u64), DiskError> {
+pub(super) fn open(path: &Path, flags: OpenFlags) -> Result<(File, u64), DiskError> {
     let (file, len) = open_by_name(path, flags).map_err(|error| DiskError::from_io(&error))?;
     if flags.mode == OpenMode::Directory {
         return Ok((file, 0));

@@ -4,6 +4,8 @@
 //! nothing here blocks the core but opening volumes and [`Files::close`].
 //! Not here: writes, reads and syncs under way (`ring`), what threads do for it (`threads`, `carry`).
 
+mod parking;
+
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::fs::File;
@@ -15,6 +17,7 @@ use std::sync::Arc;
 use foldhash::fast::FixedState;
 
 use super::carry::{self, Answer};
+use super::descriptors::{Descriptors, Origin};
 use super::ring::{Answering, Finished, Ring, Work};
 use super::threads::Threads;
 use super::volume::{Volume, VolumeError};
@@ -25,6 +28,7 @@ use super::{
 use crate::clock::{Clock, Tick};
 use crate::executor::CoreIo;
 use crate::waker::CoreWaker;
+use parking::{Opened, Waiter};
 
 /// How often an operation is tried that was done in part, or not at all for no reason of its own.
 const TRIES: u32 = 3;
@@ -48,7 +52,14 @@ impl Default for FilesSettings {
 }
 
 struct Handle {
-    file: Arc<File>,
+    /// None while the file is parked.
+    file: Option<Arc<File>>,
+    /// Present if the file may be parked.
+    origin: Option<Origin>,
+    /// Used since the last search for a file to park.
+    used: bool,
+    /// Operations that wait for the file to be reopened.
+    deferred: Vec<(Token, Op)>,
     flags: OpenFlags,
     /// Operations in flight on it.
     busy: u32,
@@ -75,6 +86,8 @@ enum Says {
     Answer(Result<Answer, DiskError>),
     /// Somebody else holds the lock.
     Held(LockTry),
+    Locked(LockKind),
+    Opened(Opened),
 }
 
 struct LockTry {
@@ -95,6 +108,8 @@ pub struct Files {
     ready: VecDeque<Done>,
     volumes: Vec<Volume>,
     handles: HashMap<FileId, Handle, FixedState>,
+    descriptors: Descriptors,
+    waiters: VecDeque<(Token, Waiter)>,
     files: u64,
     in_flight: usize,
     #[cfg(debug_assertions)]
@@ -121,6 +136,8 @@ impl Files {
             ready: VecDeque::new(),
             volumes: Vec::new(),
             handles: HashMap::default(),
+            descriptors: Descriptors::new("", usize::MAX),
+            waiters: VecDeque::new(),
             files: 0,
             in_flight: 0,
             #[cfg(debug_assertions)]
@@ -165,12 +182,16 @@ impl Files {
                 self.ring.wait();
             } else if let Some(reply) = self.threads.wait() {
                 self.take_reply(reply);
+                self.serve_waiters();
             }
         }
     }
 
     /// An answer that is there at once.
     fn answer_now(&mut self, token: Token, result: Result<Outcome, DiskError>) {
+        if matches!(result, Err(DiskError::TooManyFiles)) {
+            self.relieve_shortage();
+        }
         self.ready.push_back(Done { token, result });
     }
 
@@ -183,22 +204,25 @@ impl Files {
         }
     }
 
-    /// Starts an operation on an open file.
-    fn start_on_file(&mut self, token: Token, id: FileId, op: Op) -> Result<(), DiskError> {
-        let handle = self.handles.get_mut(&id).filter(|handle| handle.closing.is_none());
+    /// Starts an operation on an open file. A `resumed` one was accepted earlier and goes ahead of a pending close.
+    fn start_on_file(&mut self, token: Token, id: FileId, op: Op, resumed: bool) -> Result<(), DiskError> {
+        let handle = self.handles.get_mut(&id).filter(|handle| resumed || handle.closing.is_none());
         let handle = handle.ok_or(DiskError::StaleFile)?;
         allowed(&op, handle.flags.mode)?;
-        if let Op::Len { .. } = op {
-            let len = carry::len_of(&handle.file);
-            self.answer_now(token, len.map(Outcome::Len));
-            return Ok(());
-        }
         if matches!(op, Op::Close { .. }) {
             handle.closing = Some(token);
             self.close_if_idle(id);
             return Ok(());
         }
-        let file = handle.file.clone();
+        handle.used = true;
+        let Some(file) = handle.file.clone() else {
+            if handle.deferred.is_empty() {
+                self.waiters.push_back((token, Waiter::Reopen { id, since: self.clock.now() }));
+            }
+            handle.busy += 1;
+            handle.deferred.push((token, op));
+            return Ok(());
+        };
         let note = Note { token, file: id, tries: 1 };
         match op {
             Op::Write { at, data, .. } => {
@@ -216,6 +240,7 @@ impl Files {
                 handle.busy += 1;
                 self.ring.ask(note, Work::Read { file, at, into: room.into_memory() });
             }
+            Op::Len { .. } => self.answer_now(token, carry::len_of(&file).map(Outcome::Len)),
             Op::Sync { .. } => {
                 handle.busy += 1;
                 self.ring.ask(note, Work::Sync { file });
@@ -241,12 +266,20 @@ impl Files {
     fn lock(&mut self, token: Token, id: FileId, lock: LockTry) {
         self.help(token, Some(id), move || match carry::lock(&lock.file, lock.kind) {
             Err(DiskError::Locked) => Says::Held(lock),
-            result => Says::Answer(result),
+            Err(error) => Says::Answer(Err(error)),
+            Ok(_) => Says::Locked(lock.kind),
         });
     }
 
     fn start_on_volume(&mut self, token: Token, volume: VolumeId, op: Op) -> Result<(), DiskError> {
         let volume = self.volumes.get(usize::from(volume.0)).ok_or(DiskError::NoVolume)?;
+        if let Op::Open { path, flags } = &op
+            && self.descriptors.covers(path)
+        {
+            let path = volume.root().join(path.as_str());
+            self.waiters.push_back((token, Waiter::Open { path, flags: *flags }));
+            return Ok(());
+        }
         let job = carry::by_name(volume.root(), op).ok_or(DiskError::WrongMode)?;
         self.help(token, None, move || Says::Answer(job()));
         Ok(())
@@ -258,6 +291,7 @@ impl Files {
             return;
         }
         if let Some(Handle { file, closing: Some(token), .. }) = self.handles.remove(&id) {
+            self.descriptors.resident.remove(&id);
             // The last use of a file that has no name any more gives back its space, which takes a while.
             self.help(token, None, move || {
                 drop(file);
@@ -308,6 +342,13 @@ impl Files {
                 return self.lock(token, id, lock);
             }
             (Says::Held(_), _) => Err(DiskError::Locked),
+            (Says::Locked(kind), id) => {
+                if let Some(origin) = id.and_then(|id| self.handles.get_mut(&id)?.origin.as_mut()) {
+                    origin.lock = Some(kind);
+                }
+                Ok(Answer::Done)
+            }
+            (Says::Opened(opened), _) => return self.take_opened(token, opened),
             (Says::Answer(answer), _) => answer,
         };
         self.finished_on(file);
@@ -316,13 +357,18 @@ impl Files {
             Answer::Listed(entries) => Outcome::Listed(entries),
             Answer::Space(space) => Outcome::Space(space),
             Answer::Opened { file, flags, len } => {
-                self.files += 1;
-                let id = FileId(self.files);
-                self.handles.insert(id, Handle { file: Arc::new(file), flags, busy: 0, closing: None });
-                Outcome::Opened { file: id, len }
+                Outcome::Opened { file: self.add_handle(file, flags, None), len }
             }
         });
         self.answer_now(token, result);
+    }
+
+    fn add_handle(&mut self, file: File, flags: OpenFlags, origin: Option<Origin>) -> FileId {
+        self.files += 1;
+        let (id, file) = (FileId(self.files), Some(Arc::new(file)));
+        let handle = Handle { file, origin, used: true, deferred: Vec::new(), flags, busy: 0, closing: None };
+        self.handles.insert(id, handle);
+        id
     }
 
     /// Makes the next answer ready, if one is there.
@@ -335,6 +381,7 @@ impl Files {
             } else {
                 return;
             }
+            self.serve_waiters();
         }
     }
 }
@@ -355,7 +402,7 @@ impl Disk for Files {
             | Op::Sync { file }
             | Op::Presize { file, .. }
             | Op::SetLen { file, .. }
-            | Op::Len { file } => self.start_on_file(token, *file, op),
+            | Op::Len { file } => self.start_on_file(token, *file, op, false),
             Op::Rename { from, to } if from.volume() != to.volume() => {
                 Err(DiskError::Io { errno: libc::EXDEV })
             }
@@ -371,6 +418,7 @@ impl Disk for Files {
         if let Err(error) = started {
             self.answer_now(token, Err(error));
         }
+        self.serve_waiters();
         Ok(())
     }
 

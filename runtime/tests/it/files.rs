@@ -431,3 +431,45 @@ fn a_core_that_never_pauses_sees_completions_in_time() {
     // 0.5 ms on an idle machine; here the processors are shared with other tests.
     assert!(median < Duration::from_millis(5), "half of the writes took over {median:?}");
 }
+
+fn descriptors_below(dir: &Path) -> usize {
+    let targets = fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+    targets.filter(|target| target.starts_with(dir)).count()
+}
+
+#[test]
+fn many_open_files_share_a_few_descriptors() {
+    let dir = Dir::on_disk("parking");
+    let many = fs::canonicalize(&dir.0).unwrap().join("many");
+    fs::create_dir(&many).unwrap();
+    on_core(&dir, SETTINGS, |mut core| async move {
+        core.files.limit_descriptors("many", 3);
+        let mut files = Vec::new();
+        for name in 0..20 {
+            files.push(core.open(&format!("many/{name}"), plain(OpenMode::CreateNew)).await.0);
+        }
+        // All at once, so that operations queue for a descriptor, and a close queues behind them.
+        for (fill, &file) in (0..).zip(&files) {
+            core.start(0, Op::Write { file, at: 0, data: core.blocks(fill, 1) });
+            core.start(0, Op::Write { file, at: BLOCK, data: core.blocks(fill, 1) });
+        }
+        core.start(0, Op::Close { file: files.remove(0) });
+        for _ in 0..41 {
+            core.next().await.result.expect("it succeeds");
+        }
+        assert_eq!(fs::read(many.join("0")).unwrap().len(), 2 * BLOCK_BYTES);
+        core.ok(Op::Lock { file: files[0], kind: LockKind::Shared, wait: LONG }).await;
+        for (fill, &file) in (1..).zip(&files) {
+            assert_eq!(core.read(file, 0, 2 * BLOCK_BYTES).await, [fill; 2 * BLOCK_BYTES]);
+            assert!(descriptors_below(&many) <= 3);
+        }
+        core.ok(Op::Sync { file: files[0] }).await;
+        let other = fs::File::open(many.join("1")).unwrap();
+        assert!(other.try_lock().is_err(), "the lock returns with the descriptor");
+        // Another file under the same name is never written by mistake.
+        fs::rename(many.join("0"), many.join("2")).unwrap();
+        let write = Op::Write { file: files[1], at: 0, data: core.blocks(9, 1) };
+        assert_eq!(core.fails(write).await, DiskError::Missing);
+        (core, ())
+    });
+}
