@@ -103,18 +103,18 @@ impl Log {
         Ok(Claim { base, count, payload_bytes, len, segment: seq, epoch, kind })
     }
 
-    /// Appends the batch that skips the offsets recovery asked to skip, when there is a segment for it. False when it has to
-    /// wait.
+    /// Appends batches that skip the offsets recovery asked to skip; each covers fewer than 2^32. Returns false if the
+    /// rest has to wait for a segment.
     pub fn append_skip(&mut self) -> bool {
         let Some(next) = self.skip_to.take() else { return true };
-        let count = u32::try_from(next.0 - self.claimed.0).ok().and_then(NonZeroU32::new);
-        let Some(count) = count else { return true };
-        let Ok(claim) = self.claim(BatchKind::Skip, count, 0) else {
-            self.skip_to = Some(next);
-            return false;
-        };
-        let meta = AppendMeta { generation: Generation(0), timestamp_ms: 0, producer: None };
-        self.append(claim, meta, std::iter::empty());
+        while let Some(count) = NonZeroU32::new(u32::try_from(next.0 - self.claimed.0).unwrap_or(u32::MAX)) {
+            let Ok(claim) = self.claim(BatchKind::Skip, count, 0) else {
+                self.skip_to = Some(next);
+                return false;
+            };
+            let meta = AppendMeta { generation: Generation(0), timestamp_ms: 0, producer: None };
+            self.append(claim, meta, std::iter::empty());
+        }
         true
     }
 
