@@ -23,6 +23,7 @@ mod slots;
 mod space;
 mod spill;
 mod stop;
+mod sweep;
 mod tend;
 mod waits;
 mod write;
@@ -79,6 +80,8 @@ struct Shard {
     /// A ceiling is on its way.
     ceiling_asked: bool,
     flushing: bool,
+    /// A sealed segment is being truncated.
+    trimming: bool,
     /// A change that waits until nothing of the log is in flight.
     change: Option<changes::Change>,
     told_stopped: bool,
@@ -257,6 +260,7 @@ impl Engine {
             gathers: false,
             ceiling_asked: false,
             flushing: false,
+            trimming: false,
             change: None,
             told_stopped: false,
             kept: pool::Kept::None,
@@ -527,7 +531,7 @@ impl Engine {
             pool_bytes: self.pool.bytes() + kept().sum::<u64>(),
             reads: self.reads.under_way(),
             unanswered: self.waits.count(self.now),
-            commit_bytes: slots.slots as u64 * self.config.slot_bytes,
+            commit_bytes: (slots.slots - self.slots.missing.len()) as u64 * self.config.slot_bytes,
             ..slots
         }
     }
@@ -604,6 +608,7 @@ impl Engine {
             Ended::Page { read, log, page } => self.page_read(read, log, *page),
             Ended::CutFound { log, point } => self.cut_found(log, point),
             Ended::Space { free_bytes, made } => self.space_told(free_bytes, made),
+            Ended::Trimmed { log, seq, result } => self.trimmed(log, seq, result),
             Ended::PoolEmptied => self.pool_emptied(),
             Ended::FillBegun { result } => self.fill_begun(result, now),
             Ended::FillWritten { result } => self.fill_written(result, now),

@@ -10,6 +10,7 @@ mod cut;
 mod pieces;
 mod plan;
 mod segments;
+mod sizing;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub use segments::{HeadState, OpenSegment, Sealed};
 pub struct LogConfig {
     /// When an append counts as settled.
     pub policy: Fsync,
-    /// Size of the first segment in bytes; the following ones double.
+    /// Size of the first segment in bytes; later ones double as the log grows.
     pub segment_bytes_first: u64,
     /// Size of the largest segment in bytes, unless a batch needs more.
     pub segment_bytes_max: u64,
@@ -113,6 +114,7 @@ pub struct Log {
     /// What had to be skipped up to; until that is durable, marks say so.
     skip_floor: Offset,
     stop: Option<StopReason>,
+    activity: sizing::Activity,
 }
 
 /// A log as it stands after recovery: no segment is open.
@@ -204,6 +206,7 @@ impl Log {
             skip_to: (state.next > state.end && !planted::is(Defect::CeilingIgnored)).then_some(state.next),
             skip_floor: state.next,
             stop: None,
+            activity: sizing::Activity::default(),
         }
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod evidence;
 mod finish;
 mod look;
 pub(crate) mod picture;
+mod reclaim;
 mod replay;
 mod shard;
 pub(crate) mod slots;

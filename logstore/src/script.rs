@@ -267,6 +267,14 @@ impl Desk {
         self.ask(Op::Presize { file, len }).await.and_then(done)
     }
 
+    /// Cuts the file at `path` to `len` bytes, without a sync: a power loss may undo it.
+    pub async fn truncate(&self, path: DiskPath, len: u64) -> Result<(), DiskError> {
+        let (file, _) = self.open(path, OpenFlags::plain(OpenMode::Write)).await?;
+        let result = self.ask(Op::SetLen { file, len }).await.and_then(done);
+        self.close(file).await;
+        result
+    }
+
     pub async fn sync_dir(&self, dir: DiskPath) -> Result<(), DiskError> {
         let result = self.ask(Op::SyncDir { dir }).await.and_then(done);
         // One that is gone, with the log it was of, has nothing to store.

@@ -24,6 +24,13 @@ pub fn size_class(wanted: u64, need: u64, max: u64) -> u64 {
     size
 }
 
+/// The length to truncate a sealed segment to, if over a quarter of its file is unused. Fuller files keep their size
+/// class, so that they can be recycled.
+pub(crate) fn trimmed_len(end_byte: u64, file_bytes: u64) -> Option<u64> {
+    let len = end_byte.max(BLOCK).checked_next_multiple_of(BLOCK)?;
+    (len < file_bytes - file_bytes / 4).then_some(len)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -105,7 +105,8 @@ impl Engine {
     pub(super) fn tend_change(&mut self, log: LogId) {
         let Some(shard) = self.logs.get(&log) else { return };
         let Some(change) = shard.change else { return };
-        let quiet = shard.log.in_flight() == (0, 0) && !shard.making_segment && !shard.flushing;
+        let quiet =
+            shard.log.in_flight() == (0, 0) && !shard.making_segment && !shard.flushing && !shard.trimming;
         let stopped = shard.log.stopped().is_some();
         let settled = quiet && (shard.log.is_settled() || stopped);
         let durable = shard.log.durable_end() == shard.log.settled_end();
@@ -130,8 +131,8 @@ impl Engine {
         }
     }
 
-    /// The open slot holds bytes of a log that has to leave: it is closed early.
-    fn spill_log(&mut self, log: LogId) {
+    /// Closes the open slot early if it holds bytes of `log`.
+    pub(super) fn spill_log(&mut self, log: LogId) {
         let in_open = self.slots.open().is_some_and(|open| self.slots.all[open].logs.contains(&log));
         if in_open && self.round.is_none() {
             self.close_slot();
@@ -360,7 +361,7 @@ impl Engine {
         let closable: Vec<_> =
             with_files.into_iter().rev().take_while(idle).map(|sealed| sealed.seq).collect();
         // A cut under way may end in a segment that would be retired.
-        let kept = shard.change.is_some();
+        let kept = shard.change.is_some() || shard.trimming;
         // What a slot holds of a retired segment is not needed any more; only writes under way are waited for.
         let free = |sealed: &&Sealed| !self.spill_uses(log, sealed.seq) && !read(sealed);
         let retired = if kept { 0 } else { shard.log.retired().take_while(free).count() };

@@ -45,8 +45,8 @@ pub struct EngineConfig {
     pub reservations: Reservations,
     /// Segment files kept for their next use, or one per log where there are more logs.
     pub pool_files_max: usize,
-    /// Of these, so many are made in the background once a log is large enough for them, each `pool_fill_bytes` long and
-    /// written with zeros, as long as the volume stays 4 of them above `space_high_bytes`.
+    /// Of these, this many are zero-filled in the background while a large log is being written and the volume has room.
+    /// They match that log's segments, up to `pool_fill_bytes`.
     pub pool_fill: usize,
     pub pool_fill_bytes: u64,
     /// Sealed segments open for reading at once.

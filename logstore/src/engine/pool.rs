@@ -3,9 +3,11 @@
 //! Owns: the files of the pool, the one that is being filled, and what a log of full size keeps for its own next segment.
 //! Invariants: every block of a file of the pool was written before, so writing it again changes neither size nor extents;
 //! filling takes one small write at a time and leaves the disk to rounds and direct writes, but for a small share; a
-//! segment with readers is unlinked, not used again.
+//! segment with readers is unlinked, not used again; the pool holds at most [`POOL_BYTES_MAX`], and after a sweep no more
+//! than the logs being written can use.
 //! Not here: which segments are retired (`log`), when one is made (`tend`).
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
@@ -14,11 +16,15 @@ use felix_runtime::file::{DiskError, DiskPath, SharedBuf};
 use super::scripts::{self, Ended};
 use super::stop::Closing;
 use super::{Engine, LogId};
-use crate::log::Sealed;
+use crate::limits::SEGMENT_BYTES_MIN;
+use crate::log::{Log, Sealed};
 use crate::names;
 use crate::script::{Desk, Handles};
+use crate::segment::size_class;
 
-/// Segments from here on may be larger than asked for, if such a file was written before.
+/// Bytes in the pool of one engine.
+const POOL_BYTES_MAX: u64 = 1 << 30;
+/// From this size on, a segment is worth filling ahead.
 const LARGE_BYTES: u64 = 1 << 20;
 /// Bytes of one write of a fill.
 const FILL_BYTES: u64 = 256 << 10;
@@ -37,17 +43,33 @@ pub(super) struct Pool {
     emptying: bool,
     /// They are removed.
     emptied: bool,
-    /// A log was large enough for the files that a fill makes: before that nothing is filled.
-    wanted: bool,
+    demand: Demand,
     fill: Option<Fill>,
     /// Files that are filled and being synced.
     filled: usize,
     not_before: Option<Tick>,
 }
 
+/// What the logs that are being written can use from the pool.
+#[derive(Debug, Default)]
+pub(super) struct Demand {
+    total_bytes: u64,
+    /// The largest segment that any of them wants next.
+    segment_bytes: u64,
+}
+
+impl Demand {
+    pub fn add(&mut self, log: &Log) {
+        let segment_bytes = log.ideal_segment_bytes();
+        self.total_bytes += log.demand_bytes().max(2 * segment_bytes);
+        self.segment_bytes = self.segment_bytes.max(segment_bytes);
+    }
+}
+
 /// A file that is being filled.
 #[derive(Debug)]
 struct Fill {
+    size_bytes: u64,
     path: DiskPath,
     files: Option<Handles>,
     /// Up to here it is written.
@@ -101,19 +123,10 @@ impl Pool {
         self.files.iter().map(|(size, _)| size).sum()
     }
 
-    /// A file of that size; for a large one also a larger one, up to `max` bytes, or the largest of at least half the size.
-    /// Gives its size too.
-    pub fn take(&mut self, size_bytes: u64, need: u64, max: u64) -> Option<(u64, DiskPath)> {
-        let large = size_bytes >= LARGE_BYTES;
-        let most = if large { max.max(size_bytes) } else { size_bytes };
-        let files = || self.files.iter().enumerate().map(|(at, (size, _))| (at, *size));
-        let fits =
-            files().filter(|(_, size)| (size_bytes..=most).contains(size)).min_by_key(|(_, size)| *size);
-        let half = || {
-            let above = (size_bytes / 2).max(need).max(LARGE_BYTES);
-            files().filter(|(_, size)| large && *size >= above).max_by_key(|(_, size)| *size)
-        };
-        let (at, _) = fits.or_else(half)?;
+    /// Takes the largest file with one of these sizes.
+    fn take(&mut self, sizes: &RangeInclusive<u64>) -> Option<(u64, DiskPath)> {
+        let fitting = self.files.iter().enumerate().filter(|(_, (size, _))| sizes.contains(size));
+        let (at, _) = fitting.max_by_key(|(_, (size, _))| *size)?;
         Some(self.files.swap_remove(at))
     }
 
@@ -141,27 +154,55 @@ impl Pool {
 }
 
 impl Engine {
-    /// A segment file for a log that wants one of `size_bytes` and has at once `need` to write.
-    pub(super) fn take_pooled(&mut self, size_bytes: u64, need: usize, max: u64) -> Option<(u64, DiskPath)> {
-        self.pool.wanted |= size_bytes >= LARGE_BYTES.min(self.config.pool_fill_bytes);
-        // A head, and the padding before and behind a batch.
-        let need = need as u64 + 4 * crate::limits::BLOCK;
-        self.pool.take(size_bytes, need, max)
+    /// A recycled file, with its size, for a log that wants a segment of `size_bytes` and has a batch of `need` bytes waiting.
+    pub(super) fn take_recycled(
+        &mut self,
+        log: LogId,
+        size_bytes: u64,
+        need: usize,
+    ) -> Option<(u64, DiskPath)> {
+        let sizes = self.usable_sizes(size_bytes, need);
+        let shard = self.logs.get_mut(&log)?;
+        let demand = &mut self.pool.demand;
+        demand.segment_bytes = demand.segment_bytes.max(shard.log.ideal_segment_bytes());
+        match shard.kept.take() {
+            Some((size, path)) if sizes.contains(&size) => return Some((size, path)),
+            Some((_, path)) => self.tidy(path),
+            None => {}
+        }
+        self.pool.take(&sizes)
     }
 
-    /// The file that a log keeps for its next segment, if that is to have `size_bytes`, or up to `max`. One of another size is
-    /// of no use any more.
-    pub(super) fn take_kept(&mut self, log: LogId, size_bytes: u64, max: u64) -> Option<(u64, DiskPath)> {
-        let (kept_bytes, path) = self.logs.get_mut(&log)?.kept.take()?;
-        if (size_bytes..=max.max(size_bytes)).contains(&kept_bytes) {
-            return Some((kept_bytes, path));
+    /// The file sizes that can serve as a segment of `size_bytes`. Never larger, which would break the log's budget.
+    fn usable_sizes(&self, size_bytes: u64, need: usize) -> RangeInclusive<u64> {
+        let smallest = self.config.pool_fill_bytes.max(size_class(0, need as u64, size_bytes));
+        smallest.min(size_bytes)..=size_bytes
+    }
+
+    /// Removes the files that exceed `demand`.
+    pub(super) fn fit_pool(&mut self, demand: Demand) {
+        if self.pool.fill.as_ref().is_some_and(|fill| fill.size_bytes > demand.segment_bytes) {
+            self.drop_fill();
         }
-        self.tidy(path);
-        None
+        let limit = demand.total_bytes;
+        self.pool.demand = demand;
+        self.shrink_pool(limit);
+    }
+
+    /// Removes files until at most `limit` bytes are left: first those too large for any log, then the smallest.
+    fn shrink_pool(&mut self, limit: u64) {
+        let (mut bytes, largest) = (self.pool.bytes(), self.pool.demand.segment_bytes);
+        self.pool.files.sort_by_key(|(size, _)| (*size > largest, std::cmp::Reverse(*size)));
+        while bytes > limit
+            && let Some((size, path)) = self.pool.files.pop()
+        {
+            bytes -= size;
+            self.tidy(path);
+        }
     }
 
     /// Removes a file without making that durable: when it is found again it is removed again.
-    fn tidy(&mut self, path: DiskPath) {
+    pub(super) fn tidy(&mut self, path: DiskPath) {
         let desk = self.desk.clone();
         self.scripts.start(async move {
             let _ = desk.unlink(path).await;
@@ -182,8 +223,10 @@ impl Engine {
     pub(super) fn retire(&mut self, log: LogId, sealed: &Sealed) {
         let Some(shard) = self.logs.get(&log) else { return };
         // One that still grows has no use for what it leaves behind.
-        let grown = sealed.size_bytes >= shard.log.config().segment_bytes_max;
-        let keeps = grown && matches!(shard.kept, Kept::None) && shard.log.open().next().is_some();
+        let keeps = matches!(shard.kept, Kept::None)
+            && shard.log.open().next().is_some()
+            && self.usable_sizes(shard.log.ideal_segment_bytes(), 0).contains(&sealed.size_bytes)
+            && !shard.log.is_over_budget(sealed.size_bytes);
         self.counts.retired += 1;
         self.counts.retired_bytes += sealed.size_bytes;
         let from = names::segment(self.config.volume, shard.log.key(), sealed.seq);
@@ -196,7 +239,8 @@ impl Engine {
         // full others want the space more.
         // Logs that are written evenly come to their next segments at the same time, and retire one each.
         let most = self.config.pool_files_max.max(self.logs.len());
-        let useful = !read && self.is_roomy();
+        let whole = sealed.size_bytes >= SEGMENT_BYTES_MIN && sealed.size_bytes.is_power_of_two();
+        let useful = whole && !read && self.is_roomy();
         let keeps = useful && keeps;
         let full = self.pool.files.len() + self.pool.coming >= most;
         let replaces = useful && !keeps && full;
@@ -242,6 +286,9 @@ impl Engine {
         self.pool.coming -= 1;
         if result.is_ok() {
             self.pool.files.push((size_bytes, path));
+            self.shrink_pool(POOL_BYTES_MAX);
+        } else {
+            self.tidy(path);
         }
         self.ask_again();
     }
@@ -260,12 +307,12 @@ impl Engine {
             return;
         }
         let busy = self.round.is_some() || !self.directs.is_empty();
-        let bytes = self.config.pool_fill_bytes;
         match &mut self.pool.fill {
             None => self.begin_fill(now),
             Some(fill) if fill.busy || (busy && now < fill.next) => {}
             Some(fill) => {
                 fill.next = now + FILL_EVERY;
+                let bytes = fill.size_bytes;
                 let Some(files) = fill.files else { return };
                 if fill.at >= bytes {
                     self.end_fill();
@@ -295,10 +342,13 @@ impl Engine {
 
     fn begin_fill(&mut self, now: Tick) {
         let (config, pool) = (&self.config, &self.pool);
-        let bytes = config.pool_fill_bytes;
+        let bytes = config.pool_fill_bytes.min(pool.demand.segment_bytes);
+        if bytes < LARGE_BYTES.min(config.pool_fill_bytes) {
+            return;
+        }
         let there = pool.files.iter().filter(|(size, _)| *size >= bytes).count();
         let early = pool.not_before.is_some_and(|at| now < at);
-        if !pool.wanted || early || there + pool.filled >= config.pool_fill || !self.is_roomy() {
+        if early || there + pool.filled >= config.pool_fill || !self.is_roomy() {
             return;
         }
         // What is filled ahead must not be what makes the volume full.
@@ -309,16 +359,23 @@ impl Engine {
         self.pool.coming += 1;
         let path = self.next_pooled();
         let desk = self.desk.clone();
-        self.pool.fill =
-            Some(Fill { path: path.clone(), files: None, at: 0, busy: true, next: now, zeros: None });
+        self.pool.fill = Some(Fill {
+            size_bytes: bytes,
+            path: path.clone(),
+            files: None,
+            at: 0,
+            busy: true,
+            next: now,
+            zeros: None,
+        });
         self.scripts
             .start(async move { Ended::FillBegun { result: scripts::begin_fill(&desk, path, bytes).await } });
     }
 
     pub(super) fn fill_begun(&mut self, result: Result<Handles, DiskError>, now: Tick) {
-        self.space.settle(self.config.pool_fill_bytes);
-        if let (Some(fill), Ok(files)) = (&mut self.pool.fill, &result) {
-            fill.files = Some(*files);
+        if let Some(fill) = &mut self.pool.fill {
+            self.space.settle(fill.size_bytes);
+            fill.files = result.ok();
         }
         self.fill_written(result.map(|_| ()), now);
     }
@@ -335,8 +392,8 @@ impl Engine {
     }
 
     fn end_fill(&mut self) {
-        let Some(Fill { path, files: Some(files), .. }) = self.pool.fill.take() else { return };
-        let (desk, size_bytes) = (self.desk.clone(), self.config.pool_fill_bytes);
+        let Some(Fill { size_bytes, path, files: Some(files), .. }) = self.pool.fill.take() else { return };
+        let desk = self.desk.clone();
         self.pool.filled += 1;
         self.scripts.start(async move {
             let result = desk.sync(files.plain).await;

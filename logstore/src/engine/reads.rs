@@ -173,7 +173,11 @@ impl Engine {
                     PageError::Damaged { from, next, byte, fault } => {
                         ReadError::Damaged { from, next, segment, byte, fault }
                     }
-                    PageError::Disk(error) => ReadError::Disk { segment, error },
+                    PageError::Disk(error) => match self.log(log) {
+                        // Retention removed the file before the read could open it.
+                        Some(log) if log.is_retired(segment) => ReadError::TooOld { start: log.start() },
+                        _ => ReadError::Disk { segment, error },
+                    },
                 };
                 Event::ReadFailed { read, log, error }
             }

@@ -99,6 +99,11 @@ pub(super) enum Ended {
         /// What had been made when it was asked.
         made: u64,
     },
+    Trimmed {
+        log: LogId,
+        seq: SegmentSeq,
+        result: Result<u64, DiskError>,
+    },
     PoolEmptied,
     FillBegun {
         result: Result<Handles, DiskError>,
@@ -146,10 +151,19 @@ pub(super) async fn make_log(desk: &Desk, dir: DiskPath) -> Result<(), DiskError
     synced
 }
 
+/// Opens a new or recycled file for writing. An open that fails halfway, for lack of descriptors say, leaves no file.
+async fn open_or_remove(desk: &Desk, path: &DiskPath, mode: OpenMode) -> Result<Handles, DiskError> {
+    let opened = desk.open_writer(path.clone(), mode).await;
+    if opened.is_err_and(|error| error != DiskError::Exists) {
+        let _ = desk.unlink(path.clone()).await;
+    }
+    opened
+}
+
 /// Makes the file of a slot.
 pub(super) async fn make_slot(desk: &Desk, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
     let since = desk.before_name();
-    let files = desk.open_writer(path.clone(), OpenMode::CreateNew).await?;
+    let files = open_or_remove(desk, &path, OpenMode::CreateNew).await?;
     let ready = async {
         desk.presize(files.plain, bytes).await?;
         desk.sync(files.plain).await?;
@@ -179,7 +193,7 @@ pub(super) async fn make_segment(
         None => false,
     };
     let mode = if recycled { OpenMode::Write } else { OpenMode::CreateNew };
-    let files = desk.open_writer(path.clone(), mode).await?;
+    let files = open_or_remove(desk, &path, mode).await?;
     let ready = async {
         if !recycled {
             desk.presize(files.plain, bytes).await?;
@@ -254,7 +268,7 @@ pub(super) async fn pool_segment(desk: &Desk, from: DiskPath, to: DiskPath) -> R
 
 /// Makes a file for the pool, to be filled.
 pub(super) async fn begin_fill(desk: &Desk, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
-    let files = desk.open_writer(path.clone(), OpenMode::CreateNew).await?;
+    let files = open_or_remove(desk, &path, OpenMode::CreateNew).await?;
     if let Err(error) = desk.presize(files.plain, bytes).await {
         desk.close_both(files).await;
         let _ = desk.unlink(path).await;

@@ -17,6 +17,9 @@ use crate::id::{RoundNumber, SegmentSeq};
 use crate::names;
 use crate::script::Handles;
 
+/// Failed slots are replaced until an engine has this many files, so that a failing disk is not filled with them.
+const SLOT_FILES_MAX: usize = 32;
+
 /// How far a slot is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotState {
@@ -356,8 +359,12 @@ impl Engine {
             Ended::Tidied
         });
         self.slots.closed.retain(|closed| *closed != index);
-        self.space.take(self.config.slot_bytes);
-        self.make_slot();
+        if self.slots.all.len() < SLOT_FILES_MAX.max(2 * self.config.slots) {
+            self.space.take(self.config.slot_bytes);
+            self.make_slot();
+        } else {
+            self.stand_slot();
+        }
     }
 
     /// Frees slots whose bytes are all in segments, once a later slot has said where every log stands.

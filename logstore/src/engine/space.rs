@@ -4,6 +4,8 @@
 //! making, so claims are refused before the disk is full; what was claimed has its space already.
 //! Not here: making files (`tend`, `slots`), the pool (`pool`).
 
+use std::time::Duration;
+
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{DiskError, Op, Outcome};
 
@@ -11,6 +13,9 @@ use super::reserve::Reservations;
 use super::scripts::Ended;
 use super::{Engine, Event, LogId};
 use crate::segment::size_class;
+
+/// How long the engine reports itself unwritable after it failed to create a file. Longer than the pause between retries.
+const UNWRITABLE_FOR: Duration = Duration::from_secs(5);
 
 /// What is known of the volume.
 #[derive(Debug)]
@@ -22,6 +27,8 @@ pub(super) struct Space {
     waiting: bool,
     /// The pool was emptied before the volume was asked.
     without_pool: bool,
+    /// When creating a log or a segment last failed.
+    pub create_failed: Option<Tick>,
 }
 
 /// What the volume said last.
@@ -48,7 +55,14 @@ pub(super) enum SegmentSpace {
 
 impl Space {
     pub fn new(reservations: Reservations) -> Space {
-        Space { reservations, free: Free::Unasked, asking: false, waiting: false, without_pool: false }
+        Space {
+            reservations,
+            free: Free::Unasked,
+            asking: false,
+            waiting: false,
+            without_pool: false,
+            create_failed: None,
+        }
     }
 
     /// Whether logs wait for the next answer.
@@ -93,6 +107,18 @@ impl Space {
 }
 
 impl Engine {
+    /// Whether writes are refused because the volume is below its low-space mark.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        !self.space_ok
+    }
+
+    /// Whether logs can grow: the volume has space, and creating a file has not failed in the last few seconds.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        self.has_space() && self.space.create_failed.is_none_or(|at| self.now >= at + UNWRITABLE_FOR)
+    }
+
     pub(super) fn tend_timers(&mut self, now: Tick) {
         self.tend_flush_timer(now);
         if now < self.next_space || self.space.asking {
@@ -113,6 +139,7 @@ impl Engine {
         });
         let old: Vec<LogId> = self.logs.keys().copied().collect();
         self.due.extend(old);
+        self.sweep();
     }
 
     pub(super) fn space_told(&mut self, free_bytes: Result<u64, DiskError>, made: u64) {

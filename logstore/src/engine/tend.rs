@@ -79,19 +79,14 @@ impl Engine {
         }
         let need = shard.need_bytes;
         let frees = std::mem::take(&mut shard.frees);
-        if let Some(spare) = shard.log.drop_spare(need) {
-            let path = names::segment(self.config.volume, shard.log.key(), spare.seq);
-            let desk = self.desk.clone();
-            self.scripts.start(async move {
-                desk.close_both(spare.files).await;
-                let _ = desk.unlink(path).await;
-                Ended::Tidied
-            });
-        }
-        let Some(size_bytes) = shard.log.wants_segment(need) else { return };
         let most = shard.log.config().segment_bytes_max;
-        let kept = self.take_kept(log, size_bytes, most);
-        let (size_bytes, pooled) = match kept.or_else(|| self.take_pooled(size_bytes, need, most)) {
+        let spare = shard.log.drop_spare(need);
+        let wanted = shard.log.wants_segment(need);
+        if let Some(spare) = spare {
+            self.remove_spare(log, &spare);
+        }
+        let Some(size_bytes) = wanted else { return };
+        let (size_bytes, pooled) = match self.take_recycled(log, size_bytes, need) {
             Some((size_bytes, path)) => (size_bytes, Some(path)),
             None => match self.space_for_segment(size_bytes, need, most, frees) {
                 SegmentSpace::Taken(size_bytes) => (size_bytes, None),
@@ -135,6 +130,7 @@ impl Engine {
             Err(error) => {
                 // Nothing was promised: the next try has another number, when space is asked about again.
                 self.starve(log);
+                self.space.create_failed = Some(self.now);
                 self.trouble("making a segment", error);
             }
         }
@@ -154,6 +150,7 @@ impl Engine {
                 if let Some(shard) = self.logs.remove(&log) {
                     self.by_key.remove(&shard.log.key());
                 }
+                self.space.create_failed = Some(self.now);
                 self.events.push_back(Event::CreateFailed { log, error });
             }
         }

@@ -148,7 +148,11 @@ impl Shard<'_> {
             self.refused |= link.end.is_none();
         }
         self.damaged |= segment.row.damage > 0;
-        if len < head.size_bytes {
+        // Sealed segments are truncated to their contents.
+        let end_byte =
+            link.end.map(|end| end.byte).or((segment.row.damage == 0).then_some(segment.row.end_byte));
+        let trimmed = end_byte.and_then(|byte| byte.checked_next_multiple_of(BLOCK)) == Some(len);
+        if len < head.size_bytes && !trimmed {
             let cut = self.finding(head.seq, len, What::Cut { len, due: head.size_bytes });
             // A power loss may take length that nothing was written to.
             if segment.row.damage > 0 { sink.damage(cut) } else { sink.note(cut) }

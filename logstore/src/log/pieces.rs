@@ -187,6 +187,7 @@ impl Log {
             front.newest_ms = front.newest_ms.max(pending.newest_ms);
             batches.push(batch);
         }
+        self.activity.current_bytes += len as u64;
         front.pending_bytes -= len as u64;
         front.pending_batches -= count as u64;
         front.last_byte = byte;

@@ -3,6 +3,8 @@
 //! when all of its bytes are durable, and only then the head of the next may be written, which says where it ended.
 //! Not here: making files.
 
+use std::time::Duration;
+
 use felix_wire::id::Offset;
 
 use super::{Log, Point, SealedState};
@@ -12,8 +14,10 @@ use crate::limits::{BLOCK, CEILING_STEP, PIECE_BYTES_MAX};
 use crate::script::Handles;
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::index::Index;
-use crate::segment::size_class;
 use felix_runtime::clock::Tick;
+
+/// Nearly empty segments that a log with an age limit holds at most. Each takes two blocks or more.
+const TINY_SEGMENTS_MAX: u64 = 64;
 
 /// How far the head of an open segment is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +61,11 @@ impl OpenSegment {
         let bytes = self.pending_bytes + len as u64;
         let pieces = (2 * bytes / PIECE_BYTES_MAX as u64 + 1).min(self.pending_batches + 1);
         self.at + bytes + (pieces + 1) * BLOCK <= self.size_bytes
+    }
+
+    /// Bytes written or reserved, including the header.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.at + self.pending_bytes
     }
 
     pub(super) fn forget_pending(&mut self) {
@@ -118,6 +127,12 @@ impl Log {
         self.sealed_at(seq).is_some() || self.open.iter().any(|open| open.seq == seq)
     }
 
+    /// Whether a segment is older than all that the log still has.
+    pub(crate) fn is_retired(&self, seq: SegmentSeq) -> bool {
+        let first = self.sealed.front().map(|sealed| sealed.seq).or(self.open.front().map(|open| open.seq));
+        first.is_some_and(|first| seq < first)
+    }
+
     fn sealed_at(&self, seq: SegmentSeq) -> Option<usize> {
         self.sealed.binary_search_by_key(&seq, |sealed| sealed.seq).ok()
     }
@@ -153,30 +168,6 @@ impl Log {
         segment.pending_bytes += len as u64;
         segment.pending_batches += 1;
         Some(segment)
-    }
-
-    /// Whether a further segment should be made ready, and how large, when a batch of `need` bytes is to come (0 if none is
-    /// known). One is kept ahead of the one that takes claims once that is half full.
-    #[must_use]
-    pub fn wants_segment(&self, need: usize) -> Option<u64> {
-        if self.stop.is_some() {
-            return None;
-        }
-        let larger =
-            self.open.back().map(|open| open.size_bytes).or(self.sealed.back().map(|last| last.size_bytes));
-        let first = self.config.segment_bytes_first;
-        let wanted = larger.filter(|_| !self.wants_successor()).map_or(first, |size| size * 2);
-        let size = size_class(wanted, need as u64, self.config.segment_bytes_max);
-        let taking = self.open.iter().filter(|open| !open.full);
-        match (taking.clone().next(), taking.count()) {
-            (None, _) => Some(size),
-            (Some(only), 1) => {
-                let half = only.at + only.pending_bytes > only.size_bytes / 2;
-                (half || (need > 0 && !only.fits(need))).then_some(size)
-            }
-            // A spare that is too small for a large batch is replaced by `drop_spare`.
-            _ => None,
-        }
     }
 
     /// Everything has expired, and only a newer segment lets go of the last one.
@@ -233,11 +224,14 @@ impl Log {
         }
     }
 
-    /// Whether the first open segment has been filled since before `now - after`.
+    /// Whether the segment that takes claims got its first batch at least `after` ago. A nearly empty segment may wait
+    /// longer, up to a small part of the age limit.
     #[must_use]
-    pub fn is_old(&self, now: Tick, after: std::time::Duration) -> bool {
-        let front = self.open.iter().find(|open| !open.full);
-        front.and_then(|open| open.first_append).is_some_and(|first| now.saturating_since(first) >= after)
+    pub fn is_old(&self, now: Tick, after: Duration) -> bool {
+        let Some(open) = self.open.iter().find(|open| !open.full) else { return false };
+        let age_ms = self.config.retention.age_ms.filter(|_| open.at < 3 * BLOCK).unwrap_or(0);
+        let after = after.max(Duration::from_millis(age_ms / TINY_SEGMENTS_MAX));
+        open.first_append.is_some_and(|first| now.saturating_since(first) >= after)
     }
 
     /// Whether the first open segment is over, but not durable to its end: a flush is needed before it can be sealed.
@@ -247,8 +241,10 @@ impl Log {
     }
 
     fn front_is_over(&self) -> bool {
-        let over = self.open.front().is_some_and(|open| open.full && open.pending_batches == 0);
-        over && self.in_flight.is_empty() && self.stop.is_none()
+        // Even an empty segment needs its header: the next one names it, and recovery follows that link.
+        let over =
+            |open: &OpenSegment| open.full && open.pending_batches == 0 && open.state == HeadState::Durable;
+        self.open.front().is_some_and(over) && self.in_flight.is_empty() && self.stop.is_none()
     }
 
     /// Seals the first open segment if it is over and durable. Its files stay open until its bytes are spilled.

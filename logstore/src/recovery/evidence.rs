@@ -147,7 +147,7 @@ impl Evidence {
     }
 }
 
-fn keys_of(round: &RoundRead) -> impl Iterator<Item = ShardKey> + '_ {
+pub(super) fn keys_of(round: &RoundRead) -> impl Iterator<Item = ShardKey> + '_ {
     let marks = round.round.marks.iter().map(|mark| mark.key);
     let prior = round.round.prior.iter().map(|prior| prior.key);
     marks.chain(prior).chain(round.round.pieces.iter().map(|piece| piece.key))

@@ -4,7 +4,7 @@
 //! held from the first operation on.
 //! Not here: the steps themselves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use felix_runtime::file::{DiskError, DiskPath, Entry, EntryKind, FileId, LockKind, OpenFlags, OpenMode};
@@ -12,6 +12,7 @@ use felix_wire::id::CoreId;
 use futures::StreamExt;
 
 use super::evidence::{Evidence, Known};
+use super::reclaim;
 use super::shard::{self, Found, Setting};
 use super::slots::{SlotRead, read_slot};
 use super::{Recovered, RecoveryConfig, RecoveryError, Refusal, Refused};
@@ -78,12 +79,13 @@ pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recov
         written => written?,
     }
     remove_deleted(desk, &config, &evidence, &keys).await?;
-    remove_slots(desk, &config, old, &refused).await?;
+    remove_slots(desk, &config, old, &reclaim::slots_to_keep(&slots, &refused)).await?;
     remove_pool(desk, &config).await?;
     remove_leftovers(desk, &found).await;
     let torn =
         found.iter().filter(|found| found.torn).map(|found| (found.state.key, found.state.end)).collect();
-    let logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
+    let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
+    reclaim::trim_segments(desk, config.volume, &mut logs).await;
     Ok(Recovered { run, lock, logs, refused, torn })
 }
 
@@ -320,16 +322,16 @@ async fn remove_deleted(
     Ok(())
 }
 
-/// Removes the slots before this recovery's. When a log is refused, all stay: what they hold of it may be wanted.
+/// Removes the slots before this recovery's, except those in `keep`.
 async fn remove_slots(
     desk: &Desk,
     config: &RecoveryConfig,
     old: Vec<(FileId, DiskPath)>,
-    refused: &[Refused],
+    keep: &BTreeSet<DiskPath>,
 ) -> Result<(), RecoveryError> {
     for (file, path) in old {
         desk.close(file).await;
-        if refused.is_empty() {
+        if !keep.contains(&path) {
             desk.unlink(path.clone()).await.map_err(at(&path))?;
         }
     }

@@ -4,6 +4,7 @@
 //! Not here: what slots say (`evidence`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,11 +56,14 @@ pub(super) struct Found {
 struct Shard<'a> {
     setting: &'a Setting,
     picture: Picture<'a>,
+    /// File lengths. A sealed segment may be shorter than its header says.
+    lengths: BTreeMap<SegmentSeq, u64>,
 }
 
 /// Recovers one log.
 pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> Result<Found, Refused> {
-    let mut shard = Shard { setting, picture: Picture::new(setting.volume, key, known) };
+    let mut shard =
+        Shard { setting, picture: Picture::new(setting.volume, key, known), lengths: BTreeMap::new() };
     shard.read_heads().await?;
     let mut lost = Vec::new();
     let chain = shard.picture.chain(&mut lost);
@@ -95,11 +99,12 @@ impl Shard<'_> {
             .map(|seq| {
                 let (path, disk) = (self.picture.path(seq), self.disk(seq));
                 async move {
-                    let (file, _) = desk.open(path, OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
+                    let (file, len) =
+                        desk.open(path, OpenFlags::plain(OpenMode::Read)).await.map_err(&disk)?;
                     let sound = |block: &[u8]| SegmentHead::decode(block).is_ok();
                     let block = read_checked(desk, file, (0, BLOCK as usize), sound).await;
                     desk.close(file).await;
-                    Ok((seq, block.map_err(&disk)?))
+                    Ok((seq, len, block.map_err(&disk)?))
                 }
             })
             .buffered(HEADS_AT_ONCE);
@@ -108,7 +113,8 @@ impl Shard<'_> {
             heads.push(read?);
         }
         drop(blocks);
-        for (seq, block) in heads {
+        for (seq, len, block) in heads {
+            self.lengths.insert(seq, len);
             self.picture.add(seq, &block);
         }
         Ok(())
@@ -242,8 +248,13 @@ impl Shard<'_> {
         let segments: Vec<SealedState> = chain
             .iter()
             .filter_map(|link| {
-                let (epoch, base, size_bytes) = (link.head.epoch, link.head.base, link.head.size_bytes);
-                Some(SealedState { epoch, base, end: link.end?, size_bytes })
+                let (head, end) = (link.head, link.end?);
+                // Replaying pieces may have extended the file since its length was read.
+                let size_bytes = self
+                    .lengths
+                    .get(&head.seq)
+                    .map_or(head.size_bytes, |len| end.byte.div_ceil(BLOCK).saturating_mul(BLOCK).max(*len));
+                Some(SealedState { epoch: head.epoch, base: head.base, end, size_bytes })
             })
             .collect();
         let end =

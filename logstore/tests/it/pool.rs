@@ -28,6 +28,12 @@ fn create(world: &mut World, name: u128) -> LogId {
     log
 }
 
+/// Gives the log full-size segments from its next one on. Files filled ahead have the same size.
+fn make_large(world: &mut World, log: LogId) {
+    world.engine.configure(log, LogConfig { segment_bytes_first: FILE_BYTES, ..large() });
+    grow(world, log, FILE_BYTES);
+}
+
 /// Writes until the log has a segment of at least `bytes`.
 fn grow(world: &mut World, log: LogId, bytes: u64) {
     while world.engine.log(log).expect("there").open().all(|open| open.size_bytes < bytes) {
@@ -44,7 +50,7 @@ fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
     world.settle(log);
     world.pass(Duration::from_secs(3));
     assert_eq!(world.engine.gauges().pooled, 0, "a small log needs none");
-    grow(&mut world, log, 1 << 20);
+    make_large(&mut world, log);
     world.pass(Duration::from_secs(3));
     assert_eq!(world.engine.gauges().pooled, 2);
     // The next large segment is one of them, written before to its end, and another is filled in its place.
@@ -65,7 +71,10 @@ fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
         .filter(|(path, _)| path.as_str().starts_with("pool/"))
         .collect();
     assert!(paths.len() == 2 && paths.iter().all(|(_, len)| *len == FILE_BYTES), "{paths:?}");
-    grow(&mut world, log, FILE_BYTES);
+    for _ in 0..FILE_BYTES / 60_000 {
+        world.publish(log, &[vec![1; 60_000]]);
+        world.settle(log);
+    }
     assert!(taken.borrow().iter().any(|path| path.as_str().starts_with("pool/")), "{:?}", taken.borrow());
     world.pass(Duration::from_secs(3));
     assert_eq!(world.engine.gauges().pooled, 2);
@@ -90,8 +99,8 @@ fn a_fill_leaves_the_disk_to_others_but_for_a_small_share() {
         counted.set(counted.get() + u32::from(within("pool/")));
         (stalled.get() && within("shards/")).then_some(Fault::Stall(Duration::from_millis(100)))
     });
-    grow(&mut world, log, 1 << 20);
-    grow(&mut world, other, 1 << 20);
+    make_large(&mut world, log);
+    make_large(&mut world, other);
     world.pass(Duration::from_millis(1));
     assert!(world.engine.gauges().pooled < 2, "it is still being filled");
     // A direct write is in flight for 100 ms: a write of the fill in 10 ms at most.
@@ -116,7 +125,7 @@ fn nothing_is_filled_when_the_volume_has_little_space() {
     world.disk.sim().set_volume_bytes(VOLUME, 4 * (1 << 20) + 2 * FILE_BYTES + (4 << 20));
     world.pass(Duration::from_secs(2));
     let log = create(&mut world, 1);
-    grow(&mut world, log, 1 << 20);
+    make_large(&mut world, log);
     world.pass(Duration::from_secs(5));
     assert_eq!(world.engine.gauges().pooled, 0);
     world.disk.sim().set_volume_bytes(VOLUME, VOLUME_BYTES);

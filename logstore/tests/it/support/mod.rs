@@ -150,7 +150,17 @@ impl World {
     }
 
     pub fn start_with(mut disk: AnyDisk, boot: u8, change: impl FnOnce(&mut EngineConfig)) -> World {
-        let mut recovered = recover(&mut disk, boot);
+        let recovered = recover(&mut disk, boot);
+        World::over(disk, recovered, boot, change)
+    }
+
+    /// Starts an engine on a disk that is already recovered.
+    pub fn over(
+        mut disk: AnyDisk,
+        mut recovered: Recovered,
+        boot: u8,
+        change: impl FnOnce(&mut EngineConfig),
+    ) -> World {
         let mut config = engine_config(&recovered, boot);
         change(&mut config);
         let now = disk.sim().now();

@@ -1,0 +1,102 @@
+//! The periodic sweep that returns unused disk space. Scope: part of [`Engine`].
+//! Invariants: only bytes past the durable end of a sealed segment are truncated. While a truncation is in flight the
+//! log retires no segment and does not leave the engine, so the file cannot be reused under it.
+//! Not here: how much space a log may use (`log::sizing`), the pool's own rules (`pool`).
+
+use felix_runtime::file::DiskError;
+
+use super::pool::Demand;
+use super::scripts::Ended;
+use super::stop::Closing;
+use super::{Engine, LogId};
+use crate::id::SegmentSeq;
+use crate::log::OpenSegment;
+use crate::names;
+use crate::segment::trimmed_len;
+
+/// Sealed segments of one log that may stay open while they wait for bytes in the open commit slot.
+const SEALED_OPEN_MAX: usize = 32;
+
+impl Engine {
+    pub(super) fn sweep(&mut self) {
+        if self.closing != Closing::No {
+            return;
+        }
+        let mut demand = Demand::default();
+        let logs: Vec<LogId> = self.logs.keys().copied().collect();
+        for log in logs {
+            let Some(shard) = self.logs.get_mut(&log) else { continue };
+            let active = shard.log.age_activity();
+            if active {
+                demand.add(&shard.log);
+            }
+            let too_many_open = shard.log.sealed_with_files().nth(SEALED_OPEN_MAX).is_some();
+            if shard.kept.bytes().is_some_and(|bytes| !active || shard.log.is_over_budget(bytes))
+                && let Some((_, path)) = shard.kept.take()
+            {
+                self.tidy(path);
+            }
+            if too_many_open {
+                self.spill_log(log);
+            }
+            self.shrink_log(log);
+        }
+        self.fit_pool(demand);
+    }
+
+    /// Truncates one sealed segment that has unused space or, if there is none, sheds preallocation.
+    fn shrink_log(&mut self, log: LogId) {
+        let Some(shard) = self.logs.get(&log) else { return };
+        let leaving = shard.change.is_some() || self.closing != Closing::No;
+        if shard.trimming || leaving || shard.log.stopped().is_some() {
+            return;
+        }
+        let oversized = shard.log.sealed().find_map(|sealed| {
+            let len = trimmed_len(sealed.end.byte, sealed.size_bytes)?;
+            // After a cut, a spill may still be writing past the new end.
+            (!self.spill_uses(log, sealed.seq)).then_some((sealed.seq, len))
+        });
+        let Some(shard) = self.logs.get_mut(&log) else { return };
+        if let Some((seq, len)) = oversized {
+            shard.trimming = true;
+            let (desk, path) = (self.desk.clone(), names::segment(self.config.volume, shard.log.key(), seq));
+            self.scripts.start(async move {
+                Ended::Trimmed { log, seq, result: desk.truncate(path, len).await.map(|()| len) }
+            });
+        } else if !shard.wants_room
+            && !shard.making_segment
+            && let Some(spare) = shard.log.shed_preallocation()
+        {
+            self.remove_spare(log, &spare);
+        }
+    }
+
+    /// A truncation finished with the new length of the file. After a failure the next sweep tries again.
+    pub(super) fn trimmed(&mut self, log: LogId, seq: SegmentSeq, result: Result<u64, DiskError>) {
+        let Some(shard) = self.logs.get_mut(&log) else { return };
+        shard.trimming = false;
+        self.due.insert(log);
+        match result {
+            Ok(len) => {
+                if let Some(sealed) = shard.log.sealed_mut(seq) {
+                    sealed.size_bytes = len;
+                }
+                self.close_idle_files(log);
+                self.shrink_log(log);
+            }
+            Err(error) => self.trouble("truncating a sealed segment", error),
+        }
+    }
+
+    /// Removes the file of a segment that was prepared and never written.
+    pub(super) fn remove_spare(&mut self, log: LogId, spare: &OpenSegment) {
+        let Some(shard) = self.logs.get(&log) else { return };
+        let path = names::segment(self.config.volume, shard.log.key(), spare.seq);
+        let (desk, files) = (self.desk.clone(), spare.files);
+        self.scripts.start(async move {
+            desk.close_both(files).await;
+            let _ = desk.unlink(path).await;
+            Ended::Tidied
+        });
+    }
+}

@@ -1,0 +1,198 @@
+//! Disk use follows the data: a log takes at most twice its contents plus 1 MiB, and spare files go when nobody needs them.
+
+use std::time::Duration;
+
+use crate::support::*;
+use felix_logstore::engine::{Event, LogId};
+use felix_logstore::id::Fsync;
+use felix_logstore::log::LogConfig;
+use felix_logstore::retention::Retention;
+use felix_runtime::file::DiskError;
+use felix_runtime::sim::{Fault, OpKind, SimRng};
+use felix_wire::id::Offset;
+
+const MIB: u64 = 1 << 20;
+/// Long enough for an idle log to return what it does not need.
+const REST: Duration = Duration::from_secs(7);
+
+fn bytes_in(world: &mut World, dir: &str) -> u64 {
+    let files = world.disk.sim().image().files();
+    files.iter().filter(|(path, _)| path.as_str().starts_with(dir)).map(|(_, len)| len).sum()
+}
+
+/// Opens or creates the one log of a test.
+fn open(world: &mut World, config: LogConfig) -> LogId {
+    let log = world.engine.find(key(1, 1)).unwrap_or_else(|| world.create(key(1, 1), config.policy));
+    world.engine.configure(log, config);
+    log
+}
+
+fn write(world: &mut World, log: LogId, bytes: u64) {
+    world.publish(log, &[vec![7; bytes as usize]]);
+    world.settle(log);
+}
+
+/// Checks the bound against the readable payload, whose size it returns.
+#[track_caller]
+fn assert_bounded(world: &mut World, log: LogId) -> u64 {
+    let payload =
+        world.read_log(log).expect("readable").values().flatten().map(Vec::len).sum::<usize>() as u64;
+    let disk = bytes_in(world, "shards/");
+    assert!(disk <= 2 * payload + MIB, "{disk} bytes on disk for {payload} bytes of payload");
+    payload
+}
+
+#[test]
+fn restarts_kills_and_power_losses_do_not_inflate_a_log() {
+    let mut disk = fresh_disk(1);
+    for run in 1..=24 {
+        let mut world = World::start(disk, 1);
+        let log = open(&mut world, LogConfig::default());
+        write(&mut world, log, 4);
+        assert_eq!(assert_bounded(&mut world, log), 4 * run);
+        assert_eq!(world.engine.disk_use().1, bytes_in(&mut world, "shards/"));
+        disk = if run % 3 == 0 { world.close() } else { world.disk };
+        if run % 2 == 0 { disk.sim().kill() } else { disk.sim().crash(&mut SimRng::new(run)) }
+    }
+}
+
+#[test]
+fn rolling_by_age_does_not_inflate_a_log() {
+    let mut world = World::empty(1);
+    let retention = Retention { bytes: None, age_ms: Some(400_000) };
+    let roll_after = Some(Duration::from_secs(1));
+    let log = open(
+        &mut world,
+        LogConfig { policy: Fsync::Periodic, roll_after, retention, ..LogConfig::default() },
+    );
+    for _ in 0..150 {
+        write(&mut world, log, 10);
+        world.pass(Duration::from_secs(2));
+        assert!(bytes_in(&mut world, "shards/") <= MIB);
+    }
+    assert!(world.engine.log(log).expect("open").sealed().count() > 30, "it rolled");
+    assert_eq!(assert_bounded(&mut world, log), 1_500);
+}
+
+#[test]
+fn a_growing_log_stays_within_the_bound_at_every_step() {
+    let (mut world, mut rng) =
+        (World::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0), SimRng::new(1));
+    let log = open(&mut world, LogConfig::default());
+    let mut payload = 0;
+    while payload < 20 * MIB {
+        let bytes = if rng.below(10) == 0 { rng.below(MIB) } else { rng.below(90_000) };
+        write(&mut world, log, bytes);
+        payload += bytes;
+        let disk = world.engine.disk_use().1;
+        assert!(disk <= 2 * payload + MIB, "{disk} bytes on disk for {payload}");
+    }
+    assert!(
+        world.engine.log(log).expect("open").open().any(|open| open.size_bytes >= 4 * MIB),
+        "segments grow"
+    );
+}
+
+#[test]
+fn a_size_limit_bounds_the_log_and_deleting_it_empties_the_pool() {
+    let mut world = World::empty(1);
+    let retention = Retention { bytes: Some(MIB), age_ms: None };
+    let log = open(&mut world, LogConfig { retention, ..LogConfig::default() });
+    for _ in 0..120 {
+        write(&mut world, log, 100_000);
+    }
+    world.engine.retain(log, 0, Offset(u64::MAX));
+    world.pass(REST);
+    let payload = assert_bounded(&mut world, log);
+    assert!((MIB * 9 / 10..=MIB * 3 / 2).contains(&payload), "{payload} bytes are readable");
+    assert!((1..=2 * MIB).contains(&bytes_in(&mut world, "pool/")));
+    world.engine.delete(log);
+    world.pass(REST);
+    assert_eq!((bytes_in(&mut world, "shards/"), bytes_in(&mut world, "pool/")), (0, 0));
+    assert_eq!(world.engine.gauges().pool_bytes, 0);
+}
+
+#[test]
+fn a_log_that_shrinks_returns_its_prepared_segments_and_an_idle_pool_empties() {
+    for rolls in [false, true] {
+        let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = MIB);
+        let log = open(&mut world, LogConfig { segment_bytes_max: 2 * MIB, ..LogConfig::default() });
+        while world.engine.log(log).expect("open").open().filter(|open| open.size_bytes == 2 * MIB).count()
+            < 2
+        {
+            write(&mut world, log, 100_000);
+        }
+        if rolls {
+            world.engine.roll(log);
+            world.pass(Duration::from_millis(10));
+        }
+        let start = world.engine.log(log).expect("open").open().next().expect("a segment").base;
+        world.engine.move_start(log, start);
+        world.pass(REST);
+        let payload = assert_bounded(&mut world, log);
+        world.pass(Duration::from_secs(40));
+        assert_eq!(bytes_in(&mut world, "pool/"), 0);
+        write(&mut world, log, 5);
+        world.disk.sim().crash(&mut SimRng::new(2));
+        let mut world = World::start(world.disk, 2);
+        let log = open(&mut world, LogConfig::default());
+        assert_eq!(assert_bounded(&mut world, log), payload + 5);
+    }
+}
+
+#[test]
+fn recovery_truncates_oversized_segments_and_survives_a_power_loss_at_any_step() {
+    let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0);
+    let log = open(&mut world, LogConfig { segment_bytes_first: 2 * MIB, ..LogConfig::default() });
+    for _ in 0..3 {
+        world.engine.roll(log);
+        write(&mut world, log, 100);
+    }
+    assert!(bytes_in(&mut world, "shards/") >= 6 * MIB);
+    let mut disk = world.disk;
+    for steps in (1..).step_by(3) {
+        disk.sim().crash(&mut SimRng::new(steps));
+        if recover_some(&mut disk, 2, Some(steps)).is_some() {
+            break;
+        }
+    }
+    disk.sim().kill();
+    let mut world = World::start(disk, 2);
+    let log = open(&mut world, LogConfig::default());
+    assert_eq!(assert_bounded(&mut world, log), 300);
+}
+
+#[test]
+fn a_refused_log_does_not_add_a_commit_file_at_each_restart() {
+    let mut world = World::empty(1);
+    let log = open(&mut world, LogConfig::default());
+    write(&mut world, log, 100);
+    let mut disk = world.disk;
+    disk.sim().kill();
+    disk.sim().choose_faults(|asked| {
+        let segment = asked.path.is_some_and(|path| path.as_str().ends_with(".seg"));
+        (segment && asked.kind == OpKind::Open).then_some(Fault::Error(DiskError::Denied))
+    });
+    for _ in 0..3 {
+        let mut world = World::start(disk, 1);
+        assert_eq!(world.recovered.refused.len(), 1);
+        world.pass(Duration::from_secs(1));
+        assert!(bytes_in(&mut world, "slots/") < 9 * MIB);
+        disk = world.close();
+    }
+    disk.sim().choose_faults(|_| None);
+    let mut world = World::start(disk, 1);
+    let log = open(&mut world, LogConfig::default());
+    assert_eq!(assert_bounded(&mut world, log), 100, "the record was only in the first run's slot");
+}
+
+#[test]
+fn a_disk_that_fails_every_write_is_not_filled_with_commit_slots() {
+    let mut world = World::empty(1);
+    let fails = Fault::Error(DiskError::Io { errno: 5 });
+    world.disk.sim().choose_faults(move |asked| (asked.kind == OpKind::Write).then_some(fails));
+    world.pass(Duration::from_millis(200));
+    assert!(world.events.iter().any(|event| matches!(event, Event::DiskTrouble { .. })));
+    assert!(bytes_in(&mut world, "slots/") < 33 * MIB);
+    assert!(!world.engine.has_space());
+}

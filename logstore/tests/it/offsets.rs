@@ -1,0 +1,50 @@
+//! Offsets and segments without records keep their place in the log.
+
+use std::time::Duration;
+
+use crate::support::*;
+use felix_logstore::id::Fsync;
+use felix_logstore::log::Log;
+use felix_runtime::sim::{Fault, OpKind, SimRng};
+use felix_wire::id::Offset;
+
+#[test]
+fn a_skip_longer_than_one_batch_can_hold_is_kept() {
+    // The last needs more skip batches than fit the first segment.
+    for (policy, next) in
+        [(Fsync::OnCommit, 1 << 32), (Fsync::Periodic, (3 << 32) + 7), (Fsync::None, 1 << 42)]
+    {
+        let mut world = World::empty(1);
+        world.create(key(1, 1), policy);
+        let mut disk = world.close();
+        let mut recovered = recover(&mut disk, 1);
+        let mut state = recovered.logs.remove(0);
+        state.next = Offset(next);
+        let mut world = World::over(disk, recovered, 1, |_| {});
+        let log = world.engine.adopt(Log::from_state(state, log_config(policy))).expect("room for the log");
+        assert_eq!(world.publish(log, &[b"after".to_vec()]), Offset(next));
+        let mut world = World::start(world.close(), 1);
+        let records = world.read_log(world.engine.find(key(1, 1)).expect("recovered")).expect("readable");
+        let records: Vec<_> = records.into_iter().filter(|(_, payload)| payload.is_some()).collect();
+        assert_eq!(records, [(next, Some(b"after".to_vec()))]);
+    }
+}
+
+#[test]
+fn a_spare_that_a_large_batch_passes_over_does_not_break_recovery() {
+    let mut world = World::empty(1);
+    let log = world.create(key(1, 1), Fsync::None);
+    world.publish(log, &[vec![1; 40_000]]);
+    world.pass(Duration::from_millis(10));
+    // The slow sync keeps the first segment open while the batch finds the spare too small.
+    let stall = Fault::Stall(Duration::from_millis(200));
+    world.disk.sim().choose_faults(move |asked| (asked.kind == OpKind::Sync).then_some(stall));
+    world.engine.roll(log);
+    world.publish(log, &[vec![2; 300_000]]);
+    let mut disk = world.close();
+    disk.sim().crash(&mut SimRng::new(1));
+    let mut world = World::start(disk, 2);
+    assert_eq!(world.recovered.refused, []);
+    let log = world.engine.find(key(1, 1)).expect("recovered");
+    assert_eq!(world.read_log(log).expect("readable").len(), 2);
+}
