@@ -3,11 +3,13 @@
 //! Not here: what the commands do (`main`).
 
 pub mod runs;
+pub mod values;
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use felix_bench::compare_disk::{Bounds, Cases, DiskComparison};
 use felix_bench::requests::{RequestKind, usual_shape};
 use felix_bench::shape::{Acks, Shape, ShapeError};
@@ -22,6 +24,14 @@ use crate::request_commands::{FormArg, RequestArgs};
 pub struct Args {
     #[command(subcommand)]
     pub command: Option<Command>,
+}
+
+impl Args {
+    pub fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Args, clap::Error> {
+        Args::from_arg_matches(
+            &felix_wire::input::command::lenient(Args::command()).try_get_matches_from(words)?,
+        )
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -127,7 +137,7 @@ pub struct ShapeArgs {
     #[arg(long, default_value = CANONICAL)]
     shape: String,
     /// Bytes of a record.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = values::size::<u32>)]
     size: Option<u32>,
     /// Records of a publish.
     #[arg(long, value_name = "RECORDS")]
@@ -138,6 +148,7 @@ pub struct ShapeArgs {
     /// Unanswered batches of one stream.
     #[arg(long, value_name = "BATCHES")]
     inflight: Option<u32>,
+    /// Publishing connections.
     #[arg(long, value_name = "COUNT")]
     connections: Option<u32>,
     /// Publishing streams of each connection.
@@ -153,13 +164,13 @@ pub struct ShapeArgs {
     #[arg(long, value_name = "BATCHES_PER_S")]
     rate: Option<f64>,
     /// Seconds before anything is counted.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
     warmup: Option<f64>,
     /// Seconds that are counted.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
     duration: Option<f64>,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = values::size::<u16>)]
     mtu: Option<u16>,
 }
 
@@ -225,13 +236,14 @@ pub struct LoadArgs {
     /// How single requests are written.
     #[arg(long, value_enum, default_value_t = FormArg::Binary)]
     pub form: FormArg,
+    /// Where to send the load.
     #[arg(long, value_enum, default_value_t = To::Broker)]
     pub to: To,
     /// Ready file of a running `felix dev` or sink.
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub dev: Option<PathBuf>,
     /// Address of a running broker; needs --ca and --token-file.
-    #[arg(long, value_name = "IP:PORT", requires_all = ["ca", "token_file"])]
+    #[arg(long, value_name = "HOST:PORT", requires_all = ["ca", "token_file"], value_parser = felix_wire::input::socket_addr)]
     addr: Option<SocketAddr>,
     /// Certificates to trust (PEM).
     #[arg(long, value_name = "FILE")]
@@ -245,10 +257,13 @@ pub struct LoadArgs {
     /// Process whose CPU time is counted, when no ready file names it.
     #[arg(long, value_name = "PID")]
     server_pid: Option<u32>,
+    /// Tenant to authenticate as.
     #[arg(long)]
     tenant: Option<String>,
+    /// Namespace of the stream.
     #[arg(long)]
     namespace: Option<String>,
+    /// Stream to publish to.
     #[arg(long, default_value = "bench")]
     pub stream: String,
     /// CPU of the load.
@@ -351,24 +366,26 @@ impl LoadArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct SinkArgs {
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:0")]
+    /// Address to listen on.
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
     pub bind: SocketAddr,
     /// CPU to stay on.
     #[arg(long)]
     pub cpu: Option<usize>,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, default_value_t = 8_900)]
+    #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
     pub mtu: u16,
     /// How long to look for work before parking, microseconds.
-    #[arg(long, default_value_t = 50)]
+    #[arg(long, default_value_t = 50, value_parser = values::microseconds)]
     pub spin_us: u64,
+    /// How the sink reads frames.
     #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
     pub framing: FramingArg,
     /// Hand publishes on to whoever subscribed, instead of throwing them away.
     #[arg(long, conflicts_with_all = ["framing", "driver"])]
     pub relay: bool,
     /// Answer single requests in their binary form with a value of so many bytes, for 0 with none.
-    #[arg(long, value_name = "BYTES", conflicts_with_all = ["relay", "driver"])]
+    #[arg(long, value_name = "SIZE", conflicts_with_all = ["relay", "driver"], value_parser = values::size::<u32>)]
     pub value_bytes: Option<u32>,
     /// What carries the bytes.
     #[arg(long, value_enum, default_value_t = DriverArg::Felix)]
@@ -388,6 +405,7 @@ pub struct CompareArgs {
     /// Ready file of a running broker; without one, `felix dev` is started for each round.
     #[arg(long, value_name = "FILE")]
     pub dev: Option<PathBuf>,
+    /// Stream to publish to.
     #[arg(long, default_value = "bench")]
     pub stream: String,
     /// CPU of the load.
@@ -439,16 +457,16 @@ pub struct CompareDiskArgs {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
     inflight: u32,
     /// MiB of a history, and of the file that is read beside it.
-    #[arg(long, default_value_t = 2_048, value_parser = clap::value_parser!(u64).range(1..=1_048_576))]
+    #[arg(long, default_value_t = 2_048, value_parser = values::mebibytes)]
     history_mib: u64,
     /// MiB that the logs of the write cases keep of each shard, and of the file that is written beside them.
-    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(1..=1_048_576))]
+    #[arg(long, default_value_t = 512, value_parser = values::mebibytes)]
     keep_mib: u64,
     /// Batches per second of the live publisher beside the history.
     #[arg(long, default_value_t = 400.0, value_parser = rate)]
     live_rate: f64,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, default_value_t = 3_872)]
+    #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
     /// CPU of the load.
     #[arg(long, default_value_t = 1)]
@@ -475,7 +493,7 @@ pub struct CompareDiskArgs {
 
 /// A length that CPU time can be read for, and that ends.
 pub fn seconds(text: &str) -> Result<f64, String> {
-    let value: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
+    let value = values::duration(text)?;
     if (0.1..=3_600.0).contains(&value) { Ok(value) } else { Err("0.1 to 3600 are allowed".to_owned()) }
 }
 

@@ -52,6 +52,7 @@ pub struct GateArgs {
     /// CPU of all servers.
     #[arg(long, default_value_t = 0)]
     server_cpu: usize,
+    /// Output format.
     #[arg(long, value_enum, default_value_t = OutputArg::Text)]
     output: OutputArg,
 }
@@ -124,6 +125,7 @@ pub struct DriftArgs {
     /// CPU of the broker.
     #[arg(long, default_value_t = 0)]
     server_cpu: usize,
+    /// Output format.
     #[arg(long, value_enum, default_value_t = OutputArg::Text)]
     output: OutputArg,
 }

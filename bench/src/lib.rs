@@ -32,5 +32,6 @@ pub mod sink;
 pub mod soak;
 pub mod sweep;
 pub mod target;
+mod toml_file;
 pub mod volume;
 pub mod watch;

@@ -14,7 +14,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::Parser;
 use felix_bench::cluster::{DevBroker, SinkProcess};
 use felix_bench::compare::{self, Comparison};
 use felix_bench::compare_disk;
@@ -40,7 +39,7 @@ const NO_PEERS: &str =
     "this felix-bench was built without the feature `peers`; build it with `--features felix-bench/peers`";
 
 fn main() -> ExitCode {
-    let outcome = match args::Args::parse().command {
+    let outcome = match args::Args::read(std::env::args_os()).unwrap_or_else(|error| error.exit()).command {
         None => two_numbers(),
         Some(Command::Load(args)) => run_load(&args),
         Some(Command::Sink(args)) => run_sink(&args),

@@ -19,7 +19,7 @@ use felix_bench::peers::system::{UnknownSystem, select};
 use felix_bench::shape::ShapeError;
 
 use crate::EXCEEDED;
-use crate::args::{ShapeArgs, seconds};
+use crate::args::{ShapeArgs, seconds, values};
 
 #[derive(Debug, Subcommand)]
 pub enum PeerCommand {
@@ -65,16 +65,17 @@ impl PeerCommand {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct EchoArgs {
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:0")]
+    /// Address to listen on.
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
     bind: SocketAddr,
     /// CPU to stay on.
     #[arg(long)]
     cpu: Option<usize>,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, default_value_t = 8_900)]
+    #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
     mtu: u16,
     /// How long to look for work before parking, microseconds.
-    #[arg(long, default_value_t = 50)]
+    #[arg(long, default_value_t = 50, value_parser = values::microseconds)]
     spin_us: u64,
     /// Folder in which a block is written and synced before each answer.
     #[arg(long, value_name = "FOLDER")]
@@ -112,6 +113,7 @@ enum ModeArg {
     /// In memory, both park at once.
     Parked,
     /// Both write one synced block before they answer.
+    #[value(alias = "on_commit")]
     OnCommit,
     All,
 }
@@ -125,7 +127,7 @@ pub struct CompareEchoArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Bytes of a request and of a record.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
+    #[arg(long, default_value_t = 256, value_parser = values::size_in(0..=1_048_576))]
     size: u32,
     /// Seconds before anything is counted.
     #[arg(long, default_value_t = 0.5, value_parser = seconds)]
@@ -137,7 +139,7 @@ pub struct CompareEchoArgs {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, default_value_t = 3_872)]
+    #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
     /// CPU of the load.
     #[arg(long, default_value_t = 1)]

@@ -14,7 +14,7 @@ use felix_bench::requests::{KEYS, RequestKind};
 use felix_wire::client::Form;
 
 use crate::EXCEEDED;
-use crate::args::seconds;
+use crate::args::{seconds, values};
 use crate::peer_commands::CommandError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -91,7 +91,7 @@ pub struct CompareRequestsArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Bytes of a value and of a record.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
+    #[arg(long, default_value_t = 256, value_parser = values::size_in(1..=1_048_576))]
     size: u32,
     /// Unanswered requests where CPU is compared.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=256))]
@@ -109,7 +109,7 @@ pub struct CompareRequestsArgs {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, default_value_t = 3_872)]
+    #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
     /// CPU of the load.
     #[arg(long, default_value_t = 1)]
@@ -152,13 +152,13 @@ pub struct RestartArgs {
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     keys: u32,
     /// Bytes of a value.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
+    #[arg(long, default_value_t = 256, value_parser = values::size_in(1..=1_048_576))]
     size: u32,
     /// Folder for the broker's files, on a disk; what is made in it is removed.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Largest datagram that path discovery tries, bytes of UDP payload.
-    #[arg(long, default_value_t = 3_872)]
+    #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
     /// CPU of the load.
     #[arg(long, default_value_t = 1)]

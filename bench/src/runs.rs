@@ -64,7 +64,7 @@ pub fn campaign(args: &CampaignArgs) -> Result<ExitCode, RunsError> {
         campaign.cells.iter().for_each(|cell| println!("{}", cell.name));
         return Ok(ExitCode::SUCCESS);
     }
-    let text = std::fs::read_to_string(&args.file)
+    let text = felix_wire::input::read_text(&args.file)
         .map_err(|error| RunsError::Io { what: args.file.display().to_string(), error })?;
     kept(campaign, text, &args.out)
 }

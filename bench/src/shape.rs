@@ -178,7 +178,7 @@ impl Shape {
             let known = BUILT_IN.iter().map(|(name, _)| *name).collect();
             return Err(ShapeError::Unknown { name: name.to_owned(), known });
         }
-        let text = std::fs::read_to_string(name)
+        let text = felix_wire::input::read_text(name)
             .map_err(|error| ShapeError::File { path: name.to_owned(), reason: error.to_string() })?;
         parse(name, &text)
     }
@@ -261,8 +261,7 @@ impl Shape {
 }
 
 fn parse(path: &str, text: &str) -> Result<Shape, ShapeError> {
-    toml::from_str(text)
-        .map_err(|error| ShapeError::File { path: path.to_owned(), reason: error.to_string() })
+    crate::toml_file::parse(text).map_err(|reason| ShapeError::File { path: path.to_owned(), reason })
 }
 
 #[cfg(test)]

@@ -95,7 +95,10 @@ impl Target {
 /// # Errors
 /// It cannot be read or holds none.
 pub fn read_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetError> {
-    parse_roots(&read(path)?).map_err(|reason| TargetError::Content { path: path.to_owned(), reason })
+    let pem = felix_wire::input::read_pem(path)
+        .map_err(|error| TargetError::Read { path: path.to_owned(), error })?;
+    parse_roots(&String::from_utf8_lossy(&pem))
+        .map_err(|reason| TargetError::Content { path: path.to_owned(), reason })
 }
 
 /// The certificates of PEM text.
@@ -116,7 +119,7 @@ pub fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
 /// # Errors
 /// It cannot be read.
 pub fn read(path: &Path) -> Result<String, TargetError> {
-    std::fs::read_to_string(path).map_err(|error| TargetError::Read { path: path.to_owned(), error })
+    felix_wire::input::read_text(path).map_err(|error| TargetError::Read { path: path.to_owned(), error })
 }
 
 #[cfg(test)]

@@ -56,8 +56,8 @@ pub struct Agent {
 /// # Errors
 /// It cannot be read, or they are too few.
 pub fn read_token(path: &Path) -> Result<String, AgentError> {
-    let text =
-        std::fs::read_to_string(path).map_err(|error| AgentError::Token { path: path.to_owned(), error })?;
+    let text = felix_wire::input::read_text(path)
+        .map_err(|error| AgentError::Token { path: path.to_owned(), error })?;
     let token = text.trim().to_owned();
     if token.len() < TOKEN_MIN {
         return Err(AgentError::ShortToken { path: path.to_owned() });

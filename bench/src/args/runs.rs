@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use felix_bench::sweep::Knob;
 
+use super::values;
+
 /// Where a run happens and where its folder goes.
 #[derive(Debug, Clone, clap::Args)]
 pub struct PlaceArgs {
@@ -103,7 +105,7 @@ pub struct PreflightArgs {
     #[arg(long, value_name = "LIST", default_value = "0-1")]
     pub cpus: String,
     /// The largest datagram that is going to be tried, bytes of UDP payload.
-    #[arg(long, default_value_t = 8_900)]
+    #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
     pub mtu: u16,
     /// Folder on the disk that is to be qualified; without it no disk is looked at.
     #[arg(long, value_name = "DIR")]
@@ -116,7 +118,7 @@ pub struct PreflightArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub struct AgentArgs {
     /// Address to wait for drivers at.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = felix_wire::input::socket_addr)]
     pub listen: SocketAddr,
     /// File with the words that a driver must know, 16 characters or more.
     #[arg(long, value_name = "FILE")]

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 
 use super::cell::{Cell, CellError, Kind, System, check_name};
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
@@ -87,20 +88,21 @@ pub enum FileError {
 }
 
 /// One value, or each of several.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(untagged, expecting = "a value of the right kind, or a list of such values")]
-enum Many<T> {
-    One(T),
-    Each(Vec<T>),
+#[derive(Debug, Clone)]
+struct Many<T>(Vec<T>);
+
+// An untagged enum would hide the item's error, which lists the valid choices.
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Many<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Many<T>, D::Error> {
+        let value = toml::Value::deserialize(from)?;
+        let list = if value.is_array() { value } else { toml::Value::Array(vec![value]) };
+        list.try_into().map(Many).map_err(serde::de::Error::custom)
+    }
 }
 
 impl<T: Clone> Many<T> {
     fn values(this: Option<&Many<T>>, usual: T) -> Vec<T> {
-        match this {
-            None => vec![usual],
-            Some(Many::One(value)) => vec![value.clone()],
-            Some(Many::Each(values)) => values.clone(),
-        }
+        this.map_or_else(|| vec![usual], |many| many.0.clone())
     }
 }
 
@@ -161,7 +163,7 @@ impl Campaign {
     /// # Errors
     /// It is not there, is no campaign, or names a cell that cannot be.
     pub fn read(path: &Path) -> Result<Campaign, FileError> {
-        let text = std::fs::read_to_string(path)
+        let text = felix_wire::input::read_text(path)
             .map_err(|error| FileError::Read { path: path.to_owned(), error })?;
         Campaign::parse(path, &text)
     }
@@ -171,8 +173,8 @@ impl Campaign {
     /// # Errors
     /// As `read`.
     pub fn parse(path: &Path, text: &str) -> Result<Campaign, FileError> {
-        let raw: RawCampaign = toml::from_str(text)
-            .map_err(|error| FileError::Parse { path: path.to_owned(), reason: error.to_string() })?;
+        let raw: RawCampaign = crate::toml_file::parse(text)
+            .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })?;
         let mut cells = Vec::new();
         for matrix in &raw.cells {
             multiply(&raw, matrix, &mut cells)?;
@@ -437,6 +439,21 @@ mod tests {
 
     fn names(campaign: &Campaign) -> Vec<&str> {
         campaign.cells.iter().map(|cell| cell.name.as_str()).collect()
+    }
+
+    #[test]
+    fn a_file_takes_units_and_host_names_and_lists_valid_choices() {
+        let text = "name = 'x'\nduration_s = '1m'\n[distributed]\nagents = ['localhost:7']\ntoken_file = 't'\n\
+                    [[cells]]\nname = 'a'\nrecord_bytes = ['4KiB', 100]\nstorage = 'Fsync-On-Commit'";
+        let campaign = parse(text).unwrap();
+        let shape = &campaign.cells[0].shape;
+        assert_eq!(
+            (shape.record_bytes, shape.duration_s, shape.storage),
+            (4_096, 60.0, Storage::FsyncOnCommit)
+        );
+        assert_eq!(campaign.distributed.unwrap().agents, [SocketAddr::from(([127, 0, 0, 1], 7))]);
+        let error = parse(&text.replace("Fsync-", "")).unwrap_err().to_string();
+        assert!(error.contains("storage") && error.contains("`fsync_on_commit`"), "{error}");
     }
 
     #[test]
