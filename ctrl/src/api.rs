@@ -19,9 +19,11 @@ mod nodes;
 mod page;
 mod request;
 mod resources;
+mod retention;
 mod streams;
 mod system;
 mod tenants;
+mod unknown_fields;
 
 use std::sync::Arc;
 

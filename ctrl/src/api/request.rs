@@ -13,6 +13,7 @@ use felix_wire::control::ErrorBody;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
+use super::unknown_fields::{self, UnknownFields};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::metrics::StatusLabel;
 use crate::plane::Plane;
@@ -27,10 +28,11 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 pub async fn finish(State(plane): State<Arc<Plane>>, request: Request, next: Next) -> Response {
     let id = request_id(request.headers());
     let inflight = Inflight::begin(&plane);
-    let mut response = match tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await {
-        Ok(response) => response,
-        Err(_) => ApiError::timed_out().into_response(),
-    };
+    let mut response =
+        match tokio::time::timeout(REQUEST_TIMEOUT, unknown_fields::report(request, next)).await {
+            Ok(response) => response,
+            Err(_) => ApiError::timed_out().into_response(),
+        };
     drop(inflight);
     let status = response.status();
     if status.is_client_error() || status.is_server_error() {
@@ -97,6 +99,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Document<T>, ApiError> {
+        let fields = request.extensions().get::<UnknownFields>().cloned().unwrap_or_default();
         let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
             match rejection.into_response().status() {
                 StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(),
@@ -106,7 +109,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
         if is_nested_too_deep(&bytes) {
             return Err(ApiError::invalid("invalid body: nested deeper than 32"));
         }
-        serde_json::from_slice(&bytes).map(Document).map_err(|e| ApiError::invalid(describe(&e)))
+        fields.parse(&bytes).map(Document).map_err(|e| ApiError::invalid(describe(&e)))
     }
 }
 

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, Namespace, Object, ObjectKind, Page, Stream, StreamCreate, StreamPatch};
+use felix_wire::control::{
+    Action, Namespace, Object, ObjectKind, Page, Stream, StreamCreate, StreamPatch, StreamView,
+};
 
 use super::auth::{Caller, TenantCaller};
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use super::retention::BrokerDefaults;
 use crate::catalog::{self, Creation};
 use crate::plane::Plane;
 use crate::row;
@@ -22,13 +25,16 @@ pub async fn list(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     params: Params,
-) -> Result<Json<Page<Stream>>, ApiError> {
+) -> Result<Json<Page<StreamView>>, ApiError> {
     caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
     if plane.ledger.get::<Namespace>(row::namespace(&tenant, &namespace))?.is_none() {
         return Err(ApiError::not_found("the namespace does not exist"));
     }
     let visible = |item: &Stream| may_manage(&caller, &tenant, &namespace, &item.stream).is_ok();
-    Ok(Json(params.page()?.read(&plane.ledger, &row::streams_in(&tenant, &namespace), visible)?))
+    let page = params.page()?.read(&plane.ledger, &row::streams_in(&tenant, &namespace), visible)?;
+    let defaults = BrokerDefaults::read(&plane.ledger)?;
+    let items = page.items.into_iter().map(|stream| defaults.view(stream)).collect::<Result<_, _>>()?;
+    Ok(Json(Page { items, next_cursor: page.next_cursor }))
 }
 
 pub async fn create(
@@ -36,16 +42,16 @@ pub async fn create(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Document(body): Document<StreamCreate>,
-) -> Result<(StatusCode, Json<Stream>), ApiError> {
+) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
     let creation =
         plane.ledger.write(move |tx| catalog::create_stream(tx, &tenant, &namespace, &body)).await?;
     match creation {
         Creation::Created(stream) => {
             plane.wake_placement();
-            Ok((StatusCode::CREATED, Json(stream)))
+            Ok((StatusCode::CREATED, view(&plane, stream)?))
         }
-        Creation::Unchanged(stream) => Ok((StatusCode::OK, Json(stream))),
+        Creation::Unchanged(stream) => Ok((StatusCode::OK, view(&plane, stream)?)),
     }
 }
 
@@ -53,10 +59,10 @@ pub async fn get(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
-) -> Result<Json<Stream>, ApiError> {
+) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
-    found.map(Json).ok_or_else(|| ApiError::not_found("the stream does not exist"))
+    view(&plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
 }
 
 pub async fn patch(
@@ -64,11 +70,11 @@ pub async fn patch(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
     Document(body): Document<StreamPatch>,
-) -> Result<Json<Stream>, ApiError> {
+) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let patched =
         plane.ledger.write(move |tx| catalog::patch_stream(tx, &tenant, &namespace, &name, &body)).await?;
-    Ok(Json(patched))
+    view(&plane, patched)
 }
 
 pub async fn delete(
@@ -80,6 +86,10 @@ pub async fn delete(
     plane.ledger.write(move |tx| catalog::delete_stream(tx, &tenant, &namespace, &name)).await?;
     plane.wake_placement();
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn view(plane: &Plane, stream: Stream) -> Result<Json<StreamView>, ApiError> {
+    Ok(Json(BrokerDefaults::read(&plane.ledger)?.view(stream)?))
 }
 
 fn may_manage(caller: &Caller, tenant: &str, namespace: &str, stream: &str) -> Result<(), ApiError> {

@@ -130,7 +130,9 @@ fn stored_routing(routing: KeyRouting) -> Option<KeyRouting> {
 
 fn check_retention(retention: Retention) -> Result<(), CatalogError> {
     match retention.max_age_seconds == Some(0) || retention.max_size_bytes == Some(0) {
-        true => Err(CatalogError::Invalid("a retention bound must be above 0; leave it out for the default")),
+        true => Err(CatalogError::Invalid(
+            "a retention limit must be above 0; omit it for the default, or use 9007199254740991 for unlimited",
+        )),
         false => Ok(()),
     }
 }

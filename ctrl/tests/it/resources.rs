@@ -288,3 +288,44 @@ async fn a_request_id_is_taken_over_and_comes_back() {
     assert_eq!(answer.headers["x-request-id"], "my-id-7");
     assert_eq!(answer.json()["request_id"], "my-id-7");
 }
+
+#[tokio::test]
+async fn unknown_fields_are_accepted_with_a_warning() {
+    let world = World::new().await;
+    let mut body = stream("s");
+    body["retention"] = json!({"max_age": 60});
+    let created = world.create_stream(body).await;
+    let path = format!("{STREAMS}/s");
+    let patched = world.patch(&path, json!({"retention": {"max_age": 60}})).await;
+    let warning = "unknown field `retention.max_age` was ignored";
+    for (response, status) in [(created, 201), (patched, 200)] {
+        assert_eq!(response.status, status);
+        assert_eq!(response.headers["warning"], format!("299 - \"{warning}\""));
+        assert_eq!(response.json()["warnings"], json!([warning]));
+    }
+    let clean = world.create_stream(stream("s")).await;
+    assert!(!clean.headers.contains_key("warning") && clean.json().get("warnings").is_none());
+    let many: Value = (0..100).map(|n| (format!("{n}\r\n\"é{}", "x".repeat(500)), 1)).collect();
+    let bounded = world.patch(&path, many).await;
+    assert_eq!(bounded.headers.get_all("warning").iter().count(), 16);
+    assert!(bounded.bytes.len() < 4_096);
+}
+
+#[tokio::test]
+async fn effective_retention_follows_the_broker_that_serves_the_stream() {
+    let world = World::new().await;
+    world.start_loops();
+    let register = async |id: &str, port: u16, features: &[&str]| {
+        let body =
+            json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"), "features": features});
+        assert!(world.post("/v1/nodes", body).await.status.is_success());
+    };
+    let effective = async || world.get(STREAMS).await.json()["items"][0].get("effective_retention").cloned();
+    register("a", 1, &[]).await;
+    world.create_stream(stream("s")).await;
+    world.assignments(1).await;
+    assert_eq!(effective().await, None, "an older broker reports no defaults");
+    register("a", 1, &["default_retention=60,0"]).await;
+    register("b", 2, &["default_retention=5,5"]).await;
+    assert_eq!(effective().await, Some(json!({"max_age_seconds": 60, "max_size_bytes": null})));
+}

@@ -1,0 +1,69 @@
+//! Warns about request fields that the control plane ignored. They are not rejected, because a newer client may send them.
+//!
+//! Each warning appears in a `Warning` header, as in Kubernetes, and in a `warnings` array in the response body.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::http::header::{CONTENT_LENGTH, WARNING};
+use axum::middleware::Next;
+use axum::response::Response;
+use felix_wire::input::excerpt;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+const WARNINGS_MAX: usize = 16;
+
+/// A request extension that carries warnings from the body parser back to [`report`].
+#[derive(Clone, Default)]
+pub struct UnknownFields(Arc<OnceLock<Vec<String>>>);
+
+impl UnknownFields {
+    /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores.
+    pub fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> serde_json::Result<T> {
+        let mut parser =
+            serde_json::Deserializer::from_slice(json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json));
+        let mut warnings = Vec::new();
+        let document = serde_ignored::deserialize(&mut parser, |path| {
+            if warnings.len() < WARNINGS_MAX {
+                // The path has a `?` segment for each `Option`.
+                let path = path.to_string().replace("?.", "");
+                warnings.push(format!("unknown field `{}` was ignored", excerpt(&path)));
+            }
+        })?;
+        parser.end()?;
+        if !warnings.is_empty() {
+            self.0.get_or_init(|| warnings);
+        }
+        Ok(document)
+    }
+}
+
+/// Runs the handler and adds the warnings to a successful response.
+pub async fn report(mut request: Request, next: Next) -> Response {
+    let fields = UnknownFields::default();
+    request.extensions_mut().insert(fields.clone());
+    let uri = request.uri().clone();
+    let response = next.run(request).await;
+    let Some(warnings) = fields.0.get().filter(|_| response.status().is_success()) else { return response };
+    // A newer broker would repeat the same warning every few seconds.
+    if !uri.path().ends_with("/heartbeat") {
+        tracing::warn!(path = uri.path(), "{}", warnings.join("; "));
+    }
+    let (mut parts, body) = response.into_parts();
+    for warning in warnings {
+        if let Ok(value) = HeaderValue::try_from(format!("299 - \"{}\"", warning.escape_default())) {
+            parts.headers.append(WARNING, value);
+        }
+    }
+    // Handlers build their response in memory, so collecting it cannot fail.
+    let mut body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    if let Ok(mut document @ Value::Object(_)) = serde_json::from_slice(&body) {
+        document["warnings"] = warnings.clone().into();
+        body = document.to_string().into();
+        parts.headers.remove(CONTENT_LENGTH);
+    }
+    Response::from_parts(parts, Body::from(body))
+}
