@@ -3,9 +3,11 @@
 //! Invariants: a write that may have happened is never reported as refused; `busy` alone is tried again.
 //! Not here: the documents (`felix_wire::control`).
 
+use std::io;
 use std::time::Duration;
 
 use felix_wire::control::{ErrorBody, Page};
+use felix_wire::input::{excerpt, host_port};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::Method;
@@ -78,14 +80,18 @@ impl Api {
     }
 
     fn new(url: &str, credential: Credential) -> Outcome<Api> {
+        let url = url.trim();
+        let url = if host_port(url, None).is_ok() { &format!("http://{url}") } else { url };
         if !url.starts_with("http://") {
             return Err(Failure::usage(format!(
-                "`{url}` is not supported: the control plane is reached by http://"
+                "`{url}` is not supported: --controlplane-url must start with http://"
             )));
         }
         let agent = Agent::config_builder()
             .http_status_as_error(false)
             .proxy(None)
+            // ureq would follow a redirect with a GET, and a login page would then pass for success.
+            .max_redirects(0)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_global(Some(REQUEST_TIMEOUT))
             .build()
@@ -128,7 +134,7 @@ impl Api {
     /// As [`Api::get`], and `OutcomeUnknown`.
     pub fn post<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<Answer<T>> {
         let (status, answer) = self.exchange(&Method::POST, &path(segments), Some(json(body)?))?;
-        Ok(Answer { created: status == 201, document: document(&answer)? })
+        Ok(Answer { created: status == 201, document: confirmation(&answer)? })
     }
 
     /// A POST without a body.
@@ -136,19 +142,22 @@ impl Api {
     /// # Errors
     /// As [`Api::post`].
     pub fn post_empty<T: DeserializeOwned>(&self, segments: &[&str]) -> Outcome<T> {
-        document(&self.exchange(&Method::POST, &path(segments), None)?.1)
+        confirmation(&self.exchange(&Method::POST, &path(segments), None)?.1)
     }
 
     /// # Errors
     /// As [`Api::post`].
     pub fn patch<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<T> {
-        document(&self.exchange(&Method::PATCH, &path(segments), Some(json(body)?))?.1)
+        confirmation(&self.exchange(&Method::PATCH, &path(segments), Some(json(body)?))?.1)
     }
 
     /// # Errors
     /// As [`Api::post`].
     pub fn delete(&self, segments: &[&str]) -> Outcome {
-        self.exchange(&Method::DELETE, &path(segments), None).map(drop)
+        match self.exchange(&Method::DELETE, &path(segments), None)? {
+            (204, _) => Ok(()),
+            (status, body) => Err(Failure::new(Kind::OutcomeUnknown, unexpected(status, &body))),
+        }
     }
 
     fn exchange(&self, method: &Method, target: &str, body: Option<Vec<u8>>) -> Outcome<(u16, Vec<u8>)> {
@@ -195,6 +204,17 @@ impl Api {
             None => self.agent.run(request.body(()).map_err(wrong)?),
         };
         let mut response = sent.map_err(|error| self.unanswered(method, &error))?;
+        if response.status().is_redirection() {
+            let location = response.headers().get("Location").and_then(|value| value.to_str().ok());
+            return Err(Failure::new(
+                Kind::Refused,
+                format!(
+                    "{} redirected the request to `{}`; set --controlplane-url to the control plane itself",
+                    self.base,
+                    excerpt(location.unwrap_or_default())
+                ),
+            ));
+        }
         let answer = response
             .body_mut()
             .with_config()
@@ -212,7 +232,7 @@ impl Api {
                 return Failure::usage(format!("{}: {error}", self.base));
             }
             ureq::Error::Timeout(Timeout::Connect | Timeout::Resolve) => true,
-            ureq::Error::Io(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+            ureq::Error::Io(error) => is_connect_error(error),
             _ => false,
         };
         let kind =
@@ -222,6 +242,14 @@ impl Api {
     }
 }
 
+/// Whether the error occurred before a connection was established.
+fn is_connect_error(error: &io::Error) -> bool {
+    use io::ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
+    // The standard library gives DNS failures no error kind of their own.
+    matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | AddrNotAvailable)
+        || error.to_string().starts_with("failed to lookup address")
+}
+
 fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]) -> Failure {
     let code = error.as_ref().map(|error| error.code.as_str()).unwrap_or_default();
     let kind = match (status, code) {
@@ -229,14 +257,32 @@ fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]
         (409, _) => Kind::Conflict,
         // The write may have happened (control-plane-api 1.2).
         (503, "unavailable") | (500, _) if *method != Method::GET => Kind::OutcomeUnknown,
+        // Without a code the error is a gateway's, which may have forwarded the request.
+        (500.., "") | (502 | 504, _) if *method != Method::GET => Kind::OutcomeUnknown,
+        (502..=504, "") => Kind::Unreachable,
         _ => Kind::Refused,
     };
     let message = match &error {
         Some(error) => error.message.clone(),
-        None => String::from_utf8_lossy(answer).trim().chars().take(400).collect(),
+        None => unexpected(status, answer),
     };
-    let message = if message.is_empty() { format!("the control plane answered {status}") } else { message };
+    let message = match kind {
+        Kind::OutcomeUnknown if error.is_none() => format!("{message}; the change may have been applied"),
+        _ => message,
+    };
     Failure::new(kind, message)
+}
+
+fn unexpected(status: u16, body: &[u8]) -> String {
+    format!(
+        "unexpected HTTP {status} response from --controlplane-url: `{}`",
+        excerpt(String::from_utf8_lossy(body).trim())
+    )
+}
+
+/// Parses the response to a write. If it is not the expected document, nothing shows whether the write was applied.
+fn confirmation<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
+    document(answer).map_err(|failure| Failure::new(Kind::OutcomeUnknown, failure.message))
 }
 
 fn json(body: &impl Serialize) -> Outcome<Vec<u8>> {
@@ -245,7 +291,10 @@ fn json(body: &impl Serialize) -> Outcome<Vec<u8>> {
 
 fn document<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
     serde_json::from_slice(answer).map_err(|error| {
-        Failure::new(Kind::Refused, format!("the control plane's answer is not understood: {error}"))
+        Failure::new(
+            Kind::Refused,
+            format!("cannot parse the response ({}); check --controlplane-url", excerpt(&error.to_string())),
+        )
     })
 }
 

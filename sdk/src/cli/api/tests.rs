@@ -33,8 +33,10 @@ fn server(answers: Vec<(u16, Value)>) -> (Api, JoinHandle<Vec<String>>) {
             reader.read_exact(&mut vec![0; length]).unwrap();
             seen.push(first.trim().to_owned());
             let body = body.to_string();
-            let head =
-                format!("HTTP/1.1 {status} x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+            let head = format!(
+                "HTTP/1.1 {status} x\r\nLocation: /login\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+                body.len()
+            );
             (&stream).write_all(format!("{head}{body}").as_bytes()).unwrap();
         }
         seen
@@ -103,4 +105,29 @@ fn https_is_refused_with_a_reason() {
     let failure = Api::bearer("https://x", Secret::Text("t".to_owned())).unwrap_err();
     assert_eq!(failure.kind, Kind::Usage);
     assert!(failure.message.contains("http://"));
+}
+
+#[test]
+fn a_gateway_response_never_passes_for_the_control_planes() {
+    for (status, write, read, words) in [
+        (302, Kind::Refused, Kind::Refused, "redirected the request to `/login`"),
+        (307, Kind::Refused, Kind::Refused, "redirected the request to `/login`"),
+        (200, Kind::OutcomeUnknown, Kind::Refused, "HTTP 200"),
+        (502, Kind::OutcomeUnknown, Kind::Unreachable, "may have been applied"),
+        (504, Kind::OutcomeUnknown, Kind::Unreachable, "may have been applied"),
+    ] {
+        let (api, server) = server(vec![(status, json!("<html>")); 3]);
+        let failure = api.delete(&["v1"]).unwrap_err();
+        assert!(failure.kind == write && failure.message.contains(words), "{failure:?}");
+        assert_eq!(api.post_empty::<u32>(&["v1"]).unwrap_err().kind, write, "{status}");
+        assert_eq!(api.get::<u32>(&["v1"]).unwrap_err().kind, read, "{status}");
+        assert!(server.join().unwrap().iter().all(|request| request.contains(" /v1 ")));
+    }
+}
+
+#[test]
+fn a_host_that_does_not_resolve_is_unreachable() {
+    // A label this long is rejected without a DNS query.
+    let api = Api::bearer(&format!("{}.invalid:1", "x".repeat(70)), Secret::Text("t".to_owned())).unwrap();
+    assert_eq!(api.delete(&["v1"]).unwrap_err().kind, Kind::Unreachable);
 }
