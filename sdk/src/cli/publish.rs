@@ -6,21 +6,25 @@
 
 mod framing;
 mod key;
+mod layout;
 mod pace;
 mod source;
+mod table;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
+use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 
 use self::framing::Framing;
-use self::key::{KeySource, TooFewColumns};
+use self::layout::{Layout, LayoutArgs, Syntax};
 use self::pace::Pace;
+use self::source::Record;
 use super::connect::connect;
 use super::failure::{Failure, Kind, Outcome};
 use super::interrupt;
@@ -37,11 +41,11 @@ const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 enum AckArg {
-    /// Nothing is answered
+    /// Do not wait for acknowledgements
     None,
-    /// Every frame is answered, asked for per message
+    /// Request per-message acks; the broker still sends one for each batch
     Message,
-    /// Every frame is answered
+    /// Wait for an ack of each batch
     #[default]
     Batch,
 }
@@ -50,52 +54,39 @@ enum AckArg {
 pub struct PubArgs {
     /// Stream to publish to
     stream: String,
-    /// Files to publish, in this order; standard input without any, or for `-`
+    /// Files to publish, in order. Reads standard input for `-` or when there are none
     files: Vec<PathBuf>,
-    /// Where a record ends
-    #[arg(long, value_enum, default_value_t)]
-    framing: Framing,
-    /// Key of every record; records with the same key keep their order
-    #[arg(long, conflicts_with = "key_column")]
-    key: Option<String>,
-    /// Take each record's key from this column of it, counted from 1; a record without it ends the command
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
-    key_column: Option<u16>,
-    /// What separates columns: one byte
-    #[arg(long, value_name = "BYTE", default_value = "\t", value_parser = separator, requires = "key_column")]
-    key_separator: u8,
-    /// Most records of one frame
+    #[command(flatten)]
+    layout: LayoutArgs,
+    /// Maximum records per batch
     #[arg(long, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     batch: Option<u32>,
-    /// How long a frame that is not full waits for more, for example 5ms
-    #[arg(long, value_name = "TIME", value_parser = super::duration::parse)]
+    /// How long a partial batch waits for more records, such as 5ms; 0 sends it at once
+    #[arg(long, value_name = "TIME", value_parser = input::duration)]
     linger: Option<Duration>,
-    /// Which frames the broker answers
+    /// Acknowledgement mode
     #[arg(long, value_enum, default_value_t)]
     ack: AckArg,
-    /// Publish without numbers also where the stream is durable: a record whose answer is lost is not sent again
+    /// Turn off idempotent publishing. A record whose ack is lost is then not retried
     #[arg(long)]
     no_idempotent: bool,
-    /// How long a record is tried, for example while a broker is restarted. On durable streams that includes records whose
-    /// answer is lost (they are stored once); elsewhere only those that were certainly not written
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = super::duration::parse)]
+    /// How long to retry a record, for example during a broker restart. Retries never create duplicates
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = input::positive_duration)]
     retry_for: Duration,
-    /// Most unanswered frames of each shard
-    #[arg(long, value_name = "FRAMES", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Maximum unacknowledged batches per shard
+    #[arg(long, value_name = "BATCHES", value_parser = clap::value_parser!(u32).range(1..))]
     inflight: Option<u32>,
-    /// Most records per second, for example 500 or 20k
+    /// Maximum records per second, such as 500 or 20k
     #[arg(long, value_name = "RECORDS", value_parser = pace::parse_rate)]
     rate: Option<f64>,
     #[command(flatten)]
     pub output: OutputArgs,
 }
 
-fn separator(text: &str) -> Result<u8, String> {
-    match (text, text.as_bytes()) {
-        ("\\t", _) => Ok(b'\t'),
-        (_, [byte]) => Ok(*byte),
-        _ => Err("it is one byte, such as `,`".to_owned()),
-    }
+/// How to read the input, and where to show progress through it.
+struct Input {
+    layout: Layout,
+    progress: ProgressBar,
 }
 
 /// What was published, as far as it is known.
@@ -119,6 +110,7 @@ impl PubArgs {
     /// # Errors
     /// What kept records from being acknowledged.
     pub async fn run(self, settings: &Settings) -> Outcome {
+        let layout = self.layout.clone().layout()?;
         let client = connect(settings).await?;
         let publisher = Named::stream(&self.stream, settings).ask(&client, self.open(&client)).await?;
         let started = Instant::now();
@@ -127,7 +119,8 @@ impl PubArgs {
         let (failing, failed) = watch::channel(false);
         let settling = tokio::spawn(settle(settled, failing));
         let mut summary = Summary::default();
-        let sent = self.send_all(&publisher, receipts, failed, &progress, &mut summary).await;
+        let input = Input { layout, progress: progress.clone() };
+        let sent = self.send_all(&publisher, receipts, failed, input, &mut summary).await;
         let flushed = publisher.flush().await;
         // Known for certain once everything was answered.
         summary.idempotent = publisher.is_idempotent();
@@ -170,13 +163,17 @@ impl PubArgs {
         publisher: &Publisher,
         receipts: mpsc::Sender<Receipt>,
         mut failed: watch::Receiver<bool>,
-        progress: &ProgressBar,
+        Input { layout, progress }: Input,
         summary: &mut Summary,
     ) -> Outcome {
-        let key = self.key_source();
+        let framing_bytes = match layout.syntax {
+            Syntax::Framed { framing: Framing::Whole, .. } => 0,
+            Syntax::Framed { framing: Framing::Length, .. } => 4,
+            _ => 1,
+        };
         let started = Instant::now();
         let mut pace = self.rate.map(Pace::new);
-        let mut records = source::read(self.files.clone(), self.framing);
+        let mut records = source::read(self.files.clone(), layout, progress.clone());
         let mut interrupted = interrupt::first()?;
         loop {
             let chunk = tokio::select! {
@@ -185,7 +182,7 @@ impl PubArgs {
                 () = interrupted.wait() => None,
             };
             let Some(chunk) = chunk else { break };
-            for record in chunk? {
+            for Record { payload: record, key } in chunk? {
                 if *failed.borrow() {
                     return Ok(());
                 }
@@ -197,11 +194,10 @@ impl PubArgs {
                     tokio::time::sleep(wait).await;
                 }
                 let bytes = record.len() as u64;
-                let key = key.of(&record).map_err(|short| self.no_key(summary.sent + 1, short))?;
                 let receipt = self.send(publisher, record, key, &mut failed).await?;
                 summary.sent += 1;
                 summary.bytes += bytes;
-                progress.inc(bytes + self.framing_bytes());
+                progress.inc(bytes + framing_bytes);
                 match receipt {
                     Some(receipt) => wait_for_room(publisher, &receipts, receipt).await,
                     None => return Ok(()),
@@ -223,34 +219,6 @@ impl PubArgs {
             biased;
             receipt = publisher.send(record, key) => Ok(Some(receipt?)),
             _ = failed.wait_for(|failed| *failed) => Ok(None),
-        }
-    }
-
-    fn key_source(&self) -> KeySource {
-        match (&self.key, self.key_column) {
-            (Some(key), _) => KeySource::Fixed(Bytes::from(key.clone())),
-            (None, Some(column)) => {
-                KeySource::Column { index: usize::from(column) - 1, separator: self.key_separator }
-            }
-            (None, None) => KeySource::None,
-        }
-    }
-
-    /// The record of that number, counted from 1 over all input, has no key.
-    fn no_key(&self, number: u64, TooFewColumns { columns }: TooFewColumns) -> Failure {
-        let what = if self.framing == Framing::Line { "line" } else { "record" };
-        let (wanted, separator) = (self.key_column.unwrap_or_default(), self.key_separator.escape_ascii());
-        Failure::usage(format!(
-            "{what} {number} has {columns} column(s) with `{separator}` between them, and --key-column is {wanted}: it was \
-             not published, nor what follows it"
-        ))
-    }
-
-    fn framing_bytes(&self) -> u64 {
-        match self.framing {
-            Framing::Line => 1,
-            Framing::Whole => 0,
-            Framing::Length => 4,
         }
     }
 

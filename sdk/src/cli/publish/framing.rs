@@ -5,17 +5,15 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 use bytes::{Buf, Bytes, BytesMut};
-use clap::ValueEnum;
 use felix_wire::limits::RECORD_LEN_MAX;
 
 /// Bytes of the length in front of a record.
 const LENGTH_BYTES: usize = 4;
 
 /// Where a record ends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
     /// At a newline, which is not part of it; a last line may lack it
-    #[default]
     Line,
     /// With its file
     Whole,

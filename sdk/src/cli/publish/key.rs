@@ -1,59 +1,94 @@
-//! Which key a record gets. Scope: per publish; pure.
+//! Extracts the key from a delimited or JSON record.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use felix_wire::input::excerpt;
+use serde_json::value::RawValue;
 
-/// Where keys come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeySource {
-    /// No key: everything goes to shard 0.
     None,
-    /// The same key for every record.
-    Fixed(Bytes),
-    /// The field of that number, from 0, between separators.
-    Column { index: usize, separator: u8 },
+    /// The field at `index`, counted from 0. Quotes have no special meaning.
+    Column {
+        index: usize,
+        separator: u8,
+    },
+    /// The record must be JSON. `field` is a member name or a dotted path.
+    Json {
+        field: Option<String>,
+    },
 }
 
 impl KeySource {
-    /// The key of `record`, sharing its memory.
-    ///
     /// # Errors
-    /// The record has too few columns. An empty column is a key.
-    pub fn of(&self, record: &Bytes) -> Result<Option<Bytes>, TooFewColumns> {
+    /// Why the record has no key. An empty column is a valid key.
+    pub fn of(&self, record: &Bytes) -> Result<Option<Bytes>, String> {
         match self {
             KeySource::None => Ok(None),
-            KeySource::Fixed(key) => Ok(Some(key.clone())),
             KeySource::Column { index, separator } => {
-                let mut columns = record.split(|byte| byte == separator);
-                match columns.nth(*index) {
-                    Some(field) => Ok(Some(record.slice_ref(field))),
-                    None => Err(TooFewColumns { columns: record.split(|byte| byte == separator).count() }),
-                }
+                let columns = || record.split(|byte| byte == separator);
+                let field = columns()
+                    .nth(*index)
+                    .ok_or_else(|| too_few_columns(columns().count(), *index, *separator))?;
+                Ok(Some(record.slice_ref(field)))
+            }
+            KeySource::Json { field } => {
+                let value = serde_json::from_slice(record).map_err(|error| {
+                    let cause = error.to_string().replace(" at line 1 ", " at ");
+                    format!("invalid JSON ({cause}); expected one value per line, as `jq -c` writes")
+                })?;
+                field.as_deref().map(|path| json_key(value, path)).transpose()
             }
         }
     }
-}
 
-/// A record whose key is not there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooFewColumns {
-    pub columns: usize,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_column_is_the_key_and_a_missing_one_is_an_error() {
-        let column = |index| KeySource::Column { index, separator: b',' };
-        let record = Bytes::from_static(b"a,,ccc");
-        let key = |text: &'static str| Ok(Some(Bytes::from_static(text.as_bytes())));
-        assert_eq!(column(0).of(&record), key("a"));
-        assert_eq!(column(1).of(&record), key(""));
-        assert_eq!(column(2).of(&record), key("ccc"));
-        assert_eq!(column(3).of(&record), Err(TooFewColumns { columns: 3 }));
-        assert_eq!(column(0).of(&Bytes::new()), key(""));
-        assert_eq!(KeySource::None.of(&record), Ok(None));
-        assert_eq!(KeySource::Fixed(Bytes::from_static(b"k")).of(&record), key("k"));
+    /// A warning if the record suggests that the columns are not split as the user intends.
+    pub fn warning(&self, record: &[u8]) -> Option<&'static str> {
+        let KeySource::Column { index, separator } = self else { return None };
+        if !record.contains(separator) {
+            return Some(NO_SEPARATOR);
+        }
+        let quoted =
+            record.split(|byte| byte == separator).take(index + 1).any(|field| field.starts_with(b"\""));
+        quoted.then_some(
+            "quotes are read as plain text, which can split one key across shards; use --framing csv",
+        )
     }
+}
+
+pub const NO_SEPARATOR: &str =
+    "the separator does not occur, so the whole record is the key; set --key-separator if it has columns";
+
+pub fn too_few_columns(columns: usize, index: usize, separator: u8) -> String {
+    format!(
+        "found {columns} column(s) separated by `{}`, but the key is column {}; check --key-column and --key-separator",
+        separator.escape_ascii(),
+        index + 1
+    )
+}
+
+/// Numbers keep their digits as written, so `7` and `"7"` are the same key and large ids stay exact.
+fn json_key(value: &RawValue, path: &str) -> Result<Bytes, String> {
+    let members: BTreeMap<String, &RawValue> = serde_json::from_str(value.get()).map_err(|_| {
+        let hint =
+            if value.get().starts_with('[') { "; `jq -c '.[]'` turns an array into lines" } else { "" };
+        format!("expected a JSON object with the field `{path}`, found `{}`{hint}", excerpt(value.get()))
+    })?;
+    let Some(text) = members.get(path).map(|value| value.get()) else {
+        if let Some((outer, inner)) = path.split_once('.')
+            && let Some(value) = members.get(outer)
+        {
+            return json_key(value, inner);
+        }
+        let names: Vec<String> = members.into_keys().collect();
+        return Err(format!("no field `{path}` among `{}`; check --key-field", excerpt(&names.join(", "))));
+    };
+    if text == "null" || text.starts_with(['{', '[']) {
+        return Err(format!(
+            "the field `{path}` is `{}`; a key must be a string, number or boolean",
+            excerpt(text)
+        ));
+    }
+    Ok(serde_json::from_str::<String>(text).unwrap_or_else(|_| text.to_owned()).into())
 }

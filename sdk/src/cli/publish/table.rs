@@ -1,0 +1,226 @@
+//! CSV and TSV input. Each row is published as written, without its line ending; fields are parsed to find the key.
+//! A row that could yield the wrong key, or hide later rows, is an error.
+
+use std::io::{self, Read};
+
+use bytes::{Bytes, BytesMut};
+use csv::{ByteRecord, ReaderBuilder};
+use felix_wire::input::excerpt;
+use felix_wire::limits::RECORD_LEN_MAX;
+
+use super::key::{NO_SEPARATOR, too_few_columns};
+use super::layout::Column;
+use super::source::{BOM, InputError, READ_BYTES, Source, without_bom, without_line_ends};
+
+const SEPARATORS: &[u8] = b",;\t|";
+const TITLE_HINT: &str = "remove any title rows, for example with `tail -n +2`";
+
+/// Emits every row of `source`.
+///
+/// # Errors
+/// The first row that is malformed or has no key.
+pub fn read(
+    source: &mut Source<'_>,
+    separator: Option<u8>,
+    column: Option<&Column>,
+) -> Result<(), InputError> {
+    let head = source.peek_text()?;
+    let mut lines = without_bom(&head).split(|byte| b"\r\n".contains(byte));
+    let first = lines.find(|line| !line.trim_ascii().is_empty()).unwrap_or_default();
+    let separator = match separator.or(declared_separator(first)) {
+        Some(separator) => separator,
+        None => detect_separator(first, column).map_err(|why| InputError::Line(1, why))?,
+    };
+    let mut reader = builder(separator).from_reader(Recorder { source, unparsed: BytesMut::new() });
+    let mut table = Table { separator, column, width: 0, key_index: None };
+    let (mut fields, mut line) = (ByteRecord::new(), 1);
+    loop {
+        let start = reader.position().byte();
+        if !reader.read_byte_record(&mut fields).map_err(|error| InputError::Line(line, error.to_string()))? {
+            return Ok(());
+        }
+        let (length, line_before) = (reader.position().byte() - start, line);
+        line = reader.position().line();
+        let Recorder { source, unparsed } = reader.get_mut();
+        let consumed = unparsed.split_to(length as usize).freeze();
+        let text = if start == 0 { without_bom(&consumed) } else { &consumed };
+        let skipped = text.iter().take_while(|byte| b"\r\n".contains(byte)).filter(|byte| **byte == b'\n');
+        let row = Row {
+            line: line_before + skipped.count() as u64,
+            text: consumed.slice_ref(without_line_ends(text)),
+            fields: &fields,
+        };
+        table.accept(&row, source).map_err(|why| InputError::Line(row.line, why))?;
+    }
+}
+
+struct Row<'a> {
+    line: u64,
+    text: Bytes,
+    fields: &'a ByteRecord,
+}
+
+struct Table<'a> {
+    separator: u8,
+    column: Option<&'a Column>,
+    /// Fields in the first row; 0 until it is read.
+    width: usize,
+    key_index: Option<usize>,
+}
+
+impl Table<'_> {
+    fn accept(&mut self, row: &Row<'_>, source: &mut Source<'_>) -> Result<(), String> {
+        let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
+        check_quotes(row)?;
+        // Spreadsheets export an empty row as a run of separators.
+        if row.fields.iter().all(is_blank) || (self.width == 0 && declared_separator(&row.text).is_some()) {
+            return Ok(());
+        }
+        if row.text.starts_with(BOM) {
+            return Err(
+                "a byte order mark starts another file here; pass the files as separate arguments".into()
+            );
+        }
+        if self.width == 0 {
+            self.width = row.fields.len();
+            self.key_index = self.column.map(|column| find_column(row.fields, column)).transpose()?;
+            if source.layout.skip_header {
+                return Ok(());
+            }
+        }
+        let Some(index) = self.key_index else {
+            source.emit(row.text.clone(), None);
+            return Ok(());
+        };
+        let columns = row.fields.len();
+        if !row.fields.iter().skip(self.width).all(is_blank) {
+            return Err(format!(
+                "found {columns} columns, but the first row has {}; quote fields that contain `{}`, and {TITLE_HINT}",
+                self.width,
+                self.separator.escape_ascii()
+            ));
+        }
+        let key = row.fields.get(index).ok_or_else(|| too_few_columns(columns, index, self.separator))?;
+        if is_blank(key) {
+            source.warn(row.line, "the key is empty; all such rows go to the same shard");
+        } else if str::from_utf8(key).is_err() {
+            source
+                .warn(row.line, "the key is not UTF-8, so it will not match the same key from a UTF-8 file");
+        } else if columns == 1 && key.iter().any(|byte| SEPARATORS.contains(byte)) {
+            source.warn(row.line, NO_SEPARATOR);
+        } else if columns < self.width {
+            source.warn(row.line, "this row has fewer columns than the first row");
+        }
+        source.emit(row.text.clone(), Some(Bytes::copy_from_slice(key.trim_ascii())));
+        Ok(())
+    }
+}
+
+/// Keeps the original bytes of the current row, and bounds its length.
+struct Recorder<'a, 'b> {
+    source: &'a mut Source<'b>,
+    unparsed: BytesMut,
+}
+
+impl Read for Recorder<'_, '_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unparsed.len() > RECORD_LEN_MAX {
+            return Err(io::Error::other(format!(
+                "the row is longer than {RECORD_LEN_MAX} bytes; check for an unclosed quote"
+            )));
+        }
+        let count = self.source.read(buffer)?;
+        self.unparsed.extend_from_slice(&buffer[..count]);
+        Ok(count)
+    }
+}
+
+fn builder(separator: u8) -> ReaderBuilder {
+    let mut builder = ReaderBuilder::new();
+    builder.delimiter(separator).has_headers(false).flexible(true).buffer_capacity(READ_BYTES);
+    builder
+}
+
+/// Excel's `sep=;` line.
+fn declared_separator(line: &[u8]) -> Option<u8> {
+    match line.strip_prefix(b"sep=")? {
+        [separator] => Some(*separator),
+        _ => None,
+    }
+}
+
+/// Picks the separator that occurs outside quotes. If several do, the key column's name may decide.
+fn detect_separator(line: &[u8], column: Option<&Column>) -> Result<u8, String> {
+    let occurs =
+        |separator: &u8| line.split(|byte| *byte == b'"').step_by(2).any(|text| text.contains(separator));
+    let found: Vec<u8> = SEPARATORS.iter().copied().filter(occurs).collect();
+    let has_column = |separator: &u8| {
+        let header = builder(*separator).from_reader(line).into_byte_records().flatten().next();
+        header.zip(column).is_none_or(|(header, column)| find_column(&header, column).is_ok())
+    };
+    let fitting: Vec<u8> = found.iter().copied().filter(has_column).collect();
+    match fitting[..] {
+        [] => Ok(found.first().copied().unwrap_or(b',')),
+        [separator] => Ok(separator),
+        [one, other, ..] => Err(format!(
+            "the separator could be `{}` or `{}`; choose with --key-separator",
+            one.escape_ascii(),
+            other.escape_ascii()
+        )),
+    }
+}
+
+/// An exact name wins; otherwise case, spaces, dashes and underscores are ignored.
+fn find_column(header: &ByteRecord, column: &Column) -> Result<usize, String> {
+    let wanted = match column {
+        Column::Index(index) => return Ok(*index),
+        Column::Name(name) => name,
+    };
+    let names = || header.iter().map(String::from_utf8_lossy);
+    let matching = |fold: fn(&str) -> String| -> Vec<usize> {
+        let wanted = fold(wanted);
+        names().enumerate().filter(|(_, name)| fold(name) == wanted).map(|(index, _)| index).take(2).collect()
+    };
+    let mut found = matching(|name| name.trim().to_owned());
+    if found.is_empty() {
+        found =
+            matching(|name| name.to_lowercase().replace(|c: char| c.is_whitespace() || "-_".contains(c), ""));
+    }
+    match found[..] {
+        [index] => Ok(index),
+        [] => {
+            let names = excerpt(&names().take(20).collect::<Vec<_>>().join("`, `"));
+            Err(format!(
+                "the header has no column `{wanted}`, only `{names}`; check --key-column, and {TITLE_HINT}"
+            ))
+        }
+        [one, other, ..] => Err(format!(
+            "columns {} and {} are both named `{wanted}`; pass a number to --key-column, with --framing csv --skip-header",
+            one + 1,
+            other + 1
+        )),
+    }
+}
+
+/// The `csv` crate accepts any input, so an unclosed quote would silently merge the following rows into one field.
+fn check_quotes(row: &Row<'_>) -> Result<(), String> {
+    let mut rest = &row.text[..];
+    for (number, field) in (1_u64..).zip(row.fields) {
+        let mut length = field.len();
+        if rest.starts_with(b"\"") {
+            let doubled =
+                field.iter().flat_map(|byte| std::iter::repeat_n(byte, 1 + usize::from(*byte == b'"')));
+            let expected = b"\"".iter().chain(doubled).chain(b"\"");
+            length = expected.clone().count();
+            if !expected.eq(rest.iter().take(length)) {
+                return Err(format!(
+                    "column {number} has an unclosed quote, or text after its closing quote; write a literal quote as \"\", or use --framing line"
+                ));
+            }
+        } else if field.trim_ascii_start().starts_with(b"\"") {
+            return Err(format!("column {number} has a space before its opening quote; remove the space"));
+        }
+        rest = rest.get(length + 1..).unwrap_or_default();
+    }
+    Ok(())
+}
