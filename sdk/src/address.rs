@@ -20,16 +20,9 @@ impl HostPort {
     /// # Errors
     /// [`Error::Config`] when the text is not `host:port`.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
-        let wrong = || Error::config(format!("{text:?} is not host:port"));
-        let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
-        let host = match host.strip_prefix('[') {
-            Some(rest) => rest.strip_suffix(']').ok_or_else(wrong)?,
-            None if host.contains(':') => return Err(wrong()),
-            None => host,
-        };
-        let port: u16 = port.parse().map_err(|_| wrong())?;
-        if host.is_empty() || port == 0 {
-            return Err(wrong());
+        let (host, port) = felix_wire::input::host_port(text, None).map_err(Error::config)?;
+        if port == 0 {
+            return Err(Error::config(format!("`{text}` is not host:port with a port above 0")));
         }
         Ok(Self { host: host.into(), port })
     }

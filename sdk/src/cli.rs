@@ -23,7 +23,6 @@ mod output;
 mod private_file;
 mod publish;
 mod settings;
-mod size;
 mod subscribe;
 mod tied;
 mod watch;

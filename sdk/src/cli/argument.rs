@@ -31,6 +31,7 @@ pub fn key(given: &str) -> Outcome<String> {
     if !given.starts_with('@') || given.starts_with("@@") {
         return Ok(text.to_owned());
     }
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let text = text.strip_suffix('\n').unwrap_or(text);
     Ok(text.strip_suffix('\r').unwrap_or(text).to_owned())
 }
@@ -78,6 +79,7 @@ mod tests {
         assert_eq!(key("k\n").unwrap(), "k\n");
         assert_eq!(key("@@k").unwrap(), "@k");
         assert_eq!(key(&file(b"k\r\n")).unwrap(), "k");
+        assert_eq!(key(&file(b"\xef\xbb\xbfk")).unwrap(), "k");
         assert_eq!(key(&file(b"")).unwrap(), "");
         for failure in [key(&file(b"\xff")).unwrap_err(), value(Some("@/nowhere/f")).unwrap_err()] {
             assert_eq!(failure.kind.status(), 2, "{failure}");

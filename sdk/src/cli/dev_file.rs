@@ -59,15 +59,19 @@ impl DevFile {
     /// such a document.
     pub fn read(path: &Path) -> Outcome<DevFile> {
         let shown = path.display();
-        let text = std::fs::read(path).map_err(|error| match error.kind() {
+        let text = felix_wire::input::read_text(path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => Failure::new(
                 Kind::Unreachable,
                 format!("{NO_CLUSTER}: there is no {shown}; `felix dev --ready-file {shown}` starts one"),
             ),
             _ => Failure::usage(format!("{shown}: {error}")),
         })?;
-        serde_json::from_slice(&text)
-            .map_err(|error| Failure::usage(format!("{} is no file of `felix dev`: {error}", path.display())))
+        serde_json::from_str(&text).map_err(|error| {
+            Failure::usage(format!(
+                "{shown} is not a ready file of `felix dev`: {}",
+                felix_wire::input::excerpt(&error.to_string())
+            ))
+        })
     }
 
     /// Whether its `felix dev` runs, whatever its servers do: it holds the lock of its data folder.

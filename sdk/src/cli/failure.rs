@@ -125,7 +125,7 @@ impl Failure {
         if status != 0 && json {
             eprintln!("{}", self.document());
         } else if status != 0 {
-            eprintln!("felix: {}", self.message);
+            super::output::remark(&format!("felix: {}", self.message));
         }
         ExitCode::from(status)
     }

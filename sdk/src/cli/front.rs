@@ -4,6 +4,7 @@
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueEnum};
+use felix_wire::input::command::lenient;
 
 use super::Line;
 
@@ -24,12 +25,12 @@ pub enum AnyFormat {
 /// # Errors
 /// Wrong usage, help and version.
 pub fn parse(words: &[std::ffi::OsString]) -> Result<Line, clap::Error> {
-    let mut matches = Line::command().try_get_matches_from(words)?;
+    let mut matches = lenient(Line::command()).try_get_matches_from(words)?;
     let Some(format) = matches.get_one::<AnyFormat>(FLAG).copied() else {
         return Line::from_arg_matches_mut(&mut matches);
     };
     let value = format.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-    let (command, has_flag) = with_default(Line::command(), &matches, &value)?;
+    let (command, has_flag) = with_default(lenient(Line::command()), &matches, &value)?;
     let line = Line::from_arg_matches_mut(&mut command.try_get_matches_from(words)?)?;
     Ok(Line { output: line.output.filter(|_| !has_flag), ..line })
 }

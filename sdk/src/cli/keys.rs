@@ -4,6 +4,7 @@
 use std::io::{self, BufWriter, Write};
 
 use clap::Args;
+use felix_wire::input::escape;
 use serde::Serialize;
 
 use super::connect::connect;
@@ -47,7 +48,7 @@ struct Sum<'a> {
 
 impl Line for CacheKey {
     fn text(&self, out: &mut impl Write) -> io::Result<()> {
-        write!(out, "{}", self.key)
+        write!(out, "{}", escape(&self.key))
     }
 
     fn document(&self) -> impl Serialize {
@@ -57,7 +58,7 @@ impl Line for CacheKey {
 
 impl Line for CounterSum {
     fn text(&self, out: &mut impl Write) -> io::Result<()> {
-        write!(out, "{}\t{}", self.key, self.sum)
+        write!(out, "{}\t{}", escape(&self.key), self.sum)
     }
 
     fn document(&self) -> impl Serialize {

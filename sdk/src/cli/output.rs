@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
+use felix_wire::input::escape;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 use serde_json::Value;
@@ -32,7 +33,7 @@ pub enum Format {
 /// The flag of commands that show results.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct OutputArgs {
-    /// How to show the result
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     pub output: Format,
 }
@@ -54,7 +55,7 @@ impl Format {
                 let mut table = plain_table();
                 table.set_header(headers.to_vec());
                 for item in items {
-                    table.add_row(row(item));
+                    table.add_row(row(item).iter().map(|cell| escape(cell)));
                 }
                 print_text(&trimmed(&table))
             }
@@ -72,7 +73,7 @@ impl Format {
                 let value = serde_json::to_value(item).map_err(|error| Failure::other(error.to_string()))?;
                 let mut table = plain_table();
                 for (name, value) in flattened(&value) {
-                    table.add_row([name, value]);
+                    table.add_row([escape(&name), escape(&value)]);
                 }
                 print_text(&trimmed(&table))
             }
@@ -80,10 +81,11 @@ impl Format {
     }
 }
 
-/// A line for people, when there is somebody: on standard error.
+/// Writes a message to standard error, with control characters other than newlines escaped.
 pub fn remark(text: &str) {
-    // A terminal that went away is no reason to fail.
-    let _ = writeln!(io::stderr(), "{text}");
+    let lines: Vec<_> = text.split('\n').map(escape).collect();
+    // A closed terminal must not fail the command.
+    let _ = writeln!(io::stderr(), "{}", lines.join("\n"));
 }
 
 /// Asks before something is destroyed; `yes` is the flag that answers beforehand.
@@ -97,7 +99,7 @@ pub fn confirm(what: &str, yes: bool) -> Outcome {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!("{what}: give --yes to do this without being asked")));
     }
-    eprint!("{what}? [y/N] ");
+    eprint!("{}? [y/N] ", escape(what));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(|error| Failure::other(error.to_string()))?;
     if ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()) {

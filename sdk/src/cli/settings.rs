@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use felix_wire::input::host_port;
 
 use super::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context};
 use super::failure::{Failure, Kind, NO_CLUSTER, Outcome};
@@ -15,24 +16,25 @@ use crate::token::one_token;
 
 /// Namespace when none is named (control-plane-api 13.1).
 pub const DEFAULT_NAMESPACE: &str = "default";
+const DEFAULT_BROKER_PORT: u16 = 5_000;
 
 /// Flags that every command takes.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Connection")]
 pub struct TargetArgs {
-    /// Use what the `felix dev` that wrote this ready file runs [env: FELIX_DEV_FILE]
+    /// Connect to the `felix dev` cluster that wrote this ready file [env: FELIX_DEV_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub dev: Option<PathBuf>,
     /// Saved context to use, `dev` by default [env: FELIX_CONTEXT]
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// Brokers, `host:port`, several with commas [env: FELIX_BROKERS]
+    /// Comma-separated brokers, each `host` or `host:port`; the default port is 5000 [env: FELIX_BROKERS]
     #[arg(long, global = true, value_name = "LIST", value_delimiter = ',')]
     pub brokers: Option<Vec<String>>,
     /// Base URL of the control plane [env: FELIX_CONTROLPLANE_URL]
     #[arg(long, global = true, value_name = "URL")]
     pub controlplane_url: Option<String>,
-    /// Tenant [env: FELIX_AUTH_TENANT]
+    /// Tenant to authenticate as [env: FELIX_AUTH_TENANT]
     #[arg(long, global = true)]
     pub tenant: Option<String>,
     /// Namespace, `default` by default [env: FELIX_NAMESPACE]
@@ -41,13 +43,13 @@ pub struct TargetArgs {
     /// Token for brokers [env: FELIX_AUTH_TOKEN]
     #[arg(long, global = true, conflicts_with = "token_file")]
     pub token: Option<String>,
-    /// File with that token, read again as needed [env: FELIX_AUTH_TOKEN_FILE]
+    /// File with the broker token; reread when the token is renewed [env: FELIX_AUTH_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Token for the control plane [env: FELIX_CONTROLPLANE_TOKEN]
     #[arg(long, global = true, value_name = "TOKEN", conflicts_with = "controlplane_token_file")]
     pub controlplane_token: Option<String>,
-    /// File with that token [env: FELIX_CONTROLPLANE_TOKEN_FILE]
+    /// File with the control plane token [env: FELIX_CONTROLPLANE_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub controlplane_token_file: Option<PathBuf>,
     /// Certificates to trust for brokers (PEM) instead of the system's [env: FELIX_CA_FILE]
@@ -56,6 +58,16 @@ pub struct TargetArgs {
     /// Name the broker's certificate must have [env: FELIX_SERVER_NAME]
     #[arg(long, global = true, value_name = "NAME")]
     pub server_name: Option<String>,
+}
+
+/// Splits a comma-separated list and adds the default port where it is missing.
+fn broker_list(list: &str) -> Vec<String> {
+    let with_port =
+        |broker: &str| match (host_port(broker, None), host_port(broker, Some(DEFAULT_BROKER_PORT))) {
+            (Err(_), Ok((_, port))) => format!("{broker}:{port}"),
+            _ => broker.to_owned(),
+        };
+    list.split(',').map(str::trim).filter(|broker| !broker.is_empty()).map(with_port).collect()
 }
 
 /// A secret given as text or as a file.
@@ -77,7 +89,7 @@ impl Secret {
     pub fn read(&self) -> Outcome<String> {
         let text = match self {
             Secret::Text(text) => text.clone(),
-            Secret::File(path) => std::fs::read_to_string(path)
+            Secret::File(path) => felix_wire::input::read_text(path)
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?,
         };
         one_token(&text).map(str::to_owned).map_err(|why| match self {
@@ -136,7 +148,7 @@ impl Settings {
 
     fn from_flags(flags: TargetArgs) -> Settings {
         Settings {
-            brokers: flags.brokers,
+            brokers: flags.brokers.map(|list| broker_list(&list.join(","))),
             controlplane_url: flags.controlplane_url,
             tenant: flags.tenant,
             namespace: flags.namespace,
@@ -150,9 +162,7 @@ impl Settings {
 
     fn from_environment(set: &dyn Fn(&str) -> Option<String>) -> Settings {
         let file = |name: &str| set(name).map(PathBuf::from);
-        let brokers = set("FELIX_BROKERS").map(|list| {
-            list.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
-        });
+        let brokers = set("FELIX_BROKERS").map(|list| broker_list(&list));
         Settings {
             brokers,
             controlplane_url: set("FELIX_CONTROLPLANE_URL"),
@@ -322,6 +332,13 @@ mod tests {
             data_dir: "/d".into(),
             pids: Pids { ctrl: 1, broker: 2 },
         }
+    }
+
+    #[test]
+    fn a_broker_without_a_port_gets_the_default() {
+        let brokers = Some(["localhost", " [::1]", "b:7", ""].map(str::to_owned).to_vec());
+        let settings = Settings::from_flags(TargetArgs { brokers, ..TargetArgs::default() });
+        assert_eq!(settings.brokers().unwrap(), ["localhost:5000", "[::1]:5000", "b:7"]);
     }
 
     #[test]

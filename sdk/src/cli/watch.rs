@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use clap::{Args, ValueEnum};
 use felix_wire::id::Offset;
+use felix_wire::input::escape;
 use serde::Serialize;
 
 use super::argument;
@@ -81,10 +82,10 @@ impl Rendering {
     fn write(self, out: &mut impl Write, change: &Change) -> io::Result<()> {
         match (self, &change.value) {
             (Rendering::Text, Some(value)) => {
-                write!(out, "put\t{}\t", change.key)?;
+                write!(out, "put\t{}\t", escape(&change.key))?;
                 out.write_all(value)?;
             }
-            (Rendering::Text, None) => write!(out, "delete\t{}", change.key)?,
+            (Rendering::Text, None) => write!(out, "delete\t{}", escape(&change.key))?,
             (Rendering::Json, value) => {
                 let expires = change.expires_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
                 let document = Document {

@@ -20,6 +20,8 @@ mod cli_dev_watch;
 #[cfg(feature = "cli")]
 mod cli_group;
 #[cfg(feature = "cli")]
+mod cli_input;
+#[cfg(feature = "cli")]
 mod cli_usage;
 mod connect;
 mod fake;

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use felix_wire::input::{self, TimeUnit};
 
-use crate::cli::duration;
 use crate::cli::failure::{Failure, Outcome};
 
 /// Client port when none is given, as the broker's own default.
@@ -64,7 +64,7 @@ pub struct DevArgs {
     #[arg(long, value_name = "FILE", requires = "demo")]
     demo_file: Option<PathBuf>,
     /// How long a token is valid; files are rewritten after two thirds of it
-    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = duration::parse_seconds)]
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = input::seconds)]
     token_ttl: Duration,
     /// The broker has no logs: streams and caches are in memory, and durable ones are refused
     #[arg(long, conflicts_with = "demo")]
@@ -109,6 +109,9 @@ impl Plan {
         let absolute = |path: PathBuf| {
             std::path::absolute(&path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
         };
+        if let Some(warning) = input::settings::cores_warning(&args.cores) {
+            crate::cli::output::remark(&format!("warning: {warning}"));
+        }
         let own = || std::env::current_exe().map_err(|error| Failure::other(error.to_string()));
         let demo = match (args.demo, args.demo_file) {
             (false, _) => None,
@@ -120,11 +123,11 @@ impl Plan {
         broker_settings.extend(args.set);
         let millis = |key: &str| match broker_settings
             .get(key)
-            .map(|value| value.parse().map(Duration::from_millis))
+            .map(|value| TimeUnit::Milliseconds.count(value).map(Duration::from_millis))
         {
             None => Ok(Duration::ZERO),
             Some(Ok(time)) => Ok(time),
-            Some(Err(_)) => Err(Failure::usage(format!("--set {key}: it is a number of milliseconds"))),
+            Some(Err(why)) => Err(Failure::usage(format!("--set {key}: {why}"))),
         };
         let drain = millis(DRAIN_SETTING)? + millis(PREDRAIN_SETTING)?;
         Ok(Plan {

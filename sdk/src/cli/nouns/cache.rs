@@ -9,13 +9,13 @@ use serde::Serialize;
 use super::served::wait_until_known;
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm, remark, show_created};
 use crate::cache::{Cache, Condition, Conditional};
+use crate::cli::argument;
 use crate::cli::connect::connect;
 use crate::cli::keys::KeysArgs;
 use crate::cli::named::{Named, absent, absent_in};
 use crate::cli::on_runtime;
 use crate::cli::output::{Shown, write_value};
 use crate::cli::watch::{Rendering, WatchArgs};
-use crate::cli::{argument, duration};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -88,7 +88,7 @@ pub struct PutArgs {
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
     /// How long the value lives, for example 90s, 15m or 250ms; for ever without it
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
     ttl: Option<Duration>,
     /// Only when the key has no value
     #[arg(long, conflicts_with = "if_version")]
@@ -175,7 +175,7 @@ impl Verb {
                     vec![
                         cache.cache.clone(),
                         cache.shards.to_string(),
-                        cache.replication_factor.to_string(),
+                        super::stream::copies(cache.replication_factor),
                         format!("{:?}", cache.consistency),
                     ]
                 })

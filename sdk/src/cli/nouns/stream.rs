@@ -2,11 +2,14 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_wire::control::{
-    Consistency, Delivery, KeyRouting, Retention, Stream, StreamCreate, StreamKind, StreamPatch,
+    Consistency, Delivery, KeyRouting, Retention, Stream, StreamCreate, StreamKind, StreamPatch, StreamView,
 };
+use felix_wire::input::{self, TimeUnit};
+use serde_json::{Value, json};
 
 use super::served::wait_until_served;
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark, show_created};
+use crate::cli::api::Answer;
 use crate::cli::named::{absent, absent_in};
 
 #[derive(Clone, Debug, Subcommand)]
@@ -16,18 +19,20 @@ pub enum Verb {
     /// Show one stream
     #[command(visible_alias = "show")]
     Info {
+        /// Stream name
         stream: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Make a stream
+    /// Create a stream
     Create(CreateArgs),
     /// Change a stream
     Set(SetArgs),
     /// Delete a stream and its records
     Rm {
+        /// Stream name
         stream: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
@@ -35,20 +40,21 @@ pub enum Verb {
 
 #[derive(Clone, Debug, Args)]
 pub struct CreateArgs {
+    /// Stream name
     stream: String,
-    /// Shards that keys are spread over (records without a key go to the first); fixed for the stream's life
+    /// Number of shards, fixed at creation. Records without a key go to shard 0
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Copies of each shard, the leader's among them
+    /// Replicas of each shard, including the leader (recorded, not yet enforced)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: u32,
     /// Keep records on disk
     #[arg(long)]
     durable: bool,
-    /// How keys choose a shard; the control plane's default when absent
+    /// How keys map to shards [default: jump-hash]
     #[arg(long, value_enum)]
     routing: Option<RoutingArg>,
-    /// Return at once: the brokers may not know the stream yet. Without it, up to 5 s are waited until they serve it
+    /// Return at once instead of waiting up to 5 seconds for brokers to serve the stream
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -59,6 +65,7 @@ pub struct CreateArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct SetArgs {
+    /// Stream name
     stream: String,
     #[command(flatten)]
     mutable: MutableArgs,
@@ -69,23 +76,34 @@ pub struct SetArgs {
 /// What can be changed later.
 #[derive(Clone, Debug, Args)]
 struct MutableArgs {
-    /// Records older than this may go, for example 7d or 3600 (seconds); for durable streams
-    #[arg(
-        long,
-        visible_alias = "retention-seconds",
-        value_name = "TIME",
-        value_parser = crate::cli::duration::parse_seconds
-    )]
-    retention_age: Option<std::time::Duration>,
-    /// Oldest records go when a shard holds more, for example 10GiB or 65536 (bytes); for durable streams
-    #[arg(long, value_name = "SIZE", value_parser = crate::cli::size::parse)]
-    retention_bytes: Option<u64>,
-    /// Who must hold a record before it is acknowledged
+    /// Delete records older than this, such as 7d. `none` or 0 lifts the limit; `default` uses the broker's
+    #[arg(long, visible_alias = "retention-seconds", value_name = "TIME", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
+    retention_age: Option<Limit>,
+    /// Delete the oldest records when a shard exceeds this size, such as 10GB. Also takes `none` and `default`
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
+    retention_bytes: Option<Limit>,
+    /// Which replicas must store a record before it is acknowledged
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
-    /// What consumers are promised; recorded
+    /// Delivery guarantee (recorded, not enforced)
     #[arg(long, value_enum)]
     delivery: Option<DeliveryArg>,
+}
+
+/// A retention limit as the control plane stores it: `None` selects the broker's default.
+#[derive(Clone, Copy, Debug)]
+struct Limit(Option<u64>);
+
+impl Limit {
+    fn parse(text: &str, amount: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
+        if text.trim().eq_ignore_ascii_case("default") {
+            return Ok(Limit(None));
+        }
+        let amount = if input::is_unlimited(text) { 0 } else { amount(text)? };
+        Ok(Limit(Some(if amount == 0 { Retention::UNLIMITED } else { amount })))
+    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -96,13 +114,16 @@ enum ConsistencyArg {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum DeliveryArg {
+    #[value(aliases = ["at_most_once", "AtMostOnce"])]
     AtMostOnce,
+    #[value(aliases = ["at_least_once", "AtLeastOnce"])]
     AtLeastOnce,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum RoutingArg {
     Modulo,
+    #[value(aliases = ["jump_hash", "JumpHash"])]
     JumpHash,
 }
 
@@ -137,8 +158,8 @@ impl MutableArgs {
     /// The retention that was asked for, the rest from `held`.
     fn retention(&self, held: Retention) -> Retention {
         Retention {
-            max_age_seconds: self.retention_age.map(|age| age.as_secs()).or(held.max_age_seconds),
-            max_size_bytes: self.retention_bytes.or(held.max_size_bytes),
+            max_age_seconds: self.retention_age.map_or(held.max_age_seconds, |limit| limit.0),
+            max_size_bytes: self.retention_bytes.map_or(held.max_size_bytes, |limit| limit.0),
         }
     }
 
@@ -152,10 +173,7 @@ impl MutableArgs {
         if durable || !self.names_retention() {
             return Ok(());
         }
-        Err(Failure::usage(
-            "a stream in memory keeps the newest records of each shard, whatever their age and size: retention needs a \
-             stream on disk (--durable)",
-        ))
+        Err(Failure::usage("retention limits apply only to streams created with --durable"))
     }
 }
 
@@ -182,27 +200,28 @@ impl Verb {
             move |failure: Failure| failure.if_not_found(absent)
         };
         match self {
-            Verb::Ls(_) => list(context.format, &api.list::<Stream>(&all, "").map_err(no_namespace)?),
+            Verb::Ls(_) => list(context.format, &api.list(&all, "").map_err(no_namespace)?),
             Verb::Info { stream, .. } => {
                 let path = [&all[..], &[&stream]].concat();
-                context.format.one(&api.get::<Stream>(&path).map_err(no_stream(&stream))?)
+                context.format.one(&details(context.format, &api.get(&path).map_err(no_stream(&stream))?))
             }
             Verb::Create(args) => {
                 args.mutable.check_retention(args.durable)?;
                 let wait = !args.no_wait;
                 let body = args.body();
                 remark_unserved(body.replication_factor, body.consistency);
-                let made = api.post::<Stream>(&all, &body).map_err(no_namespace)?;
+                let made = api.post::<StreamView>(&all, &body).map_err(no_namespace)?;
                 if wait {
-                    wait_until_served(&context.settings, &made.document.stream, made.document.shards);
+                    wait_until_served(&context.settings, &body.stream, body.shards);
                 }
-                show_created(context.format, &made)
+                let document = details(context.format, &made.document);
+                show_created(context.format, &Answer { created: made.created, document })
             }
             Verb::Set(args) => {
                 let path = [&all[..], &[&args.stream]].concat();
                 let held: Stream = api.get(&path).map_err(no_stream(&args.stream))?;
                 args.mutable.check_retention(held.durable)?;
-                context.format.one(&api.patch::<Stream>(&path, &args.body(&held)?)?)
+                context.format.one(&details(context.format, &api.patch(&path, &args.body(&held)?)?))
             }
             Verb::Rm { stream, yes } => {
                 confirm(&format!("delete the stream `{stream}` and its records"), yes)?;
@@ -217,31 +236,58 @@ impl Verb {
 /// What is recorded and not done yet (docs/status.md).
 fn remark_unserved(copies: u32, consistency: Consistency) {
     if copies > 1 || consistency == Consistency::Quorum {
-        remark("a shard has one copy, on one broker, whatever was asked for");
+        remark("replication is not implemented yet: each shard has one copy");
     }
 }
 
-fn list(format: Format, streams: &[Stream]) -> Outcome {
+fn list(format: Format, streams: &[StreamView]) -> Outcome {
     let headers = ["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
-    format.rows(streams, &headers, |stream| {
+    format.rows(streams, &headers, |view| {
+        let stream = &view.stream;
         vec![
             stream.stream.clone(),
             stream.shards.to_string(),
-            stream.replication_factor.to_string(),
+            copies(stream.replication_factor),
             format!("{:?}", stream.consistency),
             format!("{:?}", stream.delivery),
             stream.durable.to_string(),
-            shown(stream.retention),
+            shown(stream.retention, view.effective_retention),
         ]
     })
 }
 
-/// How long and how much is kept; a dash when nothing bounds it.
-fn shown(retention: Retention) -> String {
-    let age = retention.max_age_seconds.map(crate::cli::duration::show_seconds);
-    let size = retention.max_size_bytes.map(crate::cli::size::show);
-    let bounds: Vec<String> = [age, size].into_iter().flatten().collect();
-    if bounds.is_empty() { "-".to_owned() } else { bounds.join(",") }
+/// Actual copies, followed by the requested number where it differs. Brokers do not replicate yet.
+pub(super) fn copies(replication_factor: u32) -> String {
+    if replication_factor > 1 { format!("1/{replication_factor}") } else { "1".to_owned() }
+}
+
+/// The enforced limits, marking those that come from the broker. A dash if there are none that we know of.
+fn shown(own: Retention, effective: Option<Retention>) -> String {
+    let limits = effective.unwrap_or(own.effective(Retention::default()));
+    let mark = |own: Option<u64>| if own.is_none() { "(default)" } else { "" };
+    let age = limits.max_age_seconds.map(|age| input::show_seconds(age) + mark(own.max_age_seconds));
+    let size = limits.max_size_bytes.map(|size| input::show_size(size) + mark(own.max_size_bytes));
+    match (age, size) {
+        (Some(age), Some(size)) => format!("{age},{size}"),
+        (Some(limit), None) | (None, Some(limit)) => limit,
+        (None, None) if effective.is_some() => "unlimited".to_owned(),
+        (None, None) => "-".to_owned(),
+    }
+}
+
+/// The stream as returned for JSON output; with its limits in words for a table.
+fn details(format: Format, view: &StreamView) -> Value {
+    let mut document = json!(view);
+    if format == Format::Table {
+        document["copies"] = copies(view.stream.replication_factor).into();
+        document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
+        for name in ["max_age_seconds", "max_size_bytes"] {
+            if document["retention"][name] == Retention::UNLIMITED {
+                document["retention"][name] = "unlimited".into();
+            }
+        }
+    }
+    document
 }
 
 impl CreateArgs {
@@ -284,7 +330,7 @@ mod tests {
     fn retention_is_for_streams_on_disk() {
         let none =
             MutableArgs { retention_age: None, retention_bytes: None, consistency: None, delivery: None };
-        let bytes = MutableArgs { retention_bytes: Some(1), ..none.clone() };
+        let bytes = MutableArgs { retention_bytes: Some(Limit(Some(1))), ..none.clone() };
         assert_eq!(bytes.check_retention(false).unwrap_err().kind.status(), 2);
         assert!(bytes.check_retention(true).is_ok() && none.check_retention(false).is_ok());
     }
@@ -292,8 +338,8 @@ mod tests {
     #[test]
     fn retention_is_shown_as_it_is_typed() {
         let retention = |max_age_seconds, max_size_bytes| Retention { max_age_seconds, max_size_bytes };
-        assert_eq!(shown(retention(None, None)), "-");
-        assert_eq!(shown(retention(Some(604_800), None)), "7d");
-        assert_eq!(shown(retention(Some(90), Some(10 << 30))), "90s,10GiB");
+        assert_eq!(shown(retention(None, None), None), "-");
+        assert_eq!(shown(retention(Some(604_800), None), None), "7d");
+        assert_eq!(shown(retention(Some(90), Some(10 << 30)), None), "90s,10GiB");
     }
 }

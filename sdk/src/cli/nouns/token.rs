@@ -1,11 +1,12 @@
 //! `felix token`: development tokens from a running `felix dev`, and what a token says.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use felix_wire::control::{Audience, Claims, DevTokenAnswer, DevTokenRequest, Permission};
+use felix_wire::input;
 
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, remark};
 use crate::cli::claims::claims;
@@ -17,6 +18,7 @@ use crate::token::one_token;
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum AudienceArg {
     Broker,
+    #[value(alias = "control-plane")]
     Controlplane,
 }
 
@@ -52,7 +54,7 @@ pub enum Verb {
         #[arg(long, required = true, value_name = "ACTION:OBJECT", value_parser = permission)]
         permission: Vec<String>,
         /// How long it is valid
-        #[arg(long, default_value = "15m", value_name = "TIME", value_parser = crate::cli::duration::parse_seconds)]
+        #[arg(long, default_value = "15m", value_name = "TIME", value_parser = input::seconds)]
         ttl: Duration,
         /// Who it is for
         #[arg(long, value_enum, default_value = "broker")]
@@ -99,14 +101,10 @@ impl Verb {
             }
             Verb::Info { file, .. } => {
                 let text = match file.filter(|path| path.as_os_str() != "-") {
-                    Some(path) => std::fs::read_to_string(&path)
+                    Some(path) => input::read_text(&path)
                         .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?,
-                    None => {
-                        let mut text = String::new();
-                        let read = io::stdin().read_to_string(&mut text);
-                        read.map_err(|error| Failure::usage(format!("standard input: {error}")))?;
-                        text
-                    }
+                    None => input::read_text_from(io::stdin())
+                        .map_err(|error| Failure::usage(format!("standard input: {error}")))?,
                 };
                 let text = one_token(&text).map_err(Failure::usage)?;
                 let claims = claims(text).ok_or_else(|| Failure::usage("this is no token"))?;
