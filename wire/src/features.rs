@@ -110,6 +110,10 @@ impl Features {
         /// Private: serves `group_join`, `group_heartbeat`, `group_leave`, `group_members`, and `lease` on polls and
         /// settlements.
         GROUP_LEASES = (0, 0x2000_0000);
+        /// Private: serves the extension `group_status` and stream names with an incarnation in group requests.
+        GROUP_STATUS = (0, 0x0010_0000);
+        /// Private: `stream_read` returns a record that is too large for JSON as a binary `group_records` page.
+        LARGE_READS = (0, 0x0020_0000);
         /// Private: serves `count` on `group_ack`.
         GROUP_RANGES = (0, 0x4000_0000);
         /// Private: serves `group_list` and `key_list`.

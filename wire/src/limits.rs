@@ -34,6 +34,9 @@ pub const EVENT_RECORD_OVERHEAD: usize = 8 + 4;
 /// (client-protocol 2), else nobody could ever read it. More is `limit_exceeded`.
 pub const RECORD_LEN_MAX: usize = FRAME_PAYLOAD_MAX as usize - EVENT_HEAD_MAX - EVENT_RECORD_OVERHEAD;
 
+/// Largest record that a JSON response can carry, bytes: its base64 form and the other members must fit one frame.
+pub const JSON_RECORD_LEN_MAX: usize = (FRAME_PAYLOAD_MAX as usize - 1_024) / 4 * 3;
+
 /// Records of one live event frame. The client queues 256 events and drops what does not fit, so four frames
 /// fit (client-protocol 11.4).
 pub const LIVE_FRAME_RECORDS_MAX: u32 = 64;

@@ -242,3 +242,15 @@ def _polls(client, stream):
 
 def _rests(client, stream):
     return _polls(client, stream) == []
+
+
+def test_a_record_too_large_for_json_is_reported_and_smaller_ones_arrive(group_broker, group_token, filled):
+    client = connect(SyncFace, group_broker, group_token)
+    stream = filled(0)
+    largest = (12 << 20) - 768
+    for size in (largest + 1, largest):
+        client.publish(*S, stream, bytes(size))
+    with pytest.raises(felix.FelixError, match="offset 0 exceeds .* dead-lettered"):
+        client.group_poll(*S, stream, 0, "g")
+    assert [len(record.payload) for record in client.group_poll(*S, stream, 0, "g")] == [largest]
+    assert client.group_dead_letters(*S, stream, 0, "g") == [0]

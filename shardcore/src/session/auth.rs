@@ -53,6 +53,8 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::ORDERED_ANSWERS)
     .union(Features::NUMBERED_WRITES)
     .union(Features::BINARY_MESSAGES)
+    .union(Features::GROUP_STATUS)
+    .union(Features::LARGE_READS)
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
     .union(Features::LISTINGS);
@@ -64,6 +66,8 @@ const LOGGED: Features = Features::CONSUMER_GROUP
     .union(Features::GROUP_SKIPPED)
     .union(Features::GROUP_ADMIN)
     .union(Features::GROUP_CLAIM_CONTROL)
+    .union(Features::GROUP_STATUS)
+    .union(Features::LARGE_READS)
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
     .union(Features::ATOMIC_COMMIT)
@@ -77,6 +81,8 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::ORDERED_ANSWERS)
     .union(Features::NUMBERED_WRITES)
     .union(Features::BINARY_MESSAGES)
+    .union(Features::GROUP_STATUS)
+    .union(Features::LARGE_READS)
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
     .union(Features::LISTINGS);

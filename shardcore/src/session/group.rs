@@ -7,13 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use felix_wire::client::group::status::{self, Body, ShardStatus, StatusRequest, StatusResponse};
 use felix_wire::client::{
-    Form, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupListPage, GroupOffset,
+    Extension, Form, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupListPage, GroupOffset,
     GroupPosition, GroupRecord, GroupRecords, GroupView, Message, PageRecord, StartPosition, encode_page,
 };
 use felix_wire::control::Action as Right;
+use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
-use felix_wire::id::{LeaseId, RequestId, ShardIndex};
+use felix_wire::id::{Incarnation, LeaseId, RequestId, ShardIndex};
+use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 
 use super::cache::Answering;
 use super::refusal::Refusal;
@@ -52,7 +55,7 @@ pub(super) fn group_request(
     if !stream.can_answer() {
         return true;
     }
-    let what = match understood(message, (principal, connection), cx) {
+    let what = match understood(message, (principal, connection), stream.asked.form, cx) {
         Ok(what) => what,
         Err(refusal) => {
             write_error(stream, &refusal);
@@ -60,6 +63,30 @@ pub(super) fn group_request(
         }
     };
     hand_on(stream, principal, &wanted, what, cx);
+    true
+}
+
+/// Handles the `group_status` extension. Returns false for any other extension.
+pub(super) fn status_request(
+    stream: &mut Stream,
+    principal: &Arc<Principal>,
+    message: &Extension<'_>,
+    cx: &mut Cx<'_>,
+) -> bool {
+    if message.name != status::NAME {
+        return false;
+    }
+    match status::decode::<StatusRequest>(message) {
+        _ if !stream.can_answer() => {}
+        Some((request_id, m)) => {
+            let (name, group) = ((&*m.tenant_id, &*m.namespace, &*m.stream), &*m.group);
+            let manages = principal.group(Right::GroupManage, name, group, ()).is_ok();
+            let right = if manages { Right::GroupManage } else { Right::GroupConsume };
+            let wanted = Wanted { name, shard: m.shard, group, lease: None, request_id, right };
+            hand_on(stream, principal, &wanted, GroupWhat::Status, cx);
+        }
+        None => write_error(stream, &Refusal::invalid("malformed group_status request")),
+    }
     true
 }
 
@@ -105,6 +132,7 @@ fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
 fn understood(
     message: &Message<'_>,
     (principal, connection): (&Arc<Principal>, ConnectionId),
+    form: Form,
     cx: &Cx<'_>,
 ) -> Result<GroupWhat, Refusal> {
     let ms = Duration::from_millis;
@@ -115,6 +143,7 @@ fn understood(
             GroupWhat::Poll {
                 connection,
                 max_records: m.max_records,
+                record_bytes_max: if form == Form::Binary { RECORD_LEN_MAX } else { JSON_RECORD_LEN_MAX },
                 wait,
                 visibility: ms(m.visibility_ms),
                 reclaim: m.reclaim && member.is_some(),
@@ -173,6 +202,8 @@ fn hand_on(
     cx: &mut Cx<'_>,
 ) {
     let Wanted { name, shard, group, lease, request_id, right } = *wanted;
+    let (stream_name, pinned) = status::split_pinned_name(name.2);
+    let name = (name.0, name.1, stream_name);
     let granted = match &what {
         GroupWhat::List(_) => principal.managed_groups(name).map(|managed| managed.map(drop)),
         _ => principal.group(right, name, group, ()),
@@ -184,6 +215,12 @@ fn hand_on(
     let Some(route) = cx.routes.stream(name, cx.scratch) else {
         return write_error(stream, &Refusal::no_stream(cx.routes));
     };
+    let incarnation = route.incarnation;
+    if pinned.is_some_and(|pinned| pinned != incarnation) {
+        let refusal = Refusal::new(ErrorCode::StaleClaim, "the stream was deleted and recreated");
+        let reason = Some(status::STREAM_RECREATED);
+        return write_error(stream, &Refusal { reason, retry: RetryClass::Fatal, ..refusal });
+    }
     if !route.is_durable() {
         return write_error(stream, &Refusal::invalid("consumer groups need a durable stream"));
     }
@@ -204,6 +241,7 @@ fn hand_on(
     };
     let answering = match what {
         GroupWhat::Poll { .. } => Answering::Polled { request_id, told },
+        GroupWhat::Status => Answering::GroupStatus { request_id, incarnation },
         GroupWhat::Extend { .. }
         | GroupWhat::DeadLetters
         | GroupWhat::Seek { .. }
@@ -212,6 +250,7 @@ fn hand_on(
         | GroupWhat::List(_) => Answering::Group { request_id },
         GroupWhat::Ack { .. }
         | GroupWhat::Nack { .. }
+        | GroupWhat::Release(_)
         | GroupWhat::DeadLetter { .. }
         | GroupWhat::Discard { .. }
         | GroupWhat::Redrive { .. } => Answering::Ok { request_id },
@@ -220,6 +259,16 @@ fn hand_on(
     let ask = Ask::Group(Box::new(GroupAsk { group: group.into(), lease, what }));
     let place = granted.map(|()| placed);
     cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+}
+
+/// Writes the response to `group_status`.
+pub(super) fn write_status(
+    request_id: RequestId,
+    incarnation: Incarnation,
+    shard: &ShardStatus,
+    out: &mut BytesMut,
+) {
+    Body::new(&StatusResponse { incarnation, shard: *shard }).message(request_id).encode_frame(out);
 }
 
 /// Writes what a poll gets.

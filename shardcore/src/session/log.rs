@@ -6,13 +6,14 @@
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{
-    Change, Commit, CommitOk, CursorErrorReason, Message, OffsetValue, PublishIf, PublishOk, PublishRefused,
-    RefusalReason, StateValue, StreamRecord, StreamRecords, SubscribeCursorError,
+    Change, Commit, CommitOk, CursorErrorReason, Message, OffsetValue, PageRecord, PublishIf, PublishOk,
+    PublishRefused, RefusalReason, StateValue, StreamRecord, StreamRecords, SubscribeCursorError,
+    encode_page,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::id::{Generation, RequestId};
-use felix_wire::limits::BATCH_RECORDS_MAX;
+use felix_wire::limits::{BATCH_RECORDS_MAX, JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 
 use super::cache::Answering;
 use super::inspect::inspected;
@@ -24,7 +25,7 @@ use crate::access::Principal;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Placing, RouteError, place};
-use crate::shard::ask::{Ask, Reply, StreamAsk};
+use crate::shard::ask::{Ask, ReadRecord, Reply, StreamAsk};
 
 /// An encoded commit: its event and its values must fit the frames that bring them to clients, as base64.
 const COMMIT_BYTES_MAX: usize = 11 << 20;
@@ -144,7 +145,7 @@ fn hand_on(
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
-    let ask = Ask::Stream(Box::new(understood(message)?));
+    let ask = Ask::Stream(Box::new(understood(message, stream.features)?));
     let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
     let answering = Answering::Log(LogAnswer { request_id, of, reads_reused });
     let slot = stream.asked.open();
@@ -153,7 +154,7 @@ fn hand_on(
     Ok(())
 }
 
-fn understood(message: &Message<'_>) -> Result<StreamAsk, Refusal> {
+fn understood(message: &Message<'_>, features: Features) -> Result<StreamAsk, Refusal> {
     Ok(match message {
         Message::Commit(m) => commit(m)?,
         Message::PublishIf(m) => publish_if(m)?,
@@ -164,6 +165,10 @@ fn understood(message: &Message<'_>) -> Result<StreamAsk, Refusal> {
             end: m.end,
             records_max: usize::try_from(m.max_records).unwrap_or(usize::MAX),
             bytes_max: usize::try_from(m.max_bytes).unwrap_or(usize::MAX),
+            record_bytes_max: match features.contains(Features::LARGE_READS) {
+                true => RECORD_LEN_MAX,
+                false => JSON_RECORD_LEN_MAX,
+            },
         },
         // A record has whole milliseconds.
         Message::OffsetForTime(m) => StreamAsk::TimeOf { at_ms: m.at_micros.div_ceil(1_000) },
@@ -220,6 +225,18 @@ fn write_refused(request_id: RequestId, reason: RefusalReason<'_>, message: &str
     Message::PublishRefused(refused).encode_frame(out);
 }
 
+/// Writes a record that does not fit a frame as base64; see `Features::LARGE_READS`.
+fn write_large_record(request_id: RequestId, record: &ReadRecord, out: &mut BytesMut) {
+    let record = PageRecord {
+        offset: record.offset,
+        attempts: 0,
+        skipped_before: 0,
+        timestamp_micros: record.timestamp_ms.saturating_mul(1_000),
+        payload: &record.payload,
+    };
+    encode_page((request_id, true), std::iter::once(record), out);
+}
+
 /// Writes the answer of a request about a log. False when it is the answer of another one.
 pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMut) -> bool {
     let request_id = told.request_id;
@@ -242,7 +259,13 @@ pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMu
             request_id,
         }),
         (Answered::Records, Reply::Records { records, next }) => {
-            let record = |record: &crate::shard::ask::ReadRecord| StreamRecord {
+            if let [record] = &records[..]
+                && record.payload.len() > JSON_RECORD_LEN_MAX
+            {
+                write_large_record(request_id, record, out);
+                return true;
+            }
+            let record = |record: &ReadRecord| StreamRecord {
                 offset: record.offset,
                 payload: record.payload.clone(),
                 publisher: None,

@@ -420,6 +420,11 @@ impl Session {
         self.answer((id, slot), &refusal.to_message(codes), cx);
     }
 
+    /// Whether the records or value in `reply` can be queued for the client.
+    pub fn has_room_for(&self, reply: &Reply) -> bool {
+        reply.read_bytes().is_none_or(|bytes| bytes <= UNREAD_VALUES_MAX.saturating_sub(self.unread_bytes))
+    }
+
     /// The answer of a request that a shard carried out. Afterwards the stream is to be flushed.
     pub fn answer_ask(
         &mut self,
@@ -427,14 +432,10 @@ impl Session {
         (slot, answering): (AnswerSlot, &Answering),
         answer: Result<&Reply, &Refusal>,
     ) {
+        let unread = Refusal::unread_answers();
+        let answer = answer.and_then(|reply| if self.has_room_for(reply) { Ok(reply) } else { Err(&unread) });
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let wording = Wording { codes: stream.dialect.codes, form: slot.form };
-        let room = UNREAD_VALUES_MAX.saturating_sub(self.unread_bytes);
-        let unread = Refusal::unread_answers();
-        let answer = answer.and_then(|reply| match reply.read_bytes() {
-            Some(bytes) if bytes > room => Err(&unread),
-            _ => Ok(reply),
-        });
         stream.answer(slot, |out| match answer {
             Ok(reply) => write_answer(answering, reply, wording, out),
             Err(refusal) => {

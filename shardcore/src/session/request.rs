@@ -16,7 +16,7 @@ use felix_wire::id::{Generation, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::cache::{cache_request, cache_shards};
-use super::group::group_request;
+use super::group::{group_request, status_request};
 use super::inspect::{shard_inspect, subscriptions_list};
 use super::keys::key_list;
 use super::lease::lease_request;
@@ -116,6 +116,7 @@ impl Session {
             Message::CacheWatch(m) => watch_request(stream, (&principal, identity), &m, cx),
             Message::Auth(_) => write_error(stream, &Refusal::invalid("the stream is authenticated already")),
             Message::Unknown(unknown) => unsupported(stream, &unknown.type_name, None, unknown.request_id),
+            Message::Extension(m) if status_request(stream, &principal, &m, cx) => {}
             Message::Extension(m) => unsupported(stream, "extension", Some(&m.name), m.request_id),
             other if cache_request(stream, &principal, &other, cx) => {}
             other if group_request(stream, (&principal, number), &other, cx) => {}

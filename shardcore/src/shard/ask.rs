@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
+use felix_wire::client::group::status::ShardStatus;
 use felix_wire::id::{CoreId, LeaseId, Offset, ProducerId, Sequence};
 
 use super::mail::{Doubt, NotWritten};
@@ -84,7 +85,7 @@ pub enum StreamAsk {
     /// A key of the state that commits have put.
     State { key: Bytes },
     /// Records from `from` on, in front of `end`.
-    Read { from: Offset, end: Option<Offset>, records_max: usize, bytes_max: usize },
+    Read { from: Offset, end: Option<Offset>, records_max: usize, bytes_max: usize, record_bytes_max: usize },
     /// The first record that was appended then or later; milliseconds since 1970.
     TimeOf { at_ms: u64 },
     /// Where the records begin and end.
@@ -143,6 +144,8 @@ pub enum GroupWhat {
     Poll {
         connection: ConnectionId,
         max_records: u32,
+        /// The largest record that the client can receive.
+        record_bytes_max: usize,
         /// How long it waits for a first record.
         wait: Duration,
         /// Zero is the group's own.
@@ -161,6 +164,8 @@ pub enum GroupWhat {
         /// Nobody has looked at it.
         unread: bool,
     },
+    /// Returns records that never reached the client.
+    Release(Vec<Handed>),
     Extend {
         offset: Offset,
         attempts: u32,
@@ -181,6 +186,7 @@ pub enum GroupWhat {
         if_new: bool,
     },
     Describe,
+    Status,
     Delete,
     /// Groups behind the one that is named, of those that are managed by who asks.
     List(ManagedGroups),
@@ -264,6 +270,7 @@ pub enum Reply {
         moved: bool,
     },
     Group(GroupInfo),
+    GroupStatus(Box<ShardStatus>),
     Groups(GroupPage),
     Existed(bool),
     /// What a member of a group holds.
@@ -308,7 +315,7 @@ impl Reply {
         match self {
             // The value of a delete has no version.
             Reply::Value { value: Some(value), version: Some(_) } => Some(value.len()),
-            // Its records come again when their claims lapse.
+            // Its records are released.
             Reply::Polled(records) => Some(records.iter().map(|record| record.payload.len()).sum()),
             Reply::State { value, .. } => value.as_ref().map(Bytes::len),
             Reply::Records { records, .. } => Some(records.iter().map(|record| record.payload.len()).sum()),

@@ -427,7 +427,7 @@ impl Shard {
     }
 
     fn ask_page(&mut self, asker: Asker, ask: Box<StreamAsk>, cx: &mut ShardCx<'_>) {
-        let StreamAsk::Read { from, end, records_max, bytes_max } = &*ask else { return };
+        let StreamAsk::Read { from, end, records_max, bytes_max, record_bytes_max } = &*ask else { return };
         let (start, held_end) = (self.start(cx.store.as_deref()), self.ring.end());
         if *from < start || *from > held_end {
             let too_old = *from < start;
@@ -437,7 +437,7 @@ impl Shard {
         }
         let from = self.logged.as_ref().and_then(|logged| logged.behind_gap(*from)).unwrap_or(*from);
         let until = end.map_or(held_end, |end| end.min(held_end));
-        let page = PageRead::new((from, until), *records_max, *bytes_max);
+        let page = PageRead::new((from, until), *records_max, *bytes_max, *record_bytes_max);
         match page.step() {
             Step::Done(reply) => self.answer(asker, reply, cx.out),
             step => self.begin_read(Reading { asker, ask, what: What::Page(page) }, step, cx),

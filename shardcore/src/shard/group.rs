@@ -24,7 +24,7 @@ use super::ShardCx;
 use super::ask::{Ask, AskRefused, AskToken, Asker, GroupAsk, GroupWhat, Parked, Reply};
 use super::journal::Journal;
 use super::mail::{Doubt, Ending, FromShard, NotWritten, PageLoss, ShardOutput};
-use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Poll, PollId};
+use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
 use crate::snapshot::{LogRole, ShardId};
 use crate::store::{LogAt, Store};
 use ahead::Ahead;
@@ -39,6 +39,7 @@ const DEAD_LETTERS_MAX: usize = 65_536;
 struct OpenPoll {
     asker: Asker,
     group: Box<str>,
+    record_bytes_max: usize,
 }
 
 /// Where the records of a shard are, and which there are.
@@ -127,6 +128,11 @@ impl GroupShard {
         (self.groups.len(), self.polls.len())
     }
 
+    /// Losses and rewinds since the last call, by group.
+    pub fn take_notices(&mut self) -> BTreeMap<Box<str>, Notice> {
+        self.groups.take_notices()
+    }
+
     /// Whether they are not served because of a log that cannot be read, or takes no more.
     pub fn is_unread(&self) -> bool {
         self.broken.is_some() || self.log.is_unread()
@@ -177,6 +183,14 @@ impl GroupShard {
             GroupWhat::Nack { offset, attempts, delay, unread } => {
                 done(self.groups.nack(&group, (offset, attempts), (delay, unread), now, out))
             }
+            GroupWhat::Release(records) => {
+                for record in records {
+                    let claim = (record.offset, record.attempts);
+                    // A claim that has already ended needs no release.
+                    let _ = self.groups.nack(&group, claim, (Duration::ZERO, true), now, out);
+                }
+                Ok(Reply::Written)
+            }
             GroupWhat::Extend { offset, attempts, by } => {
                 self.groups.extend(&group, (offset, attempts), by, now, out).map(Reply::Extended)
             }
@@ -191,6 +205,7 @@ impl GroupShard {
                 .seek(&group, (to, if_new), now, out)
                 .map(|(offset, moved)| Reply::Position { offset, moved }),
             GroupWhat::Describe => self.groups.describe(&group).map(Reply::Group),
+            GroupWhat::Status => self.groups.status(&group).map(Box::new).map(Reply::GroupStatus),
             GroupWhat::Delete => self.groups.delete(&group, now, out).map(Reply::Existed),
             GroupWhat::List(managed) => {
                 Ok(Reply::Groups(self.groups.list(&group, GROUP_LIST_MAX, |name| managed.has(name))))
@@ -207,7 +222,9 @@ impl GroupShard {
         what: GroupWhat,
         cx: &mut ShardCx<'_>,
     ) {
-        let GroupWhat::Poll { connection, max_records, wait, visibility, member, reclaim } = what else {
+        let GroupWhat::Poll { connection, max_records, record_bytes_max, wait, visibility, member, reclaim } =
+            what
+        else {
             return;
         };
         let id = PollId(self.next_poll);
@@ -216,7 +233,7 @@ impl GroupShard {
         let poll = Poll { id, connection, max_records, visibility, wait_until, member, reclaim, lease };
         match self.groups.poll(&group, poll, cx.now, &mut self.outputs) {
             Ok(()) => {
-                self.polls.insert(id, OpenPoll { asker, group });
+                self.polls.insert(id, OpenPoll { asker, group, record_bytes_max });
                 self.poll_of.insert((asker.core, asker.token), id);
             }
             Err(why) => self.answers.push((asker, Reply::Refused(AskRefused::Group(why)))),
@@ -309,7 +326,10 @@ impl GroupShard {
     fn went_on(&mut self, cx: &mut ShardCx<'_>) {
         match self.log.is_replaying() {
             true => self.log.read_on(cx),
-            false => self.groups.replayed(),
+            false => {
+                self.groups.replayed();
+                self.flush(cx);
+            }
         }
     }
 
@@ -363,6 +383,9 @@ impl GroupShard {
 
     /// The records begin at `start` now.
     pub fn shard_starts(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
+        if self.log.is_replaying() {
+            return self.groups.starts_during_replay(start);
+        }
         self.groups.shard_starts(start, cx.now, &mut self.outputs);
         self.flush(cx);
     }
@@ -375,6 +398,8 @@ impl GroupShard {
     /// Claims, delays and waits whose time has come end.
     pub fn handle_deadline(&mut self, cx: &mut ShardCx<'_>) {
         if self.next_deadline().is_some_and(|due| due <= cx.now) {
+            // Acks are refused on a full volume, so an expired claim says nothing about its record.
+            self.groups.spare_last_attempts(self.has_no_space(cx));
             self.groups.tick(cx.now, &mut self.outputs);
             self.flush(cx);
         }

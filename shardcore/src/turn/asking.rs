@@ -16,7 +16,7 @@ use crate::session::AskAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::cache::Answering;
 use crate::session::refusal::Refusal;
-use crate::shard::ask::{Ask, AskToken, Reply};
+use crate::shard::ask::{Ask, AskToken, GroupAsk, GroupWhat, Reply};
 use crate::shard::mail::{ShardInput, ToShard};
 use crate::snapshot::{Owner, ShardId};
 
@@ -26,7 +26,10 @@ pub struct AskJob {
     conn: ConnKey,
     stream: StreamId,
     slot: AnswerSlot,
-    answering: Answering,
+    /// `None` once the client has its response and only a release is in flight.
+    answering: Option<Answering>,
+    /// The group, for a poll.
+    polled: Option<Box<str>>,
     shard: ShardId,
     bytes: usize,
     /// While its shard is not served it is asked again until then.
@@ -56,7 +59,12 @@ impl Core {
         }
         self.asks_bytes += bytes;
         let deadline = now + self.limits.publish_queue_wait;
-        let job = AskJob { conn, stream, slot, answering, shard: place.shard, bytes, deadline };
+        let polled = match &ask {
+            Ask::Group(ask) if answering.is_poll() => Some(ask.group.clone()),
+            _ => None,
+        };
+        let answering = Some(answering);
+        let job = AskJob { conn, stream, slot, answering, polled, shard: place.shard, bytes, deadline };
         let token = AskToken(self.asks.insert(job) as u64);
         self.ask_owner(now, (place.core, place.generation), place.shard, AskedAgain { token, ask });
     }
@@ -78,13 +86,34 @@ impl Core {
         if matches!(reply, Reply::Refused(_)) {
             self.counters.add(Counter::AsksRefused, 1);
         }
-        self.answer_session((job.conn, job.stream), job.slot, &job.answering, Ok(reply));
+        let Some(answering) = &job.answering else { return };
+        let dropped = job.polled.is_some()
+            && !self.sessions.get(&job.conn).is_some_and(|session| session.has_room_for(reply));
+        self.answer_session((job.conn, job.stream), job.slot, answering, Ok(reply));
+        if dropped {
+            self.release_undelivered(job, reply);
+        }
+    }
+
+    /// Returns the records of a poll whose response was dropped, so that they are not charged an attempt.
+    fn release_undelivered(&mut self, mut job: AskJob, reply: &Reply) {
+        let (Some(group), Reply::Polled(records)) = (job.polled.take(), reply) else { return };
+        if records.is_empty() {
+            return;
+        }
+        let what = GroupWhat::Release(records.iter().map(|record| record.handed).collect());
+        let ask = Ask::Group(Box::new(GroupAsk { group, lease: None, what }));
+        let token = AskToken(self.asks.insert(AskJob { answering: None, bytes: 0, ..job }) as u64);
+        self.asks_back.push(AskedAgain { token, ask });
     }
 
     /// The client of a stream, or of all of a connection, waits for nothing any more. Only polls wait for long.
     pub(super) fn cancel_asks(&mut self, now: Tick, conn: ConnKey, stream: Option<StreamId>) {
         let of_stream = |job: &AskJob| job.conn == conn && stream.is_none_or(|stream| job.stream == stream);
-        let polls = self.asks.iter().filter(|(_, job)| of_stream(job) && job.answering.is_poll());
+        let polls = self
+            .asks
+            .iter()
+            .filter(|(_, job)| of_stream(job) && job.answering.as_ref().is_some_and(Answering::is_poll));
         let polls: Vec<(u64, ShardId)> = polls.map(|(token, job)| (token as u64, job.shard)).collect();
         for (token, shard) in polls {
             if let Some(job) = self.asks.get_mut(token as usize) {
@@ -100,13 +129,19 @@ impl Core {
 
     /// A request came back with nothing done: it is asked again, where the routes say then.
     pub(super) fn ask_came_back(&mut self, token: AskToken, ask: Ask) {
+        if self.asks.get(token.0 as usize).is_some_and(|job| job.answering.is_none()) {
+            // The shard has closed, and the claims to release ended with it.
+            self.take_ask(token);
+            return;
+        }
         self.asks_back.push(AskedAgain { token, ask });
     }
 
     fn refuse_ask(&mut self, token: AskToken, refusal: &Refusal) {
         let Some(job) = self.take_ask(token) else { return };
+        let Some(answering) = &job.answering else { return };
         self.counters.add(Counter::AsksRefused, 1);
-        self.answer_session((job.conn, job.stream), job.slot, &job.answering, Err(refusal));
+        self.answer_session((job.conn, job.stream), job.slot, answering, Err(refusal));
     }
 
     fn take_ask(&mut self, token: AskToken) -> Option<AskJob> {
@@ -136,7 +171,7 @@ impl Core {
             let Some(job) = self.asks.get(token.0 as usize) else { continue };
             let (shard, late) = (job.shard, job.deadline <= now || !self.sessions.contains_key(&job.conn));
             let refusal = match self.routes.owner(shard) {
-                Some(Owner::Here { core, generation }) if !late => {
+                Some(Owner::Here { core, generation }) if !late || job.answering.is_none() => {
                     let owner = (*core, *generation);
                     self.ask_owner(now, owner, shard, again);
                     continue;

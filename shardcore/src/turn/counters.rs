@@ -64,6 +64,9 @@ counters! {
     ShardsUnread Gauge "shards_unread" "Shards of caches, and of streams with groups, that are not served because a log beside them cannot be read.";
     Groups Gauge "groups" "Consumer groups in memory.";
     GroupPolls Gauge "group_polls_waiting" "Polls of them that wait or are being read for.";
+    GroupRecordsLost Counter "group_records_lost" "Records that retention removed before a consumer group finished them.";
+    GroupDeadLettersLost Counter "group_dead_letters_lost" "Dead letters that retention removed.";
+    GroupRewinds Counter "group_rewinds" "Times a consumer group was found past the end of a shard's log and moved back.";
     GroupRosters Gauge "groups_with_members" "Consumer groups with members that shards are leased to.";
     GroupMembers Gauge "group_members" "Members of them.";
     Watches Gauge "cache_watches" "Live watches of caches.";

@@ -1,4 +1,4 @@
-//! The consumer groups of the shards of a core: opening them when they are first asked for, what their logs and those of the
+//! The consumer groups of the shards of a core: opening them with their shard or on first use, what their logs and those of the
 //! streams tell, their deadlines. Scope: functions of a core.
 //! Invariants: groups are served beside a durable shard of the same generation, and end with it; their log is opened only
 //! when the admin thread said where it comes from.
@@ -10,7 +10,7 @@ use felix_wire::id::{Generation, Offset};
 
 use super::core::Core;
 use super::counters::Counter;
-use crate::lease::LeaseRefused;
+use crate::projection::group::{GroupRefused, Notice};
 use crate::shard::ask::{Ask, AskRefused, Asker, GroupAsk, Reply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
@@ -28,7 +28,8 @@ impl Core {
         ask: GroupAsk,
     ) {
         if ask.lease.is_some_and(|lease| !self.leases.can_exist(lease, now)) {
-            let reply = Reply::Refused(AskRefused::Lease(LeaseRefused::NeverHeld));
+            // A restart with the clock set back makes real leases look like this. A stale lease makes the member rejoin.
+            let reply = Reply::Refused(AskRefused::Group(GroupRefused::StaleLease));
             let what = ShardOutput::Answered { token: asker.token, reply };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
@@ -39,6 +40,36 @@ impl Core {
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
         self.with_groups(now, id, |groups, cx| groups.ask(asker, ask, cx));
+    }
+
+    /// Logs and counts a loss or a rewind.
+    fn report_notice(&self, id: ShardId, group: &str, Notice { lost, rewind }: Notice) {
+        let Some(name) = self.routes.route(id.stream).map(|route| &route.name) else { return };
+        let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
+        if !lost.is_empty() {
+            let (records, dead_letters) = (lost.records, lost.dead_letters);
+            self.counters.add(Counter::GroupRecordsLost, records);
+            self.counters.add(Counter::GroupDeadLettersLost, dead_letters);
+            tracing::warn!(
+                stream,
+                shard,
+                group,
+                records,
+                dead_letters,
+                "retention removed records that a group had not finished; raise the limit with `felix stream set`"
+            );
+        }
+        if let Some(rewind) = rewind {
+            self.counters.add(Counter::GroupRewinds, 1);
+            tracing::warn!(
+                stream,
+                shard,
+                group,
+                from = rewind.from,
+                to = rewind.to,
+                "a group was past the end of the log and was moved back; the log was restored or lost records"
+            );
+        }
     }
 
     /// Whether the groups of a shard are there, or could be opened.
@@ -179,6 +210,10 @@ impl Core {
         for id in ids {
             let Some(end) = self.shards.get(&id).map(Shard::records_end) else { continue };
             self.with_groups(now, id, |groups, cx| groups.handle_timeout(waits, end, cx));
+            for (group, notice) in self.groups.get_mut(&id).map(GroupShard::take_notices).unwrap_or_default()
+            {
+                self.report_notice(id, &group, notice);
+            }
         }
         let counts = self.groups.values().map(GroupShard::counts);
         let (groups, polls) = counts.fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1));

@@ -1,5 +1,7 @@
 //! Consumer groups (client-protocol 14). One shard of one stream per request.
 
+pub mod status;
+
 use std::borrow::Cow;
 
 use bytes::Bytes;

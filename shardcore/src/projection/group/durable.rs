@@ -1,12 +1,34 @@
 //! What the log says of one group. Scope: one per group; a pure function of its changes.
 //! Invariants: every record below the position is finished, apart from those that were redriven; `done` and `dead` share
-//! no offset; attempts are of unfinished records only. The position falls only by `Position`.
+//! no offset; attempts are of unfinished records only. The position falls only by `Position` and `truncate`.
 //! Not here: who holds what (`claims`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ranges::Ranges;
 use super::record::Change;
+
+/// What retention took from a group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Lost {
+    /// Records that the group had not finished.
+    pub records: u64,
+    pub dead_letters: u64,
+}
+
+impl Lost {
+    /// Whether nothing was lost.
+    pub fn is_empty(self) -> bool {
+        self == Lost::default()
+    }
+}
+
+impl std::ops::AddAssign for Lost {
+    fn add_assign(&mut self, more: Lost) {
+        self.records = self.records.saturating_add(more.records);
+        self.dead_letters = self.dead_letters.saturating_add(more.dead_letters);
+    }
+}
 
 /// See the module.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,6 +42,7 @@ pub struct Durable {
     attempts: BTreeMap<u64, u32>,
     /// Not finished, below the position.
     redriven: BTreeSet<u64>,
+    lost: Lost,
 }
 
 impl Durable {
@@ -81,7 +104,39 @@ impl Durable {
 
     /// Bytes that [`Self::snapshot`] takes in the log, about.
     pub fn changes(&self) -> usize {
-        2 + self.done.ranges() + self.dead.ranges() + self.attempts.len() + self.redriven.len()
+        let fixed = if self.lost.is_empty() { 2 } else { 5 };
+        fixed + self.done.ranges() + self.dead.ranges() + self.attempts.len() + self.redriven.len()
+    }
+
+    /// Everything that retention has taken from the group.
+    pub fn lost(&self) -> Lost {
+        self.lost
+    }
+
+    /// What the group loses if the records below `start` are removed.
+    pub fn lost_below(&self, start: u64) -> Lost {
+        let count = |ranges: &Ranges, from: u64| -> u64 {
+            if from < start { ranges.within(from, start).map(|(base, end)| end - base).sum() } else { 0 }
+        };
+        let position = self.position.unwrap_or(start).min(start);
+        let unfinished = start - position - count(&self.done, position) - count(&self.dead, position);
+        let redriven = self.redriven.range(..start).count() as u64;
+        Lost { records: unfinished + redriven, dead_letters: count(&self.dead, 0) }
+    }
+
+    /// One past the highest offset that the group has any state for.
+    pub fn reach(&self) -> u64 {
+        let finished = self.done.iter().chain(self.dead.iter()).map(|(_, end)| end);
+        let attempted = self.attempts.last_key_value().map(|(at, _)| at.saturating_add(1));
+        finished.chain(attempted).chain(self.position).max().unwrap_or(0)
+    }
+
+    /// Forgets offsets from `end` on. The caller logs a [`Self::snapshot`] afterwards.
+    pub fn truncate(&mut self, end: u64) {
+        self.finish(end, u64::MAX);
+        self.done.remove(end, u64::MAX);
+        self.dead.remove(end, u64::MAX);
+        self.position = self.position.map(|position| position.min(end));
     }
 
     /// Applies a change.
@@ -90,7 +145,7 @@ impl Durable {
             Change::Forget => *self = Durable::default(),
             Change::Position { at } => {
                 let dead = std::mem::take(&mut self.dead);
-                *self = Durable { position: Some(at), dead, ..Durable::default() };
+                *self = Durable { position: Some(at), dead, lost: self.lost, ..Durable::default() };
             }
             Change::Done { base, count } => {
                 let end = base.saturating_add(count);
@@ -119,6 +174,8 @@ impl Durable {
                 }
             }
             Change::Start { at } => {
+                let lost = self.lost_below(at);
+                self.lost += lost;
                 self.finish(0, at);
                 self.dead.remove(0, at);
                 self.done.remove(0, at);
@@ -158,6 +215,14 @@ impl Durable {
     /// Changes that make it what it is.
     pub fn snapshot(&self) -> Vec<Change> {
         let mut changes = vec![Change::Forget];
+        if !self.lost.is_empty() {
+            // The totals are written as one loss of the same size. That needs no new kind of change, so older brokers can
+            // still read the log.
+            let Lost { records, dead_letters } = self.lost;
+            changes.push(Change::Position { at: 0 });
+            changes.extend((dead_letters > 0).then_some(Change::Dead { base: 0, count: dead_letters }));
+            changes.push(Change::Start { at: records.saturating_add(dead_letters) });
+        }
         changes.extend(self.position.map(|at| Change::Position { at }));
         let done = self.done.iter().map(|(base, end)| Change::Done { base, count: end - base });
         let dead = self.dead.iter().map(|(base, end)| Change::Dead { base, count: end - base });

@@ -6,6 +6,7 @@
 //! that tells of it; claims are in memory only, so at worst a record is handed out again.
 //! Not here: reading the records that are handed out (`shard`), members' names (`session`).
 
+mod bounds;
 pub mod claims;
 mod compact;
 pub mod durable;
@@ -27,6 +28,7 @@ use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
 use slab::Slab;
 
 use crate::projection::record::BadRecord;
+pub use bounds::{Notice, Rewind};
 pub use claims::{ConnectionId, PollId};
 use compact::Compacting;
 pub use compact::GroupStep;
@@ -237,6 +239,8 @@ pub struct GroupsCore {
     claimed_end: Offset,
     compacting: Compacting,
     idle_next: usize,
+    spare_last_attempts: bool,
+    notices: BTreeMap<Box<str>, Notice>,
 }
 
 impl GroupsCore {
@@ -252,11 +256,13 @@ impl GroupsCore {
             waiting: BTreeSet::new(),
             changed: BTreeSet::new(),
             polls: BTreeMap::new(),
-            extent: Extent { start: start.0, end: end.0 },
-            found_end: end.0,
+            extent: Extent { start: start.0, end: end.max(start).0 },
+            found_end: end.max(start).0,
             claimed_end: Offset(0),
             compacting: Compacting::default(),
             idle_next: 0,
+            spare_last_attempts: false,
+            notices: BTreeMap::new(),
         }
     }
 
@@ -309,20 +315,6 @@ impl GroupsCore {
             _ => false,
         };
         changes.iter().filter(|change| !forgotten(change)).for_each(|change| group.durable.apply(*change));
-    }
-
-    /// The groups' log was read to its end.
-    pub fn replayed(&mut self) {
-        let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
-        for at in all {
-            let Some((_, group)) = self.groups.get_mut(at) else { continue };
-            let durable = std::mem::take(&mut group.durable);
-            if durable == Durable::default() {
-                self.remove(at);
-            } else {
-                *group = Group::new(durable, self.extent, self.found_end);
-            }
-        }
     }
 
     fn add(&mut self, name: &str, durable: Durable) -> usize {
@@ -655,16 +647,9 @@ impl GroupsCore {
         }
     }
 
-    /// The shard begins at `start` now: what lies below can be neither handed out nor listed.
-    pub fn shard_starts(&mut self, start: Offset, now: Tick, out: &mut Vec<GroupOutput>) {
-        if start.0 <= self.extent.start {
-            return;
-        }
-        self.extent.start = start.0;
-        self.extent.end = self.extent.end.max(start.0);
-        let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
-        all.into_iter()
-            .for_each(|at| self.with(at, now, out, |group, extent, _, _| group.shard_starts(extent)));
+    /// While set, a last attempt whose claim expires is repeated instead of dead-lettered.
+    pub fn spare_last_attempts(&mut self, spare: bool) {
+        self.spare_last_attempts = spare;
     }
 
     /// When [`Self::tick`] wants to be called next.
@@ -675,10 +660,11 @@ impl GroupsCore {
     /// Ends claims, delays and waits whose time has come, a bounded number of them; when more are left the next deadline is
     /// in the past still.
     pub fn tick(&mut self, now: Tick, out: &mut Vec<GroupOutput>) {
-        let mut budget = LAPSES_MAX;
+        let (mut budget, spare) = (LAPSES_MAX, self.spare_last_attempts);
         while let Some((_, at)) = self.deadlines.first().copied().filter(|(due, _)| *due <= now) {
-            let spent = self
-                .with(at, now, out, |group, extent, settings, _| group.lapse(now, settings, extent, budget));
+            let spent = self.with(at, now, out, |group, extent, settings, _| {
+                group.lapse(now, settings, extent, budget, spare)
+            });
             budget = budget.saturating_sub(spent.max(1));
             if budget == 0 {
                 return;

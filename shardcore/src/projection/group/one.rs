@@ -13,10 +13,11 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{LeaseId, Offset};
 
 use super::claims::{Claims, ConnectionId, PollId, Run, Slot, State};
-use super::durable::Durable;
+use super::durable::{Durable, Lost};
 use super::record::Change;
 use super::{
     DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, Handed, POLLS_MAX, Poll, RECLAIMS_MAX,
+    Rewind,
 };
 
 /// A poll that waits, or is being read for.
@@ -37,6 +38,14 @@ pub struct Extent {
     pub end: u64,
 }
 
+impl Extent {
+    /// Records below `start` were removed.
+    pub fn raise_start(&mut self, start: u64) {
+        self.start = self.start.max(start);
+        self.end = self.end.max(start);
+    }
+}
+
 /// What becomes of polls.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -48,6 +57,8 @@ pub enum Outcome {
 #[derive(Debug, Default)]
 pub struct Group {
     pub durable: Durable,
+    /// Set when this process found the group past the end of the log.
+    pub rewound_to: Option<u64>,
     claims: Claims,
     /// The first record that was not handed out yet since the group was read from the log.
     next: u64,
@@ -98,6 +109,7 @@ impl Group {
         *self = Group {
             used: self.used,
             lease: self.lease,
+            rewound_to: self.rewound_to,
             ..Group::new(durable, extent, self.handed_end.max(self.next))
         };
     }
@@ -139,7 +151,7 @@ impl Group {
         self.check_lease(poll.lease)?;
         self.used = now;
         if let Some(lease) = poll.lease.filter(|lease| self.lease.is_none_or(|known| known < *lease)) {
-            self.fence(lease, now, extent, settings);
+            self.fence(lease, poll.connection, now, extent, settings);
         }
         if let Some(member) = poll.member.as_deref().filter(|_| poll.reclaim) {
             self.reclaim(member, poll.connection, extent, settings);
@@ -162,10 +174,22 @@ impl Group {
     }
 
     /// A later lease begins: what is claimed under those before it is owed at once, and their polls get nothing.
-    fn fence(&mut self, lease: LeaseId, now: Tick, extent: Extent, settings: &GroupSettings) {
+    fn fence(
+        &mut self,
+        lease: LeaseId,
+        by: ConnectionId,
+        now: Tick,
+        extent: Extent,
+        settings: &GroupSettings,
+    ) {
         self.lease = Some(lease);
         for run in self.claims.under_other_leases(lease) {
-            self.fail(run, State::Ready { reclaimed: true }, settings, extent);
+            let then = State::Ready { reclaimed: true };
+            match run.slot.state {
+                // The holder is alive and has only rejoined, as it does after every broker restart.
+                State::Claimed { connection, .. } if connection == by => self.release(run, then),
+                _ => self.fail(run, then, settings, extent),
+            }
         }
         let leased = |asked: &Asked| asked.poll.lease.is_some();
         let waiting = self.waiting.iter().filter(|(_, asked)| leased(asked)).map(|(place, _)| *place);
@@ -368,8 +392,16 @@ impl Group {
         self.claims.set_run(Run { slot, ..run });
     }
 
-    /// Ends claims and delays whose time has come, `budget` records at most. Gives of how many.
-    pub fn lapse(&mut self, now: Tick, settings: &GroupSettings, extent: Extent, budget: usize) -> usize {
+    /// Ends claims and delays whose time has come, `budget` records at most, and returns how many. With `spare`, none is
+    /// dead-lettered.
+    pub fn lapse(
+        &mut self,
+        now: Tick,
+        settings: &GroupSettings,
+        extent: Extent,
+        budget: usize,
+        spare: bool,
+    ) -> usize {
         let mut spent = 0;
         while spent < budget {
             let due = self.claims.due(now);
@@ -378,11 +410,20 @@ impl Group {
             };
             match run.slot.state {
                 State::Delayed { .. } => self.owe(run, false),
+                _ if spare && run.slot.attempts >= settings.attempts_max => {
+                    self.release(run, State::Ready { reclaimed: false })
+                }
                 _ => self.fail(run, State::Ready { reclaimed: false }, settings, extent),
             }
             spent += run.records() as usize;
         }
         spent
+    }
+
+    /// Ends claims without counting the attempt. The log already has the earlier attempts.
+    fn release(&mut self, run: Run, then: State) {
+        let slot = Slot { attempts: run.slot.attempts.saturating_sub(1), state: then };
+        self.claims.set_run(Run { slot, ..run });
     }
 
     /// Records were handed out in vain.
@@ -493,11 +534,11 @@ impl Group {
             Duration::ZERO => State::Ready { reclaimed: false },
             delay => State::Delayed { until: now + delay },
         };
+        let run = Run { start: at, end: at + 1, slot };
         if unread {
-            // The log says how often it was handed out before.
-            self.claims.set(at, Slot { attempts: slot.attempts.saturating_sub(1), state: then });
+            self.release(run, then);
         } else {
-            self.fail(Run { start: at, end: at + 1, slot }, then, settings, extent);
+            self.fail(run, then, settings, extent);
         }
         Ok(())
     }
@@ -625,9 +666,27 @@ impl Group {
         existed
     }
 
-    /// The shard begins at `extent.start`: what is below can be neither handed out nor listed.
-    pub fn shard_starts(&mut self, extent: Extent) {
+    /// Drops all state at or past `end`, where a shortened log will put new records. For a group that was just replayed.
+    pub fn rewind(&mut self, end: u64, extent: Extent) -> Option<Rewind> {
+        let from = self.durable.reach();
+        if from <= end {
+            return None;
+        }
+        let mut durable = std::mem::take(&mut self.durable);
+        durable.truncate(end);
+        let changes = durable.snapshot();
+        *self = Group { changes, rewound_to: Some(end), ..Group::new(durable, extent, end) };
+        Some(Rewind { from, to: end })
+    }
+
+    /// The shard's start moved from `before` to `extent.start`. Returns what the group lost.
+    pub fn shard_starts(&mut self, before: u64, extent: Extent) -> Lost {
         let start = extent.start;
+        if self.durable.position().is_none() {
+            // The group has polled but finished nothing.
+            self.change(Change::Position { at: before }, extent);
+        }
+        let lost = self.durable.lost_below(start);
         let below = self.durable.position().is_some_and(|position| position < start)
             || self.durable.dead().within(0, start).next().is_some()
             || self.durable.redriven().range(..start).next().is_some();
@@ -637,6 +696,7 @@ impl Group {
             self.change(Change::Start { at: start }, extent);
         }
         self.bury_exhausted(extent);
+        lost
     }
 
     /// Looks at the group.

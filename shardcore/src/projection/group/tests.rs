@@ -5,6 +5,7 @@ use crate::projection::cache::compact::LogShape;
 use crate::projection::record::RecordFault;
 use crate::projection::test_log::TestLog;
 
+mod bounds;
 mod model;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -129,7 +130,10 @@ impl Shard {
     }
 
     fn restarted(&self) -> Shard {
-        let extent = self.core.extent;
+        self.restarted_with(self.core.extent)
+    }
+
+    fn restarted_with(&self, extent: Extent) -> Shard {
         let mut core = GroupsCore::new(self.core.settings, Offset(extent.start), Offset(extent.end));
         self.log.batches.iter().for_each(|batch| core.replay(batch).unwrap());
         core.replayed();
@@ -549,7 +553,12 @@ impl Shard {
         lease: u64,
         wait: Option<Tick>,
     ) -> Result<Option<Vec<(u64, u32)>>, GroupRefused> {
-        let poll = Poll { lease: Some(LeaseId(lease)), wait_until: wait, ..self.ask(2) };
+        let poll = Poll {
+            lease: Some(LeaseId(lease)),
+            connection: ConnectionId(lease),
+            wait_until: wait,
+            ..self.ask(2)
+        };
         self.core.check_lease("g", poll.lease)?;
         Ok(self.poll_with(poll))
     }

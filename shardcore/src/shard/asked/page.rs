@@ -17,8 +17,6 @@ pub const ANSWER_BYTES_MAX: usize = 4 << 20;
 pub const ANSWER_RECORDS_MAX: usize = 8_192;
 /// Bytes of the log that are read beyond those that were asked for, for what is around payloads.
 const AROUND_BYTES: usize = 64 << 10;
-/// A record that no answer could hold as base64.
-const RECORD_BYTES_MAX: usize = 11 << 20;
 
 /// See the module.
 #[derive(Debug)]
@@ -29,11 +27,18 @@ pub(super) struct PageRead {
     sound_until: Offset,
     records_max: usize,
     bytes_max: usize,
+    /// The largest record that the client can receive.
+    record_bytes_max: usize,
 }
 
 impl PageRead {
     /// Of what is in `from..until`. A bound of 0 is that of an answer.
-    pub(super) fn new((from, until): (Offset, Offset), records_max: usize, bytes_max: usize) -> PageRead {
+    pub(super) fn new(
+        (from, until): (Offset, Offset),
+        records_max: usize,
+        bytes_max: usize,
+        record_bytes_max: usize,
+    ) -> PageRead {
         let bound = |asked: usize, max: usize| if asked == 0 { max } else { asked.min(max) };
         PageRead {
             at: from,
@@ -41,6 +46,7 @@ impl PageRead {
             sound_until: until,
             records_max: bound(records_max, ANSWER_RECORDS_MAX),
             bytes_max: bound(bytes_max, ANSWER_BYTES_MAX),
+            record_bytes_max,
         }
     }
 
@@ -80,7 +86,9 @@ impl PageRead {
             }
             Ok(next) => Step::Done(Reply::Records { records, next }),
             Err(at) if records.is_empty() => {
-                let why = format!("the record at offset {at} is too large for an answer");
+                let why = format!(
+                    "the record at offset {at} is too large for a JSON response; subscribe from that offset"
+                );
                 Step::Done(Reply::Refused(AskRefused::Limit(why.into())))
             }
             Err(next) => Step::Done(Reply::Records { records, next }),
@@ -106,7 +114,7 @@ impl PageRead {
                     BatchKind::Commit => event_of(&record.payload).unwrap_or_default(),
                     _ => record.payload,
                 };
-                if payload.len() > RECORD_BYTES_MAX {
+                if payload.len() > self.record_bytes_max {
                     return Err(record.offset);
                 }
                 bytes += payload.len();

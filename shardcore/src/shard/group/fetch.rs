@@ -1,6 +1,6 @@
 //! Reading the records that a poll is handed. Scope: functions of the groups of a shard.
 //! Invariants: a poll is answered with whole records, in the order in which they were handed out, up to a bound of bytes and
-//! at least one; an offset without a record is passed over; one whose record cannot be read, or that no answer could hold,
+//! at least one; an offset without a record is passed over; one whose record cannot be read, or that the client cannot receive,
 //! becomes a dead letter, so that it is seen and holds up nothing.
 //! Not here: which records those are (`projection::group`), what was read for the polls before (`ahead`).
 
@@ -19,8 +19,6 @@ use crate::store::{PageFor, PageReader};
 
 /// Payload bytes of an answer, unless a single record is larger (client-protocol 14).
 const ANSWER_BYTES: usize = 4 << 20;
-/// A record that no answer could hold as base64.
-const RECORD_BYTES_MAX: usize = 11 << 20;
 
 /// What is known of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,7 +137,6 @@ impl Fetching {
                     BatchKind::Commit => event_of(&record.payload).ok(),
                     _ => Some(record.payload),
                 };
-                let payload = payload.filter(|payload| payload.len() <= RECORD_BYTES_MAX);
                 self.bytes += payload.as_ref().map_or(0, Bytes::len);
                 self.found[place] =
                     payload.map_or(Found::Dead, |payload| Found::Record { payload, timestamp_ms });
@@ -177,7 +174,7 @@ impl Fetching {
     /// A record that was read; none when its bytes say nothing that could be handed out.
     fn copy(&mut self, offset: Offset, timestamp_ms: u64, payload: Option<&[u8]>, copy: &mut Copied) {
         let Some(place) = self.unknown(offset) else { return };
-        match payload.filter(|payload| payload.len() <= RECORD_BYTES_MAX) {
+        match payload {
             Some(payload) => {
                 copy.bytes.extend_from_slice(payload);
                 copy.found.push((place, payload.len(), timestamp_ms));
@@ -201,6 +198,15 @@ impl Fetching {
         let mut offsets: Vec<Offset> = those.map(|(offset, _)| *offset).collect();
         offsets.sort_unstable();
         offsets
+    }
+
+    /// The first record of the response, if it exceeds `bytes_max`. A record that large is always sent alone.
+    fn oversized(&self, bytes_max: usize) -> Option<Offset> {
+        let first = self.wanted.iter().zip(&self.found).find_map(|(offset, found)| match found {
+            Found::Record { payload, .. } => Some((*offset, payload.len())),
+            _ => None,
+        });
+        first.filter(|(_, len)| *len > bytes_max).map(|(offset, _)| offset)
     }
 
     /// What goes into the answer, in its order.
@@ -310,11 +316,27 @@ impl GroupShard {
         let poll = fetching.poll;
         let group = self.polls.get(&poll).map(|open| open.group.clone());
         for offset in fetching.which(&Found::Dead) {
-            tracing::error!(%offset, "a record of a group cannot be handed out: it is a dead letter");
+            tracing::error!(%offset, group = group.as_deref(), "dead-lettered a damaged record");
             if let Some(group) = &group {
                 // A list that is full keeps it unfinished, and it is tried again.
                 let _ = self.groups.dead_letter(group, offset, cx.now, &mut self.outputs);
             }
+        }
+        if let Some(open) = self.polls.get(&poll)
+            && let Some(offset) = fetching.oversized(open.record_bytes_max)
+        {
+            let why = format!(
+                "the record at offset {offset} exceeds the {} bytes that this client can poll and was dead-lettered; \
+                 read it with a subscription, or run `felix group dead redrive` and `felix group poll`",
+                open.record_bytes_max
+            );
+            tracing::warn!(group = &*open.group, "{why}");
+            let refused = match self.groups.dead_letter(&open.group, offset, cx.now, &mut self.outputs) {
+                Ok(()) => AskRefused::Limit(why.into()),
+                Err(refused) => AskRefused::Group(refused),
+            };
+            self.groups.cancel(poll, cx.now, &mut self.outputs);
+            return self.end_poll(poll, Reply::Refused(refused));
         }
         let (taken, gone) = (fetching.taken(), fetching.which(&Found::Gone));
         let handed = self.groups.fetched(poll, (&taken, &gone), cx.now, &mut self.outputs);

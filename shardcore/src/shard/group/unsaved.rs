@@ -52,6 +52,8 @@ impl GroupShard {
             | GroupWhat::Extend { .. }
             | GroupWhat::DeadLetters
             | GroupWhat::Describe
+            | GroupWhat::Status
+            | GroupWhat::Release(_)
             | GroupWhat::List(_) => false,
             // That leaves the log as it is.
             GroupWhat::Nack { unread, .. } => !unread,
@@ -65,7 +67,7 @@ impl GroupShard {
         (writes && self.has_no_space(cx)).then_some(AskRefused::NotWritten(NotWritten::NoSpace))
     }
 
-    fn has_no_space(&self, cx: &mut ShardCx<'_>) -> bool {
+    pub(super) fn has_no_space(&self, cx: &mut ShardCx<'_>) -> bool {
         let engine = cx.store.as_deref_mut().and_then(|store| store.engine(self.log.at()));
         engine.is_some_and(|engine| !engine.has_space())
     }

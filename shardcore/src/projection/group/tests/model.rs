@@ -39,6 +39,7 @@ struct History {
     tail: u64,
     start: u64,
     position: u64,
+    lost: durable::Lost,
     /// What was durable when the log of groups ended there.
     past: Vec<(Offset, Option<Durable>)>,
     met: BTreeMap<&'static str, u32>,
@@ -58,6 +59,7 @@ impl History {
             tail: 0,
             start: 0,
             position: 0,
+            lost: durable::Lost::default(),
             past: Vec::new(),
             met: BTreeMap::new(),
         }
@@ -205,6 +207,10 @@ impl History {
         self.start += self.rng.below((self.tail - self.start).min(20) + 1);
         self.shard.core.shard_starts(Offset(self.start), self.shard.now, &mut self.shard.out);
         self.shard.append();
+        for record in &self.records[..self.start as usize] {
+            self.lost.records += u64::from(!matches!(record.is, Is::Done | Is::Dead));
+            self.lost.dead_letters += u64::from(record.is == Is::Dead);
+        }
         self.records[..self.start as usize].fill(Record { is: Is::Done, ..NEW });
         self.position = self.position.max(self.start);
     }
@@ -255,6 +261,7 @@ impl History {
             dead_letters: self.count(|is| is == Is::Dead) as u64,
         };
         assert_eq!(self.shard.info(), info);
+        assert_eq!(self.shard.core.durable("g").map(Durable::lost), Some(self.lost));
         self.past.push((self.shard.log.end, self.shard.core.durable("g").cloned()));
     }
 
@@ -263,7 +270,7 @@ impl History {
         if end <= self.shard.log.start {
             return;
         }
-        let mut core = GroupsCore::new(SETTINGS, Offset(0), Offset(0));
+        let mut core = GroupsCore::new(SETTINGS, Offset(0), Offset(RECORDS));
         self.shard.log.prefix(end).batches.iter().for_each(|batch| core.replay(batch).unwrap());
         core.replayed();
         assert_eq!(core.durable("g").cloned(), durable);

@@ -8,7 +8,6 @@ use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
 use crate::access::Principal;
-use crate::lease::LeaseRefused;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupRefused, Seek};
 use crate::shard::ask::{Ask, AskRefused, AskToken, GroupAsk, GroupWhat, Reply};
 
@@ -52,9 +51,14 @@ pub(super) fn send(world: &mut World, token: u64, what: GroupWhat) {
 }
 
 pub(super) fn poll(most: u32, wait: Duration) -> GroupWhat {
+    poll_from(1, most, wait)
+}
+
+pub(super) fn poll_from(connection: u64, most: u32, wait: Duration) -> GroupWhat {
     GroupWhat::Poll {
-        connection: ConnectionId(1),
+        connection: ConnectionId(connection),
         max_records: most,
+        record_bytes_max: usize::MAX,
         wait,
         visibility: Duration::ZERO,
         member: None,
@@ -162,13 +166,13 @@ fn a_log_of_groups_that_cannot_be_read_is_read_again_after_a_pause() {
     let (mut next, mut logs) = World::over(world.disk, Fsync::OnCommit, 1);
     grant(&mut next, &mut logs);
     let log = logs.into_iter().find(|log| log.end.0 > 0).expect("the log of the records");
-    next.serve(0, LogSource::Recovered(Box::new(log)));
     let mut fails = 2;
     next.disk.choose_faults(move |asked| {
         let hit = fails > 0 && asked.kind == OpKind::Read;
         fails -= u32::from(hit);
         hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
+    next.serve(0, LogSource::Recovered(Box::new(log)));
     send(&mut next, 1, GroupWhat::Describe);
     next.run(MS * 100);
     assert!(matches!(next.answers[..], [ShardOutput::AskBack { .. }]), "{:?}", next.answers);
@@ -387,6 +391,21 @@ fn groups_of_a_volume_that_is_nearly_full_go_on_and_refuse_writes_alone() {
 }
 
 #[test]
+fn nothing_is_dead_lettered_while_a_full_volume_refuses_acks() {
+    let mut world = world(Fsync::OnCommit, 2);
+    assert_eq!(polled(&mut world, 2).len(), 2);
+    ack(&mut world, 0);
+    world.disk.set_volume_bytes(VolumeId(0), 12 * MIB);
+    for attempts in [2, 3, 4, 5, 5] {
+        world.run(Duration::from_secs(31));
+        assert_eq!(polled(&mut world, 1), [(1, 1, attempts)]);
+    }
+    world.disk.set_volume_bytes(VolumeId(0), 256 * MIB);
+    world.run(Duration::from_secs(31));
+    assert_eq!(ask(&mut world, GroupWhat::DeadLetters), Reply::DeadLetters(vec![Offset(1)]));
+}
+
+#[test]
 fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     let mut world = world(Fsync::OnCommit, 5);
     let mut poll_under = |lease: u64| {
@@ -407,7 +426,7 @@ fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     };
     let now_us = 1_000_000;
     assert!(matches!(poll_under(now_us), Reply::Polled(records) if records.len() == 1));
-    let never = Reply::Refused(AskRefused::Lease(LeaseRefused::NeverHeld));
+    let never = Reply::Refused(AskRefused::Group(GroupRefused::StaleLease));
     assert_eq!(poll_under(u64::MAX), never);
     assert_eq!(poll_under(now_us + 3_600_000_000), never);
     assert!(matches!(poll_under(now_us + 1), Reply::Polled(records) if records.len() == 1));

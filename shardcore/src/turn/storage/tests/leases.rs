@@ -2,7 +2,7 @@
 
 use felix_wire::id::LeaseId;
 
-use super::groups::{answers, poll, world};
+use super::groups::{answers, poll, poll_from, world};
 use super::*;
 use crate::lease::{Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, LeasesView, MemberName};
 use crate::projection::group::GroupRefused;
@@ -72,7 +72,10 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     let [(6, Reply::Leases(view))] = &told[..] else { panic!("{told:?}") };
     let second = view.leases[0].lease;
     assert!(second > first);
-    assert_eq!(offsets(&under(&mut world, 8, second, poll(9, Duration::ZERO))), [(1, 2), (2, 1), (3, 1)]);
+    assert_eq!(
+        offsets(&under(&mut world, 8, second, poll_from(2, 9, Duration::ZERO))),
+        [(1, 2), (2, 1), (3, 1)]
+    );
     let stale = Reply::Refused(AskRefused::Group(GroupRefused::StaleLease));
     for what in [
         GroupWhat::Ack { offset: Offset(1), count: 1 },

@@ -48,7 +48,13 @@ fn publish_if(number: u64, expected: u64) -> StreamAsk {
 }
 
 fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> StreamAsk {
-    StreamAsk::Read { from: Offset(from), end: end.map(Offset), records_max, bytes_max }
+    StreamAsk::Read {
+        from: Offset(from),
+        end: end.map(Offset),
+        records_max,
+        bytes_max,
+        record_bytes_max: usize::MAX,
+    }
 }
 
 fn send(world: &mut World, token: u64, ask: StreamAsk) {

@@ -1,0 +1,98 @@
+//! Keeps groups within the bounds of their shard's log. Sans-io. Scope: functions of [`GroupsCore`].
+//! Invariants: unfinished records that retention removes are counted exactly once; after replay no group has state at or
+//! past the end of the log, where new records will be written.
+//! Not here: logging and metrics (`turn::groups`).
+
+use std::collections::BTreeMap;
+
+use felix_runtime::clock::Tick;
+use felix_wire::client::group::status::ShardStatus;
+use felix_wire::id::Offset;
+
+use super::durable::{Durable, Lost};
+use super::one::Group;
+use super::{GroupOutput, GroupRefused, GroupsCore, check_group_name, note};
+
+/// A group was past the end of the log and was moved back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rewind {
+    pub from: u64,
+    pub to: u64,
+}
+
+/// Events of one group that the operator has to hear about.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Notice {
+    pub lost: Lost,
+    pub rewind: Option<Rewind>,
+}
+
+impl GroupsCore {
+    /// Ends replay. Either end of the shard may have moved since the groups' log was written.
+    pub fn replayed(&mut self) {
+        let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
+        for at in all {
+            let (name, group) = &mut self.groups[at];
+            let durable = std::mem::take(&mut group.durable);
+            if durable == Durable::default() {
+                self.remove(at);
+                continue;
+            }
+            *group = Group::new(durable, self.extent, self.found_end);
+            if let Some(rewind) = group.rewind(self.found_end, self.extent) {
+                self.notices.entry(name.clone()).or_default().rewind = Some(rewind);
+            }
+            let lost = group.shard_starts(self.extent.start, self.extent);
+            note(&mut self.changed, at, group.has_changes());
+            self.note_lost(at, lost);
+        }
+    }
+
+    /// Retention moved the shard's start during replay; [`Self::replayed`] applies it to the groups.
+    pub fn starts_during_replay(&mut self, start: Offset) {
+        self.extent.raise_start(start.0);
+    }
+
+    /// Retention moved the shard's start: earlier records can be neither delivered nor listed.
+    pub fn shard_starts(&mut self, start: Offset, now: Tick, out: &mut Vec<GroupOutput>) {
+        let before = self.extent.start;
+        if start.0 <= before {
+            return;
+        }
+        self.extent.raise_start(start.0);
+        let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
+        for at in all {
+            let lost = self.with(at, now, out, |group, extent, _, _| group.shard_starts(before, extent));
+            self.note_lost(at, lost);
+        }
+    }
+
+    fn note_lost(&mut self, at: usize, lost: Lost) {
+        if !lost.is_empty() {
+            self.notices.entry(self.groups[at].0.clone()).or_default().lost += lost;
+        }
+    }
+
+    /// Losses and rewinds since the last call, by group.
+    pub fn take_notices(&mut self) -> BTreeMap<Box<str>, Notice> {
+        std::mem::take(&mut self.notices)
+    }
+
+    /// The response to `group_status`, also for a group that does not exist.
+    ///
+    /// # Errors
+    /// `GroupName`.
+    pub fn status(&self, group: &str) -> Result<ShardStatus, GroupRefused> {
+        check_group_name(group)?;
+        let group = self.names.get(group).map(|at| &self.groups[*at].1);
+        let lost = group.map(|group| group.durable.lost()).unwrap_or_default();
+        Ok(ShardStatus {
+            start: Offset(self.extent.start),
+            visibility_ms: u64::try_from(self.settings.visibility.as_millis()).unwrap_or(u64::MAX),
+            attempts_max: self.settings.attempts_max,
+            lost_records: lost.records,
+            lost_dead_letters: lost.dead_letters,
+            rewound_to: group.and_then(|group| group.rewound_to).map(Offset),
+        })
+    }
+}
