@@ -47,6 +47,8 @@ fn client_features() -> Features {
         .union(Features::ORDERED_ANSWERS)
         .union(Features::NUMBERED_WRITES)
         .union(Features::BINARY_MESSAGES)
+        .union(Features::GROUP_STATUS)
+        .union(Features::LARGE_READS)
         .union(Features::GROUP_LEASES)
         .union(Features::GROUP_RANGES)
         .union(Features::LISTINGS)

@@ -5,18 +5,21 @@
 //! Not here: polling all the time (`deliveries`), running handlers (`worker`).
 
 mod ack;
+mod buffer;
 pub(crate) mod deliveries;
 mod holdings;
 mod keeper;
 pub(crate) mod lease;
 pub(crate) mod listing;
 mod poller;
+mod prefetch;
 mod roster;
+pub(crate) mod status;
 mod unsettled;
 pub(crate) mod worker;
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -24,6 +27,7 @@ use felix_wire::client::{
     GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, GroupSeek, Message, ShardKind,
     StartPosition,
 };
+use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
 use felix_wire::id::{LeaseId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
@@ -31,6 +35,7 @@ use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
 use crate::client::Client;
 use crate::error::Error;
 use crate::group::deliveries::DeliveriesBuilder;
+use crate::group::status::Pinned;
 use crate::group::unsettled::Unsettled;
 use crate::group::worker::WorkerBuilder;
 use crate::limits::GROUP_NAME_LEN_MAX;
@@ -130,7 +135,22 @@ pub struct Group {
     name: Arc<str>,
     member: Option<Arc<str>>,
     visibility: Option<Duration>,
+    backoff: Option<NackBackoff>,
     unsettled: Arc<Unsettled>,
+    pinned: Arc<Mutex<Option<Pinned>>>,
+}
+
+/// See [`Group::nack_backoff`].
+#[derive(Debug, Clone, Copy)]
+struct NackBackoff {
+    first: Duration,
+    max: Duration,
+}
+
+impl NackBackoff {
+    fn delay(self, attempts: u32) -> Duration {
+        self.first.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(self.max)
+    }
 }
 
 impl Client {
@@ -147,8 +167,16 @@ impl Client {
             )));
         }
         let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
-        let unsettled = Arc::default();
-        Ok(Group { place, name: group.into(), member: None, visibility: None, unsettled })
+        let (unsettled, pinned) = Default::default();
+        Ok(Group {
+            place,
+            name: group.into(),
+            member: None,
+            visibility: None,
+            backoff: None,
+            unsettled,
+            pinned,
+        })
     }
 }
 
@@ -171,6 +199,13 @@ impl Group {
         self
     }
 
+    /// Delays redelivery after a nack that has no delay of its own: by `first` after the first attempt, then twice as long
+    /// each time, up to `max`. Workers use it too, including for handlers that panic. By default there is no delay.
+    pub fn nack_backoff(mut self, first: Duration, max: Duration) -> Self {
+        self.backoff = Some(NackBackoff { first, max });
+        self
+    }
+
     /// How many shards the stream has.
     ///
     /// # Errors
@@ -185,6 +220,9 @@ impl Group {
     /// As [`RequestError`] says. With an unknown outcome, and when the call is cancelled, records may be claimed, and are
     /// owed again when that lapses.
     pub async fn poll(&self, shard: u32, poll: Poll) -> Result<Vec<Delivery>, RequestError> {
+        if self.pinned().as_ref().is_some_and(|pinned| pinned.outdated) {
+            self.follow_recreation().await;
+        }
         self.poll_under(None, shard, poll).await
     }
 
@@ -208,14 +246,20 @@ impl Group {
         if self.visibility.is_some() {
             needs = needs.union(Features::GROUP_CLAIM_CONTROL);
         }
-        let mut ask = self.ask("group_poll", needs, shard, Repeat::Twice).await?;
+        let mut ask = match lease {
+            // The broker leased this shard, so it exists even if the cached shard count is out of date.
+            Some(_) => Ask::new("group_poll", needs, shard, Repeat::Twice),
+            None => self.ask("group_poll", needs, shard, Repeat::Twice).await?,
+        };
         ask.waits = Some(poll.wait);
+        self.pin(shard).await?;
+        let stream = self.claimed_stream();
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, _) = self.names();
             Message::GroupPoll(GroupPoll {
                 tenant_id,
                 namespace,
-                stream,
+                stream: Cow::Borrowed(&stream),
                 shard: ShardIndex(shard),
                 group: Cow::Borrowed(&self.name),
                 max_records: poll.max_records,
@@ -227,7 +271,11 @@ impl Group {
                 lease,
             })
         };
-        let mut records = self.place.answer(ask, message, records).await?;
+        let mut records = self.place.answer(ask, message, records).await.inspect_err(|error| {
+            if let Some(pinned) = self.pinned().as_mut() {
+                pinned.outdated |= error.is_stream_recreated();
+            }
+        })?;
         for Delivery { claim, .. } in &mut records {
             (claim.shard, claim.lease) = (shard, lease);
             self.unsettled.claimed(*claim);
@@ -241,9 +289,10 @@ impl Group {
     /// # Errors
     /// As [`RequestError`] says; code `stale_claim` when the claim is not known any more.
     pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
+        let stream = self.claimed_stream();
         let acked = async {
             let ask = self.ask("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
-            self.place.answer(ask, |id| Message::GroupAck(self.claimed(claim, id)), done).await
+            self.place.answer(ask, |id| Message::GroupAck(self.claimed(&stream, claim, id)), done).await
         };
         self.settled(claim, acked).await
     }
@@ -253,7 +302,8 @@ impl Group {
     /// # Errors
     /// As [`RequestError`] says; code `stale_claim` when the claim has lapsed or the record was handed out again.
     pub async fn nack(&self, claim: Claim, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
-        self.settled(claim, self.give_back(claim, delay.into(), false)).await
+        let delay = delay.into().or(self.backoff.map(|backoff| backoff.delay(claim.attempts)));
+        self.settled(claim, self.give_back(claim, delay, false)).await
     }
 
     /// Gives a record back at which nobody has looked: it is owed again at once, and the attempt does not count. Brokers of
@@ -273,6 +323,9 @@ impl Group {
     ) -> Result<(), RequestError> {
         let answer = settlement.await;
         self.unsettled.settled(claim);
+        if answer.as_ref().is_err_and(|error| error.code() == Some(&ErrorCode::StaleClaim)) {
+            self.unsettled.note_stale();
+        }
         answer
     }
 
@@ -288,12 +341,13 @@ impl Group {
         let needs = if delay.is_some() { controls } else { Features::NONE };
         let needs = needs.union(Features::CONSUMER_GROUP);
         let ask = self.ask("group_nack", needs, claim.shard, Repeat::Twice).await?;
+        let stream = self.claimed_stream();
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, _) = self.names();
             Message::GroupNack(GroupNack {
                 tenant_id,
                 namespace,
-                stream,
+                stream: Cow::Borrowed(&stream),
                 shard: ShardIndex(claim.shard),
                 group: Cow::Borrowed(&self.name),
                 offset: claim.offset,
@@ -314,12 +368,13 @@ impl Group {
     pub async fn extend(&self, claim: Claim, by: Duration) -> Result<Duration, RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
         let ask = self.ask("group_extend", needs, claim.shard, Repeat::Read).await?;
+        let stream = self.claimed_stream();
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, _) = self.names();
             Message::GroupExtend(GroupExtend {
                 tenant_id,
                 namespace,
-                stream,
+                stream: Cow::Borrowed(&stream),
                 shard: ShardIndex(claim.shard),
                 group: Cow::Borrowed(&self.name),
                 offset: claim.offset,
@@ -348,10 +403,13 @@ impl Group {
 
     /// Makes a dead letter of a claimed record.
     pub(crate) async fn bury(&self, claim: Claim) -> Result<(), RequestError> {
+        let stream = self.claimed_stream();
         let buried = async {
             let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
             let ask = self.ask("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
-            self.place.answer(ask, |id| Message::GroupDeadLetter(self.claimed(claim, id)), done).await
+            self.place
+                .answer(ask, |id| Message::GroupDeadLetter(self.claimed(&stream, claim, id)), done)
+                .await
         };
         self.settled(claim, buried).await
     }
@@ -535,8 +593,12 @@ impl Group {
         }
     }
 
-    fn claimed(&self, claim: Claim, request_id: RequestId) -> GroupOffset<'_> {
-        GroupOffset { lease: claim.lease, ..self.record(claim.shard, claim.offset, request_id) }
+    fn claimed<'a>(&'a self, stream: &'a str, claim: Claim, request_id: RequestId) -> GroupOffset<'a> {
+        GroupOffset {
+            stream: stream.into(),
+            lease: claim.lease,
+            ..self.record(claim.shard, claim.offset, request_id)
+        }
     }
 
     fn request(&self, shard: u32, request_id: RequestId) -> GroupRequest<'_> {

@@ -72,6 +72,7 @@ pub use felix_wire::routing::{KeyMapping, shard_for};
 pub use group::deliveries::{Deliveries, DeliveriesBuilder, PollError};
 pub use group::lease::{GroupMember, MemberLease};
 pub use group::listing::{GroupListing, GroupSummary};
+pub use group::status::GroupStatus;
 pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
 pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
 pub use log::{Log, LogRecord, Page, PageLimits, Target};

@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use felix_wire::client::{
-    CursorErrorReason, Message, OffsetForTime, PublishIf, Records, RefusalReason, ShardKind, StreamRead,
-    StreamRecords, SubscribeCursorError,
+    CursorErrorReason, GroupRecords, Message, OffsetForTime, PublishIf, Records, RefusalReason, ShardKind,
+    StreamRead, StreamRecords, SubscribeCursorError,
 };
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
@@ -116,6 +116,7 @@ impl Log {
         };
         let read = |answer: &Message<'_>| match answer {
             Message::StreamRecords(found) => Some((Some(found.request_id), Ok(page(found)))),
+            Message::GroupRecords(found) => Some((Some(found.request_id), Ok(large_page(found)?))),
             Message::SubscribeCursorError(error) => Some((None, Err(*error))),
             _ => None,
         };
@@ -220,6 +221,14 @@ fn page(found: &StreamRecords<'_>) -> Page {
         appended_at: time(record.timestamp_micros),
     };
     Page { records: found.records.iter().map(record).collect(), next: found.next_offset }
+}
+
+/// A record that is too large for JSON arrives alone in a binary page.
+fn large_page(found: &GroupRecords<'_>) -> Option<Page> {
+    let [record] = &found.records[..] else { return None };
+    let (offset, appended_at) = (record.offset, record.timestamp_micros.and_then(time));
+    let records = vec![LogRecord { offset, payload: record.payload.clone(), appended_at }];
+    Some(Page { records, next: Offset(offset.get().checked_add(1)?) })
 }
 
 fn cursor_error(shard: u32, error: &SubscribeCursorError) -> ReadError {

@@ -12,6 +12,7 @@ mod evidence;
 mod examples;
 mod gate;
 mod group_leases;
+mod group_safety;
 mod hostile_bytes;
 mod hostile_memory;
 mod hostile_tokens;

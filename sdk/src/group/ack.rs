@@ -110,8 +110,9 @@ impl Group {
     async fn ack_range(&self, first: Claim, count: u32) -> Result<(), RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_RANGES);
         let ask = self.ask("group_ack", needs, first.shard, Repeat::Same).await?;
+        let stream = self.claimed_stream();
         let message = |id| {
-            let one = self.claimed(first, id);
+            let one = self.claimed(&stream, first, id);
             Message::GroupAck(GroupOffset { count: Some(count), ..one })
         };
         self.place.answer(ask, message, done).await

@@ -8,16 +8,18 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll as Polled};
+use std::task::{Context, Poll as Polled, ready};
 use std::time::Duration;
 
 use felix_wire::features::Features;
 use felix_wire::limits::{GROUP_POLL_RECORDS_MAX, GROUP_TERM_MS_MAX, GROUP_TERM_MS_MIN};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
+use crate::group::buffer::Buffer;
 use crate::group::keeper::Keeper;
-use crate::group::poller::{Held, Poller};
+use crate::group::poller::Poller;
+use crate::group::prefetch::{Held, Prefetch, Taker};
 use crate::group::{Delivery, Group};
 use crate::limits::{GROUP_LEAVE_PATIENCE, GROUP_POLL_WAIT, GROUP_PREFETCH};
 use crate::request::RequestError;
@@ -43,17 +45,35 @@ pub struct DeliveriesBuilder {
     shards: Option<Vec<u32>>,
     leased: bool,
     term: Option<Duration>,
+    taker: Taker,
 }
 
 impl DeliveriesBuilder {
     pub(crate) fn new(group: Group) -> Self {
         let reclaim = group.member.is_some();
         let (prefetch, wait) = (GROUP_PREFETCH, GROUP_POLL_WAIT);
-        Self { group, prefetch, wait, reclaim, shards: None, leased: true, term: None }
+        Self {
+            group,
+            prefetch,
+            wait,
+            reclaim,
+            shards: None,
+            leased: true,
+            term: None,
+            taker: Taker::Application,
+        }
     }
 
-    /// Records that are claimed and not handed out, over all shards, at least one for each; 32 by default. Their claims
-    /// run while they wait.
+    /// For workers and the CLI; see [`Taker::Managed`].
+    pub(crate) fn managed(mut self) -> Self {
+        self.taker = Taker::Managed;
+        self
+    }
+
+    /// How many records to claim ahead over all shards, at least one per shard; 32 by default.
+    ///
+    /// Time in this buffer does not count as an attempt: the client extends the claims, and releases the records if the
+    /// application takes none for a whole visibility timeout. With older brokers this needs [`Group::visibility`].
     pub fn prefetch(mut self, records: usize) -> Self {
         self.prefetch = records.max(1);
         self
@@ -106,6 +126,7 @@ impl DeliveriesBuilder {
                 "a term has {GROUP_TERM_MS_MIN} to {GROUP_TERM_MS_MAX} milliseconds"
             )));
         }
+        self.group.follow_recreation().await;
         let count = self.group.shard_count().await?;
         if self.leased && self.shards.is_none() && count > 1 {
             let features = self.group.place.features().await?;
@@ -121,45 +142,58 @@ impl DeliveriesBuilder {
             )));
         }
         let share = (self.prefetch / shards.len()).clamp(1, GROUP_POLL_RECORDS_MAX as usize);
-        let (queue, rx) = mpsc::channel(share * shards.len() + shards.len());
+        let (errors, failed) = mpsc::channel(shards.len());
+        let buffer = Buffer::new(self.group.clone(), self.taker);
         let (stopping, stopped) = watch::channel(false);
         let mut pollers = JoinSet::new();
         for shard in shards {
             let poller = Poller {
                 group: self.group.clone(),
                 shard,
-                under: None,
+                lease: None,
                 wait: self.wait,
                 reclaim: self.reclaim && self.group.member.is_some(),
                 room: Arc::new(Semaphore::new(share)),
-                queue: queue.clone(),
+                buffer: Arc::clone(&buffer),
+                errors: errors.clone(),
                 stopped: stopped.clone(),
             };
             pollers.spawn(async move {
                 poller.run().await;
             });
         }
-        Ok(Deliveries { group: self.group, rx, pollers, stopping, leaving: None })
+        Ok(Deliveries::new(buffer, failed, pollers, stopping, None))
     }
 
     fn open_leased(self, shards: u32) -> Deliveries {
-        // The share of each shard that is held, and what fails of each.
-        let (queue, rx) = mpsc::channel(self.prefetch.max(shards as usize) + shards as usize);
+        let (errors, failed) = mpsc::channel(shards as usize);
+        let buffer = Buffer::new(self.group.clone(), self.taker);
         let (stopping, stopped) = watch::channel(false);
         let (leaving, left) = watch::channel(false);
-        let keeper =
-            Keeper::new(self.group.clone(), (self.prefetch, self.wait, self.term), queue, (stopped, left));
+        let keeper = Keeper::new(
+            self.group,
+            (self.prefetch, self.wait, self.term),
+            Arc::clone(&buffer),
+            errors,
+            (stopped, left),
+        );
         let mut pollers = JoinSet::new();
         pollers.spawn(keeper.run());
-        Deliveries { group: self.group, rx, pollers, stopping, leaving: Some(leaving) }
+        Deliveries::new(buffer, failed, pollers, stopping, Some(leaving))
     }
 }
 
-/// Records as they come. Ends when every shard has ended or it was stopped. When it is dropped, what it has claimed and
-/// not handed out is owed again after the visibility timeout; [`Deliveries::stop`] gives it back at once.
+/// A stream of claimed records. It ends when every shard has failed, or after one error if the stream was
+/// [recreated](RequestError::is_stream_recreated).
+///
+/// [`Deliveries::stop`] releases the prefetched records. Dropping does so in the background, while the runtime lives.
 pub struct Deliveries {
-    group: Group,
-    rx: mpsc::Receiver<Result<Held, PollError>>,
+    buffer: Arc<Buffer>,
+    /// Closes when the last poller has ended.
+    failed: mpsc::Receiver<PollError>,
+    /// The task that extends buffered claims.
+    holder: AbortHandle,
+    recreated: bool,
     /// Ended with the stream.
     pollers: JoinSet<()>,
     stopping: watch::Sender<bool>,
@@ -168,6 +202,17 @@ pub struct Deliveries {
 }
 
 impl Deliveries {
+    fn new(
+        buffer: Arc<Buffer>,
+        failed: mpsc::Receiver<PollError>,
+        pollers: JoinSet<()>,
+        stopping: watch::Sender<bool>,
+        leaving: Option<watch::Sender<bool>>,
+    ) -> Self {
+        let holder = tokio::spawn(Arc::clone(&buffer).hold_claims()).abort_handle();
+        Self { buffer, failed, holder, recreated: false, pollers, stopping, leaving }
+    }
+
     /// The next record; `None` when every shard has ended. Can be cancelled without losing an item.
     pub async fn next(&mut self) -> Option<Result<Delivery, PollError>> {
         self.next_held().await.map(|item| item.map(|held| held.delivery))
@@ -175,7 +220,7 @@ impl Deliveries {
 
     /// The same; the record counts as claimed and not handed out until its place is dropped.
     pub(crate) async fn next_held(&mut self) -> Option<Result<Held, PollError>> {
-        poll_fn(|cx| self.poll_held(cx)).await
+        poll_fn(|cx| self.poll_held(false, cx)).await
     }
 
     /// Ends polling, waits for polls that are on their way, and gives back what was not handed out; what cannot be given
@@ -183,15 +228,9 @@ impl Deliveries {
     /// out are best settled before.
     pub async fn stop(mut self) {
         self.request_stop();
-        // Given back only when no poll is left that could claim it again: that would cost an attempt.
-        let mut held = Vec::new();
-        while let Some(item) = self.next_held().await {
-            held.extend(item);
-        }
-        for Held { delivery, place, .. } in held {
-            drop(self.group.release(delivery.claim).await);
-            drop(place);
-        }
+        while self.failed.recv().await.is_some() {}
+        self.buffer.change(Prefetch::close);
+        self.buffer.released().await;
         self.leave().await;
     }
 
@@ -209,13 +248,61 @@ impl Deliveries {
         self.stopping.send_replace(true);
     }
 
-    fn poll_held(&mut self, cx: &mut Context<'_>) -> Polled<Option<Result<Held, PollError>>> {
-        while let Polled::Ready(Some(_)) = self.pollers.poll_join_next(cx) {}
-        loop {
-            match self.rx.poll_recv(cx) {
-                Polled::Ready(Some(Ok(held))) if held.is_lost() => drop(held),
-                item => return item,
+    fn poll_held(&mut self, keep: bool, cx: &mut Context<'_>) -> Polled<Option<Result<Held, PollError>>> {
+        if let Some(held) = ready!(self.buffer.pop(keep, cx)) {
+            return Polled::Ready(Some(Ok(held)));
+        }
+        while let Some(failed) = ready!(self.failed.poll_recv(cx)) {
+            if self.recreated {
+                continue;
             }
+            if failed.error.is_stream_recreated() {
+                self.recreated = true;
+                self.request_stop();
+            }
+            return Polled::Ready(Some(Err(failed)));
+        }
+        // The last poller may have added records since the first look.
+        self.buffer.pop(keep, cx).map(|held| held.map(Ok))
+    }
+}
+
+/// For `felix group poll`, whose thread blocks on standard output.
+#[cfg(feature = "cli")]
+impl Deliveries {
+    /// Like [`Self::next`], but the claim is extended until [`Self::forget_kept`], and released by [`Self::stop`].
+    pub(crate) async fn next_kept(&mut self) -> Option<Result<Delivery, PollError>> {
+        poll_fn(|cx| self.poll_held(true, cx)).await.map(|item| item.map(|held| held.delivery))
+    }
+
+    pub(crate) fn forget_kept(&self) {
+        self.buffer.change(Prefetch::forget_kept);
+    }
+
+    /// Whether the broker has confirmed that no shard has a record. For consumers without leases, which have one poller
+    /// per shard.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.buffer.change(|prefetch| prefetch.drained_shards()) >= self.pollers.len()
+    }
+
+    /// Returns a function that stops polling and releases all claims from another task.
+    pub(crate) fn abandon_handle(&self) -> impl FnOnce() + Send + use<> {
+        let (buffer, stopping) = (Arc::clone(&self.buffer), self.stopping.clone());
+        move || {
+            stopping.send_replace(true);
+            buffer.change(Prefetch::close);
+        }
+    }
+}
+
+impl Drop for Deliveries {
+    fn drop(&mut self) {
+        self.request_stop();
+        self.holder.abort();
+        self.buffer.change(Prefetch::close);
+        if self.leaving.is_none() {
+            // Polls in flight run to their end, so that their records are released too.
+            self.pollers.detach_all();
         }
     }
 }
@@ -224,6 +311,6 @@ impl futures_core::Stream for Deliveries {
     type Item = Result<Delivery, PollError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Option<Self::Item>> {
-        self.poll_held(cx).map(|item| item.map(|item| item.map(|held| held.delivery)))
+        self.poll_held(false, cx).map(|item| item.map(|item| item.map(|held| held.delivery)))
     }
 }

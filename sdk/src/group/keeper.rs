@@ -21,10 +21,11 @@ use tokio::time::Instant;
 use crate::backoff::{Backoff, jitter_seed};
 use crate::error::Error;
 use crate::group::Group;
+use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
 use crate::group::holdings::{Holdings, Step};
 use crate::group::lease::Stay;
-use crate::group::poller::{Ended, Held, Poller, Under, patience};
+use crate::group::poller::{Ended, Poller, gives_up};
 use crate::request::RequestError;
 
 /// What is said of a refusal when another instance of the member has joined.
@@ -33,7 +34,6 @@ const REPLACED: &str = "member_replaced";
 /// A shard that is polled.
 struct Polled {
     of: ShardLease,
-    under: Under,
     room: Arc<Semaphore>,
     /// Records it may have claimed and not handed out.
     share: usize,
@@ -80,7 +80,8 @@ pub(crate) struct Keeper {
     asked_term: Option<Duration>,
     term: Duration,
     /// Gone when no poll is to begin any more.
-    queue: Option<mpsc::Sender<Result<Held, PollError>>>,
+    errors: Option<mpsc::Sender<PollError>>,
+    buffer: Arc<Buffer>,
     stopped: watch::Receiver<bool>,
     left: watch::Receiver<bool>,
     membership: Option<Membership>,
@@ -95,7 +96,8 @@ impl Keeper {
     pub(crate) fn new(
         group: Group,
         (prefetch, wait, term): (usize, Duration, Option<Duration>),
-        queue: mpsc::Sender<Result<Held, PollError>>,
+        buffer: Arc<Buffer>,
+        errors: mpsc::Sender<PollError>,
         (stopped, left): (watch::Receiver<bool>, watch::Receiver<bool>),
     ) -> Self {
         let member = match &group.member {
@@ -110,7 +112,8 @@ impl Keeper {
             wait,
             asked_term: term,
             term: term.unwrap_or(Duration::from_millis(GROUP_TERM_MS_DEFAULT)),
-            queue: Some(queue),
+            errors: Some(errors),
+            buffer,
             stopped,
             left,
             membership: None,
@@ -133,7 +136,7 @@ impl Keeper {
                 biased;
                 // As good as that when the sender is gone.
                 _ = left.wait_for(|left| *left) => Happened::Left,
-                _ = stopped.wait_for(|stopped| *stopped), if self.queue.is_some() => Happened::Stopped,
+                _ = stopped.wait_for(|stopped| *stopped), if self.errors.is_some() => Happened::Stopped,
                 answer = &mut request => Happened::Answered(answer),
                 Some(ended) = self.pollers.join_next() => Happened::Ended(ended.ok()),
                 _ = settled.changed() => Happened::Settled,
@@ -226,9 +229,7 @@ impl Keeper {
             self.carry_out(all);
             return Ok(self.backoff.next_delay(jitter_seed()));
         }
-        let since = *self.failing.get_or_insert_with(Instant::now);
-        let patience = patience(&error, &self.group.place.shared().identity.deadlines);
-        if patience.is_some_and(|patience| since.elapsed() >= patience) {
+        if gives_up(&error, &mut self.failing, &self.group) {
             return Err(error);
         }
         let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
@@ -254,33 +255,34 @@ impl Keeper {
     }
 
     fn begin(&mut self, of: ShardLease) {
-        let Some(queue) = self.queue.clone() else { return };
+        let Some(errors) = self.errors.clone() else { return };
         self.group.unsettled.begin(of.lease);
         let (stop, stopped) = watch::channel(false);
-        let (room, under) = (Arc::new(Semaphore::new(0)), Under::new(of.lease));
+        let room = Arc::new(Semaphore::new(0));
         let poller = Poller {
             group: self.group.clone(),
             shard: of.shard.get(),
-            under: Some(under.clone()),
+            lease: Some(of.lease),
+            buffer: Arc::clone(&self.buffer),
             wait: self.wait.min(self.term / 4),
             // What an earlier lease has claimed is owed when this one polls.
             reclaim: false,
             room: Arc::clone(&room),
-            queue,
+            errors,
             stopped,
         };
         let lease = of.lease;
         let task = self.pollers.spawn(async move { (lease, poller.run().await) });
-        self.polled.insert(lease, Polled { of, under, room, share: 0, stop, task, ended: None });
+        self.polled.insert(lease, Polled { of, room, share: 0, stop, task, ended: None });
     }
 
     /// Nothing of a lease is polled or handed out any more.
     fn forget(&mut self, lease: LeaseId) {
         if let Some(polled) = self.polled.remove(&lease) {
-            polled.under.end();
             polled.task.abort();
         }
         self.group.unsettled.end(lease);
+        self.buffer.release_lease(lease);
     }
 
     /// Every shard that is held may have as many records claimed as any other.
@@ -301,6 +303,10 @@ impl Keeper {
     fn ended(&mut self, lease: LeaseId, ended: Ended) {
         let Some(polled) = self.polled.get_mut(&lease) else { return };
         polled.ended = Some(ended);
+        if ended == Ended::Stopped && self.errors.is_some() {
+            // The shard is moving. A slow taker would not finish its buffered records within the term.
+            self.buffer.release_lease(lease);
+        }
         if ended == Ended::Stale {
             // Whoever deals the shards is to give it a newer one, with the next answer.
             let of = polled.of;
@@ -335,7 +341,7 @@ impl Keeper {
 
     /// No poll begins any more; the shards stay ours.
     fn stop(&mut self) {
-        self.queue = None;
+        self.errors = None;
         for polled in self.polled.values() {
             polled.stop.send_replace(true);
         }
@@ -344,8 +350,8 @@ impl Keeper {
     async fn fail(mut self, error: RequestError) {
         let all = self.holdings.end();
         self.carry_out(all);
-        if let Some(queue) = self.queue {
-            drop(queue.send(Err(PollError { shard: 0, error: Box::new(error) })).await);
+        if let Some(errors) = self.errors {
+            drop(errors.send(PollError { shard: 0, error: Box::new(error) }).await);
         }
     }
 }

@@ -4,7 +4,6 @@
 //! Not here: which shards are polled (`deliveries`, `keeper`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use felix_wire::error_code::{ErrorCode, RetryClass};
@@ -16,46 +15,12 @@ use tokio::time::Instant;
 use crate::backoff::{Backoff, jitter_seed};
 use crate::connection::Deadlines;
 use crate::error::Error;
+use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
+use crate::group::prefetch::Held;
 use crate::group::{Delivery, Group, Poll};
 use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
 use crate::request::RequestError;
-
-/// A record and its place among those that are claimed.
-pub(crate) struct Held {
-    pub(crate) delivery: Delivery,
-    pub(crate) place: OwnedSemaphorePermit,
-    under: Option<Under>,
-}
-
-impl Held {
-    /// Whether the lease under which it was claimed has ended: somebody else gets it.
-    pub(crate) fn is_lost(&self) -> bool {
-        self.under.as_ref().is_some_and(Under::has_ended)
-    }
-}
-
-/// The lease under which a shard is polled.
-#[derive(Debug, Clone)]
-pub(crate) struct Under {
-    pub(crate) lease: LeaseId,
-    ended: Arc<AtomicBool>,
-}
-
-impl Under {
-    pub(crate) fn new(lease: LeaseId) -> Self {
-        Self { lease, ended: Arc::default() }
-    }
-
-    /// What was claimed under it and not handed out is nobody's here.
-    pub(crate) fn end(&self) {
-        self.ended.store(true, Ordering::Release);
-    }
-
-    fn has_ended(&self) -> bool {
-        self.ended.load(Ordering::Acquire)
-    }
-}
 
 /// Why a poller polls no more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,17 +37,18 @@ pub(crate) enum Ended {
 pub(crate) struct Poller {
     pub(crate) group: Group,
     pub(crate) shard: u32,
-    pub(crate) under: Option<Under>,
+    pub(crate) lease: Option<LeaseId>,
     pub(crate) wait: Duration,
     /// Once, with the first poll that is answered.
     pub(crate) reclaim: bool,
     pub(crate) room: Arc<Semaphore>,
-    pub(crate) queue: mpsc::Sender<Result<Held, PollError>>,
+    pub(crate) buffer: Arc<Buffer>,
+    pub(crate) errors: mpsc::Sender<PollError>,
     pub(crate) stopped: watch::Receiver<bool>,
 }
 
 /// How long what fails so is asked all the same; `None`: for ever.
-pub(crate) fn patience(error: &RequestError, deadlines: &Deadlines) -> Option<Duration> {
+fn patience(error: &RequestError, deadlines: &Deadlines) -> Option<Duration> {
     let no_token = matches!(error, RequestError::Unavailable(Error::Token { .. }));
     if no_token || error.code() == Some(&ErrorCode::Unauthenticated) {
         // Tokens are renewed; the new one may be late.
@@ -95,49 +61,59 @@ pub(crate) fn patience(error: &RequestError, deadlines: &Deadlines) -> Option<Du
     (error.retry_class() == RetryClass::Fatal).then_some(Duration::ZERO)
 }
 
+/// Whether to give up after `error`. `failing` is when the current run of errors with limited patience began; an outage
+/// does not use up that patience.
+pub(crate) fn gives_up(error: &RequestError, failing: &mut Option<Instant>, group: &Group) -> bool {
+    let Some(patience) = patience(error, &group.place.shared().identity.deadlines) else {
+        *failing = None;
+        return false;
+    };
+    failing.get_or_insert_with(Instant::now).elapsed() >= patience
+}
+
 impl Poller {
     pub(crate) async fn run(mut self) -> Ended {
         let mut backoff = Backoff::default();
         let mut failing: Option<Instant> = None;
         let mut stopped = self.stopped.clone();
         loop {
-            let room = tokio::select! {
+            let ready = async { (self.room.clone().acquire_owned().await, self.buffer.ticket().await) };
+            let (room, ticket) = tokio::select! {
                 biased;
                 // As good as a stop when the sender is gone.
                 _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
-                room = self.room.clone().acquire_owned() => room,
+                ready = ready => ready,
             };
             let Ok(mut places) = room else { return Ended::Stopped };
-            while places.num_permits() < GROUP_POLL_RECORDS_MAX as usize
+            while !ticket.single
+                && places.num_permits() < GROUP_POLL_RECORDS_MAX as usize
                 && let Ok(more) = self.room.clone().try_acquire_owned()
             {
                 places.merge(more);
             }
             let max_records = u32::try_from(places.num_permits()).unwrap_or(1);
             let poll = Poll { max_records, wait: self.wait, reclaim: self.reclaim };
-            let lease = self.under.as_ref().map(|under| under.lease);
-            let error = match self.group.poll_under(lease, self.shard, poll).await {
+            let error = match self.group.poll_under(self.lease, self.shard, poll).await {
                 Ok(records) => {
                     self.reclaim = false;
                     failing = None;
                     backoff.reset();
-                    if self.hand_on(records, &mut places).await.is_err() {
-                        return Ended::Stopped;
-                    }
+                    self.buffer.push(ticket, self.shard, hold(records, &mut places));
                     continue;
                 }
                 Err(error) => error,
             };
             drop(places);
-            if lease.is_some() && error.code() == Some(&ErrorCode::StaleClaim) {
+            if self.lease.is_some()
+                && error.code() == Some(&ErrorCode::StaleClaim)
+                && !error.is_stream_recreated()
+            {
                 return Ended::Stale;
             }
-            let since = *failing.get_or_insert_with(Instant::now);
-            let patience = patience(&error, &self.group.place.shared().identity.deadlines);
-            if patience.is_some_and(|patience| since.elapsed() >= patience) {
+            if gives_up(&error, &mut failing, &self.group) {
                 let shard = self.shard;
                 let error = Box::new(error);
-                drop(self.queue.send(Err(PollError { shard, error })).await);
+                drop(self.errors.send(PollError { shard, error }).await);
                 return Ended::Failed;
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
@@ -147,19 +123,10 @@ impl Poller {
             }
         }
     }
+}
 
-    /// # Errors
-    /// When nobody takes records any more.
-    async fn hand_on(&self, records: Vec<Delivery>, places: &mut OwnedSemaphorePermit) -> Result<(), ()> {
-        for delivery in records {
-            // A broker that answers more than was asked for gets no more room by it.
-            let place = match places.split(1) {
-                Some(place) => place,
-                None => self.room.clone().acquire_owned().await.map_err(drop)?,
-            };
-            let held = Held { delivery, place, under: self.under.clone() };
-            self.queue.send(Ok(held)).await.map_err(drop)?;
-        }
-        Ok(())
-    }
+/// Gives each record its place. Records beyond the requested number get an empty permit.
+fn hold(records: Vec<Delivery>, places: &mut OwnedSemaphorePermit) -> Vec<Held> {
+    let held = |delivery| Some(Held { delivery, place: places.split(places.num_permits().min(1))? });
+    records.into_iter().filter_map(held).collect()
 }

@@ -16,11 +16,12 @@ use crate::group::Claim;
 pub(crate) struct Unsettled {
     leases: Mutex<HashMap<LeaseId, HashSet<Offset>>>,
     settled: watch::Sender<()>,
+    stale: watch::Sender<()>,
 }
 
 impl Default for Unsettled {
     fn default() -> Self {
-        Self { leases: Mutex::default(), settled: watch::Sender::new(()) }
+        Self { leases: Mutex::default(), settled: watch::Sender::new(()), stale: watch::Sender::new(()) }
     }
 }
 
@@ -59,6 +60,21 @@ impl Unsettled {
     /// Changes whenever all records of some lease have been settled.
     pub(crate) fn watch(&self) -> watch::Receiver<()> {
         self.settled.subscribe()
+    }
+
+    /// Whether a lease has begun and not ended.
+    pub(crate) fn has_lease(&self, lease: LeaseId) -> bool {
+        self.lock().contains_key(&lease)
+    }
+
+    /// The broker refused a settlement as stale.
+    pub(crate) fn note_stale(&self) {
+        self.stale.send_replace(());
+    }
+
+    /// Changes with every [`Self::note_stale`].
+    pub(crate) fn watch_stale(&self) -> watch::Receiver<()> {
+        self.stale.subscribe()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<LeaseId, HashSet<Offset>>> {

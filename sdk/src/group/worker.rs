@@ -15,7 +15,7 @@ use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
 use crate::group::deliveries::{Deliveries, PollError};
-use crate::group::poller::Held;
+use crate::group::prefetch::Held;
 use crate::group::roster::Roster;
 use crate::group::{Claim, Delivery, Group};
 use crate::limits::{
@@ -141,30 +141,38 @@ impl WorkerBuilder {
             true => self.group.visibility(visibility),
             false => self.group,
         };
-        let mut builder = group.deliveries().prefetch(self.concurrency).wait(self.wait).leased(self.leased);
-        if let Some(term) = self.term {
-            builder = builder.term(term);
+        let (handler, mut stop) = (Arc::new(handler), std::pin::pin!(stop));
+        let mut report = WorkerReport::default();
+        loop {
+            let mut builder =
+                group.deliveries().managed().prefetch(self.concurrency).wait(self.wait).leased(self.leased);
+            if let Some(term) = self.term {
+                builder = builder.term(term);
+            }
+            if let Some(shards) = &self.shards {
+                builder = builder.shards(shards.clone());
+            }
+            let mut running = Running {
+                deliveries: builder.open().await?,
+                roster: Roster::new(visibility, !controlled),
+                visibility,
+                group: group.clone(),
+                handler: Arc::clone(&handler),
+                concurrency: self.concurrency,
+                waiting: VecDeque::new(),
+                stopping: false,
+                handlers: JoinSet::new(),
+                claims: HashMap::new(),
+                requests: JoinSet::new(),
+                finished: Vec::new(),
+                acking: 0,
+                report,
+            };
+            match running.run(&mut stop, self.stop_patience).await {
+                Err(error) if error.is_stream_recreated() => report = running.report,
+                outcome => return outcome,
+            }
         }
-        if let Some(shards) = self.shards {
-            builder = builder.shards(shards);
-        }
-        let running = Running {
-            deliveries: builder.open().await?,
-            roster: Roster::new(visibility, !controlled),
-            visibility,
-            group,
-            handler: Arc::new(handler),
-            concurrency: self.concurrency,
-            waiting: VecDeque::new(),
-            stopping: false,
-            handlers: JoinSet::new(),
-            claims: HashMap::new(),
-            requests: JoinSet::new(),
-            finished: Vec::new(),
-            acking: 0,
-            report: WorkerReport::default(),
-        };
-        running.run(stop, self.stop_patience).await
     }
 }
 
@@ -201,7 +209,7 @@ where
     F: Future<Output = Settle> + Send + 'static,
 {
     async fn run(
-        mut self,
+        &mut self,
         stop: impl Future<Output = ()>,
         patience: Duration,
     ) -> Result<WorkerReport, RequestError> {
@@ -211,7 +219,12 @@ where
         // Once it is set, nothing begins any more.
         let mut deadline: Option<Instant> = None;
         let mut forced = false;
-        while polling || !self.waiting.is_empty() || !self.handlers.is_empty() || !self.requests.is_empty() {
+        while polling
+            || !self.waiting.is_empty()
+            || !self.handlers.is_empty()
+            || !self.requests.is_empty()
+            || !self.finished.is_empty()
+        {
             let now = Instant::now();
             if self.stopping && !polling {
                 // No poll is left that could claim them again: that would cost an attempt.
@@ -221,8 +234,10 @@ where
             self.ack_finished();
             let due = self.roster.next_timeout();
             let wake = due.into_iter().chain(deadline).min();
+            // Records stay in the buffer until a handler is free, so that a rebalance can release them.
+            let takes = polling && (self.stopping || self.handlers.len() < self.concurrency);
             tokio::select! {
-                item = self.deliveries.next_held(), if polling => match item {
+                item = self.deliveries.next_held(), if takes => match item {
                     Some(Ok(held)) => self.claimed(held),
                     Some(Err(PollError { error, .. })) => failed = Some(*error),
                     None => polling = false,
@@ -230,7 +245,7 @@ where
                 Some(ended) = self.handlers.join_next_with_id() => self.ended(ended),
                 Some(done) = self.requests.join_next() => self.done(done),
                 () = &mut stop, if deadline.is_none() => {
-                    deadline = Some(now + patience);
+                    deadline = Some(Instant::now() + patience);
                     self.stopping = true;
                     self.deliveries.request_stop();
                 }
@@ -266,7 +281,7 @@ where
     fn start(&mut self) {
         while !self.stopping
             && self.handlers.len() < self.concurrency
-            && let Some(Held { delivery, place, .. }) = self.waiting.pop_front()
+            && let Some(Held { delivery, place }) = self.waiting.pop_front()
         {
             let (handler, claim) = (self.handler.clone(), delivery.claim);
             let task = self.handlers.spawn(async move { handler(delivery).await });
@@ -290,7 +305,7 @@ where
 
     /// Records that no handler will get.
     fn give_back_waiting(&mut self) {
-        for Held { delivery, place, .. } in std::mem::take(&mut self.waiting) {
+        for Held { delivery, place } in std::mem::take(&mut self.waiting) {
             let (claim, group) = (delivery.claim, self.group.clone());
             if self.is_ours(claim) {
                 self.ask(Settle::Nack { delay: None }, place, async move { group.release(claim).await });

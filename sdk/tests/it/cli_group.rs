@@ -115,7 +115,7 @@ async fn a_consumer_whose_claims_were_lost_goes_on_and_says_that_records_come_ag
     rig.put(0..3);
     rig.broker.state.change(|s| s.groups.stale_acks = 2);
     let done = rig.run(&["group", "poll", "s", "g", "--ack", "--wait", "50ms", "--count", "5"]).await;
-    assert!(done.stderr.contains("2 record(s) were printed too late"), "{done:?}");
+    assert!(done.stderr.contains("2 record(s) were printed but not acknowledged"), "{done:?}");
     let text = done.ok();
     let mut printed: Vec<&str> = text.lines().collect();
     printed.sort_unstable();

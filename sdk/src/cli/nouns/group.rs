@@ -2,6 +2,7 @@
 
 mod dead;
 mod list;
+mod losses;
 mod poll;
 mod values;
 
@@ -14,6 +15,7 @@ use clap::{Args, Subcommand};
 use felix_wire::id::Offset;
 use serde::Serialize;
 
+use self::losses::{Losses, Lost};
 use self::poll::PollArgs;
 use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, remark};
 use crate::cli::connect::connect;
@@ -66,6 +68,12 @@ pub enum Verb {
         /// They are handed out again after this time, for example 30s
         #[arg(long, value_name = "TIME", value_parser = duration::parse)]
         delay: Option<Duration>,
+        /// Delay redelivery by this time after the first attempt, doubling with each further attempt
+        #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with = "delay")]
+        backoff: Option<Duration>,
+        /// Longest delay of --backoff
+        #[arg(long, value_name = "TIME", value_parser = duration::parse, requires = "backoff", default_value = "12h")]
+        backoff_max: Duration,
     },
     /// Hold the claim of a record longer
     Extend {
@@ -184,6 +192,10 @@ struct Info {
     in_flight: u64,
     owed: u64,
     dead_letters: u64,
+    #[serde(flatten)]
+    lost: Option<Lost>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rewound_to: Option<u64>,
     /// To whom it is leased.
     #[serde(skip_serializing_if = "Option::is_none")]
     member: Option<String>,
@@ -218,9 +230,15 @@ impl Verb {
             Verb::Poll(args) => on_runtime(args.run(&context.settings)),
             Verb::Ack { group, claims } => group
                 .with(context, async |group| each(&claims, async |claim| Ok(group.ack(claim).await?)).await),
-            Verb::Nack { group, claims, delay } => group.with(context, async |group| {
-                each(&claims, async |claim| Ok(group.nack(claim, delay).await?)).await
-            }),
+            Verb::Nack { group, claims, delay, backoff, backoff_max } => {
+                if backoff.is_some() && claims.iter().any(|ClaimArg(claim)| claim.attempts == 0) {
+                    return Err(Failure::usage("--backoff needs each record as shard/offset/attempts"));
+                }
+                group.with(context, async |group| {
+                    let group = group.clone().nack_backoff(backoff.unwrap_or_default(), backoff_max);
+                    each(&claims, async |claim| Ok(group.nack(claim, delay).await?)).await
+                })
+            }
             Verb::Extend { group, claim: ClaimArg(claim), by } => {
                 if claim.attempts == 0 {
                     return Err(Failure::usage("the claim needs its attempts: shard/offset/attempts"));
@@ -321,29 +339,39 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
     let infos = group.with(context, async |group| {
         let mut holders = holders(group).await?;
         let mut infos = Vec::new();
-        for shard in 0..group.shard_count().await? {
-            let info = group.describe(shard).await?;
+        let shards: Vec<u32> = (0..group.shard_count().await?).collect();
+        let statuses = losses::statuses(group, &shards).await?;
+        Losses::default().report(&statuses);
+        for shard in shards {
+            let (info, status) = (group.describe(shard).await?, statuses.get(&shard));
+            // A group without a position has every available record ahead of it.
+            let position = info.committed.or(status.map(|status| status.start));
             let committed = info.committed.map(|offset| offset.get());
             infos.push(Info {
                 shard,
                 committed,
                 tail: info.tail.get(),
-                lag: committed.map(|committed| info.tail.get().saturating_sub(committed)),
+                lag: position.map(|position| info.tail.get().saturating_sub(position.get())),
                 in_flight: info.in_flight,
                 owed: info.owed,
                 dead_letters: info.dead_letters,
+                lost: Lost::of(status),
+                rewound_to: status.and_then(|status| status.rewound_to).map(|offset| offset.get()),
                 member: holders.remove(&shard),
             });
         }
         Ok(infos)
     })?;
-    if infos.iter().all(|info| info.committed.is_none()) {
+    if infos.iter().all(|info| info.committed.is_none() && info.in_flight == 0) {
         remark(&format!("nobody has used a group `{}` of `{}` yet", group.group, group.stream));
     }
-    let headers = ["SHARD", "COMMITTED", "TAIL", "LAG", "IN FLIGHT", "OWED", "DEAD", "MEMBER"];
-    let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+    let mut headers = vec!["SHARD", "COMMITTED", "TAIL", "LAG", "IN FLIGHT", "OWED", "DEAD", "MEMBER"];
+    let any_lost = infos.iter().any(|row| row.lost.is_some());
+    if any_lost {
+        headers.extend(Lost::HEADERS);
+    }
     context.format.rows(&infos, &headers, |info| {
-        vec![
+        let mut cells = vec![
             info.shard.to_string(),
             or_dash(info.committed),
             info.tail.to_string(),
@@ -352,8 +380,16 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
             info.owed.to_string(),
             info.dead_letters.to_string(),
             info.member.clone().unwrap_or_else(|| "-".to_owned()),
-        ]
+        ];
+        if any_lost {
+            cells.extend(info.lost.unwrap_or_default().cells());
+        }
+        cells
     })
+}
+
+fn or_dash(number: Option<u64>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 
 #[cfg(test)]

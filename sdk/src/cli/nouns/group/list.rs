@@ -2,13 +2,15 @@
 
 use serde::Serialize;
 
+use super::losses::{self, Lost};
 use crate::cli::connect::connect;
 use crate::cli::failure::Outcome;
 use crate::cli::named::Named;
 use crate::cli::nouns::Context;
 use crate::cli::on_runtime;
+use crate::client::Client;
 use crate::group::GroupInfo;
-use crate::group::listing::{GroupListing, GroupSummary};
+use crate::group::listing::GroupSummary;
 
 /// Sums over the shards on which the group is.
 #[derive(Serialize)]
@@ -20,6 +22,8 @@ struct Row {
     in_flight: u64,
     owed: u64,
     dead_letters: u64,
+    #[serde(flatten)]
+    lost: Option<Lost>,
 }
 
 impl From<GroupSummary> for Row {
@@ -31,6 +35,7 @@ impl From<GroupSummary> for Row {
             in_flight: sum(|info| info.in_flight),
             owed: sum(|info| info.owed),
             dead_letters: sum(|info| info.dead_letters),
+            lost: None,
             shards: shards.iter().map(|info| info.shard).collect(),
         }
     }
@@ -42,27 +47,35 @@ pub fn run(context: &Context, stream: &str) -> Outcome {
     let rows = on_runtime(async {
         let client = connect(&context.settings).await?;
         let named = Named::stream(stream, &context.settings);
-        let outcome = match client.groups(stream) {
-            Ok(listing) => named.ask(&client, all(listing)).await,
-            Err(error) => Err(error.into()),
-        };
+        let outcome = named.ask(&client, all(&client, stream)).await;
         client.close().await;
         outcome
     })?;
-    let headers = ["GROUP", "SHARDS", "LAG", "IN FLIGHT", "OWED", "DEAD"];
+    let mut headers = vec!["GROUP", "SHARDS", "LAG", "IN FLIGHT", "OWED", "DEAD"];
+    let any_lost = rows.iter().any(|row| row.lost.is_some());
+    if any_lost {
+        headers.extend(Lost::HEADERS);
+    }
     context.format.rows(&rows, &headers, |row| {
         let numbers = [row.lag, row.in_flight, row.owed, row.dead_letters];
         let mut cells = vec![row.group.clone(), ranges(&row.shards)];
         cells.extend(numbers.map(|number| number.to_string()));
+        if any_lost {
+            cells.extend(row.lost.unwrap_or_default().cells());
+        }
         cells
     })
 }
 
 /// A broker has at most 1,024 groups of a shard.
-async fn all(mut listing: GroupListing) -> Outcome<Vec<Row>> {
+async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
+    let mut listing = client.groups(stream)?;
     let mut rows = Vec::new();
     while let Some(group) = listing.next().await? {
-        rows.push(group.into());
+        let mut row = Row::from(group);
+        row.lost =
+            Lost::of(losses::statuses(&client.group(stream, &row.group)?, &row.shards).await?.values());
+        rows.push(row);
     }
     Ok(rows)
 }

@@ -4,12 +4,13 @@
 //! Not here: polling itself (`crate::group`).
 
 use std::io::{self, BufWriter, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use felix_wire::error_code::ErrorCode;
 use serde::Serialize;
 
+use super::losses::Losses;
 use super::{ClaimArg, GroupArgs};
 use crate::cli::connect::connect;
 use crate::cli::duration;
@@ -18,11 +19,20 @@ use crate::cli::interrupt::{self, Interrupt};
 use crate::cli::named::Named;
 use crate::cli::output::{Payload, output_closed, remark};
 use crate::cli::settings::Settings;
-use crate::group::deliveries::Deliveries;
+use crate::error::Error;
+use crate::group::deliveries::{Deliveries, PollError};
 use crate::group::{Claim, Delivery, Group, Poll};
+use crate::limits::RETRY_IDEMPOTENT;
+use crate::request::RequestError;
 
 /// Records that are written before they are finished, at most.
 const UNACKED_MAX: usize = 256;
+/// Written records are acknowledged after this time even if more are waiting.
+const ACK_DELAY_MAX: Duration = Duration::from_millis(100);
+/// A consumer that is still blocked this long after an interrupt releases its claims, ahead of the forced exit.
+const ABANDON_AFTER: Duration = Duration::from_secs(10);
+/// How often `--until-empty` checks whether the shards are drained.
+const DRAINED_CHECK: Duration = Duration::from_millis(20);
 
 /// How a record is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -124,19 +134,26 @@ impl PollArgs {
         outcome
     }
 
-    /// One poll of each shard; the records stay claimed.
+    async fn shards(&self, group: &Group) -> Outcome<Vec<u32>> {
+        Ok(match self.shard {
+            Some(shard) => vec![shard],
+            None => (0..group.shard_count().await?).collect(),
+        })
+    }
+
+    /// Polls each shard once; the records stay claimed.
     async fn once(&self, group: &Group) -> Outcome {
         let mut out = BufWriter::new(io::stdout());
-        let shards = match self.shard {
-            Some(shard) => shard..shard.saturating_add(1),
-            None => 0..group.shard_count().await?,
-        };
+        let shards = self.shards(group).await?;
+        Losses::default().check(group, &shards).await;
         let mut left = self.max;
         for shard in shards {
             if left == 0 {
                 break;
             }
-            let poll = Poll { max_records: left, wait: self.wait, reclaim: self.member.is_some() };
+            // Waiting for more records would use up the claims that are already held.
+            let wait = if left == self.max { self.wait } else { Duration::ZERO };
+            let poll = Poll { max_records: left, wait, reclaim: self.member.is_some() };
             for delivery in group.poll(shard, poll).await? {
                 left = left.saturating_sub(1);
                 self.output.write(&mut out, &delivery, true).map_err(|error| output_failed(&error))?;
@@ -145,12 +162,11 @@ impl PollArgs {
         out.flush().map_err(|error| output_failed(&error))
     }
 
-    async fn consume(&self, group: &Group) -> Outcome {
-        let mut interrupted = interrupt::first()?;
-        // No more than are wanted: what is claimed for nothing is kept from others meanwhile.
+    async fn open(&self, group: &Group) -> Outcome<Deliveries> {
+        // Claiming more than --count would keep records from other consumers.
         let most = self.count.map_or(self.max as usize, |count| count.clamp(1, self.max.into()) as usize);
-        let mut builder = group.deliveries().prefetch(most).wait(self.wait);
-        // One that ends when all shards are empty has to look at all of them.
+        let mut builder = group.deliveries().managed().prefetch(most).wait(self.wait);
+        // --until-empty has to look at every shard.
         builder = builder.leased(self.member.is_some() && !self.until_empty);
         if let Some(term) = self.term {
             builder = builder.term(term);
@@ -158,104 +174,173 @@ impl PollArgs {
         if let Some(shard) = self.shard {
             builder = builder.shards(vec![shard]);
         }
-        let mut deliveries = builder.open().await?;
-        remark(&format!("consuming `{}` as `{}`", self.group.stream, self.group.group));
-        let out = BufWriter::new(io::stdout());
-        let (written, unread) = (Vec::new(), Vec::new());
-        let mut consumer = Consumer { group, args: self, out, written, unread, stale: 0 };
-        let outcome = consumer.run(&mut deliveries, &mut interrupted).await;
-        deliveries.request_stop();
-        // What was written is finished, also when something else failed; nothing else is.
-        let settled = consumer.settle().await;
-        deliveries.stop().await;
-        for claim in consumer.unread {
-            drop(group.release(claim).await);
-        }
-        if consumer.stale > 0 {
-            remark(&format!("{} record(s) were printed too late and are handed out again", consumer.stale));
-        }
-        outcome.and(settled)
+        Ok(builder.open().await?)
     }
+
+    async fn consume(&self, group: &Group) -> Outcome {
+        let mut consumer = Consumer {
+            group,
+            args: self,
+            interrupted: interrupt::first()?,
+            out: BufWriter::new(io::stdout()),
+            left: self.count,
+            written: Vec::new(),
+            ack_by: Instant::now(),
+            unacked: 0,
+            last_ack: Ok(()),
+        };
+        let outcome = loop {
+            match consumer.consume_incarnation().await {
+                Ok(End::Recreated) => remark(&format!(
+                    "warning: `{}` was deleted and recreated; continuing with the new stream",
+                    self.group.stream
+                )),
+                outcome => break outcome,
+            }
+        };
+        if consumer.unacked > 0 {
+            remark(&format!(
+                "{} record(s) were printed but not acknowledged and may repeat",
+                consumer.unacked
+            ));
+        }
+        outcome.and(consumer.last_ack)
+    }
+}
+
+/// Why a consumer stopped reading its deliveries.
+enum End {
+    Done,
+    Recreated,
 }
 
 struct Consumer<'a> {
     group: &'a Group,
     args: &'a PollArgs,
+    interrupted: Interrupt,
     out: BufWriter<io::Stdout>,
+    /// Records still to print for `--count`.
+    left: Option<u64>,
     written: Vec<Claim>,
-    /// Nobody will read these, so they are given back.
-    unread: Vec<Claim>,
-    /// Written when their claims were lost already, as in a restart of the broker.
-    stale: u64,
+    ack_by: Instant,
+    /// Records that were printed but whose ack failed, as after a broker restart.
+    unacked: u64,
+    /// An outage fails the command only if no ack has succeeded since.
+    last_ack: Outcome,
 }
 
 impl Consumer<'_> {
-    async fn run(&mut self, deliveries: &mut Deliveries, interrupted: &mut Interrupt) -> Outcome {
-        let mut left = self.args.count;
-        // Polls of all shards wait at the same time; one that has just begun gets its whole time.
-        let quiet = self.args.wait * 2;
-        while left != Some(0) && !interrupted.happened() {
-            let waiting = tokio::select! {
+    async fn consume_incarnation(&mut self) -> Outcome<End> {
+        let (group, args) = (self.group, self.args);
+        let mut deliveries = args.open(group).await?;
+        remark(&format!("consuming `{}` as `{}`", args.group.stream, args.group.group));
+        let (mut interrupted, abandon) = (interrupt::first()?, deliveries.abandon_handle());
+        let watchdog = tokio::spawn(async move {
+            interrupted.wait().await;
+            tokio::time::sleep(ABANDON_AFTER).await;
+            abandon();
+        });
+        let (shards, mut losses) = (args.shards(group).await?, Losses::default());
+        losses.check(group, &shards).await;
+        let outcome = tokio::select! {
+            outcome = self.run(&mut deliveries) => outcome,
+            never = losses.watch(group, &shards) => never,
+        };
+        deliveries.request_stop();
+        // Written records are acknowledged even after a failure. The rest are released.
+        let settled = self.settle(&deliveries).await;
+        deliveries.stop().await;
+        watchdog.abort();
+        if matches!(outcome, Ok(End::Done)) {
+            losses.check(group, &shards).await;
+        }
+        outcome.and_then(|end| settled.map(|()| end))
+    }
+
+    async fn run(&mut self, deliveries: &mut Deliveries) -> Outcome<End> {
+        while self.left != Some(0) && !self.interrupted.happened() {
+            if self.written.len() >= UNACKED_MAX || Instant::now() >= self.ack_by {
+                self.settle(deliveries).await?;
+            }
+            let item = tokio::select! {
                 biased;
-                item = deliveries.next() => Some(item),
-                () = std::future::ready(()) => None,
-            };
-            let item = match waiting {
-                Some(item) if self.written.len() < UNACKED_MAX => item,
-                waiting => {
-                    self.settle().await?;
-                    match waiting {
-                        Some(item) => item,
-                        None => tokio::select! {
-                            item = deliveries.next() => item,
-                            () = interrupted.wait() => return Ok(()),
-                            () = output_closed() => return Ok(()),
-                            () = tokio::time::sleep(quiet), if self.args.until_empty => return Ok(()),
-                        },
-                    }
+                item = deliveries.next_kept() => item,
+                () = std::future::ready(()) => {
+                    self.settle(deliveries).await?;
+                    self.wait(deliveries).await?
                 }
             };
             match item {
-                Some(Ok(delivery)) => {
-                    let claim = delivery.claim;
-                    if let Err(error) = self.args.output.write(&mut self.out, &delivery, false) {
-                        self.unread.push(claim);
-                        return Err(output_failed(&error));
-                    }
-                    self.written.push(claim);
-                    left = left.map(|left| left - 1);
+                Some(Ok(delivery)) => self.write(&delivery)?,
+                Some(Err(failed)) if failed.error.is_stream_recreated() => return Ok(End::Recreated),
+                Some(Err(PollError { shard, error })) => {
+                    return Err(Failure::from(*error).while_doing(&format!("shard {shard}")));
                 }
-                Some(Err(error)) => {
-                    let shard = format!("shard {}", error.shard);
-                    return Err(Failure::from(*error.error).while_doing(&shard));
-                }
-                None => return Ok(()),
+                None => break,
             }
         }
+        Ok(End::Done)
+    }
+
+    /// Waits for the next record. `None` means that the command is done.
+    async fn wait(&mut self, deliveries: &mut Deliveries) -> Outcome<Option<Result<Delivery, PollError>>> {
+        let began = Instant::now();
+        // The polls of all shards wait concurrently, and one that has just started gets its full time.
+        let quiet = self.args.wait.saturating_mul(2);
+        let mut pause = quiet;
+        loop {
+            tokio::select! {
+                item = deliveries.next_kept() => return Ok(item),
+                () = self.interrupted.wait() => return Ok(None),
+                () = output_closed() => return Ok(None),
+                () = tokio::time::sleep(pause), if self.args.until_empty => pause = DRAINED_CHECK,
+            }
+            // Silence alone may be an outage.
+            if deliveries.is_drained() {
+                return Ok(None);
+            }
+            let waited = began.elapsed();
+            if waited.saturating_sub(quiet) >= RETRY_IDEMPOTENT {
+                return Err(RequestError::Unavailable(Error::TimedOut { what: "group_poll", waited }).into());
+            }
+        }
+    }
+
+    fn write(&mut self, delivery: &Delivery) -> Outcome {
+        if self.written.is_empty() {
+            self.ack_by = Instant::now() + ACK_DELAY_MAX;
+        }
+        if let Err(error) = self.args.output.write(&mut self.out, delivery, false) {
+            // The reader may have missed the earlier records too, so all of them are released.
+            self.written.clear();
+            return Err(output_failed(&error));
+        }
+        self.written.push(delivery.claim);
+        self.left = self.left.map(|left| left - 1);
         Ok(())
     }
 
-    /// Flushes, then finishes what was written.
-    async fn settle(&mut self) -> Outcome {
+    /// Flushes, then acknowledges the written records.
+    async fn settle(&mut self, deliveries: &Deliveries) -> Outcome {
         if self.written.is_empty() {
             return Ok(());
         }
         let claims = std::mem::take(&mut self.written);
-        if let Err(error) = self.out.flush() {
-            self.unread.extend(claims);
-            return Err(output_failed(&error));
-        }
-        let mut outcome = Ok(());
+        self.out.flush().map_err(|error| output_failed(&error))?;
+        self.last_ack = Ok(());
         for (claim, acked) in claims.iter().zip(self.group.ack_all(&claims).await) {
-            if let Err(error) = acked {
-                if error.code() == Some(&ErrorCode::StaleClaim) {
-                    self.stale += 1;
-                    continue;
-                }
-                let record = format!("{}/{}", claim.shard, claim.offset);
-                outcome = Err(Failure::from(error).while_doing(&record));
+            let Err(error) = acked else { continue };
+            let code = error.code().cloned();
+            let failure = Failure::from(error).while_doing(&format!("{}/{}", claim.shard, claim.offset));
+            match code {
+                // Polls would still succeed, and print the same records forever.
+                Some(ErrorCode::Storage | ErrorCode::Forbidden) => return Err(failure),
+                Some(ErrorCode::StaleClaim) => {}
+                _ => self.last_ack = Err(failure),
             }
+            self.unacked += 1;
         }
-        outcome
+        deliveries.forget_kept();
+        Ok(())
     }
 }
