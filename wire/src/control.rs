@@ -10,8 +10,10 @@ mod assignment;
 pub mod binary;
 mod catalog;
 mod grants;
+mod identity;
 mod name;
 mod node;
+mod orphan;
 mod page;
 mod permission;
 mod retention;
@@ -26,10 +28,14 @@ pub use catalog::{
     StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
 pub use grants::Grants;
+pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
 pub use node::{
     Capacity, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodePlacement, NodeSpec, NodeStatus, NodeView,
     RegisterAnswer, RegisterNode,
+};
+pub use orphan::{
+    Definition, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport, OrphanRequest, OrphanView, incarnation_id,
 };
 pub use page::{Changes, ErrorBody, Page, Snapshot, SystemFeatures, SystemHealth, SystemInfo};
 pub use permission::{

@@ -1,0 +1,94 @@
+//! How a broker and the control plane recognize each other: cluster, process and volume ids.
+
+use serde::{Deserialize, Serialize};
+
+use super::RegisterNode;
+
+/// Response header that carries the control plane's cluster id.
+pub const CLUSTER_HEADER: &str = "x-felix-cluster-id";
+/// Stands for a volume that was last used before volumes had ids.
+pub const UNKNOWN_VOLUME: &str = "unknown";
+
+/// Body of `POST /v1/nodes`. Older brokers send no identity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    #[serde(flatten)]
+    pub node: RegisterNode,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<NodeIdentity>,
+}
+
+/// The process and the storage behind a node id.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeIdentity {
+    /// Random, and different at every start.
+    pub process: u64,
+    pub volumes: Vec<NodeVolume>,
+    /// The clusters that own the broker's logs. Empty if it has no logs, or they predate cluster ids.
+    pub clusters: Vec<String>,
+    /// A sample of the incarnations that the broker has logs for.
+    pub incarnations: Vec<u64>,
+    /// The operator allows the logs to move to this cluster.
+    pub adopt_cluster: Option<String>,
+    /// Ids of volumes that the operator has given up.
+    pub lost_volumes: Vec<String>,
+}
+
+impl NodeIdentity {
+    /// Whether the operator allows the logs to move to `cluster`.
+    pub fn adopts(&self, cluster: &str) -> bool {
+        self.adopt_cluster.as_deref() == Some(cluster)
+    }
+
+    /// The owner of the logs, if it keeps the broker from joining `cluster`.
+    pub fn other_owner(&self, cluster: &str) -> Option<&str> {
+        self.clusters.iter().map(String::as_str).find(|own| *own != cluster && !self.adopts(cluster))
+    }
+}
+
+/// One storage directory of a broker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeVolume {
+    pub id: String,
+    /// For messages only: a volume may move.
+    pub path: String,
+    /// It was in use before it got its id.
+    #[serde(default)]
+    pub inherited: bool,
+}
+
+/// Why the control plane rejects a registration, with status 409.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The broker's logs belong to another cluster.
+    ClusterMismatch,
+    /// The broker lacks a volume that may hold its logs.
+    VolumeMissing,
+    /// A broker with other storage is live under this node id. Worth retrying.
+    NodeInUse,
+    /// A newer process has registered under this node id.
+    Superseded,
+    /// An operator took this process out of the cluster.
+    Deregistered,
+}
+
+impl Rejection {
+    /// The `code` of the error body.
+    pub fn code(self) -> &'static str {
+        match self {
+            Rejection::ClusterMismatch => "cluster_mismatch",
+            Rejection::VolumeMissing => "volume_missing",
+            Rejection::NodeInUse => "node_in_use",
+            Rejection::Superseded => "superseded",
+            Rejection::Deregistered => "deregistered",
+        }
+    }
+
+    /// The inverse of [`Rejection::code`].
+    pub fn from_code(code: &str) -> Option<Rejection> {
+        [Self::ClusterMismatch, Self::VolumeMissing, Self::NodeInUse, Self::Superseded, Self::Deregistered]
+            .into_iter()
+            .find(|rejection| rejection.code() == code)
+    }
+}
