@@ -16,6 +16,7 @@ mod feeds;
 mod jwks;
 mod namespaces;
 mod nodes;
+mod orphans;
 mod page;
 mod request;
 mod resources;
@@ -68,6 +69,7 @@ pub fn public(plane: Arc<Plane>) -> Router {
         .route("/v1/system/live", get(system::live))
         .route("/v1/system/ready", get(system::ready))
         .route("/internal/bootstrap/{*path}", any(bootstrap::not_here))
+        .merge(orphans::routes())
         .merge(feeds::routes());
     finished(router, plane)
 }

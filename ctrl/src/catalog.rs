@@ -1,13 +1,15 @@
 //! Tenants, namespaces, streams and caches: what may be created, changed and deleted (control-plane-api 4).
 //! Scope: decisions over rows, no state of its own. Owns: validation, incarnations, and what a deletion takes along.
 //! Invariants: each creation of a stream or cache gets an incarnation above all earlier ones; a deletion removes every
-//! row of the resource and tells every feed of it, in one batch.
+//! row of the resource, leaves a tombstone and updates every feed, in one batch.
 //! Not here: rights (`api`), where shards go (`placement`).
 
 mod cache;
+mod orphan;
 mod stream;
 
 pub use cache::{create_cache, delete_cache, patch_cache};
+pub use orphan::{adopt_orphan, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};
 
 use felix_wire::control::{
@@ -38,6 +40,8 @@ pub enum CatalogError {
     Exists(&'static str),
     #[error("{0} exists with other settings")]
     Differs(&'static str),
+    #[error("{0}")]
+    Conflict(String),
     #[error(transparent)]
     Write(#[from] WriteError),
 }

@@ -71,6 +71,7 @@ impl Leases {
                 entry.at = entry.at.max(now);
                 entry.wall_millis = wall_millis;
             }
+            Some(entry) if entry.incarnation > incarnation => return Heard::Condemned,
             _ => self.registered(node_id, incarnation, now, wall_millis),
         }
         Heard::Renewed

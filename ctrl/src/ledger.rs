@@ -69,13 +69,14 @@ impl Ledger {
     /// sequences, incarnations and generations rise even over a store that was thrown away.
     pub fn open(store: Arc<dyn Store>, retention_rows: u64, birth: u64) -> Result<Ledger, StoreError> {
         let mut tx = Tx::new(&*store, retention_rows);
-        let mut firsts = vec![(Counter::Incarnation.key(), birth)];
-        firsts.extend(Feed::ALL.map(|feed| (feed::seq_key(feed), birth)));
-        for (key, first) in firsts {
+        for key in Feed::ALL.map(feed::seq_key) {
             if tx.get::<u64>(&key)?.is_none() {
-                tx.put(key, &first);
+                tx.put(key, &birth);
             }
         }
+        // An older copy of the directory must not reuse incarnations that brokers have logs for.
+        let incarnation = tx.counter(Counter::Incarnation)?;
+        tx.raise(Counter::Incarnation, incarnation.max(birth))?;
         let floor = tx.counter(Counter::GenerationFloor)?;
         tx.raise(Counter::GenerationFloor, floor.max(birth / 1_000))?;
         let cluster_id = tx.get(&row::cluster_id())?.unwrap_or_else(|| {

@@ -26,3 +26,4 @@ pub mod row;
 pub mod service;
 pub mod store;
 pub mod tokens;
+pub mod tombstones;

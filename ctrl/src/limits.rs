@@ -10,6 +10,16 @@ pub const REPLICATION_MAX: u32 = 16;
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Labels of a node, and feature names it may report.
 pub const NODE_ITEMS_MAX: usize = 64;
+/// Volumes and sampled incarnations in one registration, and the length of a volume's path.
+pub const NODE_VOLUMES_MAX: usize = 256;
+pub const NODE_INCARNATIONS_MAX: usize = 4_096;
+pub const PATH_BYTES_MAX: usize = 4_096;
+/// Superseded or deregistered processes that are remembered. Each needs its entry only until its next heartbeat.
+pub const RETIRED_PROCESSES_MAX: usize = 256;
+/// Deletions that a broker can miss and still carry out: about 15 MB of rows.
+pub const TOMBSTONES_MAX: u64 = 100_000;
+/// Largest report of orphaned logs: the most orphans with the longest names.
+pub const ORPHAN_REPORT_BYTES_MAX: usize = 16 << 20;
 /// Entries of each list in a bootstrap request.
 pub const BOOTSTRAP_ITEMS_MAX: usize = 1_024;
 /// Permissions in one minted token: a token must fit the frame a broker reads before authentication (64 KiB).

@@ -2,10 +2,12 @@
 //! Owns: the ledger, the leases, the metrics, and the two signals "something to place" and "draining".
 //! Not here: routes (`api`), sockets and loops (`service`, `reconcile`).
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use felix_wire::control::OrphanView;
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
@@ -73,6 +75,7 @@ pub struct Plane {
     pub settings: Settings,
     pub metrics: Metrics,
     leases: Mutex<Leases>,
+    orphan_reports: Mutex<BTreeMap<String, Vec<OrphanView>>>,
     to_place: Notify,
     drain: watch::Sender<bool>,
     store_failed: AtomicBool,
@@ -88,6 +91,7 @@ impl Plane {
             leases: Mutex::new(Leases::new(settings.lease, clock::since_boot())),
             settings,
             metrics: Metrics::new(),
+            orphan_reports: Mutex::default(),
             to_place: Notify::new(),
             drain: watch::Sender::new(false),
             store_failed: AtomicBool::new(false),
@@ -96,6 +100,11 @@ impl Plane {
 
     pub fn leases(&self) -> MutexGuard<'_, Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The latest report of each broker, by node id.
+    pub fn orphan_reports(&self) -> MutexGuard<'_, BTreeMap<String, Vec<OrphanView>>> {
+        self.orphan_reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Asks for a placement pass soon. Asking again before it runs changes nothing.

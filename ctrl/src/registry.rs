@@ -1,13 +1,18 @@
 //! The brokers: registering, draining, leaving (control-plane-api 6). Scope: decisions over rows, no state of its own.
-//! Owns: node rows and their lifecycle. Invariants: each registration has the next incarnation and is live; `down` and
+//! Owns: node rows and their lifecycle. Invariants: each registration has a higher incarnation, even after a deletion; `down` and
 //! `left` end only by registering again; two serving nodes never share an address.
 //! Not here: heartbeats and silence (`lease`), rights (`api`).
+
+mod admission;
+
+pub use admission::admit;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use felix_wire::control::{
-    Assignment, Capacity, Lifecycle, NameError, Node, NodeSpec, NodeStatus, RegisterNode, check_node_id,
+    Assignment, Capacity, Lifecycle, NameError, Node, NodeSpec, NodeStatus, RegisterNode, Rejection,
+    check_node_id,
 };
 use serde::Deserialize;
 
@@ -30,6 +35,8 @@ pub enum RegistryError {
     NotFound,
     #[error("{0}")]
     Conflict(&'static str),
+    #[error("{1}")]
+    Rejected(Rejection, String),
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -61,7 +68,10 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             return Err(RegistryError::Conflict("another serving node has this advertise_addr"));
         }
     }
-    let known = tx.get::<Node>(&row::node(&body.node_id))?;
+    let previous = match tx.get::<Node>(&row::node(&body.node_id))? {
+        Some(known) => known.status.incarnation,
+        None => tx.get(&row::node_incarnation_floor())?.unwrap_or(0),
+    };
     let node = Node {
         node_id: body.node_id.clone(),
         spec: body.spec.clone(),
@@ -69,7 +79,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             lifecycle: Lifecycle::Live,
             last_heartbeat_at_millis: now_millis,
             registered_at_millis: now_millis,
-            incarnation: known.map_or(0, |node| node.status.incarnation) + 1,
+            incarnation: previous + 1,
             features: body.features.clone(),
         },
     };
@@ -90,6 +100,7 @@ pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
 
 /// Marks a node as left, whatever it was.
 pub fn deregister(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
+    admission::retire(tx, node_id, true)?;
     change(tx, node_id, |node| {
         node.status.lifecycle = Lifecycle::Left;
         Ok(())
@@ -102,6 +113,9 @@ pub fn mark_down(tx: &mut Tx<'_>, node_id: &str, incarnation: u64) -> Result<boo
     let serving = matches!(node.status.lifecycle, Lifecycle::Live | Lifecycle::Draining);
     if !serving || node.status.incarnation != incarnation {
         return Ok(false);
+    }
+    if node.status.lifecycle == Lifecycle::Draining {
+        admission::remember_drain(tx, node_id)?;
     }
     node.status.lifecycle = Lifecycle::Down;
     tx.put(row::node(node_id), &node);
@@ -137,12 +151,17 @@ pub fn patch(tx: &mut Tx<'_>, node_id: &str, patch: &NodePatch) -> Result<Node, 
 pub fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
     let node: Node = tx.get(&row::node(node_id))?.ok_or(RegistryError::NotFound)?;
     if matches!(node.status.lifecycle, Lifecycle::Live | Lifecycle::Draining) {
-        return Err(RegistryError::Conflict("the node is live or draining"));
+        return Err(RegistryError::Conflict(
+            "the node is live or draining; run `felix node deregister` first",
+        ));
     }
     let names_it = |a: &Assignment| a.leader == node_id || a.replicas.iter().any(|id| id == node_id);
     if tx.list::<Assignment>(&row::assignments())?.iter().any(|(_, a)| names_it(a)) {
-        return Err(RegistryError::Conflict("the node is named by an assignment"));
+        return Err(RegistryError::Conflict("the node still has shards; see `felix shard ls`"));
     }
+    let floor: u64 = tx.get(&row::node_incarnation_floor())?.unwrap_or(0);
+    tx.put(row::node_incarnation_floor(), &floor.max(node.status.incarnation));
+    tx.delete(row::node_identity(node_id));
     tx.delete(row::node(node_id));
     Ok(())
 }

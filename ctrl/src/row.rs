@@ -74,6 +74,33 @@ pub fn node(node_id: &str) -> Key {
     key(&["node", node_id])
 }
 
+/// The process and volumes behind a node id.
+pub fn node_identity(node_id: &str) -> Key {
+    key(&["node-identity", node_id])
+}
+
+/// The highest incarnation of any deleted node.
+pub fn node_incarnation_floor() -> Key {
+    counter("node-incarnation-floor")
+}
+
+pub fn retired_processes() -> Key {
+    key(&["cluster", "retired-processes"])
+}
+
+pub fn tombstone(incarnation: u64) -> Key {
+    key(&["tombstone", &incarnation.to_string()])
+}
+
+/// An entry of the ring that orders tombstones by age.
+pub fn tombstone_slot(slot: u64) -> Key {
+    key(&["tombstone-slot", &slot.to_string()])
+}
+
+pub fn next_tombstone_slot() -> Key {
+    key(&["cluster", "next-tombstone-slot"])
+}
+
 pub fn assignments() -> Key {
     prefix(&["assignment"])
 }

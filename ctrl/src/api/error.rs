@@ -51,7 +51,7 @@ impl ApiError {
     }
 
     pub fn already_initialized() -> ApiError {
-        let message = "the tenant was bootstrapped before";
+        let message = "the tenant is already initialized";
         ApiError::new(StatusCode::CONFLICT, "already_initialized", message)
     }
 
@@ -62,7 +62,7 @@ impl ApiError {
 
     /// The request took too long; what it asked for may have happened.
     pub fn timed_out() -> ApiError {
-        let message = "no answer in time; a write may have happened";
+        let message = "timed out; the write may have been applied";
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }
 
@@ -71,7 +71,7 @@ impl ApiError {
     }
 
     pub fn internal() -> ApiError {
-        let message = "the request failed inside; the log says why";
+        let message = "internal error; see the felix-ctrl log";
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
     }
 
@@ -122,7 +122,9 @@ impl From<CatalogError> for ApiError {
             CatalogError::Write(e) => e.into(),
             CatalogError::Name(_) | CatalogError::Invalid(_) => ApiError::invalid(e.to_string()),
             CatalogError::NotFound(_) => ApiError::not_found(e.to_string()),
-            CatalogError::Exists(_) | CatalogError::Differs(_) => ApiError::conflict(e.to_string()),
+            CatalogError::Exists(_) | CatalogError::Differs(_) | CatalogError::Conflict(_) => {
+                ApiError::conflict(e.to_string())
+            }
         }
     }
 }
@@ -133,6 +135,7 @@ impl From<RegistryError> for ApiError {
             RegistryError::Write(e) => e.into(),
             RegistryError::Name(_) | RegistryError::Invalid(_) => ApiError::invalid(e.to_string()),
             RegistryError::NotFound => ApiError::not_found(e.to_string()),
+            RegistryError::Rejected(why, message) => ApiError::new(StatusCode::CONFLICT, why.code(), message),
             RegistryError::Conflict(_) => ApiError::conflict(e.to_string()),
         }
     }
@@ -140,7 +143,7 @@ impl From<RegistryError> for ApiError {
 
 impl From<SigningError> for ApiError {
     fn from(error: SigningError) -> ApiError {
-        tracing::error!(%error, "a token or key could not be made");
+        tracing::error!(%error, "cannot create a token or key");
         ApiError::internal()
     }
 }

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
     Action, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodePlacement, NodeView, Object, Page,
-    RegisterAnswer, RegisterNode,
+    RegisterAnswer, Registration,
 };
 
 use super::auth::Caller;
@@ -53,18 +53,19 @@ pub async fn get(
 pub async fn register(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
-    Document(body): Document<RegisterNode>,
+    Document(body): Document<Registration>,
 ) -> Result<Json<RegisterAnswer>, ApiError> {
-    caller.require_node(&body.node_id)?;
+    caller.require_node(&body.node.node_id)?;
     let wall = clock::wall_millis();
     let sharing = Arc::clone(&plane);
     let written = plane.ledger.write(move |tx| {
-        let node = registry::register(tx, &body, wall)?;
+        let node = registry::admit(tx, &body, sharing.ledger.cluster_id(), wall)?;
         // Before the row is there: a sweep must never see the new registration without its lease.
         sharing.leases().registered(&node.node_id, node.status.incarnation, clock::since_boot(), wall);
         Ok::<_, RegistryError>(node)
     });
     let node = written.await?;
+    plane.orphan_reports().remove(&node.node_id);
     plane.metrics.node_registrations.inc();
     plane.wake_placement();
     tracing::info!(node = node.node_id, incarnation = node.status.incarnation, "a broker registered");
@@ -85,7 +86,7 @@ pub async fn heartbeat(
     caller.require_node(&node_id)?;
     let node = find(&plane, &node_id)?;
     if body.incarnation != node.status.incarnation {
-        return Err(ApiError::conflict("the heartbeat is of another registration of this node"));
+        return Err(ApiError::conflict("the heartbeat belongs to another registration of this node"));
     }
     let lifecycle = match node.status.lifecycle {
         serving @ (Lifecycle::Live | Lifecycle::Draining) => {
@@ -146,6 +147,7 @@ pub async fn delete(
     let id = node_id.clone();
     plane.ledger.write(move |tx| registry::delete(tx, &id)).await?;
     plane.leases().forget(&node_id);
+    plane.orphan_reports().remove(&node_id);
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -9,7 +9,7 @@ use axum::http::header::{HeaderValue, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use felix_wire::control::ErrorBody;
+use felix_wire::control::{CLUSTER_HEADER, ErrorBody};
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
@@ -48,6 +48,9 @@ pub async fn finish(State(plane): State<Arc<Plane>>, request: Request, next: Nex
     }
     if let Ok(value) = HeaderValue::from_str(&id) {
         response.headers_mut().insert(REQUEST_ID, value);
+    }
+    if let Ok(value) = HeaderValue::from_str(plane.ledger.cluster_id()) {
+        response.headers_mut().insert(CLUSTER_HEADER, value);
     }
     plane.metrics.requests.get_or_create(&StatusLabel { status: status.as_u16() }).inc();
     response

@@ -2,6 +2,7 @@
 
 use felix_wire::control::{
     Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, NameKind, ResourceKind, check_name,
+    incarnation_id,
 };
 
 use super::{
@@ -9,7 +10,7 @@ use super::{
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
-use crate::row;
+use crate::{row, tombstones};
 
 /// Creates the cache, or finds it there with the same settings.
 pub fn create_cache(
@@ -62,7 +63,18 @@ pub fn delete_cache(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str) 
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
     tx.delete(key);
     release_shards(tx, tenant, namespace, ResourceKind::Cache, name)?;
+    let id = incarnation_id(ResourceKind::Cache, [tenant, namespace, name], found.incarnation);
+    tombstones::record(tx, found.incarnation, id)?;
     announce(tx, CatalogOp::Deleted, &found)
+}
+
+/// Puts a lost cache back under its original incarnation. The name must be free.
+pub(super) fn reinstate(tx: &mut Tx<'_>, cache: &Cache) -> Result<(), CatalogError> {
+    check_name(NameKind::Cache, &cache.cache)?;
+    check_shape(cache.shards, cache.replication_factor)?;
+    check_text(&cache.display_name)?;
+    tx.put(row::cache(&cache.tenant_id, &cache.namespace, &cache.cache), cache);
+    announce(tx, CatalogOp::Created, cache)
 }
 
 fn announce(tx: &mut Tx<'_>, op: CatalogOp, cache: &Cache) -> Result<(), CatalogError> {

@@ -2,7 +2,7 @@
 
 use felix_wire::control::{
     CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Stream, StreamChange, StreamCreate, StreamKey,
-    StreamPatch, check_name,
+    StreamPatch, check_name, incarnation_id,
 };
 
 use super::{
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
-use crate::row;
+use crate::{row, tombstones};
 
 /// Creates the stream, or finds it there with the same settings. Without a `routing` in the request a new stream hashes
 /// by `jump_hash`, and an existing one is the same whatever its routing is.
@@ -81,7 +81,19 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     tx.delete(key);
     tx.delete(row::once_durable(found.incarnation));
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;
+    let id = incarnation_id(ResourceKind::Stream, [tenant, namespace, name], found.incarnation);
+    tombstones::record(tx, found.incarnation, id)?;
     announce(tx, CatalogOp::Deleted, &found)
+}
+
+/// Puts a lost stream back under its original incarnation. The name must be free.
+pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
+    check_name(NameKind::Stream, &stream.stream)?;
+    check_shape(stream.shards, stream.replication_factor)?;
+    check_retention(stream.retention)?;
+    check_text(stream.region.as_deref().unwrap_or_default())?;
+    tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), stream);
+    announce(tx, CatalogOp::Created, stream)
 }
 
 fn announce(tx: &mut Tx<'_>, op: CatalogOp, stream: &Stream) -> Result<(), CatalogError> {

@@ -104,3 +104,11 @@ fn a_node_read_before_it_registered_anew_is_left_alone() {
     assert!(!leases.condemn(&node(2, Lifecycle::Live), secs(118)));
     assert!(leases.condemn(&node(2, Lifecycle::Live), secs(119)));
 }
+
+#[test]
+fn a_late_heartbeat_does_not_replace_a_newer_registration() {
+    let mut leases = Leases::new(RULES, secs(0));
+    leases.registered("n", 2, secs(100), 0);
+    assert_eq!(leases.heard("n", 1, secs(100), 0), Heard::Condemned);
+    assert!(!leases.condemn(&node(2, Lifecycle::Live), secs(101)));
+}

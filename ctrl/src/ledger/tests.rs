@@ -171,9 +171,11 @@ async fn counters_rise_over_a_restart_and_over_a_store_thrown_away() {
     let first = open(500);
     assert_eq!((take(&first).await.unwrap(), take(&first).await.unwrap()), (500, 501));
     drop(first);
-    // A later birth does not matter to a store that has its counters.
-    let second = open(900);
+    // The counter follows the clock forward, never back.
+    let second = open(100);
     assert_eq!(take(&second).await.unwrap(), 502);
+    drop(second);
+    assert_eq!(take(&open(700)).await.unwrap(), 700);
     let thrown_away = Arc::new(Ledger::open(Arc::new(MemoryStore::default()), 10, 900).unwrap());
     assert_eq!(take(&thrown_away).await.unwrap(), 900);
 }

@@ -4,6 +4,7 @@ mod backup;
 mod bootstrap;
 mod cluster;
 mod harness;
+mod identity;
 mod kill;
 mod placement;
 mod process;

@@ -1,0 +1,133 @@
+//! `/v1/cluster/orphans`, and the brokers' reports behind it. Reports stay in memory, because brokers repeat them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{DefaultBodyLimit, FromRequest, Path, Request, State};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use felix_wire::control::{
+    Action, Lifecycle, Node, ORPHANS_MAX, Object, Orphan, OrphanOrders, OrphanReport, OrphanRequest,
+    OrphanView, Page,
+};
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::request::Document;
+use crate::limits::ORPHAN_REPORT_BYTES_MAX;
+use crate::plane::Plane;
+use crate::tokens::SigningKeys;
+use crate::{catalog, row, tombstones};
+
+/// How long an adoption waits for brokers to see it, and how often it checks.
+const BROKER_WAIT: Duration = Duration::from_secs(5);
+const BROKER_POLL: Duration = Duration::from_millis(20);
+
+pub fn routes() -> Router<Arc<Plane>> {
+    let report = post(report).layer(DefaultBodyLimit::max(ORPHAN_REPORT_BYTES_MAX));
+    Router::new()
+        .route("/v1/nodes/{node_id}/orphans", report)
+        .route("/v1/cluster/orphans", get(list))
+        .route("/v1/cluster/orphans/adopt", post(adopt))
+        .route("/v1/cluster/orphans/discard", post(discard))
+}
+
+async fn report(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    request: Request,
+) -> Result<Json<OrphanOrders>, ApiError> {
+    // Before reading the body, which may be large.
+    caller.require_node(&node_id)?;
+    let Document(OrphanReport { items }) = Document::from_request(request, &()).await?;
+    let inconsistent = |o: &Orphan| o.definition.as_ref().is_some_and(|d| d.incarnation() != o.incarnation);
+    if items.len() > ORPHANS_MAX || items.iter().any(inconsistent) {
+        return Err(ApiError::invalid("too many orphans, or an orphan with two different incarnations"));
+    }
+    if plane.ledger.get::<Node>(row::node(&node_id))?.is_none() {
+        return Err(ApiError::not_found("the node does not exist"));
+    }
+    let mut orders = OrphanOrders::default();
+    let mut views = Vec::new();
+    for orphan in items {
+        let id = orphan.id();
+        match tombstones::exists(&plane.ledger, orphan.incarnation, &id)? {
+            true => orders.delete.push(id),
+            false => views.push(OrphanView { id, node_id: node_id.clone(), orphan }),
+        }
+    }
+    plane.orphan_reports().insert(node_id, views);
+    Ok(Json(orders))
+}
+
+async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<OrphanView>>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    Ok(Json(Page { items: unresolved(&plane, |_| true)?, next_cursor: None }))
+}
+
+async fn adopt(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Document(body): Document<OrphanRequest>,
+) -> Result<Json<Page<OrphanView>>, ApiError> {
+    caller.require(Action::TenantManage, Object::Cluster)?;
+    let items = holders(&plane, &body.id)?;
+    let (holders, keys) = (items.clone(), SigningKeys::generate()?);
+    plane.ledger.write(move |tx| catalog::adopt_orphan(tx, &holders, body.accept_loss, &keys)).await?;
+    tracing::info!(id = body.id, "adopted orphaned logs");
+    plane.wake_placement();
+    wait_for_brokers(&plane, &items).await;
+    Ok(Json(Page { items, next_cursor: None }))
+}
+
+async fn discard(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Document(body): Document<OrphanRequest>,
+) -> Result<Json<Page<OrphanView>>, ApiError> {
+    caller.require(Action::TenantManage, Object::Cluster)?;
+    let items = holders(&plane, &body.id)?;
+    let orphan = items[0].orphan.clone();
+    plane.ledger.write(move |tx| catalog::discard_orphan(tx, &orphan)).await?;
+    tracing::info!(id = body.id, "discarded orphaned logs");
+    Ok(Json(Page { items, next_cursor: None }))
+}
+
+/// The reports of one orphan; never empty.
+fn holders(plane: &Plane, id: &str) -> Result<Vec<OrphanView>, ApiError> {
+    let holders = unresolved(plane, |view| view.id == id)?;
+    if holders.is_empty() {
+        return Err(ApiError::not_found("no running broker reports this id; see `felix cluster orphans`"));
+    }
+    Ok(holders)
+}
+
+/// The orphans of running brokers that still need a decision, sorted by id.
+fn unresolved(plane: &Plane, wanted: impl Fn(&OrphanView) -> bool) -> Result<Vec<OrphanView>, ApiError> {
+    let mut found = Vec::new();
+    for (node_id, views) in plane.orphan_reports().iter() {
+        let node: Option<Node> = plane.ledger.get(row::node(node_id))?;
+        if node.is_none_or(|node| matches!(node.status.lifecycle, Lifecycle::Down | Lifecycle::Left)) {
+            continue;
+        }
+        for view in views {
+            if wanted(view) && catalog::is_orphan(&plane.ledger, &view.orphan)? {
+                found.push(view.clone());
+            }
+        }
+    }
+    found.sort_by(|a, b| a.id.cmp(&b.id));
+    Ok(found)
+}
+
+/// Waits until the holders have seen the adoption, so that the caller's next command finds the stream.
+async fn wait_for_brokers(plane: &Plane, holders: &[OrphanView]) {
+    let reported = |holder: &OrphanView| {
+        plane.orphan_reports().get(&holder.node_id).is_some_and(|views| views.contains(holder))
+    };
+    let deadline = tokio::time::Instant::now() + BROKER_WAIT;
+    while holders.iter().any(reported) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(BROKER_POLL).await;
+    }
+}

@@ -1,0 +1,222 @@
+//! Decides whether a process may register under a node id.
+//! Owns: each node's process and volume ids, and the list of retired processes. These are separate from the node rows,
+//! which an older release would rewrite without them.
+//! Invariants: a broker is admitted with another cluster's logs, or without a volume that may hold its own, only on the
+//! operator's order; a superseded or deregistered process is not admitted again.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use felix_wire::control::{
+    Assignment, Cache, Lifecycle, Node, NodeIdentity, NodeVolume, RegisterNode, Registration, Rejection,
+    ResourceKind, Stream, UNKNOWN_VOLUME,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{RegistryError, register};
+use crate::ledger::Tx;
+use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
+use crate::store::StoreError;
+use crate::{row, tombstones};
+
+/// What the last registration of a node presented.
+#[derive(Default, Serialize, Deserialize)]
+struct Known {
+    process: Option<u64>,
+    volumes: Vec<NodeVolume>,
+    /// The process was draining when its lease expired.
+    was_draining: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Retired {
+    node_id: String,
+    process: u64,
+    deregistered: bool,
+}
+
+/// Checks the broker's identity and registers it with the cluster `cluster`.
+pub fn admit(
+    tx: &mut Tx<'_>,
+    body: &Registration,
+    cluster: &str,
+    now_millis: u64,
+) -> Result<Node, RegistryError> {
+    let node_id = &body.node.node_id;
+    let before: Option<Node> = tx.get(&row::node(node_id))?;
+    let mut node = register(tx, &body.node, now_millis)?;
+    let Some(identity) = &body.identity else {
+        retire(tx, node_id, false)?;
+        return Ok(node);
+    };
+    check_bounds(identity)?;
+    check_cluster(tx, identity, cluster)?;
+    check_process(tx, node_id, identity.process)?;
+    let known: Option<Known> = tx.get(&row::node_identity(node_id))?;
+    match (&before, &known) {
+        (Some(before), Some(known)) => check_volumes(tx, &body.node, identity, before, known)?,
+        (Some(_), None) => check_first_volumes(tx, node_id, identity)?,
+        (None, _) => {}
+    }
+    let known = known.unwrap_or_default();
+    if known.process != Some(identity.process) {
+        retire(tx, node_id, false)?;
+    } else if known.was_draining || before.is_some_and(|node| node.status.lifecycle == Lifecycle::Draining) {
+        node.status.lifecycle = Lifecycle::Draining;
+        tx.put(row::node(node_id), &node);
+    }
+    let mut volumes = identity.volumes.clone();
+    if volumes.is_empty() {
+        // A run without storage must not clear the way for an empty directory.
+        volumes.extend(known.volumes.into_iter().filter(|v| !identity.lost_volumes.contains(&v.id)));
+    }
+    let known = Known { process: Some(identity.process), volumes, was_draining: false };
+    tx.put(row::node_identity(node_id), &known);
+    Ok(node)
+}
+
+/// Bars the node's current process from registering again.
+pub(super) fn retire(tx: &mut Tx<'_>, node_id: &str, deregistered: bool) -> Result<(), StoreError> {
+    let Some(mut known) = tx.get::<Known>(&row::node_identity(node_id))? else { return Ok(()) };
+    let Some(process) = known.process.take() else { return Ok(()) };
+    let mut retired: VecDeque<Retired> = tx.get(&row::retired_processes())?.unwrap_or_default();
+    retired.push_front(Retired { node_id: node_id.to_owned(), process, deregistered });
+    retired.truncate(RETIRED_PROCESSES_MAX);
+    tx.put(row::retired_processes(), &retired);
+    tx.put(row::node_identity(node_id), &known);
+    Ok(())
+}
+
+/// Makes the node's current process resume draining if it registers again.
+pub(super) fn remember_drain(tx: &mut Tx<'_>, node_id: &str) -> Result<(), StoreError> {
+    if let Some(known) = tx.get::<Known>(&row::node_identity(node_id))? {
+        tx.put(row::node_identity(node_id), &Known { was_draining: true, ..known });
+    }
+    Ok(())
+}
+
+fn check_bounds(identity: &NodeIdentity) -> Result<(), RegistryError> {
+    let too_long = |volume: &NodeVolume| volume.id.len().max(volume.path.len()) > PATH_BYTES_MAX;
+    if identity.volumes.len() > NODE_VOLUMES_MAX || identity.volumes.iter().any(too_long) {
+        return Err(RegistryError::Invalid("too many volumes, or a volume's id or path is too long"));
+    }
+    if identity.incarnations.len() > NODE_INCARNATIONS_MAX {
+        return Err(RegistryError::Invalid("too many incarnations"));
+    }
+    Ok(())
+}
+
+fn check_cluster(tx: &mut Tx<'_>, identity: &NodeIdentity, cluster: &str) -> Result<(), RegistryError> {
+    let unlabeled = identity.clusters.is_empty() && !identity.incarnations.is_empty();
+    let foreign = match unlabeled {
+        true => !knows_any(tx, &identity.incarnations)? && !identity.adopts(cluster),
+        false => identity.other_owner(cluster).is_some(),
+    };
+    if !foreign {
+        return Ok(());
+    }
+    let message = format!(
+        "the broker's logs belong to another cluster; to move them here, start it with `--adopt-cluster {cluster}`"
+    );
+    Err(RegistryError::Rejected(Rejection::ClusterMismatch, message))
+}
+
+/// Recognizes logs that predate cluster ids. A catalog counts incarnations from its creation time in microseconds, so
+/// two catalogs have none in common.
+fn knows_any(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<bool, StoreError> {
+    tombstones::backfill(tx, incarnations)?;
+    let streams = tx.list::<Stream>(&row::streams())?.into_iter().map(|(_, stream)| stream.incarnation);
+    let caches = tx.list::<Cache>(&row::caches())?.into_iter().map(|(_, cache)| cache.incarnation);
+    let live: BTreeSet<u64> = streams.chain(caches).collect();
+    for incarnation in incarnations {
+        if live.contains(incarnation) || !tombstones::of(tx, *incarnation)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn check_process(tx: &mut Tx<'_>, node_id: &str, process: u64) -> Result<(), RegistryError> {
+    let retired: Vec<Retired> = tx.get(&row::retired_processes())?.unwrap_or_default();
+    match retired.iter().find(|retired| retired.node_id == node_id && retired.process == process) {
+        None => Ok(()),
+        Some(Retired { deregistered: true, .. }) => Err(RegistryError::Rejected(
+            Rejection::Deregistered,
+            format!("node {node_id} was deregistered; restart the broker to rejoin the cluster"),
+        )),
+        Some(_) => Err(RegistryError::Rejected(
+            Rejection::Superseded,
+            format!("a newer process has registered as node {node_id}; give each broker its own --node-id"),
+        )),
+    }
+}
+
+fn check_volumes(
+    tx: &mut Tx<'_>,
+    node: &RegisterNode,
+    identity: &NodeIdentity,
+    before: &Node,
+    known: &Known,
+) -> Result<(), RegistryError> {
+    let node_id = &node.node_id;
+    let accounted_for = |id: &String| {
+        identity.volumes.iter().any(|volume| volume.id == *id) || identity.lost_volumes.contains(id)
+    };
+    let missing: Vec<&NodeVolume> = known.volumes.iter().filter(|v| !accounted_for(&v.id)).collect();
+    if missing.is_empty() || known.process == Some(identity.process) {
+        return Ok(());
+    }
+    // A broker without storage refuses durable streams by itself, but would serve caches empty.
+    let at_risk = |kind| kind == ResourceKind::Cache || !identity.volumes.is_empty();
+    if logged_kinds(tx, node_id)?.into_iter().any(at_risk) {
+        let names: Vec<String> = missing.iter().map(|v| format!("{} (last at {})", v.id, v.path)).collect();
+        let ids = identity.lost_volumes.iter().chain(missing.iter().map(|volume| &volume.id));
+        let ids: Vec<&str> = ids.map(String::as_str).collect();
+        return Err(volume_missing(node_id, &format!("volume {}", names.join(" and ")), &ids.join(",")));
+    }
+    // Holding one of the volumes, or the address, shows that the previous process is gone.
+    let restarted =
+        missing.len() < known.volumes.len() || before.spec.advertise_addr == node.spec.advertise_addr;
+    if restarted || matches!(before.status.lifecycle, Lifecycle::Down | Lifecycle::Left) {
+        return Ok(());
+    }
+    let message = format!(
+        "node {node_id} is live at {} with other storage. Give each broker its own --node-id; if that broker has \
+         stopped, wait for its lease to expire or run `felix node deregister {node_id}`",
+        before.spec.advertise_addr
+    );
+    Err(RegistryError::Rejected(Rejection::NodeInUse, message))
+}
+
+/// The node last registered without volume ids, so only entirely new storage can be detected.
+fn check_first_volumes(tx: &mut Tx<'_>, node_id: &str, identity: &NodeIdentity) -> Result<(), RegistryError> {
+    let all_new = !identity.volumes.is_empty()
+        && identity.incarnations.is_empty()
+        && identity.volumes.iter().all(|volume| !volume.inherited);
+    let accepted = identity.lost_volumes.iter().any(|id| id == UNKNOWN_VOLUME);
+    if all_new && !accepted && !logged_kinds(tx, node_id)?.is_empty() {
+        return Err(volume_missing(node_id, "the volume it used before", UNKNOWN_VOLUME));
+    }
+    Ok(())
+}
+
+fn volume_missing(node_id: &str, what: &str, ids: &str) -> RegistryError {
+    let message = format!(
+        "node {node_id} has durable shards, but this broker lacks {what}. Check --data-dir, --storage-dir and \
+         --node-id, and that the drive is mounted. If the data is lost, start with `--accept-lost-volume {ids}`: \
+         its shards then restart empty"
+    );
+    RegistryError::Rejected(Rejection::VolumeMissing, message)
+}
+
+/// Whether the node leads shards of durable streams, of caches, or both.
+fn logged_kinds(tx: &mut Tx<'_>, node_id: &str) -> Result<BTreeSet<ResourceKind>, StoreError> {
+    let mut durable = BTreeSet::new();
+    for (_, stream) in tx.list::<Stream>(&row::streams())? {
+        if stream.durable || tx.get(&row::once_durable(stream.incarnation))?.unwrap_or(false) {
+            durable.insert(stream.incarnation);
+        }
+    }
+    let assignments = tx.list::<Assignment>(&row::assignments())?.into_iter().map(|(_, a)| a);
+    let has_log = |a: &Assignment| a.key.kind == ResourceKind::Cache || durable.contains(&a.incarnation);
+    Ok(assignments.filter(|a| a.leader == node_id && has_log(a)).map(|a| a.key.kind).collect())
+}

@@ -1,0 +1,159 @@
+//! Who may register under a node id, and what happens to logs that the catalog does not list.
+
+use std::time::Duration;
+
+use felix_ctrl::{clock, reconcile};
+use serde_json::{Value, json};
+
+use crate::harness::{Answer, World, stream};
+
+const ADOPT: &str = "/v1/cluster/orphans/adopt";
+const DISCARD: &str = "/v1/cluster/orphans/discard";
+
+/// Registers node `b`; every process has its own port.
+async fn join(world: &World, process: u16, volumes: &[&str], mut identity: Value) -> Answer {
+    identity["process"] = json!(process);
+    identity["volumes"] = volumes.iter().map(|id| json!({"id": id, "path": "/data"})).collect();
+    let body =
+        json!({"node_id": "b", "advertise_addr": format!("127.0.0.1:{process}"), "identity": identity});
+    world.post("/v1/nodes", body).await
+}
+
+/// The lifecycle that a registration results in, or its error code.
+async fn outcome(world: &World, process: u16, volumes: &[&str]) -> Value {
+    let body = join(world, process, volumes, json!({})).await.json();
+    body.get("code").unwrap_or(&body["node"]["status"]["lifecycle"]).clone()
+}
+
+async fn expire(world: &World) {
+    let later = clock::since_boot() + Duration::from_secs(60);
+    assert_eq!(reconcile::sweep(&world.plane, later).await.unwrap(), 1);
+}
+
+/// Reports logs of a stream or cache; returns the number of deletion orders.
+async fn report(world: &World, node: &str, entry: &Value, shards: &[u32]) -> usize {
+    let kind = if entry["cache"].is_string() { "cache" } else { "stream" };
+    let item = json!({"incarnation": entry["incarnation"], "definition": {kind: entry}, "shards": shards});
+    let orders = world.post(&format!("/v1/nodes/{node}/orphans"), json!({"items": [item]})).await;
+    orders.json()["delete"].as_array().unwrap().len()
+}
+
+#[tokio::test]
+async fn a_node_id_belongs_to_one_process_at_a_time() {
+    let world = World::new().await;
+    assert_eq!(outcome(&world, 1, &["v"]).await, "live");
+    assert_eq!(outcome(&world, 2, &["w"]).await, "node_in_use");
+    assert_eq!(outcome(&world, 3, &["v"]).await, "live", "a restart does not wait for the lease");
+    assert_eq!(outcome(&world, 1, &["v"]).await, "superseded");
+    expire(&world).await;
+    assert_eq!(outcome(&world, 2, &["w"]).await, "live", "the old volume held no shard");
+}
+
+#[tokio::test]
+async fn a_drain_and_a_deregistration_last_as_long_as_the_process() {
+    let world = World::new().await;
+    outcome(&world, 1, &[]).await;
+    world.post("/v1/nodes/b/drain", json!({})).await;
+    expire(&world).await;
+    assert_eq!(outcome(&world, 1, &[]).await, "draining");
+    assert_eq!(outcome(&world, 2, &[]).await, "live");
+    world.post("/v1/nodes/b/deregister", json!({})).await;
+    assert_eq!(outcome(&world, 2, &[]).await, "deregistered");
+    assert_eq!(world.delete("/v1/nodes/b").await.status, 204);
+    assert_eq!(outcome(&world, 2, &[]).await, "deregistered");
+    assert_eq!(outcome(&world, 3, &[]).await, "live");
+    assert_eq!(world.post("/v1/nodes/b/heartbeat", json!({"incarnation": 1})).await.status, 409);
+}
+
+#[tokio::test]
+async fn a_volume_with_shards_is_required_until_its_loss_is_accepted() {
+    let world = World::new().await;
+    world.start_loops();
+    world.register("b", 9).await;
+    world.create_stream(stream("s")).await;
+    world.assignments(1).await;
+    assert_eq!(outcome(&world, 1, &["v", "w"]).await, "volume_missing", "an upgrade onto empty volumes");
+    assert_eq!(join(&world, 1, &["v", "w"], json!({"lost_volumes": ["unknown"]})).await.status, 200);
+    assert_eq!(outcome(&world, 2, &["v", "x"]).await, "volume_missing");
+    // Neither an older broker nor one without storage erases the record.
+    assert_eq!(world.register("b", 3).await.status, 200);
+    assert_eq!(outcome(&world, 3, &[]).await, "live");
+    assert_eq!(outcome(&world, 4, &["v", "x"]).await, "volume_missing");
+    assert_eq!(join(&world, 4, &["v", "x"], json!({"lost_volumes": ["w"]})).await.status, 200);
+    assert_eq!(outcome(&world, 5, &["v", "x", "added"]).await, "live");
+    world.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await;
+    world.assignments(2).await;
+    assert_eq!(outcome(&world, 6, &[]).await, "volume_missing", "the cache would be served empty");
+}
+
+#[tokio::test]
+async fn logs_without_a_cluster_id_are_recognized_by_their_incarnation() {
+    let (own, other) = (World::new().await, World::new().await);
+    let entry = own.create_stream(stream("s")).await.json();
+    other.create_stream(stream("s")).await;
+    let logs = json!({"incarnations": [entry["incarnation"]]});
+    assert_eq!(join(&other, 1, &["v"], logs.clone()).await.outcome().1, "cluster_mismatch");
+    assert_eq!(other.get("/v1/nodes/b").await.status, 404);
+    assert_eq!(join(&own, 1, &["v"], logs.clone()).await.status, 200);
+    // A deletion as an older release stored it.
+    own.delete("/v1/tenants/t/namespaces/n/streams/s").await;
+    let key = felix_ctrl::row::tombstone(entry["incarnation"].as_u64().unwrap());
+    let erase = own.plane.ledger.write(move |tx| {
+        tx.delete(key.clone());
+        Ok::<_, felix_ctrl::ledger::WriteError>(())
+    });
+    erase.await.unwrap();
+    assert_eq!(join(&own, 2, &["v"], logs).await.status, 200);
+    assert_eq!(report(&own, "b", &entry, &[0]).await, 1);
+}
+
+#[tokio::test]
+async fn deleting_a_namespace_or_tenant_leaves_exact_tombstones() {
+    for path in ["/v1/tenants/t/namespaces/n", "/v1/tenants/t"] {
+        let mut world = World::new().await;
+        world.register("b", 1).await;
+        let cache = world.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await.json();
+        let entries = [cache, world.create_stream(stream("s")).await.json()];
+        assert_eq!(report(&world, "b", &entries[1], &[0]).await, 0);
+        assert_eq!(world.get("/v1/cluster/orphans").await.json()["items"], json!([]));
+        assert_eq!(world.delete(path).await.status, 204);
+        world.bootstrap_tenant("u").await;
+        world.admin = world.token("u", &["node.manage:node:b"]).await;
+        for mut entry in entries {
+            assert_eq!(report(&world, "b", &entry, &[0]).await, 1);
+            entry["namespace"] = json!("other");
+            assert_eq!(report(&world, "b", &entry, &[0]).await, 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn adoption_assigns_each_shard_to_the_broker_that_holds_it() {
+    let world = World::new().await;
+    world.register("a", 1).await;
+    world.register("b", 3).await;
+    let entry = json!({"tenant_id": "lost", "namespace": "n", "cache": "c", "shards": 4, "incarnation": 7});
+    let id = "cache:lost/n/c@7";
+    report(&world, "a", &entry, &[1]).await;
+    for (shards, remedy) in [(&[0, 1, 2, 3][..], "felix node deregister"), (&[0, 2], "--accept-loss")] {
+        report(&world, "b", &entry, shards).await;
+        let refusal = world.post(ADOPT, json!({"id": id})).await.json();
+        assert!(refusal["message"].as_str().unwrap().contains(remedy), "{refusal}");
+    }
+    let broker = world.token("t", &["node.manage:node:b", "node.view:cluster:*"]).await;
+    for path in [ADOPT, DISCARD, "/v1/nodes/a/orphans"] {
+        assert_eq!(world.send("POST", path, Some(&broker), Some(json!({"id": id}))).await.status, 403);
+    }
+    let brokers = async {
+        let leaders: Vec<Value> = world.assignments(3).await.iter().map(|a| a["leader"].clone()).collect();
+        assert_eq!(leaders, ["b", "a", "b"]);
+        assert_eq!(world.post(DISCARD, json!({"id": id})).await.status, 404, "it is no longer an orphan");
+        for node in ["a", "b"] {
+            world.post(&format!("/v1/nodes/{node}/orphans"), json!({"items": []})).await;
+        }
+    };
+    let (adopted, ()) = tokio::join!(world.post(ADOPT, json!({"id": id, "accept_loss": true})), brokers);
+    assert_eq!(adopted.status, 200);
+    world.start_loops();
+    assert!(world.assignments(4).await.iter().all(|assignment| assignment["incarnation"] == 7));
+}
