@@ -262,7 +262,7 @@ pub fn inspect(root: &Path, options: &Options) -> Result<Report, InspectError> {
 
 /// Names what is not of ours at the top and among the slots.
 fn name_strangers(tree: &Tree, sink: &mut Sink<'_>) -> Result<(), InspectError> {
-    let ours = [names::LOCK, names::SLOTS, names::POOL, names::SHARDS];
+    let ours = [names::LOCK, names::LABEL, names::SLOTS, names::POOL, names::SHARDS];
     for entry in tree.list(&DiskPath::root(VOLUME))? {
         if !ours.contains(&entry.name.as_str()) {
             sink.note(Finding::of_file(entry.name, What::ForeignFile));

@@ -9,6 +9,8 @@ use crate::id::{Run, SegmentSeq, ShardKey};
 
 /// The file whose lock says that a process uses the volume.
 pub const LOCK: &str = "felix.lock";
+/// The file in which the broker keeps the ids of the volume and its cluster.
+pub const LABEL: &str = "volume.json";
 /// Directory of commit slots.
 pub const SLOTS: &str = "slots";
 /// Directory of segments that wait for their next use.

@@ -154,11 +154,9 @@ impl Run {
         }
         self.start(None);
         let end = Instant::now() + DEADLINE;
-        let broker = self.broker.as_ref().ok_or("no broker")?;
         loop {
-            // A broker that died before it wrote the deletion down has never heard of it: the log waits for its namesake.
-            let left = self.stage.log_folders().len();
-            if left as f64 == broker.metric("felix_log_unclaimed") {
+            // A broker that died before it recorded the deletion finds the tombstone.
+            if self.stage.log_folders().is_empty() {
                 return Ok(());
             }
             if Instant::now() > end {

@@ -16,6 +16,7 @@ mod group_safety;
 mod hostile_bytes;
 mod hostile_memory;
 mod hostile_tokens;
+mod identity;
 mod kill_durable;
 mod limits;
 mod listings;

@@ -17,7 +17,7 @@ use super::links::Links;
 use super::ready_file::ReadyFile;
 use super::shutdown::{Shutdown, Step};
 use super::status::{NodeStatus, Readiness};
-use super::storage::{KnownRoots, LogBook};
+use super::storage::LogBook;
 use super::tenants::SharedTenants;
 use super::tls::{CertificateFiles, FileWatch};
 use crate::snapshot::FromCore;
@@ -68,7 +68,6 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub agent: Agent,
     pub links: Links,
     pub logs: LogBook,
-    pub known_roots: KnownRoots,
     pub from_cores: AsyncReceiver<FromCore>,
     pub tenants: SharedTenants,
     pub certificate: Option<Certificate>,
@@ -105,11 +104,12 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             self.status.now_ms.store(now.as_micros() / 1_000, Relaxed);
             self.status.unix_s.store(self.clock.unix_micros() / 1_000_000, Relaxed);
             if self.shutdown.step() < Step::Stop {
-                self.agent.ask();
+                self.agent.ask(&self.logs);
                 self.agent.tell(&mut self.links, &mut self.logs);
                 if now >= count_due {
                     // Looks at every log.
-                    self.status.logs_unclaimed.store(self.logs.unclaimed() as u64, Relaxed);
+                    let unclaimed = self.logs.unclaimed(|key| self.agent.is_orphan(key));
+                    self.status.logs_unclaimed.store(unclaimed as u64, Relaxed);
                     count_due = now + IDLE;
                 }
             }
@@ -174,7 +174,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
     fn take(&mut self, event: Event) -> Result<(), NodeError> {
         let now = self.clock.now();
         match event {
-            Event::Call(done) => self.agent.take(done),
+            Event::Call(done) => self.agent.take(done)?,
             Event::Core(FromCore::Ready { core, addr }) => {
                 tracing::debug!(%core, %addr, "core serves");
                 self.status.core_ready();
@@ -182,12 +182,6 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {
-                match self.known_roots.remember(self.logs.roots()) {
-                    Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-                        tracing::warn!(%error, "data_dir: storage-folders waits for the next start with space");
-                    }
-                    remembered => remembered.map_err(NodeError::io("data_dir: storage-folders"))?,
-                }
                 let starts = self.logs.recovered(volumes, self.status.cores(), rand::random);
                 self.links.volumes(starts);
                 self.status.logs_refused.store(self.logs.refused() as u64, Relaxed);

@@ -2,7 +2,8 @@
 //! keys. Scope: per process, on the admin thread.
 //! Owns: the machines that decide (`catalog`, `membership`, `keys`, `routes`) and the calls in flight.
 //! Invariants: this file only carries: what is due becomes a call, an answer goes to its machine, what changed goes to
-//! the cores. A failed call changes nothing that is served.
+//! the cores. A failed call changes nothing that is served. The broker registers only after recovery has locked its
+//! volumes, and reads the catalog only after the control plane has accepted them.
 //! Not here: the loop that drives it (`admin`).
 
 mod api;
@@ -10,34 +11,44 @@ mod backoff;
 mod catalog;
 mod cores;
 mod credential;
+mod definitions;
 mod feed;
 mod keys;
 mod membership;
+mod orphans;
 mod routes;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
+use std::mem::{Discriminant, discriminant};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
-use felix_wire::control::{Heartbeat, Jwks, RegisterNode};
+use felix_wire::control::{Heartbeat, Jwks, OrphanOrders, RegisterNode, Registration, Rejection};
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
 
-use self::catalog::{Answer, Catalog, Kind};
+use self::api::Admission;
+use self::catalog::{Answer, Catalog, FeedAnswer, Kind};
+use self::definitions::Definitions;
 use self::keys::{KeyCache, Request};
 use self::membership::{Membership, Said, Say};
+use self::orphans::Orphans;
 use self::routes::RouteMaker;
+use super::NodeError;
 use super::links::Links;
 use super::log_names::LogNames;
 use super::status::NodeStatus;
 use super::storage::LogBook;
+use super::volumes::Volumes;
 use crate::snapshot::{Resource, StreamName};
 
 /// Least time between two key snapshots: tokens with made-up key ids must not cost a snapshot each.
@@ -60,12 +71,26 @@ pub struct AgentSettings {
 /// A call that ended.
 pub enum Done {
     Catalog(Kind, Result<Answer, ApiError>),
-    Membership(Result<Said, ApiError>),
+    Registration(Result<Admission, ApiError>),
+    Orphans(Result<OrphanOrders, ApiError>),
+    Heartbeat(Result<Said, ApiError>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
+}
+
+/// How far the start has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Recovering,
+    Registering,
+    Joined,
 }
 
 /// See the module.
 pub struct Agent {
+    phase: Phase,
+    /// Distinguishes this process from others with the same node id.
+    process: u64,
+    sync_interval: Duration,
     api: Arc<ControlPlane>,
     clock: Clock,
     status: Arc<NodeStatus>,
@@ -84,12 +109,21 @@ pub struct Agent {
     membership_trouble: Trouble,
     keys_trouble: Trouble,
     names: LogNames,
+    volumes: Volumes,
+    definitions: Definitions,
+    orphans: Orphans,
+    orphans_trouble: Trouble,
+    /// Orphaned logs whose deletion the control plane has ordered.
+    doomed: Vec<ShardKey>,
 }
 
 impl Agent {
     /// Asks nothing before `ask`.
     pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
         Agent {
+            phase: Phase::Recovering,
+            process: rand::random(),
+            sync_interval: settings.sync_interval,
             api: Arc::new(api),
             clock,
             status,
@@ -102,24 +136,57 @@ impl Agent {
             early: BTreeSet::new(),
             answer_keys: false,
             keys_told_at: Tick::ZERO,
-            catalog_trouble: Trouble::new("reading the control plane"),
-            membership_trouble: Trouble::new("registration and heartbeat"),
+            catalog_trouble: Trouble::new("reading the catalog"),
+            membership_trouble: Trouble::new("registration or heartbeat"),
             keys_trouble: Trouble::new("fetching verification keys"),
             names: LogNames::new(Vec::new()),
+            volumes: Volumes::default(),
+            definitions: Definitions::open(&[]),
+            orphans: Orphans::new(settings.sync_interval),
+            orphans_trouble: Trouble::new("reporting orphaned logs"),
+            doomed: Vec::new(),
         }
     }
 
-    /// The names of durable streams are written down beside their logs from now on.
-    pub fn name_logs(&mut self, names: LogNames) {
-        self.names = names;
+    /// Gives the agent the broker's storage. Call it before `ask`.
+    pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf]) {
+        self.volumes = volumes;
+        self.names = LogNames::new(roots.to_vec());
+        self.definitions = Definitions::open(roots);
+    }
+
+    /// Whether the catalog lacks the stream or cache of this log.
+    pub fn is_orphan(&self, key: &ShardKey) -> bool {
+        self.orphans.contains(key)
     }
 
     /// Starts every call that is due.
-    pub fn ask(&mut self) {
+    pub fn ask(&mut self, logs: &LogBook) {
+        if !logs.is_up() {
+            return;
+        }
         let now = self.clock.now();
-        while let Some(say) = self.membership.next(now) {
+        if let Some(say) = self.membership.next(now) {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
-            self.calls.spawn(async move { Done::Membership(speak(&api, &node, say).await) });
+            match say {
+                Say::Register => {
+                    let identity = Some(self.volumes.identity(self.process, logs));
+                    let body = Registration { node: (*node).clone(), identity };
+                    self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
+                }
+                Say::Heartbeat { incarnation } => {
+                    self.calls
+                        .spawn(async move { Done::Heartbeat(heartbeat(&api, &node, incarnation).await) });
+                }
+            }
+        }
+        if self.phase != Phase::Joined {
+            self.phase = Phase::Registering;
+            return;
+        }
+        if let Some(report) = self.orphans.next(now) {
+            let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
+            self.calls.spawn(async move { Done::Orphans(api.report_orphans(&node.node_id, &report).await) });
         }
         while let Some(fetch) = self.catalog.next_fetch(now) {
             let api = Arc::clone(&self.api);
@@ -144,32 +211,29 @@ impl Agent {
     }
 
     /// Takes the outcome of a call.
-    pub fn take(&mut self, done: Done) {
+    ///
+    /// # Errors
+    /// The broker must not serve, and the error says why.
+    pub fn take(&mut self, done: Done) -> Result<(), NodeError> {
         let now = self.clock.now();
         match done {
-            Done::Catalog(kind, Ok(answer)) => {
-                let was_synced = self.catalog.is_synced();
-                self.catalog.answered(answer, now);
-                self.catalog_trouble.over();
-                self.status.nodes.store(self.catalog.node_count() as u64, Relaxed);
-                if self.catalog.is_synced() && !was_synced {
-                    tracing::info!("the control plane has been read");
-                    self.status.set_synced();
-                    for (tenant, kid) in std::mem::take(&mut self.early) {
-                        self.request_keys(&tenant, &kid);
-                    }
-                }
-                if kind == Kind::Tenants {
-                    let catalog = &self.catalog;
-                    self.keys.retain(|tenant| catalog.has_tenant(tenant));
-                }
-            }
+            Done::Catalog(_, Ok(answer)) => self.take_catalog(answer, now),
             Done::Catalog(kind, Err(error)) => {
                 NodeStatus::count_failure(&self.status.fetch_failures, error.kind());
                 self.catalog_trouble.note(&error);
                 self.catalog.answered(Answer::Failed(kind), now);
             }
-            Done::Membership(outcome) => self.take_membership(outcome, now),
+            Done::Registration(outcome) => self.take_registration(outcome, now)?,
+            Done::Heartbeat(outcome) => self.take_membership(outcome, now),
+            Done::Orphans(outcome) => {
+                match &outcome {
+                    Ok(_) => self.orphans_trouble.over(),
+                    Err(error) => self.orphans_trouble.note(error),
+                }
+                self.doomed.extend(self.orphans.answered(outcome.ok(), now));
+                // Not earlier, so that the control plane can list the orphans of every ready broker.
+                self.status.set_synced();
+            }
             Done::Keys(tenant, Ok(jwks)) => {
                 self.keys_trouble.over();
                 self.keys.fetched(&tenant, Some(&jwks), now);
@@ -179,10 +243,80 @@ impl Agent {
                 self.keys.fetched(&tenant, None, now);
             }
         }
+        Ok(())
+    }
+
+    fn take_catalog(&mut self, answer: Answer, now: Tick) {
+        let was_synced = self.catalog.is_synced();
+        let of_tenants = matches!(answer, Answer::Tenants(_));
+        // A snapshot replaces changes that were missed, and any of those may have recreated a tenant.
+        let missed_changes = matches!(answer, Answer::Tenants(FeedAnswer::Snapshot(_)));
+        self.catalog.answered(answer, now);
+        self.catalog_trouble.over();
+        self.status.nodes.store(self.catalog.node_count() as u64, Relaxed);
+        if self.catalog.is_synced() && !was_synced {
+            tracing::info!("loaded the catalog");
+            for (tenant, kid) in std::mem::take(&mut self.early) {
+                self.request_keys(&tenant, &kid);
+            }
+        }
+        if of_tenants {
+            let deleted = self.catalog.take_ended_tenants();
+            self.keys.retain(|tenant| self.catalog.has_tenant(tenant));
+            self.keys.invalidate(|tenant| missed_changes || deleted.iter().any(|t| t.tenant_id == tenant));
+        }
+    }
+
+    fn take_registration(
+        &mut self,
+        outcome: Result<Admission, ApiError>,
+        now: Tick,
+    ) -> Result<(), NodeError> {
+        match &outcome {
+            Ok(admission) => self.join(admission.cluster.as_deref())?,
+            Err(ApiError::Rejected(rejection, why)) => match rejection {
+                Rejection::NodeInUse => {}
+                // A running broker treats the wrong control plane as an outage.
+                Rejection::ClusterMismatch | Rejection::VolumeMissing if self.phase == Phase::Joined => {}
+                Rejection::ClusterMismatch | Rejection::VolumeMissing | Rejection::Superseded => {
+                    return Err(NodeError::Rejected(why.clone()));
+                }
+                // If it exited, a supervisor would restart it and undo the deregistration.
+                Rejection::Deregistered => {
+                    self.membership.leave();
+                    self.status.set_draining();
+                }
+            },
+            Err(_) => {}
+        }
+        self.take_membership(outcome.map(|admission| Said::Registered(admission.answer)), now);
+        Ok(())
+    }
+
+    fn join(&mut self, cluster: Option<&str>) -> Result<(), NodeError> {
+        let is_new = cluster.is_some() && cluster != self.api.cluster.as_deref();
+        if is_new || self.phase != Phase::Joined {
+            self.volumes.join(cluster).map_err(NodeError::Storage)?;
+        }
+        self.phase = Phase::Joined;
+        if !is_new {
+            return Ok(());
+        }
+        tracing::info!(cluster, "joined the cluster");
+        if self.api.cluster.is_some() {
+            // Nothing that the previous cluster sent applies to this one.
+            self.calls = JoinSet::new();
+            self.catalog = Catalog::new(self.sync_interval);
+            self.orphans = Orphans::new(self.sync_interval);
+            self.keys = KeyCache::default();
+            self.answer_keys = true;
+        }
+        Arc::make_mut(&mut self.api).cluster = cluster.map(str::to_owned);
+        Ok(())
     }
 
     fn take_membership(&mut self, outcome: Result<Said, ApiError>, now: Tick) {
-        let was_live = self.membership.is_live();
+        let was_live = self.membership.is_live(now);
         let said = match outcome {
             Ok(said) => {
                 self.membership_trouble.over();
@@ -191,7 +325,12 @@ impl Agent {
             Err(error) => {
                 NodeStatus::count_failure(&self.status.heartbeat_failures, error.kind());
                 self.membership_trouble.note(&error);
-                Said::Failed
+                match error {
+                    ApiError::Credential(_)
+                    | ApiError::TokenExpired { .. }
+                    | ApiError::Refused { status: 401 | 403, .. } => Said::Unauthorized,
+                    _ => Said::Failed,
+                }
             }
         };
         match &said {
@@ -202,14 +341,12 @@ impl Agent {
             Said::Unknown => {
                 tracing::warn!("the control plane does not know this registration; registering again")
             }
-            Said::Failed => {}
+            Said::Unauthorized | Said::Failed => {}
         }
         self.membership.answered(said, now);
-        let live = self.membership.is_live();
-        if live && !was_live {
-            tracing::info!(node = %self.registration.node_id, "the control plane counts this node as serving");
+        if self.membership.is_live(now) && !was_live {
+            tracing::info!(node = %self.registration.node_id, "this node is live");
         }
-        self.status.member_live.store(live, Relaxed);
         if let Some(at) = self.membership.heard_at() {
             self.status.heartbeat_sent_ms.store(at.as_micros() / 1_000, Relaxed);
         }
@@ -233,22 +370,28 @@ impl Agent {
     /// snapshot for the whole truth.
     pub fn tell(&mut self, links: &mut Links, logs: &mut LogBook) {
         let now = self.clock.now();
+        self.status.member_live.store(self.membership.is_live(now), Relaxed);
+        for key in self.doomed.drain(..) {
+            logs.delete(key, links);
+        }
         if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
             let routes = Arc::new(self.routes.make(&self.catalog, logs));
             logs.follow(&routes, links);
-            for stream in self.catalog.take_ended_streams().iter().filter(|stream| stream.durable) {
-                let name = (&*stream.tenant_id, &*stream.namespace, &*stream.stream);
+            for stream in self.catalog.take_ended_streams() {
+                let name = [&*stream.tenant_id, &*stream.namespace, &*stream.stream];
                 let life = (Incarnation(stream.incarnation), stream.shards);
                 logs.ended(Resource::Stream, &stream_name(name), life, links);
             }
             for cache in self.catalog.take_ended_caches() {
-                let name = (&*cache.tenant_id, &*cache.namespace, &*cache.cache);
+                let name = [&*cache.tenant_id, &*cache.namespace, &*cache.cache];
                 let life = (Incarnation(cache.incarnation), cache.shards);
                 logs.ended(Resource::Cache, &stream_name(name), life, links);
             }
             self.status.routes_version.store(routes.version, Relaxed);
             links.routes(&routes);
             self.names.learn(&routes);
+            self.definitions.update(&self.catalog, &logs.keys().map(|key| key.incarnation.0).collect());
+            self.orphans.update(logs.keys().collect(), &routes, self.definitions.iter(), &self.names);
         }
         self.names.write();
         self.answer_keys |= self.keys.take_changed();
@@ -262,10 +405,9 @@ impl Agent {
     /// When `ask` or `tell` has something to do, if no call ends before.
     pub fn next_due(&self) -> Option<Tick> {
         let told = self.answer_keys.then(|| self.keys_told_at + KEYS_GAP);
-        [self.catalog.next_due(), self.membership.next_due(), self.keys.next_due(), told]
-            .into_iter()
-            .flatten()
-            .min()
+        let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
+        let membership = self.membership.next_due().filter(|_| self.phase != Phase::Recovering);
+        [catalog, membership, self.orphans.next_due(), self.keys.next_due(), told].into_iter().flatten().min()
     }
 
     /// Ends all calls; nothing is asked any more.
@@ -275,45 +417,39 @@ impl Agent {
     }
 }
 
-fn stream_name((tenant, namespace, stream): (&str, &str, &str)) -> StreamName {
+fn stream_name([tenant, namespace, stream]: [&str; 3]) -> StreamName {
     StreamName { tenant: tenant.into(), namespace: namespace.into(), stream: stream.into() }
 }
 
-async fn speak(api: &ControlPlane, node: &RegisterNode, say: Say) -> Result<Said, ApiError> {
-    match say {
-        Say::Register => Ok(Said::Registered(Box::new(api.register(node).await?))),
-        Say::Heartbeat { incarnation } => {
-            let heartbeat = Heartbeat { incarnation, suspects: Vec::new() };
-            match api.heartbeat(&node.node_id, &heartbeat).await {
-                Ok(answer) => Ok(Said::Heard(answer)),
-                Err(ApiError::Refused { status: 404 | 409, .. }) => Ok(Said::Unknown),
-                Err(error) => Err(error),
-            }
-        }
+async fn heartbeat(api: &ControlPlane, node: &RegisterNode, incarnation: u64) -> Result<Said, ApiError> {
+    match api.heartbeat(&node.node_id, &Heartbeat { incarnation, suspects: Vec::new() }).await {
+        Ok(answer) => Ok(Said::Heard(answer)),
+        Err(ApiError::Refused { status: 404 | 409, .. } | ApiError::OtherCluster(_)) => Ok(Said::Unknown),
+        Err(error) => Err(error),
     }
 }
 
-/// Logs the first failure of a row and its end, not each one.
+/// Logs when a series of failures begins, changes its cause or ends.
 struct Trouble {
     what: &'static str,
-    since_failing: bool,
+    cause: Option<Discriminant<ApiError>>,
 }
 
 impl Trouble {
     fn new(what: &'static str) -> Trouble {
-        Trouble { what, since_failing: false }
+        Trouble { what, cause: None }
     }
 
     fn note(&mut self, error: &ApiError) {
-        if std::mem::replace(&mut self.since_failing, true) {
-            tracing::debug!(%error, "{} still fails", self.what);
+        if self.cause.replace(discriminant(error)) == Some(discriminant(error)) {
+            tracing::debug!(%error, "{} failed again", self.what);
         } else {
-            tracing::warn!(%error, "{} fails; what is served stays as it is", self.what);
+            tracing::warn!(%error, "{} failed", self.what);
         }
     }
 
     fn over(&mut self) {
-        if std::mem::take(&mut self.since_failing) {
+        if self.cause.take().is_some() {
             tracing::info!("{} works again", self.what);
         }
     }

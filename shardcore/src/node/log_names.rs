@@ -1,7 +1,7 @@
 //! Which streams and caches the logs of a volume are of: a file beside the logs, for people who look at them, since logs are
 //! named by hashes. Scope: per process, on the admin thread.
 //! Owns: the names that are known, and the one write that is under way.
-//! Invariants: nothing is decided by the file; a name counts only for a log whose hash it has; the file is written whole
+//! Invariants: a name counts only for a log whose hash it has; the file is written whole
 //! and is bounded, and a disk that does not take it holds up nothing.
 //! Not here: showing it (`inspect`).
 
@@ -82,6 +82,16 @@ impl LogNames {
         }
     }
 
+    /// Names those of the logs whose hash matches a known name.
+    pub fn of_logs(&self, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
+        identify(&self.names, keys)
+    }
+
+    /// The highest shard count that the name ever had.
+    pub fn shards(&self, name: &StreamName, resource: Resource) -> u32 {
+        self.names.get(&(name.clone(), resource)).copied().unwrap_or(0)
+    }
+
     /// Writes what is new, on a thread for such things; one write at a time.
     pub fn write(&mut self) {
         let busy = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
@@ -101,19 +111,23 @@ impl LogNames {
 
 /// What those of the logs are of whose hash is that of a name in the volume's file.
 pub fn of_logs(root: &Path, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
+    identify(&read(root), keys)
+}
+
+fn identify(names: &Names, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
     let wanted: BTreeSet<u128> = keys.iter().map(|key| key.name).collect();
     let mut found = BTreeMap::new();
     let mut hashes = 0;
-    for ((name, resource), width) in read(root) {
-        let roles = LogRole::of(resource);
+    for ((name, resource), &width) in names {
+        let roles = LogRole::of(*resource);
         hashes += u64::from(width) * roles.len() as u64;
-        if hashes > HASHES_MAX {
+        if hashes > HASHES_MAX || found.len() == wanted.len() {
             break;
         }
         for (shard, role) in
             (0..width).flat_map(|shard| roles.iter().map(move |role| (ShardIndex(shard), *role)))
         {
-            let hash = log_key(role, &name, Incarnation(0), shard).name;
+            let hash = log_key(role, name, Incarnation(0), shard).name;
             if wanted.contains(&hash) {
                 found.insert(hash, LogOf { role, name: name.clone(), shard });
             }

@@ -24,6 +24,7 @@ pub(crate) mod storage;
 mod tenants;
 mod tls;
 mod transport;
+mod volumes;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -41,17 +42,17 @@ use self::agent::{Agent, AgentSettings, ApiError, ControlPlane, Credential};
 pub use self::args::{ArgsError, Invocation, parse};
 use self::config::{Config, ConfigError, Settings};
 pub use self::inspect::{InspectLog, Shown};
-use self::log_names::LogNames;
 use self::logs::LogError;
 use self::metrics::Metrics;
 use self::ready_file::{Ready, ReadyFile};
 use self::shutdown::Shutdown;
 use self::start::{Cores, Machine, StartedCores};
 use self::status::NodeStatus;
-use self::storage::{KnownRoots, LogBook};
+use self::storage::LogBook;
 use self::tenants::SharedTenants;
 use self::tls::{CertificateFiles, FileWatch, TlsError};
 use self::transport::TransportKeys;
+use self::volumes::Volumes;
 use crate::turn::CoreStart;
 
 /// How long the metrics listener may take to answer what is open when everything else has ended.
@@ -82,6 +83,9 @@ pub enum NodeError {
     /// The logs cannot be used.
     #[error("durable storage: {0}")]
     Storage(String),
+    /// The control plane does not accept this broker.
+    #[error("{0}")]
+    Rejected(String),
     #[error("{what}: {error}")]
     Io { what: String, error: std::io::Error },
 }
@@ -160,8 +164,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, "starting");
     let roots = storage::make_roots(&settings.storage_dirs())
         .map_err(|(dir, error)| NodeError::Storage(format!("storage_dir {}: {error}", dir.display())))?;
-    let known_roots = KnownRoots::new(data_dir.map(Path::new));
-    known_roots.check(&roots).map_err(NodeError::Storage)?;
+    let volumes = Volumes::open(settings, &roots).map_err(NodeError::Storage)?;
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
@@ -183,7 +186,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
         registration,
     };
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
-    agent.name_logs(LogNames::new(roots.clone()));
+    agent.use_volumes(volumes, &roots);
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
     let mut admin = Admin {
         clock,
@@ -191,7 +194,6 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
         agent,
         links,
         logs,
-        known_roots,
         from_cores,
         tenants,
         certificate,

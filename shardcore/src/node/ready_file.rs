@@ -55,12 +55,34 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&beside, path)
+        fs::rename(&beside, path)?;
+        sync_parent(path)
     })();
     if written.is_err() {
         let _ = fs::remove_file(&beside);
     }
     written
+}
+
+/// Creates `dir` and its missing ancestors so that they survive a power loss.
+///
+/// # Errors
+/// Any failure of creating or syncing.
+pub fn create_dirs(dir: &Path) -> io::Result<()> {
+    let missing_parents = dir.ancestors().skip(1).take_while(|parent| !parent.exists()).count();
+    fs::create_dir_all(dir)?;
+    // `dir` is always synced: whoever created it may not have done so.
+    dir.ancestors().take(1 + missing_parents).try_for_each(sync_parent)
+}
+
+/// Makes the name of `path` durable, where the parent directory allows it.
+fn sync_parent(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+    let Some(parent) = path.parent() else { return Ok(()) };
+    match fs::File::open(Path::new(".").join(parent)).and_then(|parent| parent.sync_all()) {
+        Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | ReadOnlyFilesystem) => Ok(()),
+        synced => synced,
+    }
 }
 
 #[cfg(test)]

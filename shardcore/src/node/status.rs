@@ -92,10 +92,10 @@ impl NodeStatus {
             Readiness::Draining
         } else if self.cores_ready.load(Relaxed) < self.cores {
             Readiness::Starting("cores are starting")
-        } else if !self.synced.load(Relaxed) {
-            Readiness::Starting("the control plane has not been read yet")
         } else if !self.registered.load(Relaxed) {
-            Readiness::Starting("the control plane has not taken this node yet")
+            Readiness::Starting("recovering logs, or waiting for the control plane to accept this node")
+        } else if !self.synced.load(Relaxed) {
+            Readiness::Starting("loading the catalog from the control plane")
         } else {
             Readiness::Ready
         }

@@ -1,17 +1,16 @@
 //! Which core has which log. Scope: per process, on the admin thread.
 //! Owns: the place of every log of this node, from recovery on.
 //! Invariants: a log is given to one core at a time; one is made anew only when recovery found none of its name and
-//! incarnation; a log is deleted only when its stream was deleted by name and incarnation, or lives on under a later one;
+//! incarnation; a log is deleted only when its stream was deleted by name and incarnation;
 //! a log that recovery refused is left as it is.
 //! Not here: recovery and engines (`turn`), which core leads a shard (`agent::cores`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
-use felix_logstore::names::SHARDS;
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 
 use crate::snapshot::{LogOrder, LogRole, Owner, RecoveredVolume, Resource, Routes, StreamName, log_key};
@@ -77,9 +76,20 @@ impl LogBook {
         self.refused.len()
     }
 
-    /// Logs on this node that no stream of the catalog names.
-    pub fn unclaimed(&self) -> usize {
-        self.places.values().filter(|place| matches!(place, Place::Held { .. })).count()
+    /// Counts the logs that no core has, or that `is_orphan` selects.
+    pub fn unclaimed(&self, is_orphan: impl Fn(&ShardKey) -> bool) -> usize {
+        let unclaimed = |(key, place): &(&ShardKey, &Place)| match place {
+            Place::Held { .. } => true,
+            Place::At { .. } | Place::Leaving { .. } => is_orphan(key),
+            Place::Deleting => false,
+        };
+        self.places.iter().filter(unclaimed).count()
+    }
+
+    /// Every log of this node that is not being deleted, including damaged ones.
+    pub fn keys(&self) -> impl Iterator<Item = ShardKey> {
+        let kept = self.places.iter().filter(|(_, place)| !matches!(place, Place::Deleting));
+        kept.map(|(key, _)| key).chain(self.refused.keys()).copied()
     }
 
     /// Recovery has ended: what every core is to open its engines with, in core order. `entropy` gives random numbers.
@@ -121,7 +131,6 @@ impl LogBook {
         for route in routes.iter().filter(|route| route.is_durable()) {
             for (index, owner) in (0..).zip(&route.owners) {
                 for key in route.log_keys(ShardIndex(index)) {
-                    self.delete_earlier(key, orders);
                     if let Owner::Here { core, .. } = owner {
                         self.place(key, *core, orders);
                     }
@@ -199,7 +208,7 @@ impl LogBook {
     }
 
     /// The stream of a log was deleted.
-    fn delete(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
+    pub fn delete(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
         let (core, volume, source) = match self.places.remove(&key) {
             Some(Place::Held { volume, source }) => (CoreId(0), volume, source),
             Some(Place::At { volume, core }) => (core, volume, LogSource::New),
@@ -234,24 +243,10 @@ impl LogBook {
             (false, true) => {
                 tracing::error!(folder, "the volume is nearly full: writes to durable streams are refused");
             }
-            (true, false) => tracing::info!(folder, "there is space again: writes go on"),
+            (true, false) => tracing::info!(folder, "the volume has space again; writes resume"),
             _ => {}
         }
         before != now
-    }
-
-    /// The catalog names this life of a stream's shard: logs of earlier lives that nobody has opened can go.
-    fn delete_earlier(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
-        let first = ShardKey { incarnation: Incarnation(0), ..key };
-        let earlier: Vec<ShardKey> = self
-            .places
-            .range(first..key)
-            .filter(|(_, place)| matches!(place, Place::Held { .. }))
-            .map(|(key, _)| *key)
-            .collect();
-        for key in earlier {
-            self.delete(key, orders);
-        }
     }
 
     /// New logs are spread over the volumes by their names; where one is made it stays.
@@ -275,72 +270,10 @@ pub fn boot_id() -> std::io::Result<[u8; 16]> {
 /// The first one that cannot be made or looked at.
 pub fn make_roots(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, (PathBuf, std::io::Error)> {
     let make = |dir: &PathBuf| {
-        let made = std::fs::create_dir_all(dir).and_then(|()| std::fs::canonicalize(dir));
+        let made = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
         made.map_err(|error| (dir.clone(), error))
     };
     dirs.iter().map(make).collect()
-}
-
-/// Remembers in the data folder which folders hold logs, so that one that is missing or empty is not taken for a new one:
-/// its logs would begin anew, at offsets that were acknowledged.
-#[derive(Debug, Default)]
-pub struct KnownRoots {
-    file: Option<PathBuf>,
-}
-
-impl KnownRoots {
-    /// Kept in `data_dir`; without one nothing is remembered.
-    pub fn new(data_dir: Option<&Path>) -> KnownRoots {
-        KnownRoots { file: data_dir.map(|dir| dir.join("storage-folders")) }
-    }
-
-    /// The data folder, by the name that the folders of the volumes have.
-    fn base(&self) -> PathBuf {
-        let folder = self.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
-        std::fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned())
-    }
-
-    /// Refuses a start without a folder that had logs.
-    ///
-    /// # Errors
-    /// Says which folder is missing and what to do.
-    pub fn check(&self, roots: &[PathBuf]) -> Result<(), String> {
-        let Some(file) = &self.file else { return Ok(()) };
-        let text = match std::fs::read_to_string(file) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(format!("{}: {error}", file.display())),
-        };
-        let anew = format!("Remove {} to begin with empty logs", file.display());
-        for known in text.lines().filter(|line| !line.is_empty()).map(|line| self.base().join(line)) {
-            let folder = known.display();
-            if !roots.contains(&known) {
-                return Err(format!("{folder} has logs and is not in storage_dir any more. {anew}"));
-            }
-            if !known.join(SHARDS).is_dir() {
-                return Err(format!("{folder} had logs and is empty now: is its drive mounted? {anew}"));
-            }
-        }
-        Ok(())
-    }
-
-    /// From now on these folders have logs.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn remember(&self, roots: &[PathBuf]) -> std::io::Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
-        // Those inside the data folder are named from there, so that it can be moved as a whole.
-        let base = self.base();
-        let named = |root: &PathBuf| format!("{}\n", root.strip_prefix(&base).unwrap_or(root).display());
-        let lines: Vec<String> = roots.iter().map(named).collect();
-        let text = lines.concat();
-        // A start on a full drive must not need space for what is there already.
-        if std::fs::read(file).is_ok_and(|there| there == text.as_bytes()) {
-            return Ok(());
-        }
-        super::ready_file::write_private(file, text.as_bytes())
-    }
 }
 
 #[cfg(test)]
@@ -353,29 +286,5 @@ mod tests {
         let told = [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
         let news = told.map(|(core, volume, writes)| logs.space(CoreId(core), volume, writes));
         assert_eq!(news, [true, false, true, false, true, true]);
-    }
-
-    #[test]
-    fn a_folder_that_had_logs_is_not_taken_for_a_new_one() {
-        let data = tempfile::tempdir().unwrap();
-        let root = data.path().join("log");
-        std::fs::create_dir_all(root.join(SHARDS)).unwrap();
-        let known = KnownRoots::new(Some(data.path()));
-        known.check(std::slice::from_ref(&root)).expect("nothing is known yet");
-        known.remember(std::slice::from_ref(&root)).unwrap();
-        known.check(std::slice::from_ref(&root)).expect("it is there");
-        // The whole data folder may be moved.
-        let moved = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(moved.path().join("log").join(SHARDS)).unwrap();
-        std::fs::copy(data.path().join("storage-folders"), moved.path().join("storage-folders")).unwrap();
-        let there = KnownRoots::new(Some(moved.path()));
-        there.check(&[moved.path().join("log")]).expect("it is the one that was remembered");
-        let elsewhere = data.path().join("other");
-        let error = known.check(&[elsewhere]).unwrap_err();
-        assert!(error.contains("not in storage_dir any more"), "{error}");
-        std::fs::remove_dir(root.join(SHARDS)).unwrap();
-        let error = known.check(std::slice::from_ref(&root)).unwrap_err();
-        assert!(error.contains("is empty now: is its drive mounted?"), "{error}");
-        KnownRoots::new(None).check(&[root]).expect("without a data folder nothing is remembered");
     }
 }

@@ -13,7 +13,7 @@ use rand::RngCore;
 use rand::rngs::OsRng;
 
 use super::config::Settings;
-use super::ready_file::write_private;
+use super::ready_file::{create_dirs, write_private};
 use crate::session::STREAMS_FIRST;
 use crate::snapshot::CoreLimits;
 
@@ -36,7 +36,7 @@ impl TransportKeys {
     /// A folder that cannot be written, a file that is not one of these, or no random source.
     pub fn load(data_dir: Option<&Path>) -> io::Result<TransportKeys> {
         let Some(folder) = data_dir else { return TransportKeys::generate() };
-        std::fs::create_dir_all(folder)?;
+        create_dirs(folder)?;
         let path = folder.join(KEY_FILE);
         match std::fs::File::open(&path) {
             Ok(mut file) => {

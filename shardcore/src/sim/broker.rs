@@ -152,7 +152,7 @@ pub struct Broker {
     cache_lives: Vec<(u32, u64)>,
     /// Of each stream, counted from 1.
     incarnations: Vec<u64>,
-    /// Lives of streams and caches that have ended and whose logs nobody was told to delete yet: width and number.
+    /// Tombstones of streams and caches, with shard count and incarnation. They outlive the process.
     over: Vec<(Resource, StreamName, (u32, u64))>,
     version: u64,
     routes_version: u64,
@@ -332,7 +332,6 @@ impl Broker {
         }
         self.nodes.clear();
         self.mail.iter_mut().for_each(VecDeque::clear);
-        self.over.clear();
         if let Some(storage) = &mut self.storage {
             storage.ended(how, until);
         }
@@ -696,8 +695,8 @@ impl Broker {
                 return;
             }
             storage.book.follow(&routes, &mut storage.orders);
-            for (resource, name, (width, life)) in std::mem::take(&mut self.over) {
-                storage.book.ended(resource, &name, (Incarnation(life), width), &mut storage.orders);
+            for (resource, name, (width, life)) in &self.over {
+                storage.book.ended(*resource, name, (Incarnation(*life), *width), &mut storage.orders);
             }
             self.tell_orders(now);
         }

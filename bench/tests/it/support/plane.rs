@@ -18,12 +18,17 @@ pub struct Plane {
     process: Process,
     pub url: String,
     bootstrap: String,
-    operator_token: String,
+    pub operator_token: String,
 }
 
 impl Plane {
     /// Starts one with rows in memory and makes the operator's tenant.
     pub fn start(folder: &Path) -> Plane {
+        Plane::start_at(folder, "127.0.0.1:0")
+    }
+
+    /// The same, with the API at `address`.
+    pub fn start_at(folder: &Path, address: &str) -> Plane {
         let ready = folder.join("plane.json");
         let mut command = Command::new(binary("felix-ctrl").unwrap());
         command.env_clear().env("FELIX_BOOTSTRAP_TOKEN", SECRET);
@@ -37,7 +42,8 @@ impl Plane {
             "--bootstrap-enabled",
             "--bootstrap-dev-tokens",
         ]);
-        for bind in ["--bind", "--metrics-bind", "--bootstrap-bind"] {
+        command.args(["--bind", address]);
+        for bind in ["--metrics-bind", "--bootstrap-bind"] {
             command.args([bind, "127.0.0.1:0"]);
         }
         command.arg("--ready-file").arg(&ready);

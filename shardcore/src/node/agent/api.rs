@@ -1,15 +1,17 @@
 //! The control plane over HTTP: one function for each route a broker uses. Scope: per process, on the admin thread.
 //! Owns: the connection pool and the credential.
 //! Invariants: every call ends by its deadline; an answer is read only up to `ANSWER_BYTES_MAX`; a 401 is tried once
-//! more with the token read again.
+//! more with the token read again; only a registration accepts a response from another cluster.
 //! Not here: when to call, and what an answer means (`catalog`, `membership`, `keys`).
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use felix_wire::control::{
-    ErrorBody, Heartbeat, HeartbeatAnswer, Jwks, NodeView, Page, RegisterAnswer, RegisterNode, Snapshot,
+    CLUSTER_HEADER, ErrorBody, Heartbeat, HeartbeatAnswer, Jwks, NodeView, OrphanOrders, OrphanReport, Page,
+    RegisterAnswer, Registration, Rejection, Snapshot,
 };
-use reqwest::{Client, Method, RequestBuilder, StatusCode};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::catalog::{Answer, FeedAnswer, Fetch, Kind};
@@ -33,14 +35,20 @@ const NODE_PAGES_MAX: usize = 100;
 pub enum ApiError {
     #[error("control plane client: {0}")]
     Setup(String),
-    #[error("no credential: {0}")]
+    #[error("cannot read the node token: {0}")]
     Credential(#[from] std::io::Error),
-    #[error("control plane not reached: {0}")]
+    #[error("cannot reach the control plane: {0}")]
     Unreachable(String),
-    #[error("control plane answered {status}: {message}")]
+    #[error("the control plane returned {status}: {message}")]
     Refused { status: u16, message: String },
-    #[error("control plane's answer is not understood: {0}")]
+    #[error("invalid response from the control plane: {0}")]
     Answer(String),
+    #[error("the node token has expired; {remedy}")]
+    TokenExpired { remedy: String },
+    #[error("the control plane belongs to cluster {0}, which this broker has not joined")]
+    OtherCluster(String),
+    #[error("{1}")]
+    Rejected(Rejection, String),
 }
 
 impl ApiError {
@@ -49,18 +57,28 @@ impl ApiError {
         match self {
             ApiError::Setup(_) | ApiError::Credential(_) => "credential",
             ApiError::Unreachable(_) => "unreachable",
-            ApiError::Refused { status: 401 | 403, .. } => "unauthorized",
-            ApiError::Refused { .. } => "refused",
+            ApiError::Refused { status: 401 | 403, .. } | ApiError::TokenExpired { .. } => "unauthorized",
+            ApiError::Refused { .. } | ApiError::OtherCluster(_) | ApiError::Rejected(..) => "refused",
             ApiError::Answer(_) => "answer",
         }
     }
 }
 
+/// An accepted registration.
+pub struct Admission {
+    pub answer: Box<RegisterAnswer>,
+    /// Older control planes have no cluster id.
+    pub cluster: Option<String>,
+}
+
 /// The control plane.
+#[derive(Clone)]
 pub struct ControlPlane {
     http: Client,
     base: String,
-    credential: Credential,
+    credential: Arc<Credential>,
+    /// The cluster that the broker has joined.
+    pub cluster: Option<String>,
 }
 
 impl ControlPlane {
@@ -83,7 +101,12 @@ impl ControlPlane {
             builder = builder.tls_certs_only([]);
         }
         let http = builder.build().map_err(setup)?;
-        Ok(ControlPlane { http, base: url.trim_end_matches('/').to_owned(), credential })
+        Ok(ControlPlane {
+            http,
+            base: url.trim_end_matches('/').to_owned(),
+            credential: Arc::new(credential),
+            cluster: None,
+        })
     }
 
     /// Seconds since 1970 when the credential ends, if it says so.
@@ -95,8 +118,45 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As every call here: not reached, refused, or not understood.
-    pub async fn register(&self, node: &RegisterNode) -> Result<RegisterAnswer, ApiError> {
-        self.call(CALL, || Ok(self.request(Method::POST, "/v1/nodes").json(node))).await
+    pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
+        let response = self.send(CALL, || Ok(self.request(Method::POST, "/v1/nodes").json(body))).await?;
+        let cluster = cluster_of(&response).map(str::to_owned);
+        let answer = self.read(response).await;
+        if let Some(cluster) = &cluster {
+            // Checked here too, because another cluster usually rejects the token before it reads the body.
+            let owner = body.identity.as_ref().and_then(|identity| identity.other_owner(cluster));
+            if owner.is_some() || matches!(answer, Err(ApiError::Rejected(Rejection::ClusterMismatch, _))) {
+                return Err(self.mismatch(owner, cluster));
+            }
+        }
+        Ok(Admission { answer: answer?, cluster })
+    }
+
+    fn mismatch(&self, owner: Option<&str>, cluster: &str) -> ApiError {
+        let owner = owner.map_or_else(|| "another cluster".to_owned(), |id| format!("cluster {id}"));
+        let message = format!(
+            "the logs of this broker belong to {owner}, but the control plane at {} runs cluster {cluster}. \
+             Nothing was deleted. Check --controlplane-url and the control plane's data directory, or restore its \
+             backup. If the catalog is lost, start with `--adopt-cluster {cluster}`, then run `felix cluster adopt`",
+            self.base
+        );
+        ApiError::Rejected(Rejection::ClusterMismatch, message)
+    }
+
+    /// `POST /v1/nodes/{id}/orphans`. A control plane without this route orders nothing.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn report_orphans(
+        &self,
+        node_id: &str,
+        report: &OrphanReport,
+    ) -> Result<OrphanOrders, ApiError> {
+        let path = format!("/v1/nodes/{node_id}/orphans");
+        match self.call(CALL, || Ok(self.request(Method::POST, &path).json(report))).await {
+            Err(ApiError::Refused { status: 404, .. }) => Ok(OrphanOrders::default()),
+            outcome => outcome,
+        }
     }
 
     /// `POST /v1/nodes/{id}/heartbeat`.
@@ -120,7 +180,7 @@ impl ControlPlane {
             .pop_if_empty()
             .extend(["v1", "tenants", tenant, ".well-known", "jwks.json"]);
         let answer = self.http.get(url).timeout(CALL).send().await;
-        read(answer.map_err(unreachable)?).await
+        read(self.check_cluster(answer.map_err(unreachable)?)?).await
     }
 
     /// Asks what the catalog wants to know. A failure is an answer too.
@@ -176,12 +236,38 @@ impl ControlPlane {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// Sends with the credential; once more with the token read again when it is not taken.
     async fn call<T: DeserializeOwned>(
         &self,
         deadline: Duration,
         request: impl Fn() -> Result<RequestBuilder, ApiError>,
     ) -> Result<T, ApiError> {
+        let response = self.send(deadline, request).await?;
+        self.read(self.check_cluster(response)?).await
+    }
+
+    fn check_cluster(&self, response: Response) -> Result<Response, ApiError> {
+        match cluster_of(&response) {
+            Some(id) if Some(id) != self.cluster.as_deref() => Err(ApiError::OtherCluster(id.to_owned())),
+            _ => Ok(response),
+        }
+    }
+
+    /// Reads the response to an authenticated request.
+    async fn read<T: DeserializeOwned>(&self, response: Response) -> Result<T, ApiError> {
+        let is_past = |end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() >= end);
+        if response.status() == StatusCode::UNAUTHORIZED && self.credential.expires_at().is_some_and(is_past)
+        {
+            return Err(ApiError::TokenExpired { remedy: self.credential.remedy() });
+        }
+        read(response).await
+    }
+
+    /// Sends with the token, and once more after a 401 if the token has changed.
+    async fn send(
+        &self,
+        deadline: Duration,
+        request: impl Fn() -> Result<RequestBuilder, ApiError>,
+    ) -> Result<Response, ApiError> {
         let send = async |token: &str| {
             let request = request()?.bearer_auth(token).timeout(deadline);
             request.send().await.map_err(unreachable)
@@ -194,12 +280,16 @@ impl ControlPlane {
                 answer = send(&renewed).await?;
             }
         }
-        read(answer).await
+        Ok(answer)
     }
 }
 
+fn cluster_of(response: &Response) -> Option<&str> {
+    response.headers().get(CLUSTER_HEADER)?.to_str().ok()
+}
+
 /// Reads an answer of bounded size.
-async fn read<T: DeserializeOwned>(mut answer: reqwest::Response) -> Result<T, ApiError> {
+async fn read<T: DeserializeOwned>(mut answer: Response) -> Result<T, ApiError> {
     let status = answer.status();
     let mut body = Vec::new();
     while let Some(chunk) = answer.chunk().await.map_err(unreachable)? {
@@ -209,9 +299,12 @@ async fn read<T: DeserializeOwned>(mut answer: reqwest::Response) -> Result<T, A
         body.extend_from_slice(&chunk);
     }
     if !status.is_success() {
-        let message =
-            serde_json::from_slice::<ErrorBody>(&body).map_or_else(|_| String::new(), |e| e.message);
-        return Err(ApiError::Refused { status: status.as_u16(), message });
+        let error = serde_json::from_slice::<ErrorBody>(&body);
+        let (code, message) = error.map(|error| (error.code, error.message)).unwrap_or_default();
+        return Err(match Rejection::from_code(&code) {
+            Some(rejection) => ApiError::Rejected(rejection, message),
+            None => ApiError::Refused { status: status.as_u16(), message },
+        });
     }
     serde_json::from_slice(&body).map_err(|error| ApiError::Answer(error.to_string()))
 }

@@ -122,7 +122,8 @@ impl Catalog {
             assignments: Feed::default(),
             addresses: BTreeMap::new(),
             paces: [Pace::default(); KINDS.len()],
-            changed: false,
+            // Even an empty catalog has to reach the cores.
+            changed: true,
             streams_may_be_older: false,
             caches_may_be_older: false,
         }
@@ -186,9 +187,7 @@ impl Catalog {
             }
         };
         self.changed |= taken.changed;
-        // Only the ends of streams and caches matter to anybody.
-        drop((self.tenants.take_ended(), self.namespaces.take_ended()));
-        drop(self.assignments.take_ended());
+        drop((self.namespaces.take_ended(), self.assignments.take_ended()));
         let gap = match kind {
             _ if taken.more => Duration::ZERO,
             Kind::Assignments => EMPTY_POLL_GAP,
@@ -222,6 +221,11 @@ impl Catalog {
         self.tenants.items()
     }
 
+    /// Tenants that were deleted since the last call, even if they exist again.
+    pub fn take_ended_tenants(&mut self) -> Vec<Tenant> {
+        self.tenants.take_ended()
+    }
+
     /// Whether the tenant is there.
     pub fn has_tenant(&self, tenant: &str) -> bool {
         self.tenants.get(&tenant.to_owned()).is_some()
@@ -232,7 +236,7 @@ impl Catalog {
         self.streams.items()
     }
 
-    /// Streams that were deleted, or live on under a later incarnation, since the last call.
+    /// Streams that were deleted since the last call.
     pub fn take_ended_streams(&mut self) -> Vec<Stream> {
         self.streams.take_ended()
     }
@@ -242,7 +246,7 @@ impl Catalog {
         self.caches.items()
     }
 
-    /// Caches that were deleted, or live on under a later incarnation, since the last call.
+    /// Caches that were deleted since the last call.
     pub fn take_ended_caches(&mut self) -> Vec<Cache> {
         self.caches.take_ended()
     }

@@ -27,6 +27,14 @@ impl Credential {
         }
     }
 
+    /// How the operator replaces the token.
+    pub fn remedy(&self) -> String {
+        match self {
+            Credential::Fixed(_) => "restart the broker with a new --node-token".to_owned(),
+            Credential::File(path) => format!("write a new one to {}", path.display()),
+        }
+    }
+
     /// Seconds since 1970 when the token ends, if it says so. For display only: nothing is verified.
     pub fn expires_at(&self) -> Option<u64> {
         #[derive(serde::Deserialize)]

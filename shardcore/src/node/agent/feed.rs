@@ -1,7 +1,8 @@
 //! One feed of the control plane: a snapshot, then changes. Scope: one per kind, inside `Catalog`.
 //! Owns: the items of the kind and the place in the feed.
 //! Invariants: nothing is removed because an answer was empty, late or an error: only a deletion in the feed, or a
-//! complete snapshot at a higher sequence than ever held, removes. An item never goes back to an older version.
+//! complete snapshot at a higher sequence than ever held, removes. Only such a snapshot takes a stream or cache back
+//! to an older incarnation, as after a restore; an assignment never goes back.
 //! Not here: when to ask (`catalog`), HTTP (`api`).
 
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ pub struct Feed<T: FeedItem> {
     since: Option<u64>,
     /// The highest sequence ever held: what a snapshot must exceed to remove.
     highest: u64,
-    /// Items whose end the feed told, by a deletion or a later life; not those that a snapshot left out.
+    /// Items whose exact version the feed reported as deleted; never those that were replaced or left out.
     ended: Vec<T>,
     /// A snapshot from below `highest` was merged: some items may be gone there.
     unconfirmed: bool,
@@ -113,7 +114,7 @@ impl<T: FeedItem> Feed<T> {
         self.items.values()
     }
 
-    /// The items whose end was told since the last call.
+    /// The items that were deleted since the last call.
     pub fn take_ended(&mut self) -> Vec<T> {
         std::mem::take(&mut self.ended)
     }
@@ -124,10 +125,12 @@ impl<T: FeedItem> Feed<T> {
         let mut changed = false;
         let complete = !self.synced || snapshot.next_seq > self.highest;
         if complete {
-            let named: std::collections::BTreeSet<T::Key> =
-                snapshot.items.iter().map(FeedItem::key).collect();
+            let named: BTreeMap<T::Key, u64> =
+                snapshot.items.iter().map(|item| (item.key(), item.version())).collect();
             let before = self.items.len();
-            self.items.retain(|key, _| named.contains(key));
+            self.items.retain(|key, held| {
+                named.get(key).is_some_and(|version| !T::EQUAL_REPLACES || *version == held.version())
+            });
             changed |= self.items.len() != before;
         }
         for item in snapshot.items {
@@ -183,7 +186,7 @@ impl<T: FeedItem> Feed<T> {
                     .is_some_and(|held| edit.version != 0 && held.version() > edit.version);
                 let gone = if newer_held { None } else { self.items.remove(&edit.key) };
                 let removed = gone.is_some();
-                self.ended.extend(gone);
+                self.ended.extend(gone.filter(|gone| gone.version() == edit.version));
                 removed
             }
         }
@@ -195,9 +198,7 @@ impl<T: FeedItem> Feed<T> {
             Some(held) if item.version() < held.version() => false,
             Some(held) if item.version() == held.version() && (!T::EQUAL_REPLACES || *held == item) => false,
             _ => {
-                let version = item.version();
-                let before = self.items.insert(key, item);
-                self.ended.extend(before.filter(|before| before.version() < version));
+                self.items.insert(key, item);
                 true
             }
         }

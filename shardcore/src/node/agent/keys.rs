@@ -31,6 +31,8 @@ struct Entry {
     keys: Option<TenantKeys>,
     in_flight: bool,
     waiting: bool,
+    /// The request in flight may return the keys of a deleted tenant.
+    outdated: bool,
     /// End of the last question, and whether it failed.
     asked_at: Option<Tick>,
     /// When the keys were fetched.
@@ -118,6 +120,10 @@ impl KeyCache {
         if std::mem::take(&mut entry.in_flight) {
             self.in_flight -= 1;
         }
+        if std::mem::take(&mut entry.outdated) {
+            entry.waiting = true;
+            return self.queue.push_back(Arc::clone(tenant));
+        }
         entry.asked_at = Some(now);
         if let Some(jwks) = jwks {
             entry.fetched_at = Some(now);
@@ -130,6 +136,18 @@ impl KeyCache {
         let before = self.tenants.len();
         self.tenants.retain(|tenant, entry| entry.in_flight || entry.waiting || known(tenant));
         self.changed |= self.tenants.len() != before;
+    }
+
+    /// Drops the keys of tenants that may have been recreated, and fetches them again.
+    pub fn invalidate(&mut self, selected: impl Fn(&str) -> bool) {
+        for (tenant, entry) in self.tenants.iter_mut().filter(|(tenant, _)| selected(tenant)) {
+            let in_flight = entry.in_flight;
+            if !in_flight && !entry.waiting {
+                self.queue.push_back(Arc::clone(tenant));
+            }
+            *entry = Entry { in_flight, outdated: in_flight, waiting: !in_flight, ..Entry::default() };
+            self.changed = true;
+        }
     }
 
     /// Whether a new snapshot is due since the last call.

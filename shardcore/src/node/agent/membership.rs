@@ -13,6 +13,8 @@ use super::backoff::Backoff;
 
 /// Bounds on the interval the control plane may ask for.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
+/// Bound on the lease the control plane may grant.
+const LEASE_MAX: Duration = Duration::from_secs(86_400);
 
 /// What to say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub enum Said {
     Heard(HeartbeatAnswer),
     /// The control plane does not take this heartbeat (unknown node, or a newer registration of the same name).
     Unknown,
+    /// The node token is missing, expired or not accepted.
+    Unauthorized,
     /// No answer, or another error.
     Failed,
 }
@@ -45,6 +49,7 @@ pub struct Membership {
     /// When the last heartbeat (or registration) that was answered had been sent.
     heard_at: Option<Tick>,
     lifecycle: Option<Lifecycle>,
+    lease_end: Tick,
 }
 
 impl Membership {
@@ -69,11 +74,11 @@ impl Membership {
     /// Takes the outcome of the last `Say`.
     pub fn answered(&mut self, said: Said, now: Tick) {
         self.in_flight = false;
-        let interval_ms = match said {
+        let (interval_ms, lease_ms) = match said {
             Said::Registered(answer) => {
                 self.incarnation = Some(answer.node.status.incarnation);
                 self.lifecycle = Some(answer.node.status.lifecycle);
-                answer.heartbeat_interval_ms
+                (answer.heartbeat_interval_ms, answer.expiry_timeout_ms)
             }
             Said::Heard(answer) => {
                 self.lifecycle = Some(answer.lifecycle);
@@ -82,10 +87,15 @@ impl Membership {
                     self.due = now;
                     return;
                 }
-                answer.heartbeat_interval_ms
+                (answer.heartbeat_interval_ms, answer.expiry_timeout_ms)
             }
             Said::Unknown => {
                 self.incarnation = None;
+                self.due = now + self.backoff.failed();
+                return;
+            }
+            Said::Unauthorized => {
+                self.lifecycle = None;
                 self.due = now + self.backoff.failed();
                 return;
             }
@@ -96,6 +106,7 @@ impl Membership {
         };
         self.backoff.succeeded();
         self.heard_at = Some(self.sent_at);
+        self.lease_end = self.sent_at + Duration::from_millis(lease_ms).min(LEASE_MAX);
         self.due = self.sent_at + Duration::from_millis(interval_ms).clamp(INTERVAL.0, INTERVAL.1);
     }
 
@@ -105,8 +116,10 @@ impl Membership {
     }
 
     /// Whether the control plane counts this node as serving.
-    pub fn is_live(&self) -> bool {
-        self.incarnation.is_some() && matches!(self.lifecycle, Some(Lifecycle::Live | Lifecycle::Draining))
+    pub fn is_live(&self, now: Tick) -> bool {
+        now < self.lease_end
+            && self.incarnation.is_some()
+            && matches!(self.lifecycle, Some(Lifecycle::Live | Lifecycle::Draining))
     }
 
     /// When the last answered heartbeat was sent.
@@ -166,7 +179,7 @@ mod tests {
         assert_eq!(member.next(seconds(0)), Some(Say::Register));
         assert_eq!(member.next(seconds(0)), None);
         member.answered(registered(3), seconds(2));
-        assert!(member.is_live());
+        assert!(member.is_live(seconds(5)));
         assert_eq!((member.next(seconds(4)), member.next_due()), (None, Some(seconds(5))));
         assert_eq!(member.next(seconds(5)), Some(Say::Heartbeat { incarnation: 3 }));
         member.answered(heard(Lifecycle::Live), seconds(6));
@@ -181,7 +194,7 @@ mod tests {
             member.answered(registered(1), seconds(0));
             member.next(seconds(5));
             member.answered(refusal, seconds(5));
-            assert!(!member.is_live());
+            assert!(!member.is_live(seconds(5)));
             assert_eq!(member.next(seconds(6)), Some(Say::Register));
         }
     }
@@ -199,6 +212,22 @@ mod tests {
             last = due.saturating_since(now);
             now = due;
         }
+    }
+
+    #[test]
+    fn membership_ends_with_the_lease_or_the_token() {
+        let mut member = Membership::default();
+        member.next(seconds(0));
+        member.answered(registered(1), seconds(0));
+        member.next(seconds(5));
+        member.answered(Said::Failed, seconds(5));
+        assert!(member.is_live(seconds(14)) && !member.is_live(seconds(15)));
+        member.next(seconds(6));
+        member.answered(Said::Unauthorized, seconds(6));
+        assert!(!member.is_live(seconds(6)));
+        member.next(seconds(7));
+        member.answered(heard(Lifecycle::Live), seconds(7));
+        assert!(member.is_live(seconds(21)));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::snapshot::{
 };
 
 /// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.
-const SHARDS_MAX: u32 = 65_536;
+pub const SHARDS_MAX: u32 = 65_536;
 
 /// A stream or cache of the catalog, as far as its route goes.
 struct Spec {

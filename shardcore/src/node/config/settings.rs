@@ -133,6 +133,10 @@ settings! {
 
     /// Name of this node: 1 to 253 of `a-z 0-9 - . _`. Required, and the same at every start.
     node_id: Option<String> = None, "FELIX_NODE_ID";
+    /// Id of a cluster that may take over this broker's logs after their catalog was lost.
+    adopt_cluster: Option<String> = None, "FELIX_ADOPT_CLUSTER";
+    /// Ids of volumes that are lost for good, separated by commas; their shards restart empty.
+    accept_lost_volume: Option<String> = None, "FELIX_ACCEPT_LOST_VOLUME";
     /// Address other nodes reach this one at (`ip:port`); by default the client address.
     node_advertise_addr: Option<String> = None, "FELIX_NODE_ADVERTISE_ADDR";
     /// Address clients are told (`host:port`); by default the bound one, seen from the control plane's side.

@@ -196,7 +196,7 @@ impl World {
     async fn until(&mut self, what: &str, wanted: impl Fn(&World) -> bool) {
         let run = async {
             loop {
-                self.agent.ask();
+                self.agent.ask(&self.logs);
                 self.agent.tell(&mut self.links, &mut self.logs);
                 self.links.flush();
                 while let Some(message) = self.core.try_recv() {
@@ -214,7 +214,7 @@ impl World {
                     return;
                 }
                 tokio::select! {
-                    done = self.agent.done() => self.agent.take(done),
+                    done = self.agent.done() => self.agent.take(done).unwrap(),
                     () = tokio::time::sleep(Duration::from_millis(10)) => {}
                 }
             }

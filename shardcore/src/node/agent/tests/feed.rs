@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
-use felix_wire::control::{AssignmentChange, AssignmentOp, CatalogOp, TenantChange};
+use felix_wire::control::{AssignmentChange, AssignmentOp, CatalogOp, StreamChange, TenantChange};
 
 use super::*;
-use crate::node::agent::feed::Feed;
+use crate::node::agent::feed::{Feed, FeedItem};
 
 fn created(seq: u64, id: &str) -> TenantChange {
     TenantChange { seq, op: CatalogOp::Created, tenant_id: id.to_owned(), tenant: Some(tenant(id)) }
@@ -189,5 +189,22 @@ fn whatever_the_network_does_the_feed_ends_equal_to_the_control_plane_and_remove
         }
         let wanted: Vec<String> = model.tenants.keys().cloned().collect();
         assert_eq!(names(&feed), wanted, "seed {seed}");
+    }
+}
+
+#[test]
+fn only_the_deletion_of_its_own_incarnation_ends_a_stream() {
+    let mut feed = Feed::default();
+    for (seq, incarnation) in [(1, 5), (2, 9), (3, 5)] {
+        feed.take_snapshot(snapshot(vec![stream("s", 1, incarnation)], seq));
+        assert_eq!(feed.items().next().unwrap().incarnation, incarnation);
+    }
+    for (seq, incarnation, ended) in [(4, 6, 0), (6, 5, 1)] {
+        let held = stream("s", 1, 5);
+        let deletion =
+            StreamChange { seq, op: CatalogOp::Deleted, key: held.key(), stream: None, incarnation };
+        feed.take_snapshot(snapshot(vec![held], seq));
+        feed.take_changes(seq, changes(vec![deletion], seq + 1));
+        assert_eq!(feed.take_ended().len(), ended);
     }
 }

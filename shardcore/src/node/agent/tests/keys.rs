@@ -162,3 +162,17 @@ fn questions_are_bounded_and_every_request_is_answered_in_the_end() {
         assert!(waiting.is_empty(), "seed {seed}: {waiting:?} never answered");
     }
 }
+
+#[test]
+fn keys_requested_before_a_tenant_was_recreated_are_not_used() {
+    let tenant: Arc<str> = "t".into();
+    let mut cache = KeyCache::default();
+    cache.request(&tenant, "old", true, at(0));
+    cache.next_fetch(at(0)).unwrap();
+    cache.invalidate(|_| true);
+    cache.fetched(&tenant, Some(&jwks(&["old"])), at(1));
+    assert_eq!(kids(&mut cache, "t"), None);
+    cache.next_fetch(at(1)).unwrap();
+    cache.fetched(&tenant, Some(&jwks(&["new"])), at(2));
+    assert_eq!(kids(&mut cache, "t").unwrap(), ["new"]);
+}

@@ -1,0 +1,188 @@
+//! Finds the logs that the catalog does not list, and decides when to report them. Sans-io. Scope: per process.
+//! Invariants: a log gets a name only if the name hashes to its key; it is released for deletion only when the control
+//! plane returns its id and it is still an orphan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use felix_logstore::id::ShardKey;
+use felix_runtime::Tick;
+use felix_wire::control::{
+    Cache, Consistency, Definition, Delivery, KeyRouting, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport,
+    ResourceKind, Retention, Stream, StreamKind,
+};
+use felix_wire::id::{Incarnation, ShardIndex};
+
+use super::routes::SHARDS_MAX;
+use super::stream_name;
+use crate::node::log_names::{LogNames, LogOf};
+use crate::snapshot::{LogRole, Resource, Routes, log_key};
+
+/// Retention limits that no log reaches.
+const KEEP_SECONDS: u64 = 100 * 365 * 86_400;
+const KEEP_BYTES: u64 = 1 << 50;
+
+struct Entry {
+    orphan: Orphan,
+    keys: Vec<ShardKey>,
+}
+
+/// The orphans of this broker.
+#[derive(Default)]
+pub struct Orphans {
+    interval: Duration,
+    /// Every orphaned log; `None` before the first routes.
+    keys: Option<BTreeSet<ShardKey>>,
+    entries: BTreeMap<String, Entry>,
+    due: Option<Tick>,
+    in_flight: bool,
+    /// The operator has been warned about the current orphans.
+    warned: bool,
+}
+
+impl Orphans {
+    /// A report is repeated every `interval` while it is not empty.
+    pub fn new(interval: Duration) -> Orphans {
+        Orphans { interval, ..Orphans::default() }
+    }
+
+    /// Compares the `held` logs with new routes.
+    pub fn update<'a>(
+        &mut self,
+        mut held: BTreeSet<ShardKey>,
+        routes: &Routes,
+        definitions: impl Iterator<Item = &'a Definition>,
+        names: &LogNames,
+    ) {
+        for route in routes.iter().filter(|route| route.is_durable()) {
+            for key in (0..route.shards()).flat_map(|shard| route.log_keys(ShardIndex(shard))) {
+                held.remove(&key);
+            }
+        }
+        if self.keys.as_ref() == Some(&held) {
+            return;
+        }
+        self.keys = Some(held.clone());
+        self.entries.clear();
+        self.due = Some(Tick::ZERO);
+        self.warned = false;
+        let incarnations: BTreeSet<u64> = held.iter().map(|key| key.incarnation.0).collect();
+        for definition in definitions.filter(|entry| incarnations.contains(&entry.incarnation())) {
+            self.claim(definition, false, &mut held);
+        }
+        let rest: Vec<ShardKey> = held.iter().copied().collect();
+        let named = names.of_logs(&rest);
+        for key in rest {
+            if let Some(of) = named.get(&key.name).filter(|_| held.contains(&key)) {
+                self.claim(&with_default_settings(of, names, key.incarnation.0), true, &mut held);
+            }
+        }
+        for key in held {
+            let incarnation = key.incarnation.0;
+            let orphan =
+                Orphan { incarnation, definition: None, default_settings: false, shards: Vec::new() };
+            self.entries.entry(orphan.id()).or_insert(Entry { orphan, keys: Vec::new() }).keys.push(key);
+        }
+    }
+
+    /// Moves the logs of `definition` from `held` into an entry.
+    fn claim(&mut self, definition: &Definition, default_settings: bool, held: &mut BTreeSet<ShardKey>) {
+        let (name, incarnation) = (stream_name(definition.path()), definition.incarnation());
+        let roles = LogRole::of(match definition.kind() {
+            ResourceKind::Stream => Resource::Stream,
+            ResourceKind::Cache => Resource::Cache,
+        });
+        let (mut keys, mut shards) = (Vec::new(), Vec::new());
+        for shard in 0..definition.shards().min(SHARDS_MAX) {
+            let mut complete = true;
+            for role in roles {
+                let key = held.take(&log_key(*role, &name, Incarnation(incarnation), ShardIndex(shard)));
+                complete &= key.is_some() || !role.is_vital();
+                keys.extend(key);
+            }
+            shards.extend(complete.then_some(shard));
+        }
+        if !keys.is_empty() {
+            let orphan =
+                Orphan { incarnation, definition: Some(definition.clone()), default_settings, shards };
+            self.entries.insert(orphan.id(), Entry { orphan, keys });
+        }
+    }
+
+    /// Whether the log is an orphan.
+    pub fn contains(&self, key: &ShardKey) -> bool {
+        self.keys.as_ref().is_some_and(|keys| keys.contains(key))
+    }
+
+    /// The report that is due, if any. It is in flight until `answered`.
+    pub fn next(&mut self, now: Tick) -> Option<OrphanReport> {
+        self.next_due().filter(|due| *due <= now)?;
+        (self.in_flight, self.due) = (true, None);
+        let items = self.entries.values().take(ORPHANS_MAX).map(|entry| entry.orphan.clone());
+        Some(OrphanReport { items: items.collect() })
+    }
+
+    /// When `next` returns a report.
+    pub fn next_due(&self) -> Option<Tick> {
+        self.due.filter(|_| !self.in_flight)
+    }
+
+    /// Takes the response to a report, `None` if it failed. Returns the logs to delete.
+    pub fn answered(&mut self, orders: Option<OrphanOrders>, now: Tick) -> Vec<ShardKey> {
+        self.in_flight = false;
+        let mut doomed = Vec::new();
+        for id in orders.iter().flat_map(|orders| &orders.delete) {
+            if let Some(entry) = self.entries.remove(id) {
+                tracing::info!("{id} was deleted; removing its logs");
+                doomed.extend(entry.keys);
+            }
+        }
+        if orders.is_none() || !self.entries.is_empty() {
+            self.due.get_or_insert(now + self.interval);
+        }
+        if let Some(first) = self.entries.keys().next()
+            && !std::mem::replace(&mut self.warned, true)
+        {
+            tracing::warn!(
+                count = self.entries.len(),
+                first,
+                "keeping logs of streams or caches that are not in the catalog; list them with \
+                 `felix cluster orphans`, serve them again with `felix cluster adopt`"
+            );
+        }
+        doomed
+    }
+}
+
+/// Older releases recorded only names and shard counts.
+fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Definition {
+    let (tenant_id, namespace) = (of.name.tenant.to_string(), of.name.namespace.to_string());
+    match of.role {
+        LogRole::Records | LogRole::Groups => Definition::Stream(Stream {
+            tenant_id,
+            namespace,
+            stream: of.name.stream.to_string(),
+            kind: StreamKind::Stream,
+            shards: names.shards(&of.name, Resource::Stream),
+            replication_factor: 1,
+            // The broker's default retention might delete records that the lost setting kept.
+            retention: Retention { max_age_seconds: Some(KEEP_SECONDS), max_size_bytes: Some(KEEP_BYTES) },
+            consistency: Consistency::Leader,
+            delivery: Delivery::AtLeastOnce,
+            durable: true,
+            region: None,
+            routing: Some(KeyRouting::JumpHash),
+            incarnation,
+        }),
+        LogRole::Cache | LogRole::Counters => Definition::Cache(Cache {
+            tenant_id,
+            namespace,
+            cache: of.name.stream.to_string(),
+            display_name: String::new(),
+            shards: names.shards(&of.name, Resource::Cache),
+            replication_factor: 1,
+            consistency: Consistency::Leader,
+            incarnation,
+        }),
+    }
+}

@@ -1,0 +1,244 @@
+//! The identity of the storage directories. Scope: per process, on the admin thread.
+//! Owns: each volume's label (its id and cluster), and the list of volumes in `data_dir`.
+//! Invariants: a volume keeps its id wherever it is mounted; a missing or empty volume is never taken for a new one; a
+//! full drive does not prevent a start.
+//! Not here: the control plane's checks, which also cover a lost `data_dir`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use felix_logstore::names::{LABEL, SHARDS};
+use felix_wire::control::{NodeIdentity, NodeVolume, UNKNOWN_VOLUME};
+use felix_wire::input::read_text;
+use serde::{Deserialize, Serialize};
+
+use super::config::Settings;
+use super::ready_file::write_private;
+use super::storage::LogBook;
+
+/// In `data_dir`: the storage directories, one per line. Older releases read it too.
+const PATHS_FILE: &str = "storage-folders";
+/// In `data_dir`: the volume id for each of those lines.
+const IDS_FILE: &str = "storage-ids.json";
+/// Incarnations sent with a registration.
+const INCARNATIONS_MAX: usize = 4_096;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Label {
+    id: String,
+    cluster_id: Option<String>,
+    /// The volume was in use before it got this label.
+    inherited: bool,
+}
+
+/// The broker's volumes, and the operator's orders about them.
+#[derive(Debug, Default)]
+pub struct Volumes {
+    /// A volume is absent while it has no space for its first label.
+    labels: BTreeMap<PathBuf, Label>,
+    roots: Vec<PathBuf>,
+    data_dir: Option<PathBuf>,
+    adopt_cluster: Option<String>,
+    lost: Vec<String>,
+}
+
+impl Volumes {
+    /// Reads the labels of `roots` and labels new volumes. Call it before recovery.
+    ///
+    /// # Errors
+    /// A volume of the last run is missing, or a label cannot be read or written.
+    pub fn open(settings: &Settings, roots: &[PathBuf]) -> Result<Volumes, String> {
+        let canonical = |dir: &String| std::fs::canonicalize(dir).unwrap_or_else(|_| dir.into());
+        let lost = settings.accept_lost_volume.iter().flat_map(|ids| ids.split(','));
+        let mut volumes = Volumes {
+            labels: BTreeMap::new(),
+            roots: roots.to_vec(),
+            data_dir: settings.data_dir.as_ref().map(canonical),
+            adopt_cluster: settings.adopt_cluster.as_ref().map(|id| id.trim().to_owned()),
+            lost: lost.map(|id| id.trim().to_owned()).collect(),
+        };
+        for root in roots {
+            volumes.labels.extend(read_label(root)?.map(|label| (root.clone(), label)));
+        }
+        volumes.check_none_missing()?;
+        for root in roots {
+            if volumes.labels.contains_key(root) {
+                continue;
+            }
+            let id = format!("vol-{:016x}", rand::random::<u64>());
+            let label = Label { id, cluster_id: None, inherited: root.join(SHARDS).is_dir() };
+            if save_json(&root.join(LABEL), &label)? {
+                volumes.labels.insert(root.clone(), label);
+            }
+        }
+        Ok(volumes)
+    }
+
+    /// What the broker presents when it registers. Without logs it may join any cluster.
+    pub fn identity(&self, process: u64, logs: &LogBook) -> NodeIdentity {
+        let incarnations: BTreeSet<u64> = logs.keys().map(|key| key.incarnation.0).collect();
+        let clusters = self.labels.values().filter_map(|label| label.cluster_id.clone());
+        let volume = |(root, label): (&PathBuf, &Label)| NodeVolume {
+            id: label.id.clone(),
+            path: root.display().to_string(),
+            inherited: label.inherited,
+        };
+        NodeIdentity {
+            process,
+            volumes: self.labels.iter().map(volume).collect(),
+            clusters: if incarnations.is_empty() { Vec::new() } else { clusters.collect() },
+            incarnations: incarnations.into_iter().rev().take(INCARNATIONS_MAX).collect(),
+            adopt_cluster: self.adopt_cluster.clone(),
+            lost_volumes: self.lost.clone(),
+        }
+    }
+
+    /// Records that the control plane accepted these volumes. An older control plane has no `cluster` id.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn join(&mut self, cluster: Option<&str>) -> Result<(), String> {
+        if let Some(cluster) = cluster {
+            for (root, label) in &mut self.labels {
+                label.cluster_id = Some(cluster.to_owned());
+                save_json(&root.join(LABEL), label)?;
+            }
+        }
+        let Some(data_dir) = &self.data_dir else { return Ok(()) };
+        // Relative paths let `data_dir` move as a whole.
+        let line = |root: &Path| root.strip_prefix(data_dir).unwrap_or(root).display().to_string();
+        let ids: BTreeMap<_, _> = self.labels.iter().map(|(root, label)| (line(root), &label.id)).collect();
+        save_json(&data_dir.join(IDS_FILE), &ids)?;
+        let lines: String = self.roots.iter().map(|root| line(root) + "\n").collect();
+        save(&data_dir.join(PATHS_FILE), &lines).map(drop)
+    }
+
+    fn check_none_missing(&self) -> Result<(), String> {
+        let Some(data_dir) = &self.data_dir else { return Ok(()) };
+        let lines = read(&data_dir.join(PATHS_FILE))?.unwrap_or_default();
+        let ids = read(&data_dir.join(IDS_FILE))?.unwrap_or_default();
+        let ids: BTreeMap<String, String> = serde_json::from_str(&ids).unwrap_or_default();
+        let (mut problems, mut lost) = (Vec::new(), self.lost.clone());
+        for line in lines.lines().filter(|line| !line.is_empty()) {
+            let id = ids.get(line).map_or(UNKNOWN_VOLUME, String::as_str);
+            let found = self.labels.iter().find(|(_, label)| label.id == id);
+            let root = found.map_or_else(|| data_dir.join(line), |(root, _)| root.clone());
+            let problem = if !self.roots.contains(&root) {
+                "has logs and is not in storage_dir any more."
+            } else if !root.join(SHARDS).is_dir() {
+                "had logs and is empty now: is its drive mounted?"
+            } else {
+                continue;
+            };
+            if !self.lost.iter().any(|accepted| accepted == id) {
+                problems.push(format!("{} {problem}", root.display()));
+                lost.push(id.to_owned());
+            }
+        }
+        if problems.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "{} If the data is lost, start with `--accept-lost-volume {}`: its shards then restart empty",
+            problems.join(" "),
+            lost.join(",")
+        ))
+    }
+}
+
+fn read_label(root: &Path) -> Result<Option<Label>, String> {
+    let path = root.join(LABEL);
+    let Some(text) = read(&path)? else { return Ok(None) };
+    serde_json::from_str(&text).map(Some).map_err(|error| {
+        format!(
+            "{} is damaged ({error}). Restore it, or remove it and start with the --accept-lost-volume \
+             that the broker then asks for; the logs that are present are kept",
+            path.display()
+        )
+    })
+}
+
+fn read(path: &Path) -> Result<Option<String>, String> {
+    match read_text(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+    }
+}
+
+fn save_json(path: &Path, value: &impl Serialize) -> Result<bool, String> {
+    save(path, &(serde_json::to_string(value).map_err(|error| error.to_string())? + "\n"))
+}
+
+/// Writes `text` unless it is there already. Returns false if the drive is full.
+fn save(path: &Path, text: &str) -> Result<bool, String> {
+    if read_text(path).is_ok_and(|there| there == text) {
+        return Ok(true);
+    }
+    let is_full =
+        |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    match write_private(path, text.as_bytes()) {
+        Ok(()) => Ok(true),
+        Err(error) if is_full(&error) => {
+            tracing::warn!(%error, "cannot write {}; retrying at the next start", path.display());
+            Ok(false)
+        }
+        Err(error) => Err(format!("cannot write {}: {error}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn start(data: &Path, root: &str, lost: Option<&str>) -> Result<String, String> {
+        let settings = Settings {
+            data_dir: Some(data.display().to_string()),
+            accept_lost_volume: lost.map(str::to_owned),
+            ..Settings::default()
+        };
+        let root = data.join(root);
+        fs::create_dir_all(&root).unwrap();
+        let mut volumes = Volumes::open(&settings, std::slice::from_ref(&root))?;
+        fs::create_dir_all(root.join(SHARDS)).unwrap();
+        volumes.join(Some("c1"))?;
+        Ok(volumes.labels[&root].id.clone())
+    }
+
+    #[test]
+    fn a_folder_that_had_logs_is_not_taken_for_a_new_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (first, data) = (dir.path().join("first"), dir.path().join("data"));
+        let id = start(&first, "log", None).unwrap();
+        fs::rename(&first, &data).unwrap();
+        assert_eq!(start(&data, "log", None).unwrap(), id, "data_dir may move");
+        fs::rename(data.join("log"), data.join("moved")).unwrap();
+        assert_eq!(start(&data, "moved", None).unwrap(), id, "so may a volume");
+        let error = start(&data, "other", None).unwrap_err();
+        assert!(error.contains("not in storage_dir any more"), "{error}");
+        fs::remove_dir_all(data.join("moved")).unwrap();
+        let error = start(&data, "moved", None).unwrap_err();
+        assert!(error.contains("is its drive mounted?") && error.contains(&id), "{error}");
+        assert_ne!(start(&data, "moved", Some(&id)).unwrap(), id);
+        fs::remove_dir_all(data.join("moved")).unwrap();
+        assert!(start(&data, "moved", Some(&id)).is_err(), "a leftover setting accepts no further loss");
+    }
+
+    #[test]
+    fn the_file_formats_are_stable() {
+        const GOLDEN: &str = "{\"id\":\"vol-1\",\"cluster_id\":\"c1\",\"inherited\":true}\n";
+        let data = tempfile::tempdir().unwrap();
+        let text = |name: &str| fs::read_to_string(data.path().join(name)).unwrap();
+        fs::create_dir(data.path().join("log")).unwrap();
+        fs::write(data.path().join("log/volume.json"), GOLDEN.replace("\"c1\"", "null")).unwrap();
+        start(data.path(), "log", None).unwrap();
+        assert_eq!(text("log/volume.json"), GOLDEN);
+        assert_eq!(text("storage-ids.json"), "{\"log\":\"vol-1\"}\n");
+        assert_eq!(text("storage-folders"), "log\n");
+        fs::write(data.path().join("log/volume.json"), &GOLDEN[..9]).unwrap();
+        assert!(start(data.path(), "log", None).unwrap_err().contains("is damaged"));
+    }
+}
