@@ -1,5 +1,7 @@
 //! `felix dev` with the real servers: start, service, failures, end. The server programs are beside `felix`.
 
+mod identity;
+
 use crate::cli;
 
 use std::collections::BTreeMap;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::certificates::Certificates;
 use super::folder::Folder;
-use super::plan::Plan;
+use super::plan::{ADOPT_SETTING, Plan};
 use super::restarts::Restarts;
 use super::seed::Seed;
 use super::server::{Launch, Server, check_broker_settings, find_program};
@@ -25,6 +25,7 @@ use super::{FIRST_STREAMS, NAMESPACE, NODE_ID, STREAM, TENANT, seed};
 use crate::cli::api::Api;
 use crate::cli::dev_file::{DevFile, Pids, pass_on};
 use crate::cli::failure::{Failure, Outcome};
+use crate::cli::nouns::cluster::orphans;
 use crate::cli::output::remark;
 use crate::cli::private_file;
 use crate::cli::settings::Secret;
@@ -179,15 +180,34 @@ impl Cluster {
         let bootstrap = self.bootstrap()?;
         Self::blocking(move || seed::tenant(&bootstrap)).await?;
         self.renew_tokens().await?;
-        let api = self.api()?;
-        let first = self.first_streams();
-        Self::blocking(move || seed::catalog(&api, first)).await?;
-        self.start_broker().await?;
+        if self.folder.data_folder("broker").exists() {
+            // If the catalog was lost, new streams must not take the names of those that the broker still has.
+            self.start_broker().await?;
+            self.fill_catalog().await?;
+        } else {
+            self.fill_catalog().await?;
+            self.start_broker().await?;
+        }
+        self.served().await?;
         // The context first: whoever waits for the ready file may use either.
         if let Some(path) = &self.context {
             write(&self.dev_file()?, path)?;
         }
         self.tell()
+    }
+
+    /// Adopts the broker's logs if asked to, and creates the first streams that are still missing.
+    async fn fill_catalog(&self) -> Outcome {
+        let (api, first) = (self.api()?, self.first_streams());
+        let adopt = self.plan.broker_settings.contains_key(ADOPT_SETTING);
+        Self::blocking(move || {
+            // The commands that resolve a failed adoption need a running cluster.
+            if adopt && let Err(failure) = orphans::adopt(&api, Vec::new(), false) {
+                remark(&failure.to_string());
+            }
+            seed::catalog(&api, first)
+        })
+        .await
     }
 
     /// Keeps everything running. Can be cancelled.
@@ -261,6 +281,7 @@ impl Cluster {
         tokio::time::sleep(pause).await;
         let again = async {
             self.start_broker().await?;
+            self.served().await?;
             self.tell()
         };
         report(again.await);
@@ -297,7 +318,7 @@ impl Cluster {
         self.ports.broker = port_of(&ready.broker_addr)?;
         self.ports.broker_metrics = port_of(&ready.metrics_url)?;
         self.broker_ready = Some(ready);
-        self.served().await
+        Ok(())
     }
 
     /// Those that a broker without logs can have, or all.

@@ -39,6 +39,7 @@ const DEV_SETTINGS: [(&str, &str); 8] = [
     ("log_memory", "32MiB"),
     ("disk_low", "256MiB"),
 ];
+pub const ADOPT_SETTING: &str = "adopt_cluster";
 const DRAIN_SETTING: &str = "shutdown_drain_timeout_ms";
 const PREDRAIN_SETTING: &str = "shutdown_predrain_ms";
 
@@ -69,6 +70,12 @@ pub struct DevArgs {
     /// The broker has no logs: streams and caches are in memory, and durable ones are refused
     #[arg(long, conflicts_with = "demo")]
     memory: bool,
+    /// After the catalog was lost: rebuild it from the broker's logs. The failed start prints the id
+    #[arg(long, value_name = "ID")]
+    adopt_cluster: Option<String>,
+    /// After the broker's logs were lost: restart their shards empty. The failed start prints the id
+    #[arg(long, value_name = "ID")]
+    accept_lost_volume: Option<String>,
     /// Setting of the broker, such as max_frame_bytes=1MiB; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = setting)]
     set: Vec<(String, String)>,
@@ -121,6 +128,8 @@ impl Plan {
         let mut broker_settings: BTreeMap<String, String> =
             DEV_SETTINGS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         broker_settings.extend(args.set);
+        broker_settings.extend(args.adopt_cluster.map(|id| (ADOPT_SETTING.to_owned(), id)));
+        broker_settings.extend(args.accept_lost_volume.map(|id| ("accept_lost_volume".to_owned(), id)));
         let millis = |key: &str| match broker_settings
             .get(key)
             .map(|value| TimeUnit::Milliseconds.count(value).map(Duration::from_millis))

@@ -1,5 +1,7 @@
 //! `felix cluster`: operations on the cluster as a whole.
 
+pub mod orphans;
+
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -17,12 +19,38 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// List logs that brokers keep although their stream or cache is not in the catalog
+    Orphans(#[command(flatten)] OutputArgs),
+    /// Put orphaned logs back into the catalog, after it was lost or restored from a backup
+    Adopt {
+        /// Ids from `felix cluster orphans` [default: all]
+        ids: Vec<String>,
+        /// Adopt even if some shards are on no running broker; those restart empty
+        #[arg(long, requires = "ids")]
+        accept_loss: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Delete orphaned logs for good
+    Discard {
+        /// Ids from `felix cluster orphans`
+        #[arg(required = true)]
+        ids: Vec<String>,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
 }
 
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
-            Verb::Backup { output, .. } => *output,
+            Verb::Backup { output, .. }
+            | Verb::Orphans(output)
+            | Verb::Adopt { output, .. }
+            | Verb::Discard { output, .. } => *output,
         }
     }
 
@@ -32,6 +60,13 @@ impl Verb {
         let api = Api::of(&context.settings)?;
         match self {
             Verb::Backup { file, .. } => backup(context, &api, &file),
+            Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),
+            Verb::Adopt { ids, accept_loss, .. } => {
+                orphans::show(context.format, &orphans::adopt(&api, ids, accept_loss)?)
+            }
+            Verb::Discard { ids, yes, .. } => {
+                orphans::show(context.format, &orphans::discard(&api, ids, yes)?)
+            }
         }
     }
 }

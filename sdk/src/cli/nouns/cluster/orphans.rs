@@ -1,0 +1,72 @@
+//! `felix cluster orphans`, `adopt` and `discard`: logs whose stream or cache is not in the catalog.
+
+use std::cmp::Reverse;
+
+use felix_wire::control::{OrphanRequest, OrphanView, Page};
+use felix_wire::input::escape;
+
+use crate::cli::api::Api;
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::output::{Format, confirm, remark};
+
+pub(super) fn list(api: &Api) -> Outcome<Vec<OrphanView>> {
+    let too_old =
+        Failure::new(Kind::NotFound, "this control plane does not track orphans; upgrade felix-ctrl");
+    api.list(&["v1", "cluster", "orphans"], "").map_err(|failure| failure.if_not_found(too_old))
+}
+
+pub(super) fn show(format: Format, orphans: &[OrphanView]) -> Outcome {
+    format.rows(orphans, &["ID", "NODE", "SHARDS"], |OrphanView { id, node_id, orphan }| {
+        let shards =
+            orphan.definition.as_ref().map(|all| format!("{}/{}", orphan.shards.len(), all.shards()));
+        vec![id.clone(), node_id.clone(), shards.unwrap_or_else(|| "-".to_owned())]
+    })
+}
+
+/// Adopts `ids`, or every orphan if there are none. A conflict does not stop the remaining ones.
+///
+/// # Errors
+/// `Conflict` with the reason for each orphan that is left, or the control plane's error.
+pub fn adopt(api: &Api, mut ids: Vec<String>, accept_loss: bool) -> Outcome<Vec<OrphanView>> {
+    if ids.is_empty() {
+        let mut all = list(api)?;
+        // Of several incarnations, the newest gets the name.
+        all.sort_by_key(|view| Reverse(view.orphan.incarnation));
+        ids.extend(all.into_iter().map(|view| view.id));
+        ids.dedup();
+    }
+    if ids.is_empty() {
+        remark("no running broker reports orphaned logs");
+    }
+    let (mut adopted, mut conflicts) = (Vec::new(), Vec::new());
+    for id in ids {
+        match resolve(api, "adopt", &id, accept_loss) {
+            Ok(holders) => {
+                let note = match holders.iter().all(|view| view.orphan.default_settings) {
+                    true => " with default settings and unlimited retention; its own were not recorded",
+                    false => "",
+                };
+                remark(&format!("adopted {}{note}", escape(&id)));
+                adopted.extend(holders);
+            }
+            Err(failure) if failure.kind == Kind::Conflict => conflicts.push(failure.message),
+            Err(failure) => return Err(failure),
+        }
+    }
+    if conflicts.is_empty() { Ok(adopted) } else { Err(Failure::new(Kind::Conflict, conflicts.join("\n"))) }
+}
+
+pub(super) fn discard(api: &Api, ids: Vec<String>, yes: bool) -> Outcome<Vec<OrphanView>> {
+    confirm(&format!("delete all data of {}", ids.join(", ")), yes)?;
+    let mut discarded = Vec::new();
+    for id in ids {
+        discarded.extend(resolve(api, "discard", &id, false)?);
+        remark(&format!("discarded {}", escape(&id)));
+    }
+    Ok(discarded)
+}
+
+fn resolve(api: &Api, verb: &str, id: &str, accept_loss: bool) -> Outcome<Vec<OrphanView>> {
+    let request = OrphanRequest { id: id.to_owned(), accept_loss };
+    Ok(api.post::<Page<OrphanView>>(&["v1", "cluster", "orphans", verb], &request)?.document.items)
+}
