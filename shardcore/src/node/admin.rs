@@ -125,7 +125,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             if ready_file_due.is_some_and(|due| now >= due) && self.shutdown.step() == Step::Run {
                 match (self.when_ready)() {
                     Err(error) if error.is_no_space() => {
-                        tracing::warn!(%error, "it is written when there is space");
+                        tracing::warn!(%error, "the ready file will be written once there is space");
                         ready_file_due = Some(now + READY_FILE_RETRY);
                     }
                     written => (ready_file, ready_file_due) = (written?, None),
@@ -203,7 +203,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::CoresGone => self.shutdown.cores_ended(),
             Event::CertificateTouched => self.reload(),
             Event::Signal(name) => {
-                tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "asked to end");
+                tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "shutting down");
                 self.shutdown.signal(now);
             }
             Event::Time => {}
@@ -220,7 +220,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 self.status.certificate_reloads.fetch_add(1, Relaxed);
                 self.links.tls(&tls);
             }
-            Err(error) => tracing::warn!(%error, "the changed certificate cannot be used; the old one stays"),
+            Err(error) => tracing::warn!(%error, "cannot use the new certificate; keeping the old one"),
         }
     }
 

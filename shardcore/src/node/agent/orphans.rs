@@ -18,10 +18,6 @@ use super::stream_name;
 use crate::node::log_names::{LogNames, LogOf};
 use crate::snapshot::{LogRole, Resource, Routes, log_key};
 
-/// Retention limits that no log reaches.
-const KEEP_SECONDS: u64 = 100 * 365 * 86_400;
-const KEEP_BYTES: u64 = 1 << 50;
-
 struct Entry {
     orphan: Orphan,
     keys: Vec<ShardKey>,
@@ -166,7 +162,10 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             shards: names.shards(&of.name, Resource::Stream),
             replication_factor: 1,
             // The broker's default retention might delete records that the lost setting kept.
-            retention: Retention { max_age_seconds: Some(KEEP_SECONDS), max_size_bytes: Some(KEEP_BYTES) },
+            retention: Retention {
+                max_age_seconds: Some(Retention::UNLIMITED),
+                max_size_bytes: Some(Retention::UNLIMITED),
+            },
             consistency: Consistency::Leader,
             delivery: Delivery::AtLeastOnce,
             durable: true,
