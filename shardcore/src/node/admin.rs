@@ -220,7 +220,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 self.status.certificate_reloads.fetch_add(1, Relaxed);
                 self.links.tls(&tls);
             }
-            Err(error) => tracing::warn!(%error, "cannot use the new certificate; keeping the old one"),
+            Err(error) => tracing::warn!(%error, "cannot use the new certificate; the old one stays"),
         }
     }
 

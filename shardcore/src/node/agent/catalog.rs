@@ -122,8 +122,7 @@ impl Catalog {
             assignments: Feed::default(),
             addresses: BTreeMap::new(),
             paces: [Pace::default(); KINDS.len()],
-            // Even an empty catalog has to reach the cores.
-            changed: true,
+            changed: false,
             streams_may_be_older: false,
             caches_may_be_older: false,
         }
@@ -154,6 +153,7 @@ impl Catalog {
 
     /// Takes the answer to a question of `next_fetch`.
     pub fn answered(&mut self, answer: Answer, now: Tick) {
+        let was_synced = self.is_synced();
         let (kind, taken) = match answer {
             Answer::Tenants(answer) => (Kind::Tenants, take(&mut self.tenants, answer)),
             Answer::Namespaces(answer) => (Kind::Namespaces, take(&mut self.namespaces, answer)),
@@ -186,7 +186,8 @@ impl Catalog {
                 return;
             }
         };
-        self.changed |= taken.changed;
+        // Even an empty catalog has to reach the cores.
+        self.changed |= taken.changed || self.is_synced() != was_synced;
         drop((self.namespaces.take_ended(), self.assignments.take_ended()));
         let gap = match kind {
             _ if taken.more => Duration::ZERO,
