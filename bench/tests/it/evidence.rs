@@ -1,4 +1,4 @@
-//! The pages that claim something name the test that shows it; here each name is looked for.
+//! Checks that every test named in `docs/evidence.md` exists.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -41,11 +41,8 @@ fn every_test_named_as_evidence_exists() {
     let root = root();
     let mut known = BTreeSet::new();
     functions(&root, &mut known);
-    for page in ["docs/guarantees.md", "docs/projections.md", "docs/status.md"] {
-        let text = std::fs::read_to_string(root.join(page)).expect("the page");
-        let named = claims(&text);
-        assert!(named.len() > 10, "{page} names no tests");
-        let missing: Vec<_> = named.iter().filter(|name| !known.contains(*name)).collect();
-        assert!(missing.is_empty(), "{page} names tests that are not there: {missing:?}");
-    }
+    let named = claims(&std::fs::read_to_string(root.join("docs/evidence.md")).expect("the page"));
+    assert!(named.len() > 40, "the evidence table was not parsed");
+    let missing: Vec<_> = named.iter().filter(|name| !known.contains(*name)).collect();
+    assert!(missing.is_empty(), "docs/evidence.md names tests that do not exist: {missing:?}");
 }
