@@ -12,6 +12,7 @@ mod carry;
 mod descriptors;
 mod error;
 mod files;
+mod map;
 mod op;
 mod path;
 pub(crate) mod ring;

@@ -28,6 +28,7 @@ pub(super) enum Answer {
         len: u64,
     },
     Listed(Vec<Entry>),
+    Mapped(bytes::Bytes),
     Space(Space),
 }
 
@@ -105,6 +106,14 @@ pub(super) fn by_name(root: &Path, op: Op) -> Option<Job> {
         Op::List { dir } => {
             let dir = below(&dir);
             Box::new(move || list(&dir).map(Answer::Listed).map_err(|error| DiskError::from_io(&error)))
+        }
+        Op::Map { path, bytes_max } => {
+            let path = below(&path);
+            Box::new(move || {
+                super::map::map(&path, bytes_max)
+                    .map(Answer::Mapped)
+                    .map_err(|error| DiskError::from_io(&error))
+            })
         }
         Op::Space { .. } => {
             let root = root.to_owned();

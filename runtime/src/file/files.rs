@@ -354,6 +354,7 @@ impl Files {
         self.finished_on(file);
         let result = answer.map(|answer| match answer {
             Answer::Done => Outcome::Done,
+            Answer::Mapped(bytes) => Outcome::Mapped(bytes),
             Answer::Listed(entries) => Outcome::Listed(entries),
             Answer::Space(space) => Outcome::Space(space),
             Answer::Opened { file, flags, len } => {
@@ -411,6 +412,7 @@ impl Disk for Files {
             | Op::RemoveDir { path }
             | Op::Unlink { path }
             | Op::SyncDir { dir: path }
+            | Op::Map { path, .. }
             | Op::List { dir: path }
             | Op::Rename { from: path, .. } => self.start_on_volume(token, path.volume(), op),
             Op::Space { volume } => self.start_on_volume(token, *volume, op),

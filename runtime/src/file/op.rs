@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::{DiskError, DiskPath, ReadBuf, ReadRoom, SharedBuf, VolumeId};
 
 /// The caller's name for one operation.
@@ -98,6 +100,9 @@ pub enum Op {
     Unlink { path: DiskPath },
     /// Answers `Listed`; hidden names (with a dot first) are left out.
     List { dir: DiskPath },
+    /// Answers `Mapped` with up to `bytes_max` bytes of a file, resident in memory. The file may be unlinked or replaced
+    /// by a rename afterwards, but never written or truncated.
+    Map { path: DiskPath, bytes_max: usize },
     /// Answers `Space`.
     Space { volume: VolumeId },
 }
@@ -122,6 +127,7 @@ impl Op {
             Op::Rename { .. } => "rename",
             Op::Unlink { .. } => "unlink",
             Op::List { .. } => "list",
+            Op::Map { .. } => "map",
             Op::Space { .. } => "free-space",
         }
     }
@@ -138,6 +144,7 @@ pub enum Outcome {
         len: u64,
     },
     Read(ReadBuf),
+    Mapped(Bytes),
     Len(u64),
     /// By name.
     Listed(Vec<Entry>),

@@ -87,6 +87,7 @@ impl Watch {
             | Op::Read { .. }
             | Op::Len { .. }
             | Op::List { .. }
+            | Op::Map { .. }
             | Op::Space { .. } => None,
         }
     }

@@ -62,6 +62,8 @@ pub struct DiskCounts {
     pub errors: u64,
     /// Faults by chance or by choice.
     pub faults: u64,
+    /// Bytes returned by reads and mappings.
+    pub read_bytes: u64,
 }
 
 /// The disks of one machine.
@@ -296,6 +298,9 @@ impl SimDisk {
         let failed = if let Some(Fault::Error(error)) = fault { Some(error) } else { None };
         let action = match op {
             Op::Read { file, at, room } => return (Vec::new(), self.read(file, at, room, fault)),
+            Op::Map { path, bytes_max } => {
+                return (Vec::new(), failed.map_or_else(|| self.map(&path, bytes_max), Err));
+            }
             Op::Len { file } => {
                 return (Vec::new(), failed.map_or_else(|| self.machine.len(file), Err).map(Outcome::Len));
             }
@@ -374,7 +379,14 @@ impl SimDisk {
             }
             _ => {}
         }
+        self.counts.read_bytes += bytes.len() as u64;
         Ok(Outcome::Read(room.filled_by(&bytes)))
+    }
+
+    fn map(&mut self, path: &DiskPath, bytes_max: usize) -> Result<Outcome, DiskError> {
+        let bytes = self.machine.read_path(path, 0, bytes_max)?;
+        self.counts.read_bytes += bytes.len() as u64;
+        Ok(Outcome::Mapped(bytes.into()))
     }
 
     /// A write that fails: any part of its sectors is stored.
@@ -482,6 +494,7 @@ fn path_of(op: &Op) -> Option<&DiskPath> {
         }
         Op::SyncDir { dir } | Op::List { dir } => Some(dir),
         Op::Rename { from, .. } => Some(from),
+        Op::Map { path, .. } => Some(path),
         _ => None,
     }
 }

@@ -126,7 +126,7 @@ impl OpKind {
             Op::Close { .. } => OpKind::Close,
             Op::Lock { .. } => OpKind::Lock,
             Op::Write { .. } => OpKind::Write,
-            Op::Read { .. } => OpKind::Read,
+            Op::Read { .. } | Op::Map { .. } => OpKind::Read,
             Op::Sync { .. } => OpKind::Sync,
             Op::Presize { .. } => OpKind::Presize,
             Op::SetLen { .. } => OpKind::SetLen,

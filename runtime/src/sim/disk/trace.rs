@@ -132,7 +132,12 @@ fn what_of(op: &Op) -> Option<What> {
         Op::RemoveDir { path } => Action::RemoveDir { path: path.clone() },
         Op::Rename { from, to } => Action::Rename { from: from.clone(), to: to.clone() },
         Op::Unlink { path } => Action::Unlink { path: path.clone() },
-        Op::Lock { .. } | Op::Read { .. } | Op::Len { .. } | Op::List { .. } | Op::Space { .. } => {
+        Op::Lock { .. }
+        | Op::Read { .. }
+        | Op::Len { .. }
+        | Op::List { .. }
+        | Op::Map { .. }
+        | Op::Space { .. } => {
             return None;
         }
     };
