@@ -12,6 +12,7 @@ mod counts;
 mod directs;
 mod event;
 mod flush;
+mod indexes;
 mod latency;
 mod page;
 mod pool;
@@ -19,6 +20,7 @@ mod reads;
 mod reserve;
 mod scripts;
 mod seek;
+mod sidecars;
 mod slots;
 mod space;
 mod spill;
@@ -51,6 +53,7 @@ pub use event::{Event, LogId, ReadError, ReadId};
 pub use latency::{BUCKETS, Histogram, Latencies};
 pub use reserve::Reservations;
 use scripts::Ended;
+pub use sidecars::Snapshot;
 use slots::{Slots, Ways};
 
 /// One log may hold this part of the memory: one whose segment does not answer leaves the rest to the others.
@@ -133,6 +136,8 @@ pub struct Engine {
     tombstones: Vec<changes::Tombstone>,
     spills: spill::Spills,
     reads: reads::Reads,
+    indexes: indexes::Indexes,
+    jobs: sidecars::Jobs,
     memory_bytes: usize,
     /// A claim waits for memory that the open slot may hold.
     memory_wanted: bool,
@@ -185,6 +190,8 @@ impl Engine {
             tombstones: Vec::new(),
             spills: spill::Spills::default(),
             reads: reads::Reads::default(),
+            indexes: indexes::Indexes::default(),
+            jobs: sidecars::Jobs::default(),
             memory_bytes: 0,
             memory_wanted: false,
             directs: Directs::default(),
@@ -235,6 +242,7 @@ impl Engine {
         let mark = self.logs.get(&id)?.log.mark(MarkKind::State);
         self.notes.push_back(Note { mark, then: NoteThen::Nothing });
         self.due.insert(id);
+        self.jobs.due.insert(id);
         Some(id)
     }
 
@@ -434,6 +442,7 @@ impl Engine {
             while let Some(log) = self.due.pop_first() {
                 self.tend(log, now);
             }
+            self.tend_sidecars();
             self.submit(now);
             self.free_memory();
             self.spill();
@@ -617,6 +626,10 @@ impl Engine {
             Ended::Kept { log, path, size_bytes } => self.kept(log, path, size_bytes),
             Ended::Removed { key, result } => self.log_removed(key, result),
             Ended::LogClosed { log, machine } => self.events.push_back(Event::Released { log, machine }),
+            Ended::Job { log, finished } => self.job_finished(log, finished),
+            Ended::SnapshotRead { read, log, sidecar, contents } => {
+                self.snapshot_read(read, log, sidecar, contents)
+            }
             Ended::Tidied => {}
             Ended::AllClosed => self.all_closed(),
         }
@@ -628,6 +641,7 @@ impl Engine {
             self.slots.pin(log);
         }
         self.with(log, |log| log.stop(reason));
+        self.jobs.cancel(log);
         if let Some(shard) = self.logs.get_mut(&log)
             && !shard.told_stopped
         {

@@ -20,3 +20,4 @@ pub mod recovery;
 pub mod retention;
 pub mod script;
 pub mod segment;
+pub mod sidecar;

@@ -54,6 +54,9 @@ pub const EVIDENCE_SEARCH_BYTES: u64 = 20 << 20;
 /// Bytes per entry of a sparse index.
 pub const INDEX_SPACING: u64 = 64 << 10;
 
+/// A smaller segment gets no index file: one or two reads find any offset in it.
+pub const INDEXED_BYTES_MIN: u64 = 1 << 20;
+
 const _: () =
     assert!(BATCH_BYTES_MAX as u64 + BLOCK <= SEGMENT_BYTES_MAX, "a segment is never smaller than a batch");
 const _: () = assert!(DIRECT_BYTES_BEHIND as u64 >= BLOCK, "a direct write is at least a block");

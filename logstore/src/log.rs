@@ -10,6 +10,7 @@ mod cut;
 mod pieces;
 mod plan;
 mod segments;
+mod sidecars;
 mod sizing;
 
 use std::collections::VecDeque;
@@ -24,6 +25,7 @@ use crate::limits::{BLOCK, CEILING_STEP, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use crate::record::Batch;
 use crate::retention::Retention;
 use crate::segment::format::SegmentEnd;
+use crate::sidecar::Sidecars;
 
 pub use claim::{AppendMeta, Claim, ClaimError};
 pub use cut::{CutError, CutPoint};
@@ -100,6 +102,7 @@ pub struct Log {
     ceiling: Offset,
     sealed: VecDeque<Sealed>,
     open: VecDeque<OpenSegment>,
+    pub(crate) sidecars: Sidecars,
     next_seq: SegmentSeq,
     pending: VecDeque<pieces::Pending>,
     in_flight: VecDeque<pieces::InFlight>,
@@ -131,6 +134,7 @@ pub struct LogState {
     pub policy: Fsync,
     /// In order, without gaps.
     pub segments: Vec<SealedState>,
+    pub sidecars: Sidecars,
     /// Higher than the number of any segment there ever was.
     pub next_seq: SegmentSeq,
 }
@@ -160,6 +164,7 @@ impl Log {
                 ceiling: Offset(0),
                 policy,
                 segments: Vec::new(),
+                sidecars: Sidecars::new(),
                 next_seq: SegmentSeq(1),
             },
             config,
@@ -195,6 +200,7 @@ impl Log {
             ceiling: state.ceiling.max(state.next),
             sealed,
             open: VecDeque::new(),
+            sidecars: state.sidecars,
             next_seq: state.next_seq,
             pending: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -290,11 +296,13 @@ impl Log {
         }
     }
 
-    /// Bytes its segments hold on disk, whole files.
+    /// Bytes its segments and sidecars take on disk, whole files.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.size_bytes).sum();
-        sealed + self.open.iter().map(|open| open.size_bytes).sum::<u64>()
+        sealed
+            + self.open.iter().map(|open| open.size_bytes).sum::<u64>()
+            + self.sidecars.values().sum::<u64>()
     }
 
     /// Offsets that were not used, as far as is known, and must not be: what [`Log::append_skip`] takes first of all.

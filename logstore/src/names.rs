@@ -6,6 +6,7 @@ use felix_runtime::file::{BadPath, DiskPath, VolumeId};
 use felix_wire::id::{CoreId, Incarnation};
 
 use crate::id::{Run, SegmentSeq, ShardKey};
+use crate::sidecar::Sidecar;
 
 /// The file whose lock says that a process uses the volume.
 pub const LOCK: &str = "felix.lock";
@@ -96,6 +97,18 @@ pub fn shard_of(name: &str) -> Option<ShardKey> {
 #[must_use]
 pub fn segment(volume: VolumeId, key: ShardKey, seq: SegmentSeq) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}/{:016x}.seg", seq.0))
+}
+
+/// An index or a snapshot of a log.
+#[must_use]
+pub fn sidecar(volume: VolumeId, key: ShardKey, sidecar: Sidecar) -> DiskPath {
+    path(volume, &format!("{SHARDS}/{key}/{}", sidecar.file_name()))
+}
+
+/// The file in a log's directory that is being written and will be renamed. Recovery removes it.
+#[must_use]
+pub fn partial(volume: VolumeId, key: ShardKey) -> DiskPath {
+    path(volume, &format!("{SHARDS}/{key}/partial.tmp"))
 }
 
 /// The number of a segment, from its file name.

@@ -14,6 +14,7 @@ pub(crate) mod picture;
 mod reclaim;
 mod replay;
 mod shard;
+mod sidecars;
 pub(crate) mod slots;
 
 use std::time::Duration;

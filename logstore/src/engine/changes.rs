@@ -96,6 +96,7 @@ impl Engine {
         if !is_leaving(shard) {
             shard.change = Some(change);
         }
+        self.jobs.cancel(log);
         if change == Change::Delete {
             self.with(log, |log| log.stop(StopReason::Closing));
         }
@@ -103,6 +104,9 @@ impl Engine {
     }
 
     pub(super) fn tend_change(&mut self, log: LogId) {
+        if self.jobs.running.contains(&log) {
+            return;
+        }
         let Some(shard) = self.logs.get(&log) else { return };
         let Some(change) = shard.change else { return };
         let quiet =
@@ -265,6 +269,8 @@ impl Engine {
             .collect();
         self.due.insert(log);
         self.unmarked.insert(log);
+        self.indexes.retain(log, |_| false);
+        self.jobs.due.insert(log);
         self.events.push_back(Event::Cut { log, end: point.at });
         let desk = self.desk.clone();
         self.scripts.start(async move {
@@ -303,6 +309,7 @@ impl Engine {
 
     fn forget_log(&mut self, log: LogId, key: ShardKey, machine: &crate::log::Log) {
         self.by_key.remove(&key);
+        self.indexes.retain(log, |_| false);
         self.memory_bytes -= machine.memory_bytes();
         self.unmarked.remove(&log);
         self.due.remove(&log);
@@ -380,6 +387,7 @@ impl Engine {
                 return;
             };
             self.retire(log, &sealed);
+            self.jobs.due.insert(log);
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
 
+use super::Snapshot;
 use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutError, Log, StopReason};
 use crate::record::{Batch, BatchFault};
@@ -56,6 +57,12 @@ pub enum Event {
         read: ReadId,
         log: LogId,
         error: ReadError,
+    },
+    /// The result of `Engine::load_snapshot`: `None` if the log has no usable snapshot and must be replayed from its start.
+    Snapshot {
+        read: ReadId,
+        log: LogId,
+        snapshot: Option<Snapshot>,
     },
     /// The new start is durable.
     StartMoved {

@@ -34,6 +34,8 @@ pub(super) struct Page {
     pub bad_hint: bool,
     /// A handle that was opened for it.
     pub opened: Option<FileId>,
+    /// The entries of the index file mapped for it; `Some(None)` if that file was unusable.
+    pub mapped: Option<Option<Bytes>>,
 }
 
 /// Why a page has no batches.
@@ -65,6 +67,7 @@ pub(super) async fn read_page(desk: &Desk, plan: FilePlan, path: DiskPath, bytes
         next: None,
         bad_hint: false,
         opened: None,
+        mapped: None,
     };
     if let Err(error) = fill_page(desk, plan, path, bytes_max, &mut page).await {
         page.error = Some(error);

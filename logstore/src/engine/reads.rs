@@ -134,9 +134,15 @@ impl Engine {
                 self.reads.under_way += 1;
                 *self.reads.users.entry(key).or_default() += 1;
                 let path = names::segment(self.config.volume, shard.log.key(), plan.segment);
+                let index = self.consult_index(log, &mut plan);
                 let desk = self.desk.clone();
                 self.scripts.start(async move {
-                    let page = Box::new(page::read_page(&desk, plan, path, bytes_max).await);
+                    let mapped = match index {
+                        Some(index) => Some(index.map(&desk, &mut plan).await),
+                        None => None,
+                    };
+                    let page =
+                        Box::new(Page { mapped, ..page::read_page(&desk, plan, path, bytes_max).await });
                     Ended::Page { read, log, page }
                 });
                 return;
@@ -146,7 +152,7 @@ impl Engine {
     }
 
     pub(super) fn page_read(&mut self, read: ReadId, log: LogId, page: Page) {
-        let Page { segment, batches, error, seen, next, bad_hint, opened } = page;
+        let Page { segment, batches, error, seen, next, bad_hint, opened, mapped } = page;
         self.reads.release(log, segment);
         self.due.insert(log);
         if let Some(file) = opened {
@@ -160,11 +166,19 @@ impl Engine {
             self.reads.note_end(PageEnd { log, segment, at });
         }
         if let Some(index) = self.logs.get_mut(&log).and_then(|shard| shard.log.index_mut(segment)) {
+            match mapped {
+                Some(Some(entries)) => self.indexes.insert((log, segment), entries),
+                Some(None) => self.indexes.reject((log, segment)),
+                None => {}
+            }
             if bad_hint {
                 index.clear();
+                self.indexes.reject((log, segment));
             }
-            for (base, byte) in seen {
-                index.note(base, byte);
+            if !self.indexes.is_mapped((log, segment)) {
+                for (base, byte) in seen {
+                    index.note(base, byte);
+                }
             }
         }
         let event = match error {

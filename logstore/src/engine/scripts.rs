@@ -11,8 +11,10 @@ use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutPoint, Log, PieceId, Point, RunId};
 use crate::script::{Desk, Handles};
 use crate::segment::format::SegmentHead;
+use crate::sidecar::{Contents, Sidecar};
 
 use super::page::Page;
+use super::sidecars::Finished;
 
 /// A piece written straight to its segment.
 pub(super) struct Written {
@@ -134,6 +136,16 @@ pub(super) enum Ended {
     LogClosed {
         log: LogId,
         machine: Box<Log>,
+    },
+    Job {
+        log: LogId,
+        finished: Finished,
+    },
+    SnapshotRead {
+        read: ReadId,
+        log: LogId,
+        sidecar: Sidecar,
+        contents: Option<Contents>,
     },
     Tidied,
     AllClosed,

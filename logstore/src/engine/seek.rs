@@ -27,7 +27,7 @@ pub(super) async fn seek(
 ) -> Result<Vec<(Offset, u64)>, DiskError> {
     let (mut low, mut high) = (plan.hint, plan.behind);
     let mut found = Vec::new();
-    if expected_bytes(plan) <= WALK_BYTES {
+    if is_near(plan) {
         return Ok(found);
     }
     while high.saturating_sub(low.1) > WALK_BYTES {
@@ -44,6 +44,11 @@ pub(super) async fn seek(
         }
     }
     Ok(found)
+}
+
+/// Whether the hint is close enough to the offset to walk from it.
+pub(super) fn is_near(plan: &FilePlan) -> bool {
+    expected_bytes(plan) <= WALK_BYTES
 }
 
 /// How far behind the hint the offset is, if all offsets up to the end of the stretch took the same.

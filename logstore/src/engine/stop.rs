@@ -60,7 +60,10 @@ impl Engine {
             }
             Closing::LastRound => {
                 let lost = self.slots.open().is_none() && self.slots.find(SlotState::Standing).is_none();
-                if self.round.is_none() && (self.slots.is_open_marked() || lost) {
+                if self.round.is_none()
+                    && self.jobs.running.is_empty()
+                    && (self.slots.is_open_marked() || lost)
+                {
                     self.close_files();
                 }
             }

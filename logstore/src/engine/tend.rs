@@ -22,7 +22,9 @@ impl Engine {
             shard.log.roll();
         }
         shard.log.stamp(now);
-        while shard.log.seal_front() {}
+        while shard.log.seal_front() {
+            self.jobs.due.insert(log);
+        }
         if shard.log.roll_needs_flush() && !shard.flushing {
             self.flush(vec![log]);
         }

@@ -19,6 +19,7 @@ use crate::names;
 use crate::recovery::evidence::Known;
 use crate::recovery::picture::{Link, Picture, end_of};
 use crate::recovery::{Refusal, Refused};
+use crate::sidecar::Sidecar;
 
 /// One shard that is being looked at.
 struct Shard<'a> {
@@ -84,6 +85,11 @@ fn read_heads(
     let dir = names::shard(VOLUME, picture.key);
     let (mut lengths, mut unreadable) = (BTreeMap::new(), false);
     for entry in tree.list(&dir)? {
+        if Sidecar::from_file_name(&entry.name).is_some()
+            || entry.name == names::partial(VOLUME, picture.key).name()
+        {
+            continue;
+        }
         let seq = names::segment_of(&entry.name).filter(|_| entry.kind == EntryKind::File);
         let Some(seq) = seq.filter(|seq| picture.path(*seq).name() == entry.name) else {
             let file = format!("{}/{}", dir.as_str(), entry.name);

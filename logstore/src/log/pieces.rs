@@ -182,7 +182,7 @@ impl Log {
         let mut byte = place.byte;
         for pending in self.pending.drain(..count) {
             let batch = pending.batch.finish();
-            front.index.note(batch.head().base, byte);
+            front.index.push(batch.head().base, byte, front.newest_ms);
             byte += batch.bytes().len() as u64;
             front.newest_ms = front.newest_ms.max(pending.newest_ms);
             batches.push(batch);

@@ -209,7 +209,7 @@ impl Log {
             checksum: 0,
             last_byte: BLOCK,
             first_append: None,
-            index: Index::default(),
+            index: Index::complete(),
             dirty: false,
         });
     }

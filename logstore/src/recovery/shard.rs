@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_runtime::file::{DiskError, DiskPath, FileId, LockKind, OpenFlags, OpenMode, VolumeId};
+use felix_runtime::file::{DiskError, DiskPath, Entry, FileId, LockKind, OpenFlags, OpenMode, VolumeId};
 use felix_wire::id::Offset;
 use futures::StreamExt;
 
@@ -24,7 +24,8 @@ use crate::log::{LogState, SealedState};
 use crate::names;
 use crate::script::Desk;
 use crate::segment::format::{SegmentEnd, SegmentHead};
-use crate::segment::walk::{Evidence, SEARCH_OVERLAP, Step, Walk, search};
+use crate::segment::walk::{Evidence, Step, Walk, search};
+use crate::sidecar::Sidecars;
 
 /// Heads of one log's segments read at once.
 const HEADS_AT_ONCE: usize = 8;
@@ -64,7 +65,7 @@ struct Shard<'a> {
 pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> Result<Found, Refused> {
     let mut shard =
         Shard { setting, picture: Picture::new(setting.volume, key, known), lengths: BTreeMap::new() };
-    shard.read_heads().await?;
+    let entries = shard.read_heads().await?;
     let mut lost = Vec::new();
     let chain = shard.picture.chain(&mut lost);
     if let Some(lost) = lost.into_iter().next() {
@@ -75,7 +76,9 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
         shard.scan_sealed(&chain).await?;
     }
     let (chain, torn) = shard.judge(chain).await?;
-    Ok(shard.found(&chain, torn))
+    let mut found = shard.found(&chain, torn);
+    super::sidecars::collect(setting, &entries, &mut found).await;
+    Ok(found)
 }
 
 impl Shard<'_> {
@@ -84,7 +87,8 @@ impl Shard<'_> {
         move |error| Refused { key, path: path.clone(), byte: 0, why: Refusal::Disk(error) }
     }
 
-    async fn read_heads(&mut self) -> Result<(), Refused> {
+    /// Reads the header of every segment. Returns the listing of the directory.
+    async fn read_heads(&mut self) -> Result<Vec<Entry>, Refused> {
         let desk = &self.setting.desk;
         let dir = names::shard(self.setting.volume, self.picture.key);
         let entries = desk.list(dir.clone()).await.map_err(|error| Refused {
@@ -117,7 +121,7 @@ impl Shard<'_> {
             self.lengths.insert(seq, len);
             self.picture.add(seq, &block);
         }
-        Ok(())
+        Ok(entries)
     }
 
     /// Brings pieces to their segments and makes those durable that recovery relies on.
@@ -282,6 +286,7 @@ impl Shard<'_> {
             ceiling: if policy == Fsync::OnCommit { Offset(0) } else { next },
             policy,
             segments,
+            sidecars: Sidecars::new(),
             next_seq: SegmentSeq(last.unwrap_or(0) + 1),
         };
         Found { state, leftovers, torn }
@@ -354,7 +359,7 @@ async fn scan_file(
     Ok(())
 }
 
-/// Looks for whole batches behind the end, window by window.
+/// Looks for whole batches after the end.
 async fn look_behind(
     desk: &Desk,
     file: FileId,
@@ -362,19 +367,8 @@ async fn look_behind(
     walk: &Walk,
     evidence: &mut Evidence,
 ) -> Result<(), DiskError> {
-    let mut at = end - end % BLOCK;
-    let until = len.min(at.saturating_add(EVIDENCE_SEARCH_BYTES));
-    while at < until {
-        let want = (until - at).min(SEARCH_OVERLAP + (1 << 20)).next_multiple_of(BLOCK) as usize;
-        let bytes = read(desk, file, at, want).await?;
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        search(&bytes, walk.epoch, evidence);
-        if bytes.len() < want || at + want as u64 >= until {
-            return Ok(());
-        }
-        at += 1 << 20;
-    }
+    let at = end - end % BLOCK;
+    let want = len.saturating_sub(at).min(EVIDENCE_SEARCH_BYTES).next_multiple_of(BLOCK);
+    search(&read(desk, file, at, want as usize).await?, walk.epoch, evidence);
     Ok(())
 }

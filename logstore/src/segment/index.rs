@@ -1,57 +1,147 @@
-//! Where in a segment an offset is to be looked for. Scope: one per segment that is read or written.
-//! Invariants: it is a hint. Whoever uses an entry checks that a batch with that offset or a smaller one begins there, and
-//! forgets the index when it does not; an index without entries only makes reads slower.
-//! Not here: the walk from the hint to the offset (`walk`).
+//! The sparse index of a segment: where to look for an offset or a time. Scope: one per segment.
+//! Owns: the layout of an entry, which is the same in memory and in an index file.
+//! Invariants: an index is a hint. Readers verify the batch that an entry points to; a missing index only slows them down.
+//! Not here: the walk from the hint to the offset (`walk`), the file's header (`sidecar`).
+#![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
+
+use std::ops::Range;
 
 use felix_wire::id::Offset;
 
 use crate::limits::{BLOCK, INDEX_SPACING};
 
-/// One batch in about [`INDEX_SPACING`] bytes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Index {
-    /// Base offset and byte of a batch, both rising.
-    entries: Vec<(u64, u64)>,
+/// Four little-endian words: a batch's base offset, its position, the newest append time before it in the segment, and a
+/// word reserved for the newest event time (written as 0, ignored when read).
+type Entry = [[u8; 8]; 4];
+
+fn entry(base: Offset, byte: u64, before_ms: u64) -> Entry {
+    [base.0, byte, before_ms, 0].map(u64::to_le_bytes)
 }
 
-impl Index {
-    /// Takes note of a batch, if it is far enough from those noted before and behind it. Ones seen before are passed over, so
-    /// a second walk over the same bytes changes nothing.
-    pub fn note(&mut self, base: Offset, byte: u64) {
-        let at = self.entries.partition_point(|(noted, _)| *noted < base.0);
-        let before = at.checked_sub(1).and_then(|before| self.entries.get(before));
-        let far_before = before.is_none_or(|(_, noted)| byte >= noted + INDEX_SPACING);
-        let far_behind = self.entries.get(at).is_none_or(|(_, noted)| *noted >= byte + INDEX_SPACING);
-        if far_before && far_behind {
-            self.entries.insert(at, (base.0, byte));
-        }
+fn base_of([base, ..]: &Entry) -> Offset {
+    Offset(u64::from_le_bytes(*base))
+}
+
+fn byte_of([_, byte, ..]: &Entry) -> u64 {
+    u64::from_le_bytes(*byte)
+}
+
+fn time_of([_, _, before_ms, _]: &Entry) -> u64 {
+    u64::from_le_bytes(*before_ms)
+}
+
+/// The most bytes that the entries of a segment of `segment_bytes` take.
+pub(crate) const fn entry_bytes_max(segment_bytes: u64) -> usize {
+    (segment_bytes / INDEX_SPACING + 1) as usize * size_of::<Entry>()
+}
+
+/// A view of entries, in the heap or in a mapped file.
+#[derive(Debug, Clone, Copy)]
+pub struct Entries<'a>(&'a [Entry]);
+
+impl<'a> Entries<'a> {
+    #[must_use]
+    pub fn from_bytes(bytes: &'a [u8]) -> Entries<'a> {
+        Entries(bytes.as_chunks::<8>().0.as_chunks().0)
     }
 
-    /// Byte of the first batch noted that begins behind `offset`.
     #[must_use]
-    pub fn behind(&self, offset: Offset) -> Option<u64> {
-        let at = self.entries.partition_point(|(noted, _)| *noted <= offset.0);
-        self.entries.get(at).map(|(_, byte)| *byte)
+    pub fn as_bytes(self) -> &'a [u8] {
+        self.0.as_flattened().as_flattened()
     }
 
-    /// The batch to begin with when `offset` is wanted from a segment whose first batch is at `base`.
+    /// The last entry for which `is_before` holds, and the one after it.
+    fn around(self, is_before: impl Fn(&Entry) -> bool) -> (Option<&'a Entry>, Option<&'a Entry>) {
+        let (before, after) = self.0.split_at(self.0.partition_point(is_before));
+        (before.last(), after.first())
+    }
+
+    /// Position of the first indexed batch that starts after `offset`.
     #[must_use]
-    pub fn locate(&self, offset: Offset, base: Offset) -> (Offset, u64) {
-        let after = self.entries.partition_point(|(at, _)| *at <= offset.0);
-        match after.checked_sub(1).and_then(|index| self.entries.get(index)) {
-            Some((at, byte)) if *at >= base.0 => (Offset(*at), *byte),
+    pub fn behind(self, offset: Offset) -> Option<u64> {
+        self.around(|entry| base_of(entry) <= offset).1.map(byte_of)
+    }
+
+    /// The batch at which to start looking for `offset`, in a segment that starts at `base`.
+    #[must_use]
+    pub fn locate(self, offset: Offset, base: Offset) -> (Offset, u64) {
+        match self.around(|entry| base_of(entry) <= offset).0 {
+            Some(entry) if base_of(entry) >= base => (base_of(entry), byte_of(entry)),
             _ => (base, BLOCK),
         }
     }
 
-    /// Forgets everything.
-    pub fn clear(&mut self) {
-        self.entries.clear();
+    /// The offsets that contain the segment's first record appended at or after `at_ms`, even if times are out of order.
+    /// Only meaningful for a complete index.
+    #[must_use]
+    pub fn locate_time(self, at_ms: u64) -> Range<Offset> {
+        let (before, after) = self.around(|entry| time_of(entry) < at_ms);
+        before.map_or(Offset(0), base_of)..after.map_or(Offset(u64::MAX), base_of)
+    }
+}
+
+/// An index in the heap, with one entry per [`INDEX_SPACING`] bytes. The default is a partial index, which reads fill in.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Index {
+    entries: Vec<Entry>,
+    complete: bool,
+}
+
+impl Index {
+    /// An index that gets every batch of its segment through [`Index::push`].
+    #[must_use]
+    pub fn complete() -> Index {
+        Index { entries: Vec::new(), complete: true }
     }
 
-    /// Forgets what is at or behind `offset`.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.complete
+    }
+
+    #[must_use]
+    pub fn entries(&self) -> Entries<'_> {
+        Entries(&self.entries)
+    }
+
+    /// Adds the segment's next batch. `before_ms` is the newest append time of the batches before it.
+    pub fn push(&mut self, base: Offset, byte: u64, before_ms: u64) {
+        if self.entries.last().is_none_or(|last| byte >= byte_of(last) + INDEX_SPACING) {
+            self.entries.push(entry(base, byte, before_ms));
+        }
+    }
+
+    /// Adds a batch that a read passed to a partial index, if it is far enough from its neighbors.
+    pub fn note(&mut self, base: Offset, byte: u64) {
+        let at = self.entries.partition_point(|entry| base_of(entry) < base);
+        let (before, after) = self.entries.split_at(at);
+        let far_before = before.last().is_none_or(|entry| byte >= byte_of(entry) + INDEX_SPACING);
+        let far_after = after.first().is_none_or(|entry| byte_of(entry) >= byte + INDEX_SPACING);
+        if far_before && far_after && !self.complete {
+            self.entries.insert(at, entry(base, byte, 0));
+        }
+    }
+
+    /// See [`Entries::behind`].
+    #[must_use]
+    pub fn behind(&self, offset: Offset) -> Option<u64> {
+        self.entries().behind(offset)
+    }
+
+    /// See [`Entries::locate`].
+    #[must_use]
+    pub fn locate(&self, offset: Offset, base: Offset) -> (Offset, u64) {
+        self.entries().locate(offset, base)
+    }
+
+    /// Frees all entries, which leaves a partial index.
+    pub fn clear(&mut self) {
+        *self = Index::default();
+    }
+
+    /// Removes the entries at or after `offset`.
     pub fn cut(&mut self, offset: Offset) {
-        self.entries.retain(|(base, _)| *base < offset.0);
+        self.entries.retain(|entry| base_of(entry) < offset);
     }
 
     #[must_use]

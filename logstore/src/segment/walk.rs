@@ -9,7 +9,7 @@ use bytes::Bytes;
 use felix_wire::id::Offset;
 
 use crate::checksum::Epoch;
-use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BLOCK};
+use crate::limits::{BATCH_ALIGN, BLOCK};
 use crate::record::{BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchFault, Found, decode};
 
 /// Where a walk is, and what it has to find next.
@@ -167,6 +167,3 @@ pub fn search(window: &[u8], epoch: Epoch, evidence: &mut Evidence) {
         at += found.map_or(BATCH_ALIGN, |found| found.len);
     }
 }
-
-/// Bytes that a window must overlap the next one by for [`search`] to miss no batch.
-pub const SEARCH_OVERLAP: u64 = BATCH_BYTES_MAX as u64;

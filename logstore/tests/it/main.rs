@@ -15,6 +15,7 @@ mod offsets;
 mod pool;
 mod real;
 mod recreate;
+mod sidecars;
 mod slots;
 mod space;
 mod stalls;

@@ -1,0 +1,228 @@
+//! Maps the index files of sealed segments for reads, and rebuilds missing ones. Scope: part of [`Engine`].
+//! Owns: a bounded cache of mappings, and the one rebuild in progress.
+//! Invariants: a read never waits for a rebuild, and only a read that had to search starts one. Sequential reads map nothing.
+//! Not here: searching without an index (`seek`), writing the files (`sidecars`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use felix_runtime::file::{DiskPath, Op, Outcome};
+use felix_wire::id::Offset;
+
+use super::page::read_page;
+use super::sidecars::Finished;
+use super::stop::Closing;
+use super::{Engine, LogId, seek};
+use crate::id::SegmentSeq;
+use crate::limits::{BLOCK, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
+use crate::log::FilePlan;
+use crate::names;
+use crate::script::Desk;
+use crate::segment::index::{Entries, Index, entry_bytes_max};
+use crate::sidecar::{Contents, Kind, Sidecar, file_bytes};
+
+/// Mapped bytes per engine, enough for about 8 GiB of segments.
+const MAPPED_BYTES_MAX: u64 = 4 << 20;
+/// Bytes of a segment that a rebuild reads in one step.
+const STEP_BYTES: usize = 512 << 10;
+
+type Key = (LogId, SegmentSeq);
+
+#[derive(Debug, Default)]
+pub(super) struct Indexes {
+    mapped: BTreeMap<Key, Mapped>,
+    clock: u64,
+    /// Segments whose index file failed to load.
+    unusable: BTreeSet<Key>,
+    /// Segments for which a rebuild was started. It is tried once, because the segment may be damaged.
+    attempted: BTreeSet<Key>,
+    /// The rebuild, between its steps.
+    rebuild: Option<Box<Rebuild>>,
+    scanning: bool,
+}
+
+#[derive(Debug)]
+struct Mapped {
+    entries: Bytes,
+    used: u64,
+}
+
+impl Indexes {
+    /// Forgets the segments of `log` that `keep` rejects.
+    pub fn retain(&mut self, log: LogId, keep: impl Fn(SegmentSeq) -> bool) {
+        let keep = |key: &Key| key.0 != log || keep(key.1);
+        self.mapped.retain(|key, _| keep(key));
+        self.unusable.retain(keep);
+        self.attempted.retain(keep);
+        self.rebuild.take_if(|rebuild| !keep(&(rebuild.log, rebuild.plan.segment)));
+    }
+
+    pub fn is_mapped(&self, key: Key) -> bool {
+        self.mapped.contains_key(&key)
+    }
+
+    /// Stops using the index file of a segment.
+    pub fn reject(&mut self, key: Key) {
+        self.mapped.remove(&key);
+        self.unusable.insert(key);
+    }
+
+    /// Caches a mapping. At the limit the older half goes at once, because unmapping interrupts the other cores.
+    pub fn insert(&mut self, key: Key, entries: Bytes) {
+        self.clock += 1;
+        self.mapped.insert(key, Mapped { entries, used: self.clock });
+        while self.mapped.values().map(|mapped| file_bytes(mapped.entries.len())).sum::<u64>()
+            > MAPPED_BYTES_MAX
+        {
+            let mut used: Vec<u64> = self.mapped.values().map(|mapped| mapped.used).collect();
+            let median = *used.select_nth_unstable(self.mapped.len() / 2).1;
+            self.mapped.retain(|_, mapped| mapped.used > median);
+        }
+    }
+}
+
+/// An index file to map before a read.
+pub(super) struct IndexFile {
+    path: DiskPath,
+    end: Offset,
+}
+
+impl IndexFile {
+    /// Maps the file and narrows `plan` with it. Returns its entries, or `None` if it is unusable.
+    pub async fn map(self, desk: &Desk, plan: &mut FilePlan) -> Option<Bytes> {
+        let bytes_max = file_bytes(entry_bytes_max(SEGMENT_BYTES_MAX)) as usize;
+        let Ok(Outcome::Mapped(file)) = desk.ask(Op::Map { path: self.path, bytes_max }).await else {
+            return None;
+        };
+        let contents =
+            Contents::decode(&file, Kind::Index, plan.epoch).filter(|contents| contents.end == self.end)?;
+        narrow(plan, Entries::from_bytes(&contents.body));
+        Some(contents.body)
+    }
+}
+
+fn narrow(plan: &mut FilePlan, entries: Entries<'_>) {
+    let hint = entries.locate(plan.wanted, plan.base);
+    if hint.1 > plan.hint.1 {
+        plan.hint = hint;
+    }
+    plan.behind = plan.behind.min(entries.behind(plan.wanted).unwrap_or(u64::MAX));
+}
+
+/// A scan of a whole segment that recreates its index.
+#[derive(Debug)]
+pub(super) struct Rebuild {
+    log: LogId,
+    path: DiskPath,
+    /// The next read.
+    plan: FilePlan,
+    index: Index,
+    newest_ms: u64,
+}
+
+impl Rebuild {
+    async fn step(mut self: Box<Self>, desk: &Desk) -> Option<Box<Rebuild>> {
+        let page = read_page(desk, self.plan, self.path.clone(), STEP_BYTES).await;
+        if let Some(file) = page.opened {
+            desk.close(file).await;
+        }
+        let places = page.seen.iter().filter(|(base, _)| *base >= self.plan.wanted);
+        for (batch, (base, byte)) in page.batches.iter().zip(places) {
+            self.index.push(*base, *byte, self.newest_ms);
+            let times = batch.record_refs().map(|record| record.timestamp_ms);
+            self.newest_ms = times.fold(self.newest_ms.max(batch.head().timestamp_ms), u64::max);
+        }
+        self.plan.hint = page.next.filter(|_| !page.bad_hint)?;
+        self.plan.wanted = self.plan.hint.0;
+        Some(self)
+    }
+}
+
+impl Engine {
+    /// The offsets that contain the first record appended at or after `at_ms`, within the segment that holds `offset`.
+    /// Returns `None` unless that segment's index is in memory; a read from the middle of the segment loads it.
+    #[must_use]
+    pub fn locate_time(&self, log: LogId, offset: Offset, at_ms: u64) -> Option<Range<Offset>> {
+        let extent = self.log(log)?.extents().find(|extent| extent.end > offset)?;
+        let entries = match extent.index.is_complete() {
+            true => extent.index.entries(),
+            false => Entries::from_bytes(&self.indexes.mapped.get(&(log, extent.seq))?.entries),
+        };
+        Some(entries.locate_time(at_ms))
+    }
+
+    /// Narrows `plan` with a mapped index, or returns the file that the read should map first.
+    pub(super) fn consult_index(&mut self, log: LogId, plan: &mut FilePlan) -> Option<IndexFile> {
+        if plan.hint.0 == plan.wanted {
+            return None;
+        }
+        let (indexes, segment) = (&mut self.indexes, plan.segment);
+        if let Some(mapped) = indexes.mapped.get_mut(&(log, segment)) {
+            indexes.clock += 1;
+            mapped.used = indexes.clock;
+            narrow(plan, Entries::from_bytes(&mapped.entries));
+            return None;
+        }
+        let machine = &mut self.logs.get_mut(&log)?.log;
+        let sealed = machine.sealed_mut(segment).filter(|sealed| !sealed.index.is_complete())?;
+        let (base, end) = (sealed.base, sealed.end);
+        if machine.has_index_file(segment) && !indexes.unusable.contains(&(log, segment)) {
+            let path =
+                names::sidecar(self.config.volume, machine.key(), Sidecar { kind: Kind::Index, segment });
+            return Some(IndexFile { path, end: end.offset });
+        }
+        let free = indexes.rebuild.is_none() && !indexes.scanning;
+        let wanted = end.byte >= INDEXED_BYTES_MIN && !seek::is_near(plan) && !machine.has_runs_of(segment);
+        if free && wanted && indexes.attempted.insert((log, segment)) {
+            let plan = FilePlan { hint: (base, BLOCK), wanted: base, limit: end.offset, file: None, ..*plan };
+            let path = names::segment(self.config.volume, machine.key(), segment);
+            indexes.rebuild =
+                Some(Box::new(Rebuild { log, path, plan, index: Index::complete(), newest_ms: 0 }));
+        }
+        None
+    }
+
+    /// Starts the next step of the rebuild, if there is one.
+    pub(super) fn continue_rebuild(&mut self) {
+        let running = &self.jobs.running;
+        let Some(rebuild) = self.indexes.rebuild.take_if(|rebuild| !running.contains(&rebuild.log)) else {
+            return;
+        };
+        let shard = self.logs.get(&rebuild.log).filter(|shard| shard.change.is_none());
+        if self.closing == Closing::No
+            && shard.is_some_and(|shard| shard.log.has_segment(rebuild.plan.segment))
+        {
+            self.indexes.scanning = true;
+            let desk = self.desk.clone();
+            self.start_job(rebuild.log, async move { Finished::Scanned(rebuild.step(&desk).await) });
+        }
+    }
+
+    pub(super) fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>) {
+        self.indexes.scanning = false;
+        self.indexes.rebuild = rebuild;
+        if let Some(done) = self.indexes.rebuild.take_if(|rebuild| rebuild.plan.wanted >= rebuild.plan.end)
+            && let Some(index) =
+                self.logs.get_mut(&done.log).and_then(|shard| shard.log.index_mut(done.plan.segment))
+        {
+            self.indexes.unusable.remove(&(done.log, done.plan.segment));
+            *index = done.index;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_stays_within_its_limit_and_keeps_the_newest_mappings() {
+        let (mut indexes, entries) = (Indexes::default(), Bytes::from(vec![0; 128 << 10]));
+        for number in 0..100 {
+            indexes.insert((LogId(1), SegmentSeq(number)), entries.clone());
+            assert!((indexes.mapped.len() * entries.len()) as u64 <= MAPPED_BYTES_MAX);
+            assert!(indexes.is_mapped((LogId(1), SegmentSeq(number.saturating_sub(10)))));
+        }
+    }
+}
