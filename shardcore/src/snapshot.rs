@@ -463,7 +463,7 @@ pub enum ToCore {
 
 /// From a core to the admin thread.
 pub enum FromCore {
-    /// The core's socket is served.
+    /// The core serves its socket and has loaded the shards of its first routes.
     Ready { core: CoreId, addr: SocketAddr },
     /// The volumes can be written, or the reason why not. From the first core only, once.
     Recovered(Result<Vec<RecoveredVolume>, String>),

@@ -13,6 +13,7 @@ use felix_logstore::limits::DEEP_BYTES;
 use felix_logstore::log::{Log, LogConfig, LogState};
 use felix_logstore::retention::Retention;
 use felix_logstore::segment::size_class;
+use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{BufPool, DiskError, Done, Op, Token, VolumeId};
 use felix_wire::id::{CoreId, Offset};
@@ -117,8 +118,12 @@ pub enum PageReader {
 struct PageWanted {
     at: LogAt,
     page: PageFor,
-    until: Offset,
-    bytes_max: usize,
+    what: Wanted,
+}
+
+enum Wanted {
+    Batches { until: Offset, bytes_max: usize },
+    Snapshot(Kind),
 }
 
 /// See the module.
@@ -323,17 +328,28 @@ impl Store {
 
     /// Reads a page of what is settled below `until`; an event answers.
     pub fn read(&mut self, at: LogAt, page: PageFor, until: Offset, bytes_max: usize) {
-        self.waiting.push_back(PageWanted { at, page, until, bytes_max });
+        self.waiting.push_back(PageWanted { at, page, what: Wanted::Batches { until, bytes_max } });
+        self.start_reads();
+    }
+
+    /// Loads a snapshot of a log; an event answers. It counts as a read.
+    pub fn load_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
+        self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
         self.start_reads();
     }
 
     fn start_reads(&mut self) {
         while self.reads.len() < READS_MAX
-            && let Some(PageWanted { at, page, until, bytes_max }) = self.waiting.pop_front()
+            && let Some(PageWanted { at, page, what }) = self.waiting.pop_front()
         {
             let read = ReadId(self.reads.insert(page) as u64);
             if let Some(engine) = self.engines.get_mut(usize::from(at.volume)) {
-                engine.read(read, at.log, page.from, until, bytes_max);
+                match what {
+                    Wanted::Batches { until, bytes_max } => {
+                        engine.read(read, at.log, page.from, until, bytes_max)
+                    }
+                    Wanted::Snapshot(kind) => engine.load_snapshot(read, at.log, kind),
+                }
                 self.asked = true;
             }
         }

@@ -128,10 +128,11 @@ mod tests {
             (answer.status().as_u16(), answer.text().await.unwrap())
         };
         assert_eq!(get("/live").await.0, 200);
-        assert_eq!(get("/ready").await, (503, "cores are starting\n".to_owned()));
-        status.core_ready();
+        assert_eq!(get("/ready").await.0, 503);
         status.set_synced();
         status.set_registered();
+        assert_eq!(get("/ready").await, (503, "cores are starting\n".to_owned()));
+        status.core_ready();
         assert_eq!(get("/ready").await.0, 200);
         assert!(get("/metrics").await.1.contains("felix_ready_state 1"));
         status.set_draining();

@@ -90,12 +90,12 @@ impl NodeStatus {
     pub fn readiness(&self) -> Readiness {
         if self.draining.load(Relaxed) {
             Readiness::Draining
-        } else if self.cores_ready.load(Relaxed) < self.cores {
-            Readiness::Starting("cores are starting")
         } else if !self.registered.load(Relaxed) {
             Readiness::Starting("recovering logs, or waiting for the control plane to accept this node")
         } else if !self.synced.load(Relaxed) {
             Readiness::Starting("loading the catalog from the control plane")
+        } else if self.cores_ready.load(Relaxed) < self.cores {
+            Readiness::Starting("cores are starting")
         } else {
             Readiness::Ready
         }

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
+use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
 use felix_wire::id::Offset;
@@ -23,10 +25,11 @@ use slab::Slab;
 use super::ask::{Ask, AskRefused, Asker, Reply, StreamAsk};
 use super::claimer::Claimer;
 use super::journal::NoClaim;
-use super::logged::Write;
+use super::logged::{Logged, Write};
 use super::mail::{Ending, FromShard, NotWritten, PageLoss, ShardOutput};
 use super::numbers::{Content, Numbering, Sent};
 use super::{Outputs, Shard, ShardCx};
+use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::Numbered;
 use crate::store::{PageFor, PageReader};
@@ -197,12 +200,8 @@ impl Shard {
             let held = (self.start(cx.store.as_deref()), self.ring.end());
             match self.numbers.check((asker.core, cx.now), Sent { claimer, producer, content }, held) {
                 Numbering::Append(sent) => numbered = Some(sent),
-                Numbering::Read(start, end) => {
-                    self.read_numbers(start, end, cx);
-                    return Some(waiting);
-                }
-                Numbering::Wait => {
-                    self.logged.iter_mut().for_each(|logged| logged.full = true);
+                waits @ (Numbering::Read | Numbering::Wait) => {
+                    self.wait_for_producers(&waits, cx);
                     return Some(waiting);
                 }
                 Numbering::WithFirst => return None,
@@ -261,6 +260,9 @@ impl Shard {
         let when = (self.generation, cx.unix_ms, cx.now);
         match logged.write(store, (asker.core, claimer), write, when) {
             Ok(base) => {
+                if matches!(*waiting.ask, StreamAsk::Commit { .. }) {
+                    self.track_state(cx);
+                }
                 if let Some(numbered) = numbered {
                     self.numbers.claimed(&numbered, base);
                 }
@@ -270,6 +272,32 @@ impl Shard {
             Err((NoClaim::Refused(why), _)) => self.send(asker.core, claimer.refused(why), cx.out),
         }
         None
+    }
+
+    /// Keeps the state loaded while commits arrive, so that its snapshot stays recent even if nobody reads it.
+    fn track_state(&mut self, cx: &mut ShardCx<'_>) {
+        let held = (self.start(cx.store.as_deref()), self.ring.end());
+        if self.asked.as_mut().is_some_and(|asked| asked.state.track(held, cx.now)) {
+            self.request_snapshot(Kind::State, cx);
+        }
+    }
+
+    /// Continues loading the state after its snapshot, or from the start of the log.
+    pub(super) fn restore_state(&mut self, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
+        let held = (self.start(cx.store.as_deref()), self.ring.end());
+        if let Some(range) = self.asked.as_mut().and_then(|asked| asked.state.restore(snapshot, held)) {
+            self.read_page(PageReader::State, range, state::PAGE_BYTES, cx);
+        }
+    }
+
+    /// The state, if a snapshot of it can be taken.
+    pub(super) fn savable_state(&self) -> Option<&StateCore> {
+        self.asked.as_ref()?.state.savable()
+    }
+
+    /// Whether the state takes memory although no client has read it recently.
+    pub fn has_unread_state(&self, now: Tick) -> bool {
+        self.asked.as_ref().is_some_and(|asked| asked.state.memory_bytes() > 0 && !asked.state.is_read(now))
     }
 
     /// Bytes of memory of the state that commits have put.
@@ -393,6 +421,7 @@ impl Shard {
         let slot = match page.reader {
             PageReader::Asked { slot } => slot,
             _ => {
+                self.snapshots.state.replayed(read.as_deref().unwrap_or_default());
                 if let Some((from, until)) = asked.state.take_page(page.from, read, end, cx.now) {
                     self.read_page(PageReader::State, (from, until), state::PAGE_BYTES, cx);
                 }
@@ -402,7 +431,10 @@ impl Shard {
         let Some(reading) = asked.reads.get_mut(slot) else { return };
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
-            What::Time(time) => time.take(read, end),
+            What::Time(time) => match time.use_index(self.logged.as_ref().map(Logged::at), cx) {
+                true => time.step(),
+                false => time.take(read, end),
+            },
             What::State(key) => key.take(read, &mut asked.state),
         };
         self.go_on(slot, step, cx);
@@ -415,8 +447,8 @@ impl Shard {
             Looked::Done(reply) => self.answer(asker, reply, cx.out),
             // It is asked again in a moment.
             Looked::Wait => self.give_back(asker, ask, cx.out),
-            Looked::Begin { from, until } => {
-                self.read_page(PageReader::State, (from, until), state::PAGE_BYTES, cx);
+            Looked::Begin => {
+                self.request_snapshot(Kind::State, cx);
                 self.give_back(asker, ask, cx.out);
             }
             Looked::InLog(read) => {
@@ -449,7 +481,8 @@ impl Shard {
         let log =
             self.logged.as_ref().zip(cx.store.as_deref()).and_then(|(logged, store)| store.log(logged.at()));
         let Some(log) = log else { return };
-        let time = TimeRead::new(*at_ms, log, self.ring.end());
+        let mut time = TimeRead::new(*at_ms, log, self.ring.end());
+        time.use_index(self.log(), cx);
         match time.step() {
             Step::Done(reply) => self.answer(asker, reply, cx.out),
             step => self.begin_read(Reading { asker, ask, what: What::Time(time) }, step, cx),

@@ -138,6 +138,11 @@ impl GroupShard {
         self.broken.is_some() || self.log.is_unread()
     }
 
+    /// Whether its log is still being read.
+    pub fn is_replaying(&self) -> bool {
+        self.log.is_replaying()
+    }
+
     /// Whether nothing waits.
     #[cfg(any(test, feature = "sim"))]
     pub fn is_idle(&self) -> bool {

@@ -66,6 +66,8 @@ pub struct Logged {
     gap: (Offset, Offset),
     claimed: VecDeque<Claimed>,
     claimed_bytes: usize,
+    /// Bytes appended since the snapshot schedule last collected them.
+    pub appended_bytes: u64,
     /// A claim found no room.
     pub full: bool,
     stopped: bool,
@@ -79,7 +81,10 @@ impl Logged {
         let next = log.skips_to().unwrap_or(end);
         let stopped = log.stopped().is_some();
         let (claimed, claimed_bytes) = (VecDeque::new(), 0);
-        Some((Logged { at, gap: (end, next), claimed, claimed_bytes, full: false, stopped }, next))
+        Some((
+            Logged { at, gap: (end, next), claimed, claimed_bytes, appended_bytes: 0, full: false, stopped },
+            next,
+        ))
     }
 
     /// Where its log is.
@@ -152,7 +157,8 @@ impl Logged {
             Some(commit) => engine.append(at.log, claim, meta, std::iter::once((unix_ms, commit.as_ref()))),
             None => engine.append(at.log, claim, meta, records.iter().map(|payload| (unix_ms, payload))),
         };
-        assert!(batch.is_some(), "a log that gave a claim is there for its append");
+        let batch = batch.expect("a log that gave a claim is there for its append");
+        self.appended_bytes += batch.bytes().len() as u64;
         let given_up = false;
         let claimed = Claimed { to, claimer, base, records, commit, since, given_up };
         store.note_batch(claimed.bytes());

@@ -15,13 +15,13 @@ pub mod logged;
 pub mod mail;
 mod numbers;
 pub mod ring;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Generation, Offset};
@@ -36,14 +36,12 @@ use group::RecordsAt;
 use journal::NoClaim;
 use logged::{Logged, Write};
 use mail::{
-    Bounce, Doubt, Ending, FromShard, Job, LanePos, NotWritten, PageLoss, Reader, ShardInput, ShardOutput,
-    Start, SubToken,
+    Bounce, Doubt, Ending, FromShard, Job, LanePos, NotWritten, Reader, ShardInput, ShardOutput, Start,
+    SubToken,
 };
 use numbers::{Content, Numbering, Numbers, Sent};
 use ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
-
-/// Bytes of a log read at once for the sake of its producers.
-const NUMBERS_PAGE_BYTES: usize = 4 << 20;
+use snapshots::Snapshots;
 
 /// What one reading core was sent.
 #[derive(Debug)]
@@ -107,6 +105,7 @@ pub struct Shard {
     /// The shard of a durable stream; its ring holds the newest of what was settled while somebody reads.
     logged: Option<Logged>,
     numbers: Numbers,
+    snapshots: Snapshots,
     /// Requests about its records, once there was one.
     asked: Option<Box<Asked>>,
 }
@@ -124,6 +123,7 @@ impl Shard {
             senders,
             logged: None,
             numbers: Numbers::in_memory(),
+            snapshots: Snapshots::default(),
             asked: None,
         }
     }
@@ -148,6 +148,7 @@ impl Shard {
             senders,
             logged: Some(logged),
             numbers: Numbers::in_log(found_end, own_ids),
+            snapshots: Snapshots::default(),
             asked: None,
         })
     }
@@ -258,14 +259,8 @@ impl Shard {
         let sent = Sent { claimer, producer: job.producer, content: Content::Records(&job.records) };
         let what = match self.numbers.check((from, cx.now), sent, held) {
             Numbering::Append(numbered) => return Checked::Append(numbered),
-            Numbering::Read(start, end) => {
-                self.read_numbers(start, end, cx);
-                return Checked::Wait;
-            }
-            Numbering::Wait => {
-                if let Some(logged) = &mut self.logged {
-                    logged.full = true;
-                }
+            waits @ (Numbering::Read | Numbering::Wait) => {
+                self.wait_for_producers(&waits, cx);
                 return Checked::Wait;
             }
             Numbering::WithFirst => return Checked::Answered,
@@ -319,43 +314,6 @@ impl Shard {
         };
         self.send(from, what, cx.out);
         None
-    }
-
-    /// Has what the log says of producers read; numbered publishes wait until then.
-    fn read_numbers(&mut self, from: Offset, until: Offset, cx: &mut ShardCx<'_>) {
-        if let Some((logged, store)) = self.logged.as_mut().zip(cx.store.as_deref_mut()) {
-            logged.full = true;
-            let page = PageFor { shard: self.id, reader: PageReader::Numbers, from, life: 0 };
-            store.read(logged.at(), page, until, NUMBERS_PAGE_BYTES);
-        }
-    }
-
-    /// A page of the log that was read for the sake of its producers. Afterwards `flush` must run.
-    pub fn numbers_page(&mut self, batches: &[Batch], cx: &mut ShardCx<'_>) {
-        // No batch at all: there is none up to the end, where offsets without records may follow.
-        let next = batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end());
-        match self.numbers.take_page(batches, next) {
-            Some((from, until)) => self.read_numbers(from, until, cx),
-            None => self.log_has_room(cx),
-        }
-    }
-
-    /// There is no such page.
-    pub fn numbers_lost(&mut self, why: PageLoss, cx: &mut ShardCx<'_>) {
-        match why {
-            PageLoss::TooOld(start) => match self.numbers.lost_until(start) {
-                Some((from, until)) => self.read_numbers(from, until, cx),
-                None => self.log_has_room(cx),
-            },
-            PageLoss::Damaged { next, .. } => match self.numbers.damaged_until(next) {
-                Some((from, until)) => self.read_numbers(from, until, cx),
-                None => self.log_has_room(cx),
-            },
-            PageLoss::Unreadable => {
-                self.numbers.reading_failed(cx.now);
-                self.log_has_room(cx);
-            }
-        }
     }
 
     /// Retention moved the start of its log.

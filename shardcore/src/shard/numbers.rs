@@ -1,6 +1,7 @@
 //! Numbered publishes of one shard: what is known of their producers, and how that comes out of the log. Sans-io.
 //! Scope: one per shard. Owns: the producers' state, and the reading of it.
-//! Invariants: no numbered publish is decided before everything the log held when the shard was opened has been read;
+//! Invariants: no numbered publish is decided before everything the log held when the shard was opened has been
+//! replayed or restored from a snapshot;
 //! a second copy of a publish is answered when the first one is settled, and never appended; where the log is damaged,
 //! nothing is appended for a producer that may have batches there.
 //! Not here: the rules of the numbers (`projection::producer`).
@@ -9,6 +10,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
@@ -22,7 +24,7 @@ use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Verdic
 /// How far the producers of a shard are known.
 #[derive(Debug)]
 enum State {
-    /// Nobody has published with a number yet.
+    /// Loading has not started.
     Unread,
     /// Being read from the log, from `at` up to `until`.
     Reading {
@@ -108,8 +110,8 @@ pub struct Sent<'a> {
 pub enum Numbering {
     /// Append it; it is this batch of its producer.
     Append(Numbered),
-    /// The log has to be read first, from here up to there.
-    Read(Offset, Offset),
+    /// The log has to be read first, starting with its snapshot.
+    Read,
     /// It is being read.
     Wait,
     /// It is there, from this offset on.
@@ -134,7 +136,7 @@ impl Numbers {
         Numbers { state: State::Known(Box::new(ProducerCore::new())), damage: None, waiters: Vec::new() }
     }
 
-    /// Of a shard with a log, which is read when it is needed. What is below `found_end` was in it before this process gave
+    /// Of a shard with a log, which has to be loaded. What is below `found_end` was in it before this process gave
     /// its first id.
     pub fn in_log(found_end: Offset, own_ids: OwnIds) -> Numbers {
         if planted::is(Defect::ProducersForgotten) {
@@ -158,14 +160,11 @@ impl Numbers {
             State::Known(producers) => producers,
             State::Reading { .. } => return Numbering::Wait,
             State::Lost { again } if now < *again => return Numbering::Refused(NotWritten::Unreadable),
-            State::Unread | State::Lost { .. } if start == settled_end => {
-                self.state = State::Known(Box::new(ProducerCore::new()));
-                return self.check((from, now), job, (start, settled_end));
-            }
             State::Unread | State::Lost { .. } => {
-                let producers = Box::new(ProducerCore::new());
-                self.state = State::Reading { producers, at: start, until: settled_end };
-                return Numbering::Read(start, settled_end);
+                if self.begin_load(start, settled_end) {
+                    return Numbering::Read;
+                }
+                return self.check((from, now), job, (start, settled_end));
             }
         };
         let sent = Numbered { producer, sequence, count, digest: job.content.digest() };
@@ -191,6 +190,45 @@ impl Numbers {
             Verdict::Reused => Numbering::Refused(NotWritten::Number(NumberRefusal::Reused)),
             Verdict::Unknown => Numbering::Refused(NotWritten::Number(NumberRefusal::Unknown)),
         }
+    }
+
+    /// Starts loading from a log that holds `start..end`. Returns whether there is anything to read.
+    pub fn begin_load(&mut self, start: Offset, end: Offset) -> bool {
+        if matches!(self.state, State::Unread | State::Lost { .. }) {
+            self.state = State::Reading { producers: Box::default(), at: start, until: end };
+        }
+        self.take_page(&[], start).is_some()
+    }
+
+    /// Whether idempotent publishes are waiting for the log to be read.
+    pub fn is_loading(&self) -> bool {
+        matches!(self.state, State::Reading { .. })
+    }
+
+    /// Whether the producers are known, so that a snapshot can be taken.
+    pub fn is_loaded(&self) -> bool {
+        matches!(self.state, State::Known(_))
+    }
+
+    /// A snapshot at `end`, the end of all claims: the end of the damaged ranges (8 bytes), then the producers.
+    pub fn snapshot(&self, end: Offset) -> Option<Snapshot> {
+        let State::Known(producers) = &self.state else { return None };
+        let mut body = self.damage.as_ref()?.end.0.to_le_bytes().to_vec();
+        producers.encode(end, &mut body);
+        Some(Snapshot { end, body: body.into() })
+    }
+
+    /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
+    pub fn restore(&mut self, snapshot: Option<&Snapshot>, start: Offset) -> Option<(Offset, Offset)> {
+        if let (State::Reading { producers, at, .. }, Some(damage)) = (&mut self.state, &mut self.damage)
+            && let Some((damage_end, body)) = snapshot.and_then(|snapshot| snapshot.body.split_first_chunk())
+            && let Ok((restored, end)) = ProducerCore::decode(body)
+        {
+            (**producers, *at) = (restored, end);
+            damage.end = Offset(u64::from_le_bytes(*damage_end));
+            self.forget_below(start);
+        }
+        self.take_page(&[], start)
     }
 
     /// Offsets from `base` on were claimed for the batch.
@@ -244,7 +282,7 @@ impl Numbers {
         if let Some(damage) = self.damage.as_mut().filter(|damage| damage.end <= start) {
             damage.end = Offset(0);
         }
-        if let State::Known(producers) = &mut self.state {
+        if let State::Known(producers) | State::Reading { producers, .. } = &mut self.state {
             producers.forget_below(start);
         }
     }
@@ -278,6 +316,19 @@ mod tests {
     use crate::shard::mail::JobToken;
 
     #[test]
+    fn the_golden_snapshot_is_restored_and_written_unchanged() {
+        let dump = include_str!("../../../logstore/tests/golden/v1-producers.txt");
+        let digits = dump.split_whitespace().last().unwrap();
+        let bytes =
+            (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
+        let snapshot = Snapshot { end: Offset(60), body: bytes.skip(64).collect() };
+        let mut numbers = Numbers::in_log(snapshot.end, OwnIds::new(5, 1));
+        assert!(numbers.begin_load(Offset(0), snapshot.end));
+        assert_eq!(numbers.restore(Some(&snapshot), Offset(0)), None);
+        assert_eq!(numbers.snapshot(snapshot.end), Some(snapshot));
+    }
+
+    #[test]
     fn a_log_that_could_not_be_read_is_read_again_after_a_while() {
         let mut records = RecordsBuilder::with_capacity(16);
         records.push(b"a");
@@ -288,11 +339,13 @@ mod tests {
         let held = (Offset(0), Offset(9));
         let mut numbers = Numbers::in_log(Offset(9), OwnIds::new(5, 1));
         let ask = |numbers: &mut Numbers, at| numbers.check((CoreId(0), at), job, held);
-        assert!(matches!(ask(&mut numbers, Tick::ZERO), Numbering::Read(Offset(0), Offset(9))));
+        assert!(matches!(ask(&mut numbers, Tick::ZERO), Numbering::Read));
+        assert_eq!(numbers.restore(None, Offset(0)), Some(held));
         numbers.reading_failed(Tick::ZERO);
         let refused = ask(&mut numbers, Tick::ZERO + READ_AGAIN / 2);
         assert!(matches!(refused, Numbering::Refused(NotWritten::Unreadable)), "{refused:?}");
         let again = ask(&mut numbers, Tick::ZERO + READ_AGAIN);
-        assert!(matches!(again, Numbering::Read(Offset(0), Offset(9))), "{again:?}");
+        assert!(matches!(again, Numbering::Read), "{again:?}");
+        assert_eq!(numbers.restore(None, Offset(0)), Some(held));
     }
 }

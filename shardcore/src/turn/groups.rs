@@ -73,7 +73,7 @@ impl Core {
     }
 
     /// Whether the groups of a shard are there, or could be opened.
-    fn open_groups(&mut self, now: Tick, id: ShardId, generation: Generation) -> bool {
+    pub(super) fn open_groups(&mut self, now: Tick, id: ShardId, generation: Generation) -> bool {
         if self.groups.contains_key(&id) {
             return true;
         }

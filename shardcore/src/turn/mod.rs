@@ -12,6 +12,7 @@ mod held;
 pub mod lane;
 mod leases;
 pub mod listing;
+mod loading;
 mod publishing;
 mod ready;
 mod run;

@@ -91,6 +91,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         from_admin: args.from_admin,
         to_admin: args.to_admin,
         unsent: VecDeque::new(),
+        ready: Some(FromCore::Ready { core: args.core, addr }),
     };
     let core = args.core;
     let storage = args.storage;
@@ -109,7 +110,6 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
                 Err(why) => links.tell(FromCore::StoreFailed { core, why }),
             }
         }
-        links.tell(FromCore::Ready { core, addr });
         run(Core::new(parts), io, links, disks);
     })?)
 }
@@ -120,6 +120,8 @@ struct Links {
     from_admin: CoreReceiver<ToCore>,
     to_admin: LaneSender<FromCore>,
     unsent: VecDeque<FromCore>,
+    /// Sent once the core has loaded its shards.
+    ready: Option<FromCore>,
 }
 
 impl Links {
@@ -169,6 +171,7 @@ impl Links {
             }
         }
         self.mailboxes.flush();
+        self.unsent.extend(self.ready.take_if(|_| core.is_loaded()));
         self.flush();
         while self.unsent.is_empty() {
             let Some(message) = core.poll_admin() else { break };

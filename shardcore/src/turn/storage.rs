@@ -111,6 +111,7 @@ impl Core {
     /// `is_store_closed`.
     pub fn close_store(&mut self) {
         self.compacting.end();
+        self.save_snapshots(None);
         if let Some(store) = &mut self.store {
             store.close();
         }
@@ -197,7 +198,7 @@ impl Core {
         let own_ids = OwnIds::new(self.boot, self.cores);
         let Some(store) = &mut self.store else { return };
         let (granted, shards) = (&mut self.granted, &mut self.shards);
-        let mut opened = false;
+        let mut opened = Vec::new();
         self.wanted.retain(|(id, wanted)| {
             let config = store.log_config(wanted.retention);
             let at = store.find(wanted.key).or_else(|| {
@@ -210,10 +211,13 @@ impl Core {
             };
             store.serve(at, *id, LogRole::Records);
             shards.insert(*id, shard);
-            opened = true;
+            opened.push((*id, wanted.generation));
             false
         });
-        if opened {
+        for (id, generation) in &opened {
+            self.load_shard(now, *id, *generation);
+        }
+        if !opened.is_empty() {
             self.reroute_lanes(now);
         }
     }
@@ -260,6 +264,9 @@ impl Core {
                 }
             }
             Event::Page { log, read, batches } => self.page_read(now, at(log), read, &batches),
+            Event::Snapshot { log, read, snapshot } => {
+                self.snapshot_loaded(now, at(log), read, snapshot.as_ref())
+            }
             Event::StartMoved { log, start } => {
                 self.with_logged(now, at(log), |shard, _| shard.log_start_moved(start));
                 self.tell_groups_of(now, at(log), Some(start));
@@ -302,7 +309,9 @@ impl Core {
                 let what = ShardOutput::Page { reader: Reader::CatchUp(token), page };
                 self.answer_reader(page_for.shard, to, what);
             }
-            PageReader::Numbers => self.with_logged(now, at, |shard, cx| shard.numbers_page(batches, cx)),
+            PageReader::Numbers => {
+                self.with_logged(now, at, |shard, cx| shard.producers_page(page_for, Ok(batches), cx))
+            }
             PageReader::Asked { .. } | PageReader::State => {
                 self.stream_page(now, at, page_for, Ok(batches));
             }
@@ -446,7 +455,9 @@ impl Core {
             PageReader::Subscription { to, token } => {
                 self.answer_reader(page_for.shard, to, ShardOutput::PageLost { token, why });
             }
-            PageReader::Numbers => self.with_logged(now, at, |shard, cx| shard.numbers_lost(why, cx)),
+            PageReader::Numbers => {
+                self.with_logged(now, at, |shard, cx| shard.producers_page(page_for, Err(why), cx))
+            }
             PageReader::Asked { .. } | PageReader::State => self.stream_page(now, at, page_for, Err(why)),
             PageReader::Replay(LogRole::Groups) | PageReader::Poll { .. } => {
                 self.groups_page(now, page_for, Err(&why));
@@ -492,6 +503,7 @@ impl Core {
     pub(super) fn sweep_store(&mut self, now: Tick) {
         self.open_wanted(now);
         self.give_up_late(now);
+        self.save_snapshots(Some(now));
         let Some(store) = &mut self.store else { return };
         if now >= self.next_retain {
             self.next_retain = now + store.settings().retain_every;
@@ -508,16 +520,17 @@ impl Core {
     /// Answers the publishes that the disk has not confirmed in time, and requests that have waited for too long.
     fn give_up_late(&mut self, now: Tick) {
         let (room, wait) = (self.limits.publish_queue_wait, self.limits.publish_confirm_wait);
-        let (mut state_bytes, mut largest) = (0, (0, None));
+        let (mut state_bytes, mut largest) = (0, (false, 0, None));
         for (id, shard) in self.shards.iter_mut().filter(|(_, shard)| shard.log().is_some()) {
             shard.give_up_late(now, wait, &mut self.shard_out);
             shard.expire_asked(now, room, &mut self.shard_out);
             let bytes = shard.state_memory_bytes();
             state_bytes += bytes;
-            largest = largest.max((bytes, Some(*id)));
+            // State that nobody reads goes first.
+            largest = largest.max((shard.has_unread_state(now), bytes, Some(*id)));
         }
         if state_bytes > self.limits.state_bytes_max
-            && let Some(shard) = largest.1.and_then(|id| self.shards.get_mut(&id))
+            && let Some(shard) = largest.2.and_then(|id| self.shards.get_mut(&id))
         {
             shard.give_up_state(now);
         }

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::tied;
 
-/// From the start of a server to its ready file.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// From the start of a server to its ready file. A broker first replays its caches, and any log without a snapshot.
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Between two looks for the ready file.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
 /// End of the log that is shown when a server does not start.

@@ -7,6 +7,7 @@
 //! `shard`: the digest of a commit is that of its record).
 
 pub mod record;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 

@@ -1,5 +1,5 @@
-//! The state that commits have put, as a shard keeps it: read from the stream's own log when it is first asked for, kept up to
-//! date from then on, let go when nobody asks. Sans-io. Scope: one per shard. Owns: the machine of the state.
+//! The state written by atomic commits, as a shard keeps it: loaded from a snapshot and the log at the first commit or read,
+//! kept up to date from then on, and dropped when idle. Sans-io. Scope: one per shard. Owns: the machine of the state.
 //! Invariants: a value is told only when everything that is settled was taken; where the log is damaged, a key is told only
 //! when it was put behind the damage.
 //! Not here: what a commit does to keys (`projection::commit`), commits on their way (`super`).
@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
+use felix_logstore::sidecar::SNAPSHOT_BYTES_MAX;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
@@ -53,18 +55,17 @@ pub(super) struct ShardState {
     known: Known,
     /// Every damaged range lies between these offsets.
     damage: Option<(Offset, Offset)>,
+    /// The last commit or read.
     used: Tick,
+    last_read: Option<Tick>,
 }
 
 /// What came of looking for a key.
 #[derive(Debug)]
 pub(super) enum Looked {
     Done(Reply),
-    /// The log has to be read first, from here, of what is below.
-    Begin {
-        from: Offset,
-        until: Offset,
-    },
+    /// Loading has to be started, with the snapshot.
+    Begin,
     /// It is being read.
     Wait,
     /// The value is in the log.
@@ -75,21 +76,14 @@ impl ShardState {
     /// Looks for a key. `held`: where the log begins, and where what is settled ends.
     pub(super) fn get(&mut self, key: &Bytes, held: (Offset, Offset), now: Tick) -> Looked {
         self.used = now;
+        self.last_read = Some(now);
         let core = match &mut self.known {
             Known::Yes(core) => core,
             Known::Reading { .. } => return Looked::Wait,
             Known::Lost { again, why } if now < *again => return Looked::Done(Reply::Refused(why.clone())),
             Known::Refused(why) => return Looked::Done(Reply::Refused(why.clone())),
             Known::No | Known::Lost { .. } => {
-                let (start, end) = held;
-                let core = Box::new(StateCore::new(HOT_BYTES_MAX, start));
-                self.damage = None;
-                if start >= end {
-                    self.known = Known::Yes(core);
-                    return self.get(key, held, now);
-                }
-                self.known = Known::Reading { core, at: start };
-                return Looked::Begin { from: start, until: end };
+                return if self.begin_load(held) { Looked::Begin } else { self.get(key, held, now) };
             }
         };
         let damage = self.damage;
@@ -109,6 +103,50 @@ impl ShardState {
             }
             Found::InLog { version, as_of } => Looked::InLog(StateRead { key: key.clone(), version, as_of }),
         }
+    }
+
+    /// Returns whether there is anything to read.
+    fn begin_load(&mut self, (start, end): (Offset, Offset)) -> bool {
+        let core = Box::new(StateCore::new(HOT_BYTES_MAX, start));
+        self.damage = None;
+        self.known = if start < end { Known::Reading { core, at: start } } else { Known::Yes(core) };
+        start < end
+    }
+
+    /// A commit was claimed. Returns whether loading has to be started.
+    pub(super) fn track(&mut self, held: (Offset, Offset), now: Tick) -> bool {
+        self.used = now;
+        matches!(self.known, Known::No) && self.begin_load(held)
+    }
+
+    /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
+    pub(super) fn restore(
+        &mut self,
+        snapshot: Option<&Snapshot>,
+        (start, end): (Offset, Offset),
+    ) -> Option<(Offset, Offset)> {
+        let Known::Reading { core, at } = &mut self.known else { return None };
+        if let Some(snapshot) = snapshot
+            && let Some(restored) = StateCore::decode(&snapshot.body, HOT_BYTES_MAX, start..snapshot.end)
+        {
+            (**core, *at) = (restored, snapshot.end);
+        }
+        Some((*at, end))
+    }
+
+    /// The state, if it is complete and fits a snapshot.
+    pub(super) fn savable(&self) -> Option<&StateCore> {
+        match &self.known {
+            Known::Yes(core) if self.damage.is_none() && core.encoded_len() <= SNAPSHOT_BYTES_MAX => {
+                Some(core)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a client has read it recently.
+    pub(super) fn is_read(&self, now: Tick) -> bool {
+        self.last_read.is_some_and(|read| now < read + REST_AFTER)
     }
 
     /// The page of the log from `from` on, or why there is none; `end` is where what is settled ends now. Gives what is to be read next.
@@ -197,7 +235,9 @@ impl ShardState {
     pub(super) fn give_up(&mut self, now: Tick) {
         let why =
             AskRefused::Limit("the state of the shard takes more memory than the broker has for it".into());
-        self.known = Known::Lost { again: now + ROOM_AGAIN, why };
+        // State that was loaded only for its snapshot must not delay the first reader.
+        let again = if self.is_read(now) { now + ROOM_AGAIN } else { now };
+        self.known = Known::Lost { again, why };
     }
 
     fn refuse(&mut self, why: AskRefused) {

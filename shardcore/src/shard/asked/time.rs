@@ -1,6 +1,7 @@
 //! The first record that was appended at a time or later (semantics 4.3). Sans-io. Scope: one per request.
 //! Invariants: the record that is told was appended then or later, and the one before it was not; that is the first one when
-//! the clock of the broker never went back. A search reads one batch for each halving of one segment.
+//! the clock of the broker never went back. A search reads one batch for each halving of one index interval,
+//! or of one segment if it has no index.
 //! Not here: how segments are found, which each know the newest time in them.
 
 use felix_logstore::log::Log;
@@ -8,8 +9,10 @@ use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
 
 use super::Step;
+use crate::shard::ShardCx;
 use crate::shard::ask::{AskRefused, Reply};
 use crate::shard::mail::PageLoss;
+use crate::store::LogAt;
 
 /// See the module.
 #[derive(Debug)]
@@ -23,6 +26,8 @@ pub(super) struct TimeRead {
     /// Where the batch in the middle is looked for, and is looked for from on when there is no record.
     middle: Offset,
     probe: Offset,
+    /// The offsets of the segment being searched, until its index has narrowed them.
+    unindexed: Option<(Offset, Offset)>,
 }
 
 impl TimeRead {
@@ -38,9 +43,34 @@ impl TimeRead {
             }
             low = held(sealed.end.offset);
         }
-        let mut time = TimeRead { at_ms, low: low.min(end), high, found: None, middle: low, probe: low };
+        let mut time = TimeRead {
+            at_ms,
+            low: low.min(end),
+            high,
+            found: None,
+            middle: low,
+            probe: low,
+            unindexed: Some((low, high)),
+        };
         time.halve();
         time
+    }
+
+    /// Restarts the search within one interval of the segment's index, once that is in memory. Returns whether it did.
+    pub(super) fn use_index(&mut self, at: Option<LogAt>, cx: &mut ShardCx<'_>) -> bool {
+        let Some(((low, high), at)) = self.unindexed.zip(at) else { return false };
+        let engine = cx.store.as_deref_mut().and_then(|store| store.engine(at));
+        let Some(range) = engine.and_then(|engine| engine.locate_time(at.log, low, self.at_ms)) else {
+            return false;
+        };
+        self.unindexed = None;
+        let (low, high) = (low.max(range.start), high.min(range.end));
+        // The range is empty if retention removed the record that the index points to.
+        if low < high {
+            (self.low, self.high, self.found) = (low, high, None);
+            self.halve();
+        }
+        low < high
     }
 
     fn halve(&mut self) {

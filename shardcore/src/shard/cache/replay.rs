@@ -48,7 +48,7 @@ impl Replay {
 
 impl CacheShard {
     /// Whether its logs are still being read.
-    pub(super) fn is_replaying(&self) -> bool {
+    pub fn is_replaying(&self) -> bool {
         let reads = |(cache, counters): &(Journal, Journal)| cache.is_replaying() || counters.is_replaying();
         self.logs.as_ref().is_some_and(reads) || self.has_pages()
     }

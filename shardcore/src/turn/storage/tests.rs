@@ -5,6 +5,7 @@ mod compaction;
 mod confirm;
 mod groups;
 mod leases;
+mod loading;
 mod returned;
 mod streams;
 mod watches;
@@ -271,19 +272,30 @@ impl World {
         }
     }
 
+    /// Delivers the disk's completions, and returns whether there were any.
+    fn complete(&mut self) -> bool {
+        let before = self.asked.len();
+        while let Some(done) = self.disk.poll_done() {
+            let Some((core, token)) = self.asked.remove(&done.token) else { continue };
+            self.cores[core].complete_disk(self.now, Done { token, result: done.result });
+        }
+        self.asked.len() < before
+    }
+
     /// Everything, for that long.
     fn run(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
             self.turn();
+            // The disk answers a close at once, without a due time.
+            if self.complete() {
+                continue;
+            }
             let timeouts = self.cores.iter_mut().filter_map(Core::next_timeout);
             let due = timeouts.chain(self.disk.next_due()).min().unwrap_or(until).min(until);
             self.now = due.max(self.now + Duration::from_nanos(1));
             self.disk.advance_to(self.now);
-            while let Some(done) = self.disk.poll_done() {
-                let Some((core, token)) = self.asked.remove(&done.token) else { continue };
-                self.cores[core].complete_disk(self.now, Done { token, result: done.result });
-            }
+            self.complete();
             if self.now >= until {
                 return self.turn();
             }

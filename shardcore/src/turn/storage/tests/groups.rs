@@ -27,7 +27,7 @@ pub(super) fn world(policy: Fsync, records: u64) -> World {
 }
 
 /// The log of the groups may be opened.
-fn grant(world: &mut World, found: &mut Vec<LogState>) {
+pub(super) fn grant(world: &mut World, found: &mut Vec<LogState>) {
     let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Groups, ShardIndex(0));
     let source = match found.iter().position(|log| log.key == key) {
         Some(at) => LogSource::Recovered(Box::new(found.swap_remove(at))),
@@ -105,7 +105,7 @@ pub(super) fn polled(world: &mut World, most: u32) -> Vec<(u64, u64, u32)> {
     records(&ask(world, poll(most, Duration::ZERO)))
 }
 
-fn ack(world: &mut World, offset: u64) {
+pub(super) fn ack(world: &mut World, offset: u64) {
     assert_eq!(ask(world, GroupWhat::Ack { offset: Offset(offset), count: 1 }), Reply::Written, "{offset}");
 }
 

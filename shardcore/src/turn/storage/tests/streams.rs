@@ -17,12 +17,12 @@ fn world(records: u64) -> World {
     world
 }
 
-fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
+pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
     StateChange::Put { key: key.as_bytes(), value: value.as_bytes() }
 }
 
 /// A commit whose event says `number`.
-fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamAsk {
+pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamAsk {
     let event = number.to_be_bytes();
     let record = CommitRecord { event: &event, changes: changes.to_vec() }.encode(1 << 20).expect("it fits");
     StreamAsk::Commit { record, expected: None, number: None }
@@ -72,7 +72,7 @@ fn answers(world: &mut World) -> Vec<(u64, Reply)> {
 }
 
 /// Asks, as a core does: again when it comes back because the log is being read.
-fn ask(world: &mut World, what: StreamAsk) -> Reply {
+pub(super) fn ask(world: &mut World, what: StreamAsk) -> Reply {
     send(world, 1, what.clone());
     world.run(MS * 30);
     if matches!(world.answers[..], [ShardOutput::AskBack { .. }]) {
@@ -85,7 +85,7 @@ fn ask(world: &mut World, what: StreamAsk) -> Reply {
     reply.clone()
 }
 
-fn state(world: &mut World, key: &str) -> (Option<String>, Option<u64>, Option<u64>) {
+pub(super) fn state(world: &mut World, key: &str) -> (Option<String>, Option<u64>, Option<u64>) {
     match ask(world, StreamAsk::State { key: Bytes::copy_from_slice(key.as_bytes()) }) {
         Reply::State { value, version, as_of } => {
             let text = |value: Bytes| String::from_utf8(value.to_vec()).expect("text");
@@ -95,7 +95,7 @@ fn state(world: &mut World, key: &str) -> (Option<String>, Option<u64>, Option<u
     }
 }
 
-fn is(value: &str, version: u64, as_of: u64) -> (Option<String>, Option<u64>, Option<u64>) {
+pub(super) fn is(value: &str, version: u64, as_of: u64) -> (Option<String>, Option<u64>, Option<u64>) {
     (Some(value.to_owned()), Some(version), Some(as_of))
 }
 

@@ -1,0 +1,181 @@
+//! Loads a durable shard's producers, and decides when its snapshots are due. Sans-io. Scope: one per shard.
+//! Owns: the backlog of each snapshot, which is the bytes of the log that a restart would replay after it.
+//! Invariants: loading starts with the snapshot and replays the rest; without a usable snapshot it replays the whole log.
+//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `asked`), pacing a core (`turn::loading`).
+
+use std::time::Duration;
+
+use felix_logstore::engine::Snapshot;
+use felix_logstore::record::Batch;
+use felix_logstore::sidecar::Kind;
+use felix_runtime::clock::Tick;
+use felix_wire::id::Offset;
+
+use super::mail::PageLoss;
+use super::numbers::Numbering;
+use super::{Shard, ShardCx};
+use crate::store::{PageFor, PageReader, Store};
+
+/// Bytes of the log replayed at once.
+const PAGE_BYTES: usize = 4 << 20;
+/// A smaller backlog is replayed about as fast as a snapshot is loaded.
+const BACKLOG_BYTES_MIN: u64 = 128 << 10;
+/// A backlog is saved when it reaches this size, or after [`BACKLOG_AGE_MAX`].
+const BACKLOG_BYTES_MAX: u64 = 32 << 20;
+const BACKLOG_AGE_MAX: Duration = Duration::from_secs(2);
+/// While serving, the backlog must be this many times the size of the last snapshot, which bounds the extra writes.
+const BACKLOG_PER_SNAPSHOT_BYTE: u64 = 32;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Snapshots {
+    /// Distinguishes this shard's reads from those of an earlier shard over the same log.
+    life: u64,
+    producers: Backlog,
+    pub state: Backlog,
+}
+
+impl Snapshots {
+    fn backlog(&mut self, kind: Kind) -> &mut Backlog {
+        if kind == Kind::State { &mut self.state } else { &mut self.producers }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    bytes: u64,
+    snapshot_bytes: u64,
+    /// When it became large enough to save.
+    since: Option<Tick>,
+}
+
+impl Backlog {
+    fn after(snapshot: Option<&Snapshot>) -> Backlog {
+        Backlog {
+            snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.body.len() as u64),
+            ..Backlog::default()
+        }
+    }
+
+    pub fn replayed(&mut self, batches: &[Batch]) {
+        self.bytes += batches.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>();
+    }
+
+    fn is_due(&mut self, now: Option<Tick>) -> bool {
+        let Some(now) = now else { return self.bytes >= BACKLOG_BYTES_MIN.max(self.snapshot_bytes) };
+        self.bytes >= BACKLOG_BYTES_MIN.max(self.snapshot_bytes * BACKLOG_PER_SNAPSHOT_BYTE)
+            && (self.bytes >= BACKLOG_BYTES_MAX || now >= *self.since.get_or_insert(now) + BACKLOG_AGE_MAX)
+    }
+}
+
+impl Shard {
+    /// Starts loading the producers of a shard that was just opened. `life` must be unique on the core.
+    pub fn load(&mut self, life: u64, cx: &mut ShardCx<'_>) {
+        self.snapshots.life = life;
+        if self.numbers.begin_load(self.start(cx.store.as_deref()), self.ring.end()) {
+            self.request_snapshot(Kind::Producers, cx);
+        }
+    }
+
+    /// Whether idempotent publishes would have to wait.
+    pub fn is_loading(&self) -> bool {
+        self.numbers.is_loading()
+    }
+
+    /// Holds back the sender of a write until the producers are loaded, and restarts a load that failed.
+    pub(super) fn wait_for_producers(&mut self, numbering: &Numbering, cx: &mut ShardCx<'_>) {
+        if let Some(logged) = &mut self.logged {
+            logged.full = true;
+        }
+        if matches!(numbering, Numbering::Read) {
+            self.request_snapshot(Kind::Producers, cx);
+        }
+    }
+
+    pub(super) fn request_snapshot(&self, kind: Kind, cx: &mut ShardCx<'_>) {
+        let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) else { return };
+        let reader = if kind == Kind::State { PageReader::State } else { PageReader::Numbers };
+        store.load_snapshot(
+            at,
+            PageFor { shard: self.id, reader, from: Offset(0), life: self.snapshots.life },
+            kind,
+        );
+    }
+
+    /// Takes a requested snapshot, or `None` if there is no usable one. Afterwards `flush` must run.
+    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
+        if page.life != self.snapshots.life {
+            return;
+        }
+        if matches!(page.reader, PageReader::State) {
+            self.snapshots.state = Backlog::after(snapshot);
+            return self.restore_state(snapshot, cx);
+        }
+        self.snapshots.producers = Backlog::after(snapshot);
+        let left = self.numbers.restore(snapshot, self.start(cx.store.as_deref()));
+        self.replay_producers(left, cx);
+    }
+
+    /// Takes a page that was read to load the producers. Afterwards `flush` must run.
+    pub fn producers_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+        if page.life != self.snapshots.life {
+            return;
+        }
+        let left = match read {
+            Ok(batches) => {
+                self.snapshots.producers.replayed(batches);
+                // An empty page is the end of the log, where skipped offsets may follow.
+                self.numbers
+                    .take_page(batches, batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end()))
+            }
+            Err(PageLoss::TooOld(start)) => self.numbers.lost_until(start),
+            Err(PageLoss::Damaged { next, .. }) => self.numbers.damaged_until(next),
+            Err(PageLoss::Unreadable) => {
+                self.numbers.reading_failed(cx.now);
+                None
+            }
+        };
+        self.replay_producers(left, cx);
+    }
+
+    /// Reads the next page of `left` or, if nothing is left, resumes the writes that waited.
+    fn replay_producers(&mut self, left: Option<(Offset, Offset)>, cx: &mut ShardCx<'_>) {
+        let Some((from, until)) = left else { return self.log_has_room(cx) };
+        if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) {
+            let page =
+                PageFor { shard: self.id, reader: PageReader::Numbers, from, life: self.snapshots.life };
+            store.read(at, page, until, PAGE_BYTES);
+        }
+    }
+
+    /// The backlog in bytes, if a snapshot of `kind` is due at `now`. `None` for `now` means at shutdown.
+    pub fn snapshot_due(&mut self, kind: Kind, now: Option<Tick>, store: &mut Store) -> Option<u64> {
+        let logged = self.logged.as_mut().filter(|logged| !logged.is_stopped())?;
+        let (at, appended) = (logged.at(), std::mem::take(&mut logged.appended_bytes));
+        self.snapshots.producers.bytes += appended;
+        self.snapshots.state.bytes += appended;
+        let loaded =
+            if kind == Kind::State { self.savable_state().is_some() } else { self.numbers.is_loaded() };
+        let backlog = self.snapshots.backlog(kind);
+        // Replacing a snapshot that waits for a flush could postpone it forever.
+        let due = loaded
+            && backlog.is_due(now)
+            && (now.is_none() || !store.engine(at)?.is_saving_snapshot(at.log, kind));
+        due.then_some(backlog.bytes)
+    }
+
+    /// Hands a snapshot to the log, which writes it in the background.
+    pub fn save_snapshot(&mut self, kind: Kind, store: &mut Store) {
+        let Some((at, log)) = self.log().and_then(|at| Some((at, store.log(at)?))) else { return };
+        let snapshot = if kind == Kind::State {
+            let end = self.ring.end().min(log.settled_end());
+            self.savable_state().map(|state| Snapshot { end, body: state.encode().into() })
+        } else {
+            self.numbers.snapshot(log.claimed_end())
+        };
+        if let Some((snapshot, engine)) = snapshot.zip(store.engine(at)) {
+            *self.snapshots.backlog(kind) = Backlog::after(Some(&snapshot));
+            engine.save_snapshot(at.log, kind, snapshot);
+        }
+    }
+}
