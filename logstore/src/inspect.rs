@@ -3,10 +3,10 @@
 //! Invariants: nothing is ever written; a volume in use is refused; what recovery would cut off or repair is no damage, and
 //! what it would refuse is; payloads are neither kept nor shown. In memory are one batch (16 MiB) at a time, the heads of the
 //! rounds of all slots as recovery keeps them, a row per shard and segment, and bounded numbers of batch rows and findings.
-//! Not here: repairing (`recovery`), printing. Reads block: this is a tool for a stopped broker, never called on a core.
+//! Not here: repairing (`repair`), printing. Reads block: this is a tool for a stopped broker, never called on a core.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-mod files;
+pub(crate) mod files;
 mod finding;
 mod rounds;
 mod segment;
@@ -232,39 +232,52 @@ pub struct BatchRow {
 /// # Errors
 /// The directory is none of ours, is in use, or cannot be read. Damage is in the report.
 pub fn inspect(root: &Path, options: &Options) -> Result<Report, InspectError> {
-    let tree = Tree::open(root)?;
+    survey(&Tree::open(root)?, options).map(|survey| survey.report)
+}
+
+/// A report, with what a repair needs in addition.
+pub(crate) struct Survey {
+    pub report: Report,
+    pub evidence: Evidence,
+    pub slots: Vec<SlotRead>,
+    /// The chosen logs whose directory is missing.
+    pub missing: Vec<ShardKey>,
+}
+
+pub(crate) fn survey(tree: &Tree, options: &Options) -> Result<Survey, InspectError> {
     let mut sink = Sink::new(options);
-    name_strangers(&tree, &mut sink)?;
-    let (reads, slots) = slots::read_all(&tree, &mut sink)?;
+    name_strangers(tree, &mut sink)?;
+    let (reads, slots) = slots::read_all(tree, &mut sink)?;
     let mut evidence = Evidence::gather(&reads);
-    let keys = find_shards(&tree, &mut sink)?;
+    let keys = find_shards(tree, &mut sink)?;
     let chosen = |key: &ShardKey| key.to_string().starts_with(&options.shard_prefix);
-    let mut missing = 0;
-    for key in evidence.without_directory(&keys).filter(&chosen) {
-        missing += 1;
+    let missing: Vec<ShardKey> = evidence.without_directory(&keys).filter(&chosen).collect();
+    for &key in &missing {
         let path = names::shard(VOLUME, key);
         sink.damage(Finding::of_shard(key, &path, What::DirectoryMissing));
     }
     let wanted: Vec<ShardKey> = keys.into_iter().filter(|key| chosen(key)).collect();
-    if wanted.is_empty() && missing == 0 && !options.shard_prefix.is_empty() {
+    if wanted.is_empty() && missing.is_empty() && !options.shard_prefix.is_empty() {
         return Err(InspectError::NoSuchShard { prefix: options.shard_prefix.clone() });
     }
-    let paths: Vec<DiskPath> = reads.into_iter().map(|read: SlotRead| read.path).collect();
+    let paths: Vec<DiskPath> = reads.iter().map(|read| read.path.clone()).collect();
     let mut shards = Vec::with_capacity(wanted.len());
     for key in wanted {
         let known = evidence.logs.entry(key).or_default();
-        shards.push(shard::inspect(&tree, &paths, key, known, &mut sink)?);
+        shards.push(shard::inspect(tree, &paths, key, known, &mut sink)?);
     }
-    let (pool_files, pool_bytes) = pool(&tree)?;
+    let (pool_files, pool_bytes) = pool(tree)?;
     let Sink { findings, damage, notes, batches, .. } = sink;
-    Ok(Report { run: evidence.run, slots, shards, batches, pool_files, pool_bytes, findings, damage, notes })
+    let report =
+        Report { run: evidence.run, slots, shards, batches, pool_files, pool_bytes, findings, damage, notes };
+    Ok(Survey { report, evidence, slots: reads, missing })
 }
 
 /// Names what is not of ours at the top and among the slots.
 fn name_strangers(tree: &Tree, sink: &mut Sink<'_>) -> Result<(), InspectError> {
     let ours = [names::LOCK, names::LABEL, names::SLOTS, names::POOL, names::SHARDS];
     for entry in tree.list(&DiskPath::root(VOLUME))? {
-        if !ours.contains(&entry.name.as_str()) {
+        if !ours.contains(&entry.name.as_str()) && entry.name != names::SET_ASIDE {
             sink.note(Finding::of_file(entry.name, What::ForeignFile));
         }
     }

@@ -17,6 +17,7 @@ pub mod log;
 pub mod names;
 pub mod record;
 pub mod recovery;
+pub mod repair;
 pub mod retention;
 pub mod script;
 pub mod segment;

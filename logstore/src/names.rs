@@ -18,6 +18,8 @@ pub const SLOTS: &str = "slots";
 pub const POOL: &str = "pool";
 /// Directory with a directory per log.
 pub const SHARDS: &str = "shards";
+/// Directory where a repair keeps the files it replaced.
+pub const SET_ASIDE: &str = "set-aside";
 /// Behind the name of a log whose directory is being made.
 const NEW: &str = ".new";
 

@@ -8,7 +8,7 @@
 
 mod doubt;
 pub(crate) mod evidence;
-mod finish;
+pub(crate) mod finish;
 mod look;
 pub(crate) mod picture;
 mod reclaim;

@@ -20,13 +20,13 @@ use crate::names;
 use crate::recovery::LOCK_WAIT;
 
 /// The volume has no number here; paths need one.
-pub(super) const VOLUME: VolumeId = VolumeId(0);
+pub(crate) const VOLUME: VolumeId = VolumeId(0);
 
 /// Between two looks at a lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// The directory, locked.
-pub(super) struct Tree {
+pub(crate) struct Tree {
     root: PathBuf,
     /// Shared, so that inspections may run side by side; a broker's is exclusive.
     lock: Option<File>,
@@ -57,6 +57,19 @@ impl Tree {
             }
         }
         Ok(tree)
+    }
+
+    /// Excludes inspections and other repairs as well as brokers.
+    pub fn lock_exclusively(&mut self) -> Result<(), InspectError> {
+        let path = names::top(VOLUME, names::LOCK);
+        self.lock = None;
+        let (lock, _) = self.file(&path)?;
+        lock.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => InspectError::InUse { path: self.full(&path) },
+            TryLockError::Error(source) => self.io(&path)(source),
+        })?;
+        self.lock = Some(lock);
+        Ok(())
     }
 
     pub fn is_locked(&self) -> bool {
@@ -126,7 +139,7 @@ impl Tree {
 }
 
 /// Up to `bytes` from `at`; fewer only at the end of the file.
-pub(super) fn read_at(file: &File, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
+pub(crate) fn read_at(file: &File, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut out = vec![0; bytes];
     let read = read_into(file, at, &mut out)?;
     out.truncate(read);
@@ -147,9 +160,10 @@ fn read_into(file: &File, at: u64, out: &mut [u8]) -> io::Result<usize> {
 }
 
 /// A segment as it is after recovery has brought the pieces of slots to it.
-pub(super) struct Overlay<'a> {
+pub(crate) struct Overlay<'a> {
     tree: &'a Tree,
-    file: File,
+    /// `None` if only the pieces are left.
+    file: Option<File>,
     len: u64,
     /// By byte of the segment: head, slot, byte of the slot.
     pieces: Vec<(PieceHead, usize, u64)>,
@@ -161,7 +175,7 @@ pub(super) struct Overlay<'a> {
 impl<'a> Overlay<'a> {
     pub fn new(
         tree: &'a Tree,
-        (file, len): (File, u64),
+        (file, len): (Option<File>, u64),
         pieces: Vec<(PieceHead, usize, u64)>,
         slots: &'a [DiskPath],
     ) -> Overlay<'a> {
@@ -179,7 +193,9 @@ impl<'a> Overlay<'a> {
         let left = usize::try_from(self.len.saturating_sub(at)).unwrap_or(usize::MAX);
         let mut out = vec![0; bytes.min(left)];
         // Between the end of a file that was cut and a piece behind it there are zeros.
-        read_into(&self.file, at, &mut out)?;
+        if let Some(file) = &self.file {
+            read_into(file, at, &mut out)?;
+        }
         let end = at + out.len() as u64;
         let first = self.pieces.partition_point(|(piece, _, _)| end_of(piece) <= at);
         for index in first..self.pieces.len() {

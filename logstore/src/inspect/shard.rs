@@ -146,7 +146,7 @@ impl Shard<'_> {
             bytes: len,
             ..self.blank(head.seq, role)
         };
-        let overlay = Overlay::new(self.tree, (file, len), self.picture.pieces_of(link), self.slots);
+        let overlay = Overlay::new(self.tree, (Some(file), len), self.picture.pieces_of(link), self.slots);
         let mut segment = Segment::new(overlay, self.picture, *head, row);
         if let Err(error) = self.read_batches(&mut segment, link, sink) {
             segment.row.damage += 1;

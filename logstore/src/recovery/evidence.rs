@@ -19,8 +19,10 @@ use crate::id::{Lineage, Run, ShardKey};
 pub(crate) struct Known {
     /// Of the highest lineage, with the furthest end.
     pub mark: Option<Mark>,
-    /// The largest start of any mark.
+    /// The largest start of any mark since the last recovery or repair. A repair may move the start back.
     pub start: Offset,
+    /// The lineage that the last recovery or repair gave it.
+    recovered: Option<Lineage>,
     pub deleted: bool,
     /// The newest use of the volume has it.
     pub listed: bool,
@@ -63,6 +65,11 @@ impl Evidence {
                     evidence.boot = Some(head.boot);
                 }
             }
+        }
+        let recoveries = slots.iter().filter(|slot| slot.head.is_some_and(|head| head.core == RECOVERY_CORE));
+        for mark in recoveries.flat_map(|slot| &slot.rounds).flat_map(|round| &round.round.marks) {
+            let known = evidence.logs.entry(mark.key).or_default();
+            known.recovered = known.recovered.max(Some(mark.lineage));
         }
         let newest = Run(evidence.run);
         let damaged = slots.iter().any(|slot| slot.damaged);
@@ -162,7 +169,9 @@ impl Known {
     }
 
     fn add_mark(&mut self, mark: &Mark) {
-        self.start = self.start.max(mark.start);
+        if Some(mark.lineage) >= self.recovered {
+            self.start = self.start.max(mark.start);
+        }
         self.deleted |= mark.kind == MarkKind::Deleted;
         self.add_durable(mark.lineage, mark.end);
         let segment = mark.place.segment.0;

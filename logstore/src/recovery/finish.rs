@@ -223,6 +223,19 @@ async fn write_slot(
     desk.sync_dir(dir.clone()).await.map_err(at(&dir))
 }
 
+/// The rounds of a recovery slot, at least one.
+pub(crate) fn rounds_of(marks: &[Mark]) -> impl Iterator<Item = Round> {
+    let chunks = marks.chunks(MARKS_PER_ROUND).chain(marks.is_empty().then_some(marks));
+    chunks.zip(1..).map(|(chunk, number)| Round {
+        number: RoundNumber(number),
+        live_from: RoundNumber(1),
+        clean: false,
+        prior: Vec::new(),
+        marks: chunk.to_vec(),
+        pieces: Vec::new(),
+    })
+}
+
 async fn write_rounds(
     desk: &Desk,
     config: &RecoveryConfig,
@@ -230,20 +243,8 @@ async fn write_rounds(
     marks: &[Mark],
 ) -> Result<(), DiskError> {
     let epoch = Epoch(config.entropy ^ run.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let mut chunks: Vec<&[Mark]> = marks.chunks(MARKS_PER_ROUND).collect();
-    if chunks.is_empty() {
-        chunks.push(&[]);
-    }
     let mut byte = ROUNDS_AT;
-    for (index, chunk) in chunks.iter().enumerate() {
-        let round = Round {
-            number: RoundNumber(index as u64 + 1),
-            live_from: RoundNumber(1),
-            clean: false,
-            prior: Vec::new(),
-            marks: chunk.to_vec(),
-            pieces: Vec::new(),
-        };
+    for round in rounds_of(marks) {
         desk.write_bytes(file, byte, &round.encode_meta(epoch)).await?;
         byte += round.total_len() as u64;
     }

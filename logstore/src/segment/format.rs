@@ -130,6 +130,13 @@ impl SegmentHead {
         SegmentHead::fields(&mut fields, epoch).ok_or(SegmentFault::Malformed)
     }
 
+    /// Reads a header whose version field alone is damaged, which [`SegmentHead::decode`] takes for a later version.
+    pub(crate) fn decode_ignoring_version(block: &[u8]) -> Option<SegmentHead> {
+        let mut block = block.to_vec();
+        patch_u32(&mut block, SEGMENT_MAGIC.len(), SEGMENT_VERSION);
+        SegmentHead::decode(&block).ok()
+    }
+
     fn fields(fields: &mut Fields<'_>, epoch: Epoch) -> Option<SegmentHead> {
         let key = ShardKey { name: fields.u128()?, incarnation: Incarnation(fields.u64()?) };
         let seq = SegmentSeq(fields.u64()?);

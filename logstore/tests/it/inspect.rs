@@ -1,6 +1,7 @@
 //! What an inspection says of directories that the engine wrote: whole ones, damaged ones, arbitrary ones. Its judgement is
 //! compared with that of recovery on the same bytes.
 
+mod repair;
 mod written;
 
 use std::collections::BTreeSet;
