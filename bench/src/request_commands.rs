@@ -148,6 +148,9 @@ impl CompareRequestsArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RestartArgs {
+    /// Instead of a cache, time the first publish to a stream of this size, such as 200MB, and of ten times this size.
+    #[arg(long, value_name = "SIZE", conflicts_with = "keys", value_parser = felix_wire::input::size)]
+    stream_bytes: Option<u64>,
     /// Keys.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     keys: u32,
@@ -174,14 +177,25 @@ pub struct RestartArgs {
 impl RestartArgs {
     pub fn run(&self) -> Result<ExitCode, CommandError> {
         raise_priority();
-        let report = restart::run(&RestartPlan {
+        let plan = RestartPlan {
             keys: self.keys,
             value_bytes: self.size,
             dir: self.dir.clone(),
             mtu: self.mtu,
             server_cpu: self.server_cpu,
             client_cpu: self.cpu,
-        })?;
+        };
+        if let Some(bytes) = self.stream_bytes {
+            let report = restart::stream::run(&plan, bytes)?;
+            if self.json {
+                eprint!("{report}");
+                println!("{}", serde_json::to_string(&report)?);
+            } else {
+                print!("{report}");
+            }
+            return Ok(if report.passed { ExitCode::SUCCESS } else { ExitCode::from(EXCEEDED) });
+        }
+        let report = restart::run(&plan)?;
         if self.json {
             let mut line = serde_json::to_value(&report)?;
             line["passed"] = report.passed().into();

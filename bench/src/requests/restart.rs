@@ -4,6 +4,8 @@
 //! afterwards have their length.
 //! Not here: one load (`super`), recovery itself (the broker).
 
+pub mod stream;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,0 +1,119 @@
+//! Whether the first publish after a restart gets slower as a stream grows. Scope: one run.
+//! Invariants: a time runs from the start of `felix dev`, or from the kill, until `felix pub` has its ack.
+//! Not here: caches (`super`).
+
+use std::fmt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::{DEADLINE, RestartPlan, start, stop};
+use crate::cluster::{DevBroker, end_by_id, noun_command};
+use crate::machine::Machine;
+use crate::peers::PeerError;
+use crate::scratch::Scratch;
+
+const STREAM: &str = "bench-restart";
+/// The long log is this many times the short one, and may take [`RATIO_MAX`] times as long.
+const GROWTH: u64 = 10;
+const RATIO_MAX: f64 = 1.5;
+/// Restarts of each kind; the median is reported.
+const TRIALS: usize = 3;
+/// A log is filled by publishing one file repeatedly. The short log takes this many copies.
+const COPIES: u64 = 10;
+
+/// The times for one size of the log.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct FirstPublish {
+    pub log_bytes: u64,
+    pub after_stop_s: f64,
+    pub after_kill_s: f64,
+}
+
+/// The outcome.
+#[derive(Debug, Clone, Serialize)]
+pub struct StreamReport {
+    pub kind: &'static str,
+    pub machine: Machine,
+    pub short: FirstPublish,
+    pub long: FirstPublish,
+    pub stop_ratio: f64,
+    pub kill_ratio: f64,
+    pub passed: bool,
+}
+
+/// Measures with about `log_bytes` in the stream, and with ten times that.
+///
+/// # Errors
+/// The broker could not be started, or a publish failed.
+pub fn run(plan: &RestartPlan, log_bytes: u64) -> Result<StreamReport, PeerError> {
+    let (short, long) =
+        (measure(plan, log_bytes / COPIES, COPIES)?, measure(plan, log_bytes / COPIES, COPIES * GROWTH)?);
+    let (stop_ratio, kill_ratio) =
+        (long.after_stop_s / short.after_stop_s, long.after_kill_s / short.after_kill_s);
+    let passed = stop_ratio <= RATIO_MAX && kill_ratio <= RATIO_MAX;
+    Ok(StreamReport {
+        kind: "restart_stream",
+        machine: Machine::look(),
+        short,
+        long,
+        stop_ratio,
+        kill_ratio,
+        passed,
+    })
+}
+
+fn measure(plan: &RestartPlan, file_bytes: u64, copies: u64) -> Result<FirstPublish, PeerError> {
+    let failed = |error| PeerError::Folder { dir: plan.dir.clone(), error };
+    let folder = Scratch::new(&plan.dir, "felix-restart-").map_err(failed)?;
+    let (one, many) = (folder.path().join("one"), folder.path().join("many"));
+    let line = "x".repeat(plan.value_bytes as usize) + "\n";
+    std::fs::write(&one, &line).map_err(failed)?;
+    std::fs::write(&many, line.repeat((file_bytes as usize).div_ceil(line.len()))).map_err(failed)?;
+    let mut broker = start(plan, folder.path())?;
+    broker.create_durable_stream(STREAM, 1)?;
+    for _ in TRIALS as u64..copies {
+        publish(&broker, &many)?;
+    }
+    let (mut kills, mut stops) = (Vec::new(), Vec::new());
+    for _ in 0..TRIALS {
+        // Each kill follows fresh writes, which no snapshot may cover yet.
+        publish(&broker, &many)?;
+        let (began, killed) = (Instant::now(), broker.ready().pids.broker);
+        end_by_id(killed, "felix-");
+        while !broker.reread().is_ok_and(|ready| ready.pids.broker != killed) && began.elapsed() < DEADLINE {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        publish(&broker, &one)?;
+        kills.push(began.elapsed());
+        stop(broker)?;
+        let began = Instant::now();
+        broker = start(plan, folder.path())?;
+        publish(&broker, &one)?;
+        stops.push(began.elapsed());
+    }
+    stop(broker)?;
+    let [after_stop_s, after_kill_s] =
+        [stops, kills].map(|mut times| times.select_nth_unstable(TRIALS / 2).1.as_secs_f64());
+    Ok(FirstPublish { log_bytes: file_bytes * copies, after_stop_s, after_kill_s })
+}
+
+fn publish(broker: &DevBroker, file: &Path) -> Result<(), PeerError> {
+    Ok(noun_command("pub", broker.ready_file(), &[STREAM, &file.to_string_lossy()])?)
+}
+
+impl fmt::Display for StreamReport {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for FirstPublish { log_bytes, after_stop_s, after_kill_s } in [self.short, self.long] {
+            let mb = log_bytes / 1_000_000;
+            writeln!(
+                out,
+                "{mb} MB: first publish {after_stop_s:.2} s after a stop, {after_kill_s:.2} s after a kill"
+            )?;
+        }
+        let (stop, kill) = (self.stop_ratio, self.kill_ratio);
+        let verdict = if self.passed { "passes" } else { "FAILS" };
+        writeln!(out, "ratio {stop:.2} after a stop, {kill:.2} after a kill (at most {RATIO_MAX}: {verdict})")
+    }
+}
