@@ -77,12 +77,12 @@ pub enum Refusal {
     Damaged { found: Offset, durable: Offset },
     #[error("the segment is missing")]
     SegmentMissing,
-    #[error("the head of the segment is damaged")]
+    #[error("the segment header is damaged")]
     HeadDamaged,
     #[error("the directory of the log is missing")]
     DirectoryMissing,
     /// Written by a later version of this program.
-    #[error("version {0} is not known")]
+    #[error("unknown format version {0}; a newer felix-broker may have written it")]
     Version(u32),
     #[error("{0}")]
     Disk(DiskError),

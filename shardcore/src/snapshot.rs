@@ -420,6 +420,8 @@ impl Default for CoreLimits {
 pub enum LogOrder {
     /// It may be opened as soon as the routes give its shard to the core.
     Open { key: ShardKey, volume: u16, source: LogSource },
+    /// Recovery refused it; requests that need it fail with this reason.
+    Refuse { key: ShardKey, why: Arc<str> },
     /// It is to be given away; `LogReleased` follows.
     Release { key: ShardKey },
     /// Its stream was deleted, by name and incarnation; `LogDeleted` follows when that is durable. `source` as far as it is

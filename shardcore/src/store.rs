@@ -5,6 +5,7 @@
 //! Not here: what a shard does with what is settled (`shard::logged`), carrying out operations (`turn::run`).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_logstore::engine::{Engine, EngineConfig, Event, LogId, ReadId, Reservations};
@@ -22,6 +23,10 @@ use slab::Slab;
 use crate::projection::cache::watch::WatchId;
 use crate::shard::mail::{NotWritten, SubToken};
 use crate::snapshot::{LogRole, ShardId};
+
+/// Ends every message about a damaged or refused log.
+pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log` on its storage_dir for details, or \
+    `felix-broker repair log` to keep what is readable";
 
 /// Tokens of one engine; a process never asks that many operations.
 const TOKENS_PER_VOLUME: u64 = 1 << 56;
@@ -131,6 +136,8 @@ pub struct Store {
     settings: StoreSettings,
     engines: Vec<Engine>,
     serving: BTreeMap<LogAt, (ShardId, LogRole)>,
+    /// Logs that recovery refused although their shard is served, with the reason.
+    pub refused: BTreeMap<ShardKey, Arc<str>>,
     reads: Slab<PageFor>,
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
@@ -177,6 +184,7 @@ impl Store {
             troubles: vec![None; engines.len()],
             engines,
             serving: BTreeMap::new(),
+            refused: BTreeMap::new(),
             reads: Slab::new(),
             waiting: VecDeque::new(),
             batch_bytes: 0,

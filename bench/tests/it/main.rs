@@ -25,5 +25,6 @@ mod odd_process;
 mod odd_readers;
 mod odd_shapes;
 mod peers;
+mod repair;
 mod soak;
 mod support;

@@ -52,9 +52,7 @@ impl Plan {
         let start = choose_start(&mut parts, &picture, written_end);
         let readable_end = parts.last().map_or(known.start, |last| last.end.offset);
         let next = readable_end.max(written_end).max(reserved_end(&picture));
-        // The broker skips to `next` with a single batch, whose count has 32 bits.
-        let end =
-            if parts.is_empty() || next.0 - readable_end.0 > u32::MAX.into() { next } else { readable_end };
+        let end = if parts.is_empty() { next } else { readable_end };
         let mut until = end;
         for part in parts.iter_mut().rev() {
             let loses_tail = until == end && readable_end < written_end;

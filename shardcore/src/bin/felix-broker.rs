@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use felix_shardcore::node::{ArgsError, Invocation, Node, parse};
+use felix_shardcore::node::{ArgsError, Invocation, Node, Shown, parse};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -29,16 +29,21 @@ fn main() -> ExitCode {
                 Err(error) => complain(&error, 2),
             }
         }
-        Ok(Invocation::InspectLog(log)) => match log.run() {
-            Ok(shown) => match std::io::stdout().lock().write_all(shown.text.as_bytes()) {
-                Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => complain(&error, 2),
-                // A reader that went away misses nothing it wanted.
-                _ => ExitCode::from(shown.status),
-            },
-            Err(error) => complain(&error, 2),
-        },
+        Ok(Invocation::InspectLog(log)) => show(log.run()),
+        Ok(Invocation::RepairLog(log)) => show(log.run()),
         Err(ArgsError::Usage(usage)) => usage.exit(),
         Err(ArgsError::Config(error)) => complain(&error, 2),
+    }
+}
+
+fn show(report: Result<Shown, impl std::fmt::Display>) -> ExitCode {
+    match report {
+        Ok(shown) => match std::io::stdout().lock().write_all(shown.text.as_bytes()) {
+            Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => complain(&error, 2),
+            // A reader that went away misses nothing it wanted.
+            _ => ExitCode::from(shown.status),
+        },
+        Err(error) => complain(&error, 2),
     }
 }
 

@@ -9,6 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::config::{self, CONFIG_ENV, Config, ConfigError, FileText, Kind, SETTINGS, Sources};
 use super::inspect::InspectLog;
+use super::repair::RepairLog;
 
 /// What the arguments ask for.
 #[derive(Debug)]
@@ -19,6 +20,8 @@ pub enum Invocation {
     PrintConfig { config: Config, with_origin: bool },
     /// Look at a log directory, and end.
     InspectLog(InspectLog),
+    /// Repair a log directory, and exit.
+    RepairLog(RepairLog),
 }
 
 /// Why the arguments lead nowhere.
@@ -56,6 +59,12 @@ pub fn parse(
                 Err(command().error(clap::error::ErrorKind::MissingSubcommand, "inspect log <DIR>").into())
             }
         },
+        Some(("repair", repair)) => match repair.subcommand() {
+            Some((_, log)) => Ok(Invocation::RepairLog(RepairLog::of(log))),
+            None => {
+                Err(command().error(clap::error::ErrorKind::MissingSubcommand, "repair log <DIR>").into())
+            }
+        },
         _ => Ok(Invocation::Run(load(&matches, environment)?)),
     }
 }
@@ -77,6 +86,7 @@ fn command() -> Command {
                 .subcommand(print),
         )
         .subcommand(InspectLog::command())
+        .subcommand(RepairLog::command())
         .args_conflicts_with_subcommands(true)
 }
 

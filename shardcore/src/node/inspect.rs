@@ -60,7 +60,7 @@ impl InspectLog {
                     .required(true)
                     .value_name("DIR")
                     .value_parser(value_parser!(PathBuf))
-                    .help("Directory with `slots` and `shards`"),
+                    .help("Storage directory, which contains `slots` and `shards`"),
             )
             .arg(
                 Arg::new("shard")
@@ -68,7 +68,7 @@ impl InspectLog {
                     .value_name("PREFIX")
                     .default_value("")
                     .hide_default_value(true)
-                    .help("Only shards whose directory name begins so"),
+                    .help("Show only logs whose directory name starts with this"),
             )
             .arg(flag("slots", "Show the slots of the commit file"))
             .arg(flag("segments", "Show the segments of each shard"))
@@ -80,7 +80,7 @@ impl InspectLog {
                     .requires("batches")
                     .default_value("0")
                     .value_parser(value_parser!(u64))
-                    .help("First batch: the one that holds this offset"),
+                    .help("Start at the batch that contains this offset"),
             )
             .arg(
                 Arg::new("limit")
@@ -89,11 +89,11 @@ impl InspectLog {
                     .requires("batches")
                     .default_value(BATCH_ROWS)
                     .value_parser(value_parser!(u64).range(1..=BATCH_ROWS_MAX as u64))
-                    .help("Batches shown at most"),
+                    .help("Maximum number of batches to show"),
             )
-            .arg(flag("json", "One JSON object, always with slots and segments"));
+            .arg(flag("json", "Print one JSON object, including slots and segments"));
         Command::new("inspect")
-            .about("Look at the files of a stopped broker")
+            .about("Inspect the files of a stopped broker")
             .subcommand_required(true)
             .arg_required_else_help(true)
             .subcommand(log)
@@ -137,9 +137,9 @@ impl InspectLog {
 }
 
 /// What a log is of by its hash, of those that are known.
-type Names = BTreeMap<u128, LogOf>;
+pub(super) type Names = BTreeMap<u128, LogOf>;
 
-fn log_role_name(role: LogRole) -> &'static str {
+pub(super) fn log_role_name(role: LogRole) -> &'static str {
     match role {
         LogRole::Records => "records",
         LogRole::Cache => "cache",

@@ -14,7 +14,7 @@ use felix_logstore::id::{Run, ShardKey};
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 
 use crate::snapshot::{LogOrder, LogRole, Owner, RecoveredVolume, Resource, Routes, StreamName, log_key};
-use crate::store::{LogSource, VolumeStart};
+use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
 /// Carries orders about logs to the cores: for each core in the order given, and before routes that are sent later.
 pub trait CarriesOrders {
@@ -67,8 +67,7 @@ impl LogBook {
         if self.roots.is_empty() {
             return Some("it has no storage_dir and no data_dir".into());
         }
-        let why = self.refused.get(&key)?;
-        Some(format!("{why}; `felix-broker inspect log` of its storage_dir shows more").into())
+        self.refused.get(&key).map(|why| why.clone().into())
     }
 
     /// Logs that recovery refused.
@@ -102,14 +101,17 @@ impl LogBook {
         let runs: Vec<_> = volumes.iter().map(|volume| (volume.run, Reservations::default())).collect();
         for (volume, found) in (0..).zip(volumes) {
             for (key, why) in found.refused {
-                tracing::error!("{why}; its shard is not served, its files stay as they are");
+                let why = format!("{why}; {REPAIR_HINT}");
+                tracing::error!("a log was refused and its shard is not served: {why}");
                 self.refused.insert(key, why);
             }
             for state in found.logs {
                 let key = state.key;
                 let place = Place::Held { volume, source: LogSource::Recovered(Box::new(state)) };
                 if self.places.insert(key, place).is_some() {
-                    let why = format!("log {key} is on two volumes");
+                    let why = format!(
+                        "log {key} is on two volumes; stop the broker and move one copy of its directory away"
+                    );
                     tracing::error!("{why}; its shard is not served");
                     self.refused.insert(key, why);
                 }
@@ -156,8 +158,8 @@ impl LogBook {
 
     /// The shard of a log is led by a core.
     fn place(&mut self, key: ShardKey, core: CoreId, orders: &mut impl CarriesOrders) {
-        if self.obstacle(key).is_some() {
-            return;
+        if let Some(why) = self.obstacle(key) {
+            return orders.order(core, LogOrder::Refuse { key, why: why.into() });
         }
         let open = |volume, source| LogOrder::Open { key, volume, source };
         let (volume, order) = match self.places.remove(&key) {

@@ -26,7 +26,7 @@ use super::journal::Journal;
 use super::mail::{Doubt, Ending, FromShard, NotWritten, PageLoss, ShardOutput};
 use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
 use crate::snapshot::{LogRole, ShardId};
-use crate::store::{LogAt, Store};
+use crate::store::{LogAt, REPAIR_HINT, Store};
 use ahead::Ahead;
 use fetch::Fetching;
 use unsaved::{Saved, Unsaved};
@@ -311,7 +311,9 @@ impl GroupShard {
                 return self.went_on(cx);
             }
             Err(PageLoss::Damaged { from, next }) => {
-                return self.break_down(format!("offsets {from} to {next} of the groups' log are damaged"));
+                return self.break_down(format!(
+                    "offsets {from} to {next} of the groups' log are damaged; {REPAIR_HINT}"
+                ));
             }
             Err(PageLoss::Unreadable) => {
                 let pause = self.log.read_failed(cx.now);

@@ -36,7 +36,11 @@ impl Core {
         let served = self.shards.get(&id).is_some_and(|shard| shard.generation() == generation)
             && self.open_groups(now, id, generation);
         if !served {
-            let what = ShardOutput::AskBack { token: asker.token, ask: Ask::Group(Box::new(ask)) };
+            let token = asker.token;
+            let what = match self.groups_refusal(id) {
+                Some(why) => ShardOutput::Answered { token, reply: Reply::Refused(AskRefused::Broken(why)) },
+                None => ShardOutput::AskBack { token, ask: Ask::Group(Box::new(ask)) },
+            };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
         self.with_groups(now, id, |groups, cx| groups.ask(asker, ask, cx));

@@ -2,6 +2,8 @@
 //! Invariants: a core reports ready only when its shards would answer requests; a log that cannot be read does not delay that.
 //! Not here: when one shard's snapshot is due (`shard::snapshots`), replaying caches and groups (`caches`, `groups`).
 
+use std::sync::Arc;
+
 use felix_logstore::engine::{ReadId, Snapshot};
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
@@ -34,6 +36,12 @@ impl Core {
         if let Some((_, LogSource::Recovered(_))) = key.and_then(|key| self.granted.get(&key)) {
             self.open_groups(now, id, generation);
         }
+    }
+
+    /// Why recovery refused the log of a shard's groups, if it did.
+    pub(super) fn groups_refusal(&self, id: ShardId) -> Option<Arc<str>> {
+        let key = self.routes.route(id.stream)?.log_key(LogRole::Groups, id.shard);
+        self.store.as_ref()?.refused.get(&key).cloned()
     }
 
     pub(super) fn snapshot_loaded(

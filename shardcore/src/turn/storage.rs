@@ -24,7 +24,7 @@ use crate::shard::logged::page_of;
 use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardOutput};
 use crate::shard::{Shard, ShardCx};
 use crate::snapshot::{FromCore, LogOrder, LogRole, ShardId};
-use crate::store::{LogAt, LogSource, PageReader, Store, StoreSettings, VolumeStart};
+use crate::store::{LogAt, LogSource, PageReader, REPAIR_HINT, Store, StoreSettings, VolumeStart};
 
 type Quantile = fn(&Latencies) -> u64;
 
@@ -128,6 +128,11 @@ impl Core {
             LogOrder::Open { key, volume, source } => {
                 // The turn opens what is wanted, once for all orders that came.
                 self.granted.insert(key, (volume, source));
+            }
+            LogOrder::Refuse { key, why } => {
+                if let Some(store) = &mut self.store {
+                    store.refused.insert(key, why);
+                }
             }
             LogOrder::Release { key } => {
                 let granted = self.granted.remove(&key);
@@ -444,7 +449,7 @@ impl Core {
             ReadError::TooOld { start } => PageLoss::TooOld(*start),
             error => {
                 self.counters.add(Counter::LogReadErrors, 1);
-                tracing::error!(%error, "a range of a log cannot be read");
+                tracing::error!(%error, key = %self.key_of(at), "a range of a log cannot be read; if this persists, {REPAIR_HINT}");
                 match error {
                     ReadError::Damaged { from, next, .. } => PageLoss::Damaged { from: *from, next: *next },
                     _ => PageLoss::Unreadable,

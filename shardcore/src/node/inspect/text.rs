@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use felix_logstore::inspect::Report;
+use felix_logstore::inspect::{Report, ShardState, What};
 
 use super::{LogOf, Names, Show, kind_name, role_name, severity_name, state_name};
 use crate::snapshot::{LogRole, StreamName};
@@ -36,6 +36,14 @@ pub(super) fn render(
     }
     if !report.findings.is_empty() {
         out.push('\n');
+    }
+    if report.shards.iter().any(|row| matches!(row.state, ShardState::Damaged | ShardState::Refused))
+        || report.findings.iter().any(|finding| matches!(finding.what, What::DirectoryMissing))
+    {
+        line(
+            &mut out,
+            format_args!("`felix-broker repair log {} --dry-run` shows what can be salvaged", dir.display()),
+        );
     }
     let verdict = match report.damage {
         0 => "sound".to_owned(),

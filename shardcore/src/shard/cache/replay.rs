@@ -12,6 +12,7 @@ use super::{CacheShard, Journal};
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::snapshot::LogRole;
+use crate::store::REPAIR_HINT;
 
 /// Bytes of batches that are taken in one step.
 const STEP_BYTES: usize = 512 << 10;
@@ -75,7 +76,8 @@ impl CacheShard {
                 return;
             }
             Err(PageLoss::Damaged { from, next }) => {
-                return self.break_down(format!("offsets {from} to {next} of its log are damaged"));
+                return self
+                    .break_down(format!("offsets {from} to {next} of its log are damaged; {REPAIR_HINT}"));
             }
             Err(PageLoss::Unreadable) => {
                 if let Some(log) = self.journal(role) {
