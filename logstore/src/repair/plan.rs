@@ -48,7 +48,10 @@ impl Plan {
         let mut picture = Picture::new(VOLUME, key, known);
         let mut dropped = read_directory(reader, &mut picture)?;
         let mut parts = find_parts(reader, &picture)?;
-        let written_end = known.durable.values().copied().max().unwrap_or_default();
+        let ends = known.durable.values().copied().chain(parts.last().map(|last| last.end.offset));
+        let written_end = ends.max().unwrap_or_default();
+        // The log ends at its last batch, so that readers do not wait for records in a lost tail.
+        while parts.pop_if(|last| last.end.byte == BLOCK).is_some() {}
         let start = choose_start(&mut parts, &picture, written_end);
         let readable_end = parts.last().map_or(known.start, |last| last.end.offset);
         let next = readable_end.max(written_end).max(reserved_end(&picture));

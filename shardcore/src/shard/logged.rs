@@ -64,6 +64,8 @@ pub struct Logged {
     at: LogAt,
     /// Offsets that no record will ever have: those between the end found by recovery and the next claim.
     gap: (Offset, Offset),
+    /// Where the records ended when the shard opened. It is below the gap if earlier starts skipped offsets too.
+    records_end: Offset,
     claimed: VecDeque<Claimed>,
     claimed_bytes: usize,
     /// Bytes appended since the snapshot schedule last collected them.
@@ -82,7 +84,16 @@ impl Logged {
         let stopped = log.stopped().is_some();
         let (claimed, claimed_bytes) = (VecDeque::new(), 0);
         Some((
-            Logged { at, gap: (end, next), claimed, claimed_bytes, appended_bytes: 0, full: false, stopped },
+            Logged {
+                at,
+                gap: (end, next),
+                records_end: log.records_end(),
+                claimed,
+                claimed_bytes,
+                appended_bytes: 0,
+                full: false,
+                stopped,
+            },
             next,
         ))
     }
@@ -109,7 +120,7 @@ impl Logged {
 
     /// Where the records end, when the shard's next offset is `end`: offsets without records at the end are not waited for.
     pub fn records_end(&self, end: Offset) -> Offset {
-        if end == self.gap.1 { self.gap.0 } else { end }
+        if end == self.gap.1 { self.records_end } else { end }
     }
 
     /// Claims offsets for a batch and appends it to the log. Gives the first offset; it is answered when it is settled.

@@ -176,3 +176,16 @@ fn ready_waits_for_producers_groups_and_caches_but_not_for_an_unreadable_log() {
         assert_eq!(is_ready_despite(world, key, fault, caches::serve), ready, "cache {fault:?}");
     }
 }
+
+#[test]
+fn skipped_offsets_at_the_end_are_not_reported_as_records_after_another_restart() {
+    let mut world = filled(1);
+    world.run(PAUSE);
+    world = world.lose_power(POLICY);
+    for _ in 0..3 {
+        assert_eq!(ask(&mut world, StreamAsk::Ends), Reply::Ends { start: Offset(0), end: Offset(2) });
+        world = start(stop(world)).0;
+    }
+    let end = Offset(world.stored(5, None) + 1);
+    assert_eq!(ask(&mut world, StreamAsk::Ends), Reply::Ends { start: Offset(0), end });
+}
