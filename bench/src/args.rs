@@ -18,7 +18,7 @@ use felix_bench::target::{Target, TargetError, read, read_roots};
 
 use crate::request_commands::{FormArg, RequestArgs};
 
-/// Measures Felix. Without a command: throughput and server CPU cost of the canonical shape, two numbers.
+/// Benchmark Felix. With no command, prints throughput and server CPU cost for the canonical shape.
 #[derive(Debug, Parser)]
 #[command(name = "felix-bench", version)]
 pub struct Args {
@@ -36,38 +36,37 @@ impl Args {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Publish to a broker or to a sink, and read back when asked to; or make single requests.
+    /// Run one stream, cache, counter or group workload against a broker or a sink.
     Load(LoadArgs),
-    /// Take publishes as a broker does and keep nothing.
+    /// Run a baseline server that accepts publishes and discards them.
     Sink(SinkArgs),
     /// Compare the CPU cost of a broker with that of a sink, in alternating rounds.
     CompareSink(CompareArgs),
-    /// Compare the durable path of a broker with the raw disk below it, in alternating rounds.
+    /// Compare a broker's durable throughput with the raw disk's, in alternating rounds.
     CompareDisk(CompareDiskArgs),
-    /// Compare single requests at a broker (caches, counters, groups) with a sink, an echo and a subscription, in alternating
-    /// rounds; status 4 when a bound is not kept.
+    /// Compare cache, counter and group requests with a sink, an echo and a subscription; exits with 4 if a target is
+    /// missed.
     CompareRequests(crate::request_commands::CompareRequestsArgs),
-    /// Fill a durable cache with many keys, and say how long it takes until it is served again after a stop and after a kill,
-    /// and what a key takes of memory; status 4 when that takes too long.
+    /// Measure how long a broker takes to serve stored data after a stop and after a kill; exits with 4 if it is too
+    /// slow.
     Restart(crate::request_commands::RestartArgs),
     #[command(flatten)]
     Peer(crate::peer_commands::PeerCommand),
-    /// Measure every row of the table of what the data path must reach, and say which hold; status 1 when one falls short.
+    /// Check every performance target; exits with 1 if any fails.
     Gate(crate::gate_command::GateArgs),
-    /// Load a broker for 20 minutes, and say whether the last minute has the rate and the memory of the third.
+    /// Load a broker for 20 minutes and compare the last minute's throughput and memory with the third's.
     Drift(crate::gate_command::DriftArgs),
-    /// Use a broker hard in equal cycles, and say whether it loses, leaks or keeps anything; status 4 when a rule is broken.
+    /// Stress a broker in identical cycles and check for lost records and leaks; exits with 4 if a rule fails.
     Soak(crate::soak_command::SoakArgs),
-    /// Run one shape several times, and keep everything in a folder with a report.
+    /// Run one shape several times and save the results with a report.
     Run(runs::RunArgs),
-    /// Run a matrix of shapes, trials interleaved, and keep everything in a folder with a report.
+    /// Run a matrix of shapes with interleaved trials and save the results with a report.
     Campaign(runs::CampaignArgs),
-    /// Say whether the run in folder B is better or worse than the one in folder A; status 4 when it is worse,
-    /// 5 when nothing was compared or the trials do not tell.
+    /// Compare saved run B with baseline A; exits with 4 if B is worse, and 5 if the result is inconclusive.
     Compare(runs::CompareRunsArgs),
-    /// Try several values of one setting, and print the best as a line of configuration.
+    /// Try several values of one parameter and print the best.
     Sweep(runs::SweepArgs),
-    /// Look at what this machine gives before anything is measured.
+    /// Check this machine's limits, network, clock and disk.
     Preflight(runs::PreflightArgs),
     /// Generate load for a driver on another machine.
     Agent(runs::AgentArgs),
@@ -85,10 +84,10 @@ pub enum To {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum FramingArg {
-    /// As bytes arrive: one copy.
+    /// Parse bytes as they arrive (one copy).
     #[default]
     Stream,
-    /// Whole validated frames: two copies.
+    /// Assemble and validate whole frames (two copies).
     Whole,
 }
 
@@ -115,15 +114,15 @@ pub enum DriverArg {
     /// The broker's driver.
     #[default]
     Felix,
-    /// tokio and quinn (feature `peers`); it parks at once and takes frames as bytes arrive.
+    /// tokio and quinn (feature `peers`); never spins, and parses bytes as they arrive.
     Quinn,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum AcksArg {
-    /// Every batch is answered.
+    /// Acknowledge every batch.
     Batch,
-    /// Nothing is answered.
+    /// Fire and forget.
     None,
 }
 
@@ -133,43 +132,43 @@ const CANONICAL: &str = "canonical";
 /// The workload: a named shape, changed by what is given.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ShapeArgs {
-    /// A built-in shape (canonical, unacked, small, fanout, connections) or a file of one.
+    /// Built-in shape (canonical, unacked, small, fanout, connections) or path to a shape file.
     #[arg(long, default_value = CANONICAL)]
     shape: String,
-    /// Bytes of a record.
+    /// Record size.
     #[arg(long, value_name = "SIZE", value_parser = values::size::<u32>)]
     size: Option<u32>,
-    /// Records of a publish.
+    /// Records per batch.
     #[arg(long, value_name = "RECORDS")]
     batch: Option<u32>,
-    /// Whether publishes are answered.
+    /// Whether publishes are acknowledged.
     #[arg(long, value_enum)]
     acks: Option<AcksArg>,
-    /// Unanswered batches of one stream.
+    /// Batches in flight per stream.
     #[arg(long, value_name = "BATCHES")]
     inflight: Option<u32>,
     /// Publishing connections.
     #[arg(long, value_name = "COUNT")]
     connections: Option<u32>,
-    /// Publishing streams of each connection.
+    /// Publishing streams per connection.
     #[arg(long, value_name = "COUNT")]
     streams: Option<u32>,
-    /// Shards to write to, by keys that route there.
+    /// Number of shards to write to.
     #[arg(long, value_name = "COUNT")]
     shards: Option<u32>,
-    /// Readers that count and check what arrives.
+    /// Number of subscribers; each verifies every record.
     #[arg(long, value_name = "COUNT")]
     subscribers: Option<u32>,
-    /// Batches per second at fixed moments (open loop) instead of as fast as answers come.
+    /// Send this many batches per second (open loop) instead of as fast as acks arrive.
     #[arg(long, value_name = "BATCHES_PER_S")]
     rate: Option<f64>,
-    /// Seconds before anything is counted.
+    /// Warm-up time before measuring.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     warmup: Option<f64>,
-    /// Seconds that are counted.
+    /// Time to measure.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     duration: Option<f64>,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, value_name = "SIZE", value_parser = values::size::<u16>)]
     mtu: Option<u16>,
 }
@@ -233,7 +232,7 @@ pub struct LoadArgs {
     workload: ShapeArgs,
     #[command(flatten)]
     pub requests: RequestArgs,
-    /// How single requests are written.
+    /// Encoding of cache, counter and group requests.
     #[arg(long, value_enum, default_value_t = FormArg::Binary)]
     pub form: FormArg,
     /// Where to send the load.
@@ -251,10 +250,10 @@ pub struct LoadArgs {
     /// File with the token.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// What the broker's certificate must be good for [default: localhost].
+    /// Name to expect in the broker's certificate [default: localhost].
     #[arg(long, value_name = "NAME")]
     server_name: Option<String>,
-    /// Process whose CPU time is counted, when no ready file names it.
+    /// Process whose CPU time to measure, if no ready file names it.
     #[arg(long, value_name = "PID")]
     server_pid: Option<u32>,
     /// Tenant to authenticate as.
@@ -266,7 +265,7 @@ pub struct LoadArgs {
     /// Stream to publish to.
     #[arg(long, default_value = "bench")]
     pub stream: String,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     pub cpu: usize,
     /// CPU of a server that is started for the run.
@@ -275,7 +274,7 @@ pub struct LoadArgs {
     /// Framing of a sink that is started for the run.
     #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
     framing: FramingArg,
-    /// Run in a session of its own with the greatest scheduling weight.
+    /// Run in a new session with the highest scheduling weight.
     #[arg(long)]
     pub setsid: bool,
     /// Print one line of JSON.
@@ -369,28 +368,28 @@ pub struct SinkArgs {
     /// Address to listen on.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
     pub bind: SocketAddr,
-    /// CPU to stay on.
+    /// CPU to pin the server to.
     #[arg(long)]
     pub cpu: Option<usize>,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
     pub mtu: u16,
-    /// How long to look for work before parking, microseconds.
+    /// Microseconds to busy-poll before sleeping.
     #[arg(long, default_value_t = 50, value_parser = values::microseconds)]
     pub spin_us: u64,
     /// How the sink reads frames.
     #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
     pub framing: FramingArg,
-    /// Hand publishes on to whoever subscribed, instead of throwing them away.
+    /// Forward publishes to subscribers instead of discarding them.
     #[arg(long, conflicts_with_all = ["framing", "driver"])]
     pub relay: bool,
-    /// Answer single requests in their binary form with a value of so many bytes, for 0 with none.
+    /// Respond to binary requests with a value of this size; 0 sends no value.
     #[arg(long, value_name = "SIZE", conflicts_with_all = ["relay", "driver"], value_parser = values::size::<u32>)]
     pub value_bytes: Option<u32>,
-    /// What carries the bytes.
+    /// QUIC implementation.
     #[arg(long, value_enum, default_value_t = DriverArg::Felix)]
     pub driver: DriverArg,
-    /// File to write once serving; certificate and token go beside it.
+    /// File to write once serving; the certificate and token go in the same directory.
     #[arg(long, value_name = "FILE")]
     pub ready_file: Option<PathBuf>,
 }
@@ -399,7 +398,7 @@ pub struct SinkArgs {
 pub struct CompareArgs {
     #[command(flatten)]
     workload: ShapeArgs,
-    /// Runs of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// Ready file of a running broker; without one, `felix dev` is started for each round.
@@ -408,7 +407,7 @@ pub struct CompareArgs {
     /// Stream to publish to.
     #[arg(long, default_value = "bench")]
     pub stream: String,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     pub cpu: usize,
     /// CPU of both servers.
@@ -417,7 +416,7 @@ pub struct CompareArgs {
     /// Framing of the sink.
     #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
     pub framing: FramingArg,
-    /// Leave with status 4 when the broker costs more than this many times the sink.
+    /// Exit with 4 if the broker's CPU cost exceeds this multiple of the sink's.
     #[arg(long, value_name = "RATIO")]
     pub max_ratio: Option<f64>,
 }
@@ -434,56 +433,56 @@ pub enum CaseArg {
     Write,
     /// Small batches over 48 shards against one.
     Shards,
-    /// Reading a shard from its oldest record on against raw reads, beside a live publisher.
+    /// Replaying a shard during live publishing, against raw reads.
     History,
     All,
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CompareDiskArgs {
-    /// What is compared.
+    /// Which comparison to run.
     #[arg(long, value_enum, default_value_t = CaseArg::All)]
     case: CaseArg,
-    /// Runs of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Seconds of each run that are counted.
+    /// Time to measure in each run.
     #[arg(long, default_value_t = 4.0, value_parser = seconds)]
     seconds: f64,
-    /// Folder on the disk; what is made in it is removed.
+    /// Directory on the disk under test; temporary files are removed afterwards.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Unanswered batches of each publishing stream, and operations in flight at the raw disk.
+    /// Batches in flight per publishing stream, and operations in flight on the raw disk.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
     inflight: u32,
-    /// MiB of a history, and of the file that is read beside it.
+    /// Size of the replayed shard and of the raw file, in MiB.
     #[arg(long, default_value_t = 2_048, value_parser = values::mebibytes)]
     history_mib: u64,
-    /// MiB that the logs of the write cases keep of each shard, and of the file that is written beside them.
+    /// Retention per shard in the write cases, and size of the raw file, in MiB.
     #[arg(long, default_value_t = 512, value_parser = values::mebibytes)]
     keep_mib: u64,
-    /// Batches per second of the live publisher beside the history.
+    /// Batches per second published during the replay.
     #[arg(long, default_value_t = 400.0, value_parser = rate)]
     live_rate: f64,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
-    /// CPU of the broker and of what asks the raw disk.
+    /// CPU for the broker and the raw disk test.
     #[arg(long, default_value_t = 0)]
     server_cpu: usize,
-    /// Least durable payload over raw disk [default: 0.85]; a busier core than 95 % passes too.
+    /// Minimum ratio of durable to raw throughput [default: 0.85]; a core over 95% busy also passes.
     #[arg(long, value_name = "RATIO")]
     min_write_ratio: Option<f64>,
-    /// Least rate over 48 shards over the rate over one [default: 0.80].
+    /// Minimum ratio of throughput on 48 shards to one shard [default: 0.80].
     #[arg(long, value_name = "RATIO")]
     min_shards_ratio: Option<f64>,
-    /// Least history over raw reads [default: 0.70]; 1000 MB/s pass too.
+    /// Minimum ratio of replay to raw read throughput [default: 0.70]; 1000 MB/s also passes.
     #[arg(long, value_name = "RATIO")]
     min_history_ratio: Option<f64>,
-    /// Least rate of the live publisher beside the history over its rate alone [default: 0.90].
+    /// Minimum share of its rate that the publisher keeps during the replay [default: 0.90].
     #[arg(long, value_name = "RATIO")]
     min_live_ratio: Option<f64>,
     /// Print one line of JSON.
@@ -494,7 +493,7 @@ pub struct CompareDiskArgs {
 /// A length that CPU time can be read for, and that ends.
 pub fn seconds(text: &str) -> Result<f64, String> {
     let value = values::duration(text)?;
-    if (0.1..=3_600.0).contains(&value) { Ok(value) } else { Err("0.1 to 3600 are allowed".to_owned()) }
+    if (0.1..=3_600.0).contains(&value) { Ok(value) } else { Err("must be 0.1 to 3600 seconds".to_owned()) }
 }
 
 fn rate(text: &str) -> Result<f64, String> {

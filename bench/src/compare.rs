@@ -42,7 +42,7 @@ pub enum CompareError {
     Target(#[from] TargetError),
     #[error("{target}: {error}")]
     Load { target: &'static str, error: LoadError },
-    #[error("a folder for the servers' files: {0}")]
+    #[error("cannot create a directory for the servers: {0}")]
     Folder(#[from] std::io::Error),
     #[error("the load thread panicked")]
     LoadThread,

@@ -76,7 +76,7 @@ pub struct DiskComparison {
 /// Why nothing was compared.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskCompareError {
-    #[error("{dir} lies on {kind}, which keeps its bytes in memory: name a folder on a disk with --dir")]
+    #[error("{dir} is on {kind}, which is in memory; pass a directory on a disk with --dir")]
     InMemory { dir: PathBuf, kind: String },
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: std::io::Error },

@@ -56,15 +56,17 @@ pub enum DriftError {
     Cluster(#[from] ClusterError),
     #[error(transparent)]
     Target(#[from] TargetError),
-    #[error("the load: {0}")]
+    #[error("the load failed: {0}")]
     Load(#[from] LoadError),
     #[error("the load thread panicked")]
     LoadThread,
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: std::io::Error },
-    #[error("{dir} lies on {kind}, which keeps its bytes in memory: name a folder on a disk with --dir")]
+    #[error("{dir} is on {kind}, which is in memory; pass a directory on a disk with --dir")]
     InMemory { dir: PathBuf, kind: String },
-    #[error("{found} windows, {WINDOWS_MIN} are needed: the last is compared with the third")]
+    #[error(
+        "{found} windows are too few; at least {WINDOWS_MIN} are needed to compare the last with the third"
+    )]
     Windows { found: usize },
     #[error("window {0}: the broker's counters or its memory could not be read")]
     Unread(usize),
@@ -223,8 +225,8 @@ impl fmt::Display for DriftReport {
         let word = if self.drift.holds { "holds" } else { "FALLS SHORT" };
         writeln!(
             f,
-            "{word}: the last window has {:.3} times the rate of window {REFERENCE} and {:.3} times its memory ({:.0} % \
-             asked){}",
+            "{word}: the last window has {:.3} times the rate of window {REFERENCE} and {:.3} times its memory \
+             (tolerance {:.0} %){}",
             self.drift.rate_ratio,
             self.drift.memory_ratio,
             100.0 * WITHIN,

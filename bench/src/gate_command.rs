@@ -34,19 +34,19 @@ pub enum OutputArg {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct GateArgs {
-    /// At most 3 minutes: shorter windows, and rows of many connections and the deepest ones are left out.
+    /// Finish within 3 minutes by using shorter windows and skipping the heaviest rows.
     #[arg(long)]
     quick: bool,
-    /// Only this row; may be repeated.
+    /// Run only this row; may be repeated.
     #[arg(long = "row", value_name = "NAME")]
     rows: Vec<String>,
-    /// Seconds of each trial that are counted [default: 2, quick: 0.5].
+    /// Seconds to measure in each trial [default: 2, quick: 0.5].
     #[arg(long, value_parser = seconds)]
     seconds: Option<f64>,
-    /// Folder on the disk; what is made in it, some GiB, is removed.
+    /// Directory on the disk under test; a few GiB of temporary files are removed afterwards.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of all servers.
@@ -66,7 +66,7 @@ pub enum CommandError {
     Drift(#[from] DriftError),
     #[error(transparent)]
     Shape(#[from] ShapeError),
-    #[error("this program's own path: {0}")]
+    #[error("cannot find the path of this binary: {0}")]
     Program(#[from] std::io::Error),
     #[error("the result cannot be written: {0}")]
     Json(#[from] serde_json::Error),
@@ -110,16 +110,16 @@ pub fn run(args: &GateArgs) -> Result<ExitCode, CommandError> {
 pub struct DriftArgs {
     #[command(flatten)]
     workload: ShapeArgs,
-    /// Windows; the last is compared with the third.
+    /// Number of windows; the last is compared with the third.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(i64::from(drift::WINDOWS_MIN)..=1_000))]
     windows: u32,
-    /// Seconds of each window.
+    /// Length of each window.
     #[arg(long, default_value_t = 60.0, value_parser = seconds)]
     seconds: f64,
-    /// Folder for the broker's files, on a disk when the shape is durable; what is made in it is removed.
+    /// Directory for the broker's temporary files; must be on a disk for a durable shape.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of the broker.

@@ -115,7 +115,7 @@ pub fn judge(a: &RunResult, b: &RunResult) -> Judgement {
     for first in &a.cells {
         let name = &first.cell.name;
         match b.cells.iter().find(|cell| cell.cell.name == *name) {
-            None => judgement.left_out.push(format!("{name} is in A alone")),
+            None => judgement.left_out.push(format!("{name} is only in A")),
             Some(second) => match comparable(first, second) {
                 Ok(()) => judgement.lines.extend(lines(first, second, floor)),
                 Err(why) => judgement.left_out.push(format!("{name}: {why}")),
@@ -124,7 +124,7 @@ pub fn judge(a: &RunResult, b: &RunResult) -> Judgement {
     }
     let known = |name: &str| a.cells.iter().any(|cell| cell.cell.name == name);
     let only_b = b.cells.iter().filter(|cell| !known(&cell.cell.name));
-    judgement.left_out.extend(only_b.map(|cell| format!("{} is in B alone", cell.cell.name)));
+    judgement.left_out.extend(only_b.map(|cell| format!("{} is only in B", cell.cell.name)));
     judgement
 }
 
@@ -137,7 +137,7 @@ fn doubts(a: &RunResult, b: &RunResult) -> Vec<String> {
         ("build of the bench", &first.build, &second.build),
     ] {
         if one != other {
-            doubts.push(format!("another {what}: {one} and {other}"));
+            doubts.push(format!("different {what}: {one} and {other}"));
         }
     }
     if first.cpus != second.cpus {

@@ -75,7 +75,7 @@ pub fn try_pin(cpu: usize) -> bool {
 /// Keeps the calling thread on `cpu`. Says so and goes on when that is refused.
 pub fn pin_thread(cpu: usize) {
     if !try_pin(cpu) {
-        eprintln!("felix-bench: cannot stay on CPU {cpu}; figures will be noisier");
+        eprintln!("felix-bench: cannot pin to CPU {cpu}; results will be noisier");
     }
 }
 
@@ -85,15 +85,13 @@ pub fn pin_thread(cpu: usize) {
 pub fn raise_priority() {
     let leads = leads_session(&fs::read_to_string("/proc/self/stat").unwrap_or_default());
     if !leads && rustix::process::setsid().is_err() {
-        eprintln!(
-            "felix-bench: not in a session of its own; start it with `setsid` for a fair share of the CPUs"
-        );
+        eprintln!("felix-bench: not a session leader; start it with `setsid` for a fair share of the CPUs");
         return;
     }
     // A session of its own has no terminal to be interrupted from: end when whoever started us ends.
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     if let Err(error) = fs::write("/proc/self/autogroup", "-20") {
-        eprintln!("felix-bench: the scheduling group keeps its weight: {error}");
+        eprintln!("felix-bench: running at normal priority (raising it needs root): {error}");
     }
 }
 

@@ -69,10 +69,7 @@ fn two_numbers() -> anyhow::Result<ExitCode> {
     raise_priority();
     let report = measured(&LoadArgs::default())?;
     println!("{:.0} MB/s", report.mb_per_s());
-    println!(
-        "{:.3} server CPU s/GB",
-        report.server_s_per_gb().context("the CPU time of the server is not known")?
-    );
+    println!("{:.3} server CPU s/GB", report.server_s_per_gb().context("cannot read the server's CPU time")?);
     Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -95,7 +92,7 @@ fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
     shape.check()?;
     let started = args.to == To::Broker && args.dev.is_none() && args.named_target()?.is_none();
     if shape.storage.is_durable() && !started {
-        anyhow::bail!("a shape with storage needs a broker that is started for the run");
+        anyhow::bail!("a shape that sets storage starts its own broker; remove --dev or --addr");
     }
     let folder = Scratch::new(&std::env::temp_dir(), "felix-bench-")?;
     let mut started = Started::Nothing;
@@ -142,10 +139,10 @@ enum Started {
 
 fn start_broker(folder: &Path, args: &LoadArgs, shape: &Shape) -> anyhow::Result<DevBroker> {
     let broker = compare::start_broker(folder, args.server_cpu, shape)
-        .context("no broker was named (--dev, --addr) and none could be started")?;
+        .context("cannot start a broker; to use a running one, pass --dev or --addr")?;
     match args.requests.kind() {
         Some(RequestKind::GroupPage) => {
-            anyhow::bail!("a group needs a broker that runs, with records in its stream (--dev, --addr)")
+            anyhow::bail!("--group needs a running broker with records in its stream; pass --dev or --addr")
         }
         Some(_) => broker.create_cache(&args.stream, 1)?,
         None => compare::create_stream(&broker, &args.stream, shape)?,

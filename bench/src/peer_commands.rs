@@ -23,9 +23,9 @@ use crate::args::{ShapeArgs, seconds, values};
 
 #[derive(Debug, Subcommand)]
 pub enum PeerCommand {
-    /// Answer each request at once and do nothing else.
+    /// Run a baseline server that responds to each request immediately.
     Echo(EchoArgs),
-    /// Compare the time to a broker's answer with that of an echo, in alternating rounds.
+    /// Compare a broker's latency with an echo server's, in alternating rounds.
     CompareEcho(CompareEchoArgs),
     /// Compare our sink with one on tokio and quinn, in alternating rounds (feature `peers`).
     CompareSinks(CompareSinksArgs),
@@ -68,19 +68,19 @@ pub struct EchoArgs {
     /// Address to listen on.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
     bind: SocketAddr,
-    /// CPU to stay on.
+    /// CPU to pin the server to.
     #[arg(long)]
     cpu: Option<usize>,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
     mtu: u16,
-    /// How long to look for work before parking, microseconds.
+    /// Microseconds to busy-poll before sleeping.
     #[arg(long, default_value_t = 50, value_parser = values::microseconds)]
     spin_us: u64,
-    /// Folder in which a block is written and synced before each answer.
+    /// Write and sync one block in this directory before each response.
     #[arg(long, value_name = "FOLDER")]
     commit_dir: Option<PathBuf>,
-    /// File to write once serving; the certificate goes beside it.
+    /// File to write once serving; the certificate goes in the same directory.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
@@ -108,11 +108,11 @@ impl EchoArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ModeArg {
-    /// In memory, both servers spin before they park.
+    /// In memory; both servers busy-poll before sleeping.
     Spinning,
-    /// In memory, both park at once.
+    /// In memory; neither server busy-polls.
     Parked,
-    /// Both write one synced block before they answer.
+    /// Both servers sync one block before responding.
     #[value(alias = "on_commit")]
     OnCommit,
     All,
@@ -120,28 +120,28 @@ enum ModeArg {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CompareEchoArgs {
-    /// What is compared.
+    /// Which comparison to run.
     #[arg(long, value_enum, default_value_t = ModeArg::All)]
     mode: ModeArg,
-    /// Runs of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Bytes of a request and of a record.
+    /// Request and record size.
     #[arg(long, default_value_t = 256, value_parser = values::size_in(0..=1_048_576))]
     size: u32,
-    /// Seconds before anything is counted.
+    /// Warm-up time before measuring.
     #[arg(long, default_value_t = 0.5, value_parser = seconds)]
     warmup: f64,
-    /// Seconds of each run that are counted.
+    /// Time to measure in each run.
     #[arg(long, default_value_t = 2.0, value_parser = seconds)]
     seconds: f64,
-    /// Folder for the servers' files, on a disk; what is made in it is removed.
+    /// Directory on a disk for the servers' temporary files.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of both servers.
@@ -180,16 +180,16 @@ impl CompareEchoArgs {
 pub struct CompareSinksArgs {
     #[command(flatten)]
     workload: ShapeArgs,
-    /// Runs of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of both sinks.
     #[arg(long, default_value_t = 0)]
     server_cpu: usize,
-    /// Leave with status 4 when our sink costs more than this many times the other.
+    /// Exit with 4 if our sink's CPU cost exceeds this multiple of the quinn sink's.
     #[arg(long, value_name = "RATIO")]
     max_ratio: Option<f64>,
 }
@@ -225,17 +225,17 @@ impl CompareSinksArgs {
 pub struct PeersArgs {
     #[command(flatten)]
     workload: ShapeArgs,
-    /// Names, or kinds such as nats and redis, of what the broker is compared with; then all of it must run. Without it,
-    /// what is not on this machine is left out and said.
+    /// Compare only with these systems or families, such as nats and redis, and fail if one is missing. By default,
+    /// missing systems are reported and skipped.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     only: Vec<String>,
-    /// Runs of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Folder for the servers' files, on a disk; what is made in it is removed.
+    /// Directory on a disk for the servers' temporary files.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of all servers.

@@ -74,11 +74,11 @@ impl RawRate {
 /// Why a run came to nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum RawError {
-    #[error("a core for the disk: {0}")]
+    #[error("cannot start the disk thread: {0}")]
     Core(#[from] ExecutorError),
-    #[error("a ring for the disk: {0}")]
+    #[error("cannot create an io_uring: {0}")]
     Ring(String),
-    #[error("a socket for the core: {0}")]
+    #[error("cannot create a socket: {0}")]
     Socket(String),
     #[error("{dir}: {why}")]
     Volume { dir: PathBuf, why: String },
@@ -86,7 +86,7 @@ pub enum RawError {
     Disk { what: &'static str, error: DiskError },
     #[error("{0}")]
     Plan(&'static str),
-    #[error("the disk gave no answer within {} s", ANSWER_DEADLINE.as_secs())]
+    #[error("the disk did not respond within {} s", ANSWER_DEADLINE.as_secs())]
     NoAnswer,
 }
 
@@ -112,8 +112,8 @@ impl RawFile {
         let file = RawFile { dir: dir.to_owned(), name, bytes, cpu, recycled: false };
         file.on_core(async move |core| {
             let (file, _) = core.open(name, OpenFlags::plain(OpenMode::Create)).await?;
-            core.one("taking space", Op::Presize { file, len: bytes }).await?;
-            core.one("taking space", Op::Sync { file }).await?;
+            core.one("preallocating", Op::Presize { file, len: bytes }).await?;
+            core.one("preallocating", Op::Sync { file }).await?;
             Ok(())
         })?;
         Ok(file)
@@ -129,7 +129,7 @@ impl RawFile {
         let file = RawFile { dir: dir.to_owned(), name, bytes, cpu, recycled: true };
         file.on_core(async move |core| {
             let (file, _) = core.open(name, OpenFlags::plain(OpenMode::Create)).await?;
-            core.one("taking space", Op::Presize { file, len: bytes }).await?;
+            core.one("preallocating", Op::Presize { file, len: bytes }).await?;
             let data = core.noise(FILL_BYTES)?;
             for at in (0..bytes).step_by(FILL_BYTES) {
                 core.one("filling", Op::Write { file, at, data: data.clone() }).await?;
@@ -144,11 +144,11 @@ impl RawFile {
     /// The plan cannot be run on this file, or the disk failed.
     pub fn run(&self, plan: &RawPlan) -> Result<RawRate, RawError> {
         if plan.depth == 0 || plan.depth > DEPTH_MAX || plan.depth * plan.op_bytes > POOL_BYTES / 2 {
-            return Err(RawError::Plan("the depth is nothing, or more than memory is kept for"));
+            return Err(RawError::Plan("the queue depth is zero or exceeds the buffer pool"));
         }
         let places = self.bytes / plan.op_bytes.max(1) as u64;
         if places < plan.depth as u64 {
-            return Err(RawError::Plan("the file is shorter than what is in flight"));
+            return Err(RawError::Plan("the file is smaller than the bytes in flight"));
         }
         let (plan, name) = (plan.clone(), self.name);
         let once = !self.recycled && plan.kind != RawKind::Read;
@@ -228,7 +228,7 @@ impl RawCore {
     }
 
     fn start(&mut self, token: u64, op: Op) -> Result<(), RawError> {
-        self.files.submit(Token(token), op).map_err(|_| RawError::Plan("more operations than allowed"))
+        self.files.submit(Token(token), op).map_err(|_| RawError::Plan("too many disk operations in flight"))
     }
 
     /// One operation with nothing beside it.
@@ -241,14 +241,14 @@ impl RawCore {
         let path = DiskPath::new(self.volume, name).map_err(|_| RawError::Plan("not a file name"))?;
         match self.one("opening", Op::Open { path, flags }).await? {
             Outcome::Opened { file, len } => Ok((file, len)),
-            _ => Err(RawError::Plan("opened nothing")),
+            _ => Err(RawError::Plan("opening the file returned no handle")),
         }
     }
 
     /// Bytes that no disk finds easy.
     fn noise(&self, bytes: usize) -> Result<SharedBuf, RawError> {
         let mut buffer =
-            self.files.pool().take(bytes).map_err(|_| RawError::Plan("no memory for the bytes"))?;
+            self.files.pool().take(bytes).map_err(|_| RawError::Plan("cannot allocate a write buffer"))?;
         let mut state = 0x9e37_79b9_7f4a_7c15_u64;
         for part in buffer.push_zeros(bytes).chunks_mut(8) {
             state ^= state << 13;
@@ -331,7 +331,11 @@ impl Round<'_> {
         let op = match self.plan.kind {
             RawKind::Read => {
                 let room = core.files.pool().read_room(self.plan.op_bytes);
-                Op::Read { file: self.file, at, room: room.map_err(|_| RawError::Plan("no memory to read"))? }
+                Op::Read {
+                    file: self.file,
+                    at,
+                    room: room.map_err(|_| RawError::Plan("cannot allocate a read buffer"))?,
+                }
             }
             RawKind::GroupSynced | RawKind::EachSynced => {
                 Op::Write { file: self.file, at, data: self.data.clone() }

@@ -88,14 +88,14 @@ pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode, RunsError> {
 pub fn sweep(args: &SweepArgs) -> Result<ExitCode, RunsError> {
     let place = &args.place;
     let mut first = cell(&args.shape, place)?;
-    let cpus =
-        parse_cores(&place.server_cores).ok_or(RunsError::Usage("--server-cores is no list of CPUs"))?;
+    let cpus = parse_cores(&place.server_cores)
+        .ok_or(RunsError::Usage("--server-cores must be a CPU list such as 0,2-3"))?;
     if args.knob == crate::args::runs::KnobArg::Cores {
         if cpus.len() < 2 {
-            return Err(RunsError::Usage("a sweep of cores needs two of them at least in --server-cores"));
+            return Err(RunsError::Usage("sweeping cores needs at least two CPUs in --server-cores"));
         }
         if cpus.contains(&place.cpu) {
-            return Err(RunsError::Usage("the load would run on a CPU of the server; see --cpu"));
+            return Err(RunsError::Usage("the load would share a CPU with the server; change --cpu"));
         }
         first.server_cores = cpus[0].to_string();
     }
@@ -116,7 +116,7 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode, RunsError> {
 }
 
 pub fn preflight(args: &PreflightArgs) -> Result<ExitCode, RunsError> {
-    let cpus = parse_cores(&args.cpus).ok_or(RunsError::Usage("--cpus is no list of CPUs"))?;
+    let cpus = parse_cores(&args.cpus).ok_or(RunsError::Usage("--cpus must be a CPU list such as 0,2-3"))?;
     raise_priority();
     let found = Preflight::take(&PreflightPlan {
         server_cores: u16::try_from(cpus.len()).unwrap_or(u16::MAX),

@@ -24,7 +24,7 @@ const PREFIX: &str = "felix_";
 pub fn address(ready: &Ready) -> io::Result<SocketAddr> {
     let url = ready.metrics_url.as_deref().and_then(|url| url.strip_prefix("http://"));
     url.and_then(|url| url.trim_end_matches('/').parse().ok())
-        .ok_or_else(|| io::Error::other("no address of metrics"))
+        .ok_or_else(|| io::Error::other("the ready file has no usable metrics_url"))
 }
 
 /// The page as it came, with its HTTP head.

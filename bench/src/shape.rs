@@ -151,7 +151,7 @@ pub struct Shape {
 /// Why there is no shape.
 #[derive(Debug, thiserror::Error)]
 pub enum ShapeError {
-    #[error("no shape is called {name}; there are {}, or the path of a file", .known.join(", "))]
+    #[error("unknown shape {name}; choose from {}, or give the path of a file", .known.join(", "))]
     Unknown { name: String, known: Vec<&'static str> },
     #[error("{path}: {reason}")]
     File { path: String, reason: String },
@@ -216,34 +216,34 @@ impl Shape {
             ("batch_records", self.batch_records, BATCH_RECORDS_MAX),
         ] {
             if !(1..=max).contains(&value) {
-                return broken(format!("{what} is {value}, allowed are 1 to {max}"));
+                return broken(format!("{what} is {value}; it must be 1 to {max}"));
             }
         }
         if self.subscribers > COUNT_MAX {
-            return broken(format!("subscribers is {}, allowed are 0 to {COUNT_MAX}", self.subscribers));
+            return broken(format!("subscribers is {}; it must be 0 to {COUNT_MAX}", self.subscribers));
         }
         if self.idle > COUNT_MAX {
-            return broken(format!("idle is {}, allowed are 0 to {COUNT_MAX}", self.idle));
+            return broken(format!("idle is {}; it must be 0 to {COUNT_MAX}", self.idle));
         }
         if u64::from(self.subscribers) * u64::from(self.subscriptions) > u64::from(COUNT_MAX) {
             return broken(format!("more than {COUNT_MAX} subscriptions in all"));
         }
         if self.landing == Landing::Wrong && self.shards < 2 {
-            return broken(
-                "a connection lands on a wrong core only where 2 shards are on different cores".to_owned(),
-            );
+            return broken("landing on the wrong core needs 2 shards on different cores".to_owned());
         }
         if u64::from(self.connections) * u64::from(self.streams) > u64::from(COUNT_MAX) {
             return broken(format!("more than {COUNT_MAX} streams in all"));
         }
         if self.subscribers > 0 && (self.record_bytes as usize) < STAMP_BYTES {
-            return broken(format!("records that are read need {STAMP_BYTES} bytes for their stamp"));
+            return broken(format!(
+                "with subscribers, records need at least {STAMP_BYTES} bytes for their stamp"
+            ));
         }
         if self.keys == Keys::Plain && self.shards > 1 {
-            return broken("without keys nothing is written to more than 1 shard".to_owned());
+            return broken("writing to more than 1 shard needs keys".to_owned());
         }
         if self.keys == Keys::Hot && (self.shards < 2 || self.lanes() < HOT_LANES_MIN) {
-            return broken(format!("hot keys need 2 shards and {HOT_LANES_MIN} streams at least"));
+            return broken(format!("hot keys need at least 2 shards and {HOT_LANES_MIN} streams"));
         }
         let frame = self.batch_bytes() + 4 * u64::from(self.batch_records) + HEAD_ROOM_BYTES;
         if frame > u64::from(FRAME_PAYLOAD_MAX) {
@@ -254,7 +254,9 @@ impl Shape {
         }
         let seconds = |value: f64| value.is_finite() && (0.0..=86_400.0).contains(&value);
         if !seconds(self.warmup_s) || !seconds(self.duration_s) || self.duration_s < 0.01 {
-            return broken("a run lasts 0.01 to 86400 seconds after 0 to 86400 of warm-up".to_owned());
+            return broken(
+                "the duration must be 0.01 to 86400 seconds, and the warm-up 0 to 86400".to_owned(),
+            );
         }
         Ok(())
     }
@@ -287,7 +289,7 @@ mod tests {
         assert!(rule(Shape { inflight: 0, ..canonical() }).contains("inflight is 0"));
         assert!(rule(Shape { record_bytes: 1 << 20, ..canonical() }).contains("does not fit one frame"));
         assert!(rule(Shape { record_bytes: 8, subscribers: 1, ..canonical() }).contains("stamp"));
-        assert!(rule(Shape { keys: Keys::Plain, shards: 2, ..canonical() }).contains("without keys"));
+        assert!(rule(Shape { keys: Keys::Plain, shards: 2, ..canonical() }).contains("needs keys"));
         assert!(rule(Shape { keys: Keys::Hot, shards: 2, ..canonical() }).contains("10 streams"));
         assert!(rule(Shape { subscriptions: 0, ..canonical() }).contains("subscriptions is 0"));
         assert!(rule(Shape { idle: 5_000, ..canonical() }).contains("idle is 5000"));

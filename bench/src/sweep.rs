@@ -26,7 +26,7 @@ pub enum Knob {
 /// Why there is nothing to try.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SweepError {
-    #[error("no value of it makes a workload that can run")]
+    #[error("no value of this parameter gives a valid workload")]
     NothingToTry,
     #[error("no trial of the sweep was clean")]
     NothingClean,

@@ -109,7 +109,7 @@ pub fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match roots {
         Ok(roots) if !roots.is_empty() => Ok(roots),
-        Ok(_) => Err("no certificate in it".to_owned()),
+        Ok(_) => Err("the file contains no certificate".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -28,7 +28,7 @@ impl FileSystem {
     pub fn of(folder: &Path) -> io::Result<FileSystem> {
         let folder = fs::canonicalize(folder)?;
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        find(&mounts, &folder).ok_or_else(|| io::Error::other("no mount holds the folder"))
+        find(&mounts, &folder).ok_or_else(|| io::Error::other("cannot find the directory's mount point"))
     }
 
     /// Whether it keeps its bytes in memory.

@@ -129,17 +129,21 @@ impl Agent {
             Ok(Ask::Hello { version: VERSION, token }) => {
                 let (known, said) = (self.token.as_bytes(), token.as_bytes());
                 aws_lc_rs::constant_time::verify_slices_are_equal(known, said)
-                    .map_err(|_| "the token is another one".to_owned())
+                    .map_err(|_| "wrong secret; give the driver and the agent the same token file".to_owned())
             }
-            Ok(Ask::Hello { version, .. }) => Err(format!("version {version}, this agent has {VERSION}")),
-            Ok(_) => Err("the first message is a hello".to_owned()),
+            Ok(Ask::Hello { version, .. }) => Err(format!(
+                "the driver speaks version {version} and this agent {VERSION}; use the same build"
+            )),
+            Ok(_) => Err("the first message must be a hello".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
 
     fn answer(&self, stream: &mut TcpStream, ask: Ask) -> io::Result<()> {
         match ask {
-            Ask::Hello { .. } => talk::send(stream, &Answer::Failed { why: "a second hello".to_owned() }),
+            Ask::Hello { .. } => {
+                talk::send(stream, &Answer::Failed { why: "unexpected second hello".to_owned() })
+            }
             Ask::Clock => talk::send(stream, &Answer::Clock { unix_s: unix_now().as_secs_f64() }),
             Ask::Preflight { mtu, spin_ms, echo } => {
                 let local = stream.local_addr()?.ip();
@@ -171,11 +175,11 @@ impl Agent {
         let shape = &job.shape;
         shape.check().map_err(|error| error.to_string())?;
         if shape.warmup_s + shape.duration_s > LOAD_S_MAX {
-            return Err(format!("a load of more than {LOAD_S_MAX} s"));
+            return Err(format!("a load may last at most {LOAD_S_MAX} s"));
         }
         let ahead = job.start_unix_s - unix_now().as_secs_f64();
         if !(0.0..=START_AHEAD_MAX.as_secs_f64()).contains(&ahead) {
-            return Err(format!("the start lies {ahead:.3} s ahead of this machine's clock"));
+            return Err(format!("the start time is {ahead:.3} s ahead of this machine's clock"));
         }
         let start = UNIX_EPOCH + Duration::from_secs_f64(job.start_unix_s);
         let target = Target {
@@ -275,7 +279,7 @@ mod tests {
             .iter()
             .filter_map(|answer| if let Answer::Failed { why } = answer { Some(why.clone()) } else { None })
             .collect();
-        for (reason, part) in reasons.iter().zip(["inflight", "ahead", "more than", "no certificate"]) {
+        for (reason, part) in reasons.iter().zip(["inflight", "ahead", "at most", "no certificate"]) {
             assert!(reason.contains(part), "{reason} does not say {part}");
         }
         assert_eq!(reasons.len(), 4);

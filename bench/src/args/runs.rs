@@ -12,34 +12,34 @@ use super::values;
 /// Where a run happens and where its folder goes.
 #[derive(Debug, Clone, clap::Args)]
 pub struct PlaceArgs {
-    /// Runs of each cell.
+    /// Trials per cell.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub trials: u32,
     /// CPUs of the server, such as 0,2-3.
     #[arg(long, value_name = "LIST", default_value = "0")]
     pub server_cores: String,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     pub cpu: usize,
-    /// Folder on the disk that durable streams are kept in; what is made in it is removed.
+    /// Directory for durable streams; temporary files are removed afterwards.
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub data_dir: PathBuf,
-    /// Folder that the folder of the run is made in.
+    /// Parent directory for the results.
     #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
     pub out: PathBuf,
-    /// Setting of the broker, key=value; may be repeated.
+    /// Broker setting as key=value; may be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     pub settings: Vec<(String, String)>,
 }
 
 fn setting(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("not key=value")?;
-    if key.is_empty() { Err("no key".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
+    let (key, value) = text.split_once('=').ok_or("expected key=value")?;
+    if key.is_empty() { Err("the key is empty".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RunArgs {
-    /// A built-in shape (canonical, unacked, small, fanout, connections) or a file of one.
+    /// Built-in shape (canonical, unacked, small, fanout, connections) or path to a shape file.
     pub shape: String,
     #[command(flatten)]
     pub place: PlaceArgs,
@@ -47,9 +47,9 @@ pub struct RunArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CampaignArgs {
-    /// The campaign, TOML.
+    /// Campaign file (TOML).
     pub file: PathBuf,
-    /// Folder that the folder of the run is made in.
+    /// Parent directory for the results.
     #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
     pub out: PathBuf,
     /// Only check the file and list its cells.
@@ -59,9 +59,9 @@ pub struct CampaignArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CompareRunsArgs {
-    /// Folder of the run that is compared with.
+    /// Results directory of the baseline.
     pub a: PathBuf,
-    /// Folder of the run that is judged.
+    /// Results directory of the run to evaluate.
     pub b: PathBuf,
     /// Print one line of JSON.
     #[arg(long)]
@@ -89,10 +89,10 @@ impl From<KnobArg> for Knob {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct SweepArgs {
-    /// What is varied. The server may use --server-cores, for `cores` the first one, two and so on of them.
+    /// Parameter to vary. `cores` tries the first one, two and so on of --server-cores.
     #[arg(value_enum)]
     pub knob: KnobArg,
-    /// A built-in shape or a file of one.
+    /// Built-in shape or path to a shape file.
     #[arg(long, default_value = "canonical")]
     pub shape: String,
     #[command(flatten)]
@@ -101,13 +101,13 @@ pub struct SweepArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct PreflightArgs {
-    /// CPUs that servers and load are going to use.
+    /// CPUs that the servers and the load will use.
     #[arg(long, value_name = "LIST", default_value = "0-1")]
     pub cpus: String,
-    /// The largest datagram that is going to be tried, bytes of UDP payload.
+    /// Largest UDP payload to test.
     #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
     pub mtu: u16,
-    /// Folder on the disk that is to be qualified; without it no disk is looked at.
+    /// Directory on the disk to test; without it the disk test is skipped.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Print one line of JSON.
@@ -117,13 +117,13 @@ pub struct PreflightArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct AgentArgs {
-    /// Address to wait for drivers at.
+    /// Address to listen on for a driver.
     #[arg(long, value_name = "HOST:PORT", value_parser = felix_wire::input::socket_addr)]
     pub listen: SocketAddr,
-    /// File with the words that a driver must know, 16 characters or more.
+    /// File with the secret shared with the driver, at least 16 characters.
     #[arg(long, value_name = "FILE")]
     pub token_file: PathBuf,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 0)]
     pub cpu: usize,
 }

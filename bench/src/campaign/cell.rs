@@ -49,17 +49,17 @@ pub struct Cell {
 /// Why a cell cannot be.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum CellError {
-    #[error("`{0}` is no name: 1 to {NAME_MAX} of a-z 0-9 . _ -, a letter or digit first")]
+    #[error("invalid name `{0}`: use 1 to {NAME_MAX} of a-z 0-9 . _ -, starting with a letter or digit")]
     Name(String),
     #[error("cell {cell}: {rule}")]
     Shape { cell: String, rule: String },
-    #[error("cell {cell}: a sink keeps nothing, so it has no storage and no subscribers")]
+    #[error("cell {cell}: a sink keeps nothing, so it cannot have storage or subscribers")]
     SinkKeepsNothing { cell: String },
-    #[error("cell {cell}: a sink has one core, server_cores is {cores}")]
+    #[error("cell {cell}: a sink has one core, but server_cores is {cores}")]
     SinkCores { cell: String, cores: String },
-    #[error("cell {cell}: `{text}` is no list of CPUs such as 0,2-3")]
+    #[error("cell {cell}: `{text}` is not a CPU list such as 0,2-3")]
     Cores { cell: String, text: String },
-    #[error("cell {cell}: the setting {setting} of the broker follows from the cell")]
+    #[error("cell {cell}: remove the broker setting {setting}; the cell determines it")]
     Setting { cell: String, setting: String },
 }
 

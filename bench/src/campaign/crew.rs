@@ -36,13 +36,13 @@ pub enum CrewError {
     Io { address: SocketAddr, error: io::Error },
     #[error("agent {address}: {why}")]
     Refused { address: SocketAddr, why: String },
-    #[error("agent {address} answered something else")]
+    #[error("agent {address} sent an unexpected response")]
     Answer { address: SocketAddr },
     #[error("agent {address}: {error}")]
     Histogram { address: SocketAddr, error: HistogramError },
     #[error(transparent)]
     Target(#[from] TargetError),
-    #[error("agents on other machines cannot reach a broker at {0}: name a ready file of one they can")]
+    #[error("remote agents cannot reach a broker at {0}; set ready_file to a broker with a routable address")]
     Unreachable(SocketAddr),
     #[error("a thread of the driver panicked")]
     Thread,

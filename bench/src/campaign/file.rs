@@ -73,15 +73,15 @@ pub enum FileError {
     Cell(#[from] CellError),
     #[error("two cells are called {0}")]
     SameName(String),
-    #[error("{found} cells, 1 to {CELLS_MAX} are allowed")]
+    #[error("found {found} cells; there must be 1 to {CELLS_MAX}")]
     Cells { found: usize },
-    #[error("trials is {0}, allowed are 1 to {TRIALS_MAX}")]
+    #[error("trials is {0}; it must be 1 to {TRIALS_MAX}")]
     Trials(u32),
-    #[error("the setting {0} of the broker is no text, number or truth value")]
+    #[error("the broker setting {0} must be a string, number or boolean")]
     Setting(String),
-    #[error("{found} agents, 1 to {AGENTS_MAX} are allowed")]
+    #[error("found {found} agents; there must be 1 to {AGENTS_MAX}")]
     Agents { found: usize },
-    #[error("lead_s is {0}, allowed are 0.5 to 60")]
+    #[error("lead_s is {0}; it must be 0.5 to 60")]
     Lead(f64),
     #[error("cell {cell}: {why}")]
     NotDistributed { cell: String, why: &'static str },
@@ -242,15 +242,15 @@ impl Campaign {
         for cell in &self.cells {
             let refuse = |why| Err(FileError::NotDistributed { cell: cell.name.clone(), why });
             if running && cell.system == System::Sink {
-                return refuse("a sink is started for its trial; with ready_file nothing is started");
+                return refuse("sink cells cannot be combined with ready_file");
             }
             if running && !cell.broker.is_empty() {
-                return refuse("the settings of a broker that runs already are its own");
+                return refuse(
+                    "broker settings cannot be combined with ready_file; configure the running broker instead",
+                );
             }
             if cell.shape.warmup_s < 1.0 {
-                return refuse(
-                    "agents need 1 second of warm-up at least: they do not begin in the same microsecond",
-                );
+                return refuse("agents need at least 1 second of warm-up; raise warmup_s");
             }
         }
         Ok(())

@@ -22,18 +22,18 @@ const CAMPAIGN: &str = "campaign.toml";
 /// There until the result is: what a run that was ended leaves says so itself.
 const UNFINISHED: &str = "UNFINISHED.txt";
 const UNFINISHED_TEXT: &[u8] =
-    b"This run has not ended, or was ended before its result. Nothing reads this folder.\n";
+    b"This run is still in progress or was interrupted. An interrupted run can be deleted.\n";
 
 /// Why a folder is of no use.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
-    #[error("{path} is there already")]
+    #[error("{path} already exists")]
     Exists { path: PathBuf },
-    #[error("{path} is no result: {reason}")]
+    #[error("{path} is not a valid result: {reason}")]
     Content { path: PathBuf, reason: String },
-    #[error("{path} has version {found}, this program reads {RESULT_VERSION}")]
+    #[error("{path} has version {found}, but this build reads version {RESULT_VERSION}")]
     Version { path: PathBuf, found: u64 },
     #[error("{path}: {error}")]
     Histogram { path: PathBuf, error: HistogramError },

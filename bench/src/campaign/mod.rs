@@ -49,6 +49,6 @@ pub enum CampaignError {
     Io { path: PathBuf, error: std::io::Error },
     #[error("the load thread panicked")]
     LoadThread,
-    #[error("cell {cell}, trial {trial}: the windows of the generators have no second in common")]
+    #[error("cell {cell}, trial {trial}: the generators overlapped for less than a second; raise duration_s")]
     NoCommonWindow { cell: String, trial: u32 },
 }

@@ -115,7 +115,7 @@ impl Drop for Server {
             for name in &self.streams {
                 // What was made for the trial goes; a refusal leaves it and the next trial has another process.
                 if let Err(error) = cluster::stream_command(ready_file, &["rm", name, "--yes"]) {
-                    eprintln!("felix-bench: {name} is left behind: {error}");
+                    eprintln!("felix-bench: cannot delete stream {name}: {error}");
                 }
             }
         }

@@ -161,7 +161,7 @@ impl fmt::Display for HistoryCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "history: {:.0} MB of one shard from the earliest record, beside {:.0} batches/s of {}, MB/s",
+            "history: {:.0} MB of one shard from the earliest record, while publishing {:.0} batches/s of {}, MB/s",
             self.history_bytes as f64 / crate::measure::MB,
             self.live_shape.rate.unwrap_or_default(),
             self.live_shape.name
@@ -170,7 +170,7 @@ impl fmt::Display for HistoryCase {
         writeln!(f, "  history, payload                  {}", self.history)?;
         writeln!(
             f,
-            "  core {:.0} % busy and {:.0} % waiting for its CPU, {:.3} s/GB, the whole read {} times",
+            "  core {:.0} % busy and {:.0} % waiting for its CPU, {:.3} s/GB, {} full replays",
             self.core_busy_percent.median,
             self.core_waited_percent.median,
             self.broker_s_per_gb.median,
@@ -178,12 +178,12 @@ impl fmt::Display for HistoryCase {
         )?;
         writeln!(
             f,
-            "  live publisher, batches/s         alone {}, beside {}",
+            "  live publisher, batches/s         alone {}, during replay {}",
             self.live_alone, self.live_beside
         )?;
         writeln!(
             f,
-            "  its acks, p99                     alone {:.0} us, beside {:.0} us",
+            "  its acks, p99                     alone {:.0} us, during replay {:.0} us",
             self.live_ack_p99_us_alone.median, self.live_ack_p99_us_beside.median
         )?;
         writeln!(f, "{}", ending(&self.verdict, self.clean))

@@ -52,7 +52,7 @@ impl Bounds {
         let disk = ratio >= self.write_ratio_min;
         let core = core_busy_percent > self.core_busy_percent_min;
         let because = format!(
-            "{:.0} % of the raw disk ({:.0} asked), core {core_busy_percent:.0} % busy (or over {:.0})",
+            "{:.0} % of the raw disk (target {:.0}), core {core_busy_percent:.0} % busy (or over {:.0})",
             100.0 * ratio,
             100.0 * self.write_ratio_min,
             self.core_busy_percent_min,
@@ -64,7 +64,7 @@ impl Bounds {
     #[must_use]
     pub fn of_shards(&self, ratio: f64) -> Verdict {
         let because = format!(
-            "{:.0} % of the rate over one shard ({:.0} asked)",
+            "{:.0} % of the rate over one shard (target {:.0})",
             100.0 * ratio,
             100.0 * self.shards_ratio_min
         );
@@ -76,8 +76,8 @@ impl Bounds {
     pub fn of_history(&self, mb_per_s: f64, ratio: f64, live_ratio: f64) -> Verdict {
         let fast = ratio >= self.history_ratio_min || mb_per_s >= self.history_mb_per_s_min;
         let because = format!(
-            "{:.0} % of raw reads ({:.0} asked) at {mb_per_s:.0} MB/s (or {:.0}), the live publisher kept {:.0} % \
-             of its rate ({:.0} asked)",
+            "{:.0} % of raw reads (target {:.0}) at {mb_per_s:.0} MB/s (or {:.0}), the live publisher kept \
+             {:.0} % of its rate (target {:.0})",
             100.0 * ratio,
             100.0 * self.history_ratio_min,
             self.history_mb_per_s_min,

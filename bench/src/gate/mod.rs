@@ -28,11 +28,11 @@ pub use run::{GatePlan, run};
 /// Why a trial, or the whole run, came to nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum GateError {
-    #[error("{dir} lies on {kind}, which keeps its bytes in memory: name a folder on a disk with --dir")]
+    #[error("{dir} is on {kind}, which is in memory; pass a directory on a disk with --dir")]
     InMemory { dir: PathBuf, kind: String },
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: std::io::Error },
-    #[error("no row is called {name}; there are {}", .known.join(", "))]
+    #[error("unknown row {name}; choose from {}", .known.join(", "))]
     NoRow { name: String, known: Vec<&'static str> },
     #[error(transparent)]
     Cluster(#[from] ClusterError),
@@ -48,7 +48,7 @@ pub enum GateError {
     Load { what: String, error: LoadError },
     #[error("the load thread panicked")]
     LoadThread,
-    #[error("{0} has no CPU time to be read, so a half of it is not known")]
+    #[error("cannot read the CPU time of {0}, which is needed to choose a half-load rate")]
     NoCost(&'static str),
 }
 

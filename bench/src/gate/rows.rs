@@ -178,7 +178,7 @@ pub fn table() -> Vec<Entry> {
         about: "last of 20 equal one-minute windows against the third, rate and memory",
         must: "1 +- 0.03",
         aim: "-",
-        why: "a command of its own: felix-bench drift",
+        why: "run it separately with felix-bench drift",
     });
     entries
 }
@@ -188,8 +188,9 @@ fn memory() -> Vec<Row> {
     let row = |name, about, figure, shape: &Shape| Row::new(name, about, figure, broker(shape), sink(shape));
     let plain = unacked(bulk(8));
     vec![
-        row("bulk", "4 KiB x 64, acked, 8 in flight, against S", CostPerByte, &bulk(8)).most(1.20, 1.08),
-        row("bulk-64", "4 KiB x 64, acked, 64 in flight, against S", CostPerByte, &bulk(64))
+        row("bulk", "4 KiB x 64, acked, 8 in flight, against the sink", CostPerByte, &bulk(8))
+            .most(1.20, 1.08),
+        row("bulk-64", "4 KiB x 64, acked, 64 in flight, against the sink", CostPerByte, &bulk(64))
             .most(1.20, 1.08)
             .not_quick(),
         Row::new(
@@ -200,12 +201,17 @@ fn memory() -> Vec<Row> {
             broker(&bulk(8)),
         )
         .must(Bound::AtMost(1.03)),
-        row("unacked-sink", "4 KiB x 64, fire-and-forget, against S", CostPerByte, &plain)
+        row("unacked-sink", "4 KiB x 64, fire-and-forget, against the sink", CostPerByte, &plain)
             .aim(Bound::AtMost(1.05)),
-        row("small-batched", "256 B x 64, acked, 64 in flight, against S", CostPerRecord, &small_batched(64))
-            .most(1.6, 1.25),
-        row("small", "256 B x 1, 64 in flight, against S", CostPerRecord, &small(64)).most(1.5, 1.25),
-        row("small-rate", "256 B x 1, 64 in flight, against S", RecordsPerSecond, &small(64))
+        row(
+            "small-batched",
+            "256 B x 64, acked, 64 in flight, against the sink",
+            CostPerRecord,
+            &small_batched(64),
+        )
+        .most(1.6, 1.25),
+        row("small", "256 B x 1, 64 in flight, against the sink", CostPerRecord, &small(64)).most(1.5, 1.25),
+        row("small-rate", "256 B x 1, 64 in flight, against the sink", RecordsPerSecond, &small(64))
             .least(0.85, 0.95),
     ]
 }
@@ -240,10 +246,10 @@ fn sinks() -> Vec<Row> {
         Row::new(name, about, Figure::CostPerByte, sink(shape), quinn).must(Bound::AtMost(most))
     };
     vec![
-        row("sink", "S against a sink on tokio and quinn, 4 KiB x 64, one connection", &bulk(8), 1.05),
+        row("sink", "our sink against one on tokio and quinn, 4 KiB x 64, one connection", &bulk(8), 1.05),
         row(
             "sink-c16",
-            "S against a sink on tokio and quinn, 4 KiB x 64, 16 connections",
+            "our sink against one on tokio and quinn, 4 KiB x 64, 16 connections",
             &over(16, bulk(8)),
             0.80,
         ),
@@ -283,7 +289,7 @@ fn on_commit() -> Vec<Row> {
             "one in flight, 256 B, on_commit, against a parked echo with one O_DSYNC block write",
         )
         .must(Bound::AtMost(1.3)),
-        latency("commit-latency-more", "the same: microseconds that the broker takes longer")
+        latency("commit-latency-more", "the same, as the broker's extra latency in microseconds")
             .difference(DIFFERENCE_SPREAD_PERCENT)
             .aim(Bound::AtMost(10.0)),
         peer(
@@ -396,7 +402,7 @@ fn landing() -> Row {
 fn idle() -> Vec<Row> {
     let loaded =
         Arm::Load { server: Server::FreshMemory, shape: Shape { idle: IDLE_CONNECTIONS, ..bulk(8) } };
-    let about = "4 KiB x 64 beside 1,000 idle connections, against without them";
+    let about = "4 KiB x 64 with 1,000 idle connections against none";
     let cost = Row::new("idle", about, Figure::CostPerByte, loaded.clone(), broker(&bulk(8)))
         .must(Bound::AtMost(1.05));
     let memory = Row {
@@ -413,7 +419,7 @@ fn beside() -> Row {
     let arm = Arm::Beside;
     Row::new(
         "latency-beside",
-        "one in flight, 256 B, beside 4 KiB x 64 to another shard at half the core, against S under the same loads",
+        "one in flight, 256 B, with 4 KiB x 64 to another shard using half the core, against the sink",
         Figure::P999,
         arm(Server::Memory),
         arm(Server::Sink),

@@ -207,7 +207,7 @@ fn one_round(
         }
         let expected = known.took.max(Duration::from_secs_f64(plan.warmup_s + plan.duration_s) + TRIAL_SLACK);
         if Instant::now() + expected > deadline {
-            eprintln!("gate: the time is over in round {round}");
+            eprintln!("gate: time limit reached in round {round}");
             return false;
         }
         let (begun, before) = (Instant::now(), StolenSample::now());

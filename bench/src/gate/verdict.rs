@@ -162,7 +162,7 @@ pub fn judge(asked: &Asked, rounds: &[Round], lacking: Option<&Lacking>) -> Judg
     }
     let found = ratios(asked, rounds);
     let Some(spread) = Spread::of(found.iter().copied()) else {
-        return Judged::without(Outcome::NotJudged, "no round has the figure".to_owned());
+        return Judged::without(Outcome::NotJudged, "no round produced a measurement".to_owned());
     };
     let (outcome, why) = outcome(asked, rounds, &spread);
     let judged = !matches!(outcome, Outcome::NotJudged | Outcome::Failed);
@@ -218,9 +218,9 @@ fn outcome(asked: &Asked, rounds: &[Round], spread: &Spread) -> (Outcome, Option
         load_bound(rounds.iter().map(|(of, _)| of))
     };
     if let Some(core) = bounded.filter(|_| asked.figure.is_rate()) {
-        let side = if holds { "of what it is compared with" } else { "of the broker" };
+        let side = if holds { "of the baseline" } else { "of the broker" };
         return not_judged(format!(
-            "core not busy enough: the load's CPU was full, the core {side} {core:.0} %"
+            "core not busy enough: the load generator was saturated and the core {side} was {core:.0} % busy"
         ));
     }
     (if holds { Outcome::Holds } else { Outcome::FallsShort }, None)
@@ -235,7 +235,7 @@ fn busy_enough(asked: &Asked, rounds: &[Round]) -> Option<String> {
         && costs.median <= most
         && costs.percent() <= asked.spread_max_percent
         && costs.trials >= asked.rounds;
-    good.then(|| format!("core {busy:.0} % busy at {:.3} s/GB ({most:.2} asked)", costs.median))
+    good.then(|| format!("core {busy:.0} % busy at {:.3} s/GB (target {most:.2})", costs.median))
 }
 
 /// How busy the servers' core was when it was the load's CPU that was full.
@@ -249,8 +249,7 @@ fn load_bound<'f>(figures: impl Iterator<Item = &'f Figures> + Clone) -> Option<
 fn taken_by_host(asked: &Asked, rounds: &[Round], holds: bool) -> Option<String> {
     let of = medians(rounds.iter().map(|(of, _)| of.stolen_percent))?;
     let against = medians(rounds.iter().filter_map(|(_, against)| Some(against.as_ref()?.stolen_percent)))?;
-    let (more, less, side) =
-        if holds { (against, of, "what it is compared with") } else { (of, against, "the broker") };
+    let (more, less, side) = if holds { (against, of, "the baseline") } else { (of, against, "the broker") };
     let bent = asked.figure.is_of_time() && more - less > STOLEN_PERCENT;
     bent.then(|| format!("the host took {more:.0} % of the CPUs from {side}, {less:.0} % from the other"))
 }

@@ -115,7 +115,7 @@ impl Talk<'_> {
             }
             let now = self.endpoint.now();
             if now >= patience {
-                let message = format!("nobody serves {} yet, or it does not exist", target.stream);
+                let message = format!("{} does not exist or is not served yet", target.stream);
                 return Err(LoadError::Refused { what: "the stream", message });
             }
             let again = now + UNKNOWN_PAUSE;
@@ -191,12 +191,12 @@ impl Talk<'_> {
         };
         match self.endpoint.quic.write(self.key, stream, &mut bytes).state {
             WriteState::All => Ok(()),
-            state => Err(LoadError::Closed(format!("a question could not be sent: {state:?}"))),
+            state => Err(LoadError::Closed(format!("cannot send a request: {state:?}"))),
         }
     }
 
     fn receive(&mut self) -> Result<Frame, LoadError> {
-        self.until("an answer", self.deadline, |talk, _| {
+        self.until("a response", self.deadline, |talk, _| {
             let Some(stream) = talk.stream else { return Ok(None) };
             loop {
                 if let Some(frame) =
@@ -207,7 +207,11 @@ impl Talk<'_> {
                 match talk.endpoint.quic.read(talk.key, stream, usize::MAX) {
                     ReadOutcome::Data(chunk) => talk.reader.push(chunk),
                     ReadOutcome::Blocked => return Ok(None),
-                    end => return Err(LoadError::Closed(format!("instead of an answer: {end:?}"))),
+                    end => {
+                        return Err(LoadError::Closed(format!(
+                            "the stream ended before the response: {end:?}"
+                        )));
+                    }
                 }
             }
         })
@@ -245,7 +249,7 @@ impl Talk<'_> {
 
 fn decode(frame: &Frame) -> Result<Message<'_>, LoadError> {
     if frame.flags != 0 {
-        return Err(LoadError::Protocol(format!("flags {:#06x} where JSON was due", frame.flags)));
+        return Err(LoadError::Protocol(format!("expected JSON, got flags {:#06x}", frame.flags)));
     }
     Message::decode(&frame.payload).map_err(|error| LoadError::Protocol(error.to_string()))
 }
@@ -254,7 +258,7 @@ fn decode(frame: &Frame) -> Result<Message<'_>, LoadError> {
 pub fn unexpected(what: &'static str, message: &Message<'_>) -> LoadError {
     match message {
         Message::Error(error) => LoadError::Refused { what, message: error.message.to_string() },
-        other => LoadError::Protocol(format!("{} in answer to {what}", other.type_name())),
+        other => LoadError::Protocol(format!("{} in response to {what}", other.type_name())),
     }
 }
 

@@ -150,7 +150,7 @@ impl History<'_> {
             };
             if deadline <= now {
                 let waited_s = SILENCE_DEADLINE.as_secs();
-                return Err(LoadError::TimedOut { what: "the next record of a history", waited_s });
+                return Err(LoadError::TimedOut { what: "the next replayed record", waited_s });
             }
             self.endpoint.transmit();
             if self.lap.is_none() {
@@ -179,7 +179,7 @@ impl History<'_> {
         match event {
             QuicEvent::Connected if lap.asking.is_none() => {
                 let Some(stream) = self.endpoint.quic.open_bi(key) else {
-                    return Err(LoadError::Closed("no stream was allowed".to_owned()));
+                    return Err(LoadError::Closed("the server did not allow another stream".to_owned()));
                 };
                 let mut auth = self.auth.clone();
                 self.endpoint.quic.write(key, stream, &mut auth);
@@ -311,7 +311,7 @@ impl Progress {
             return Err(LoadError::Protocol("no offsets: the stream is not durable".to_owned()));
         };
         if start >= end {
-            let message = format!("nothing lies below offset {}", end.0);
+            let message = format!("no records below offset {}", end.0);
             return Err(LoadError::Refused { what: "a history", message });
         }
         self.next = start;
@@ -323,7 +323,7 @@ impl Progress {
         if !Flags(frame.flags).intersects(Flags::EVENT_BATCH | Flags::EVENT_BATCH_SHARED) {
             return match Message::decode(&frame.payload) {
                 Ok(Message::EventStreamHello(_)) => Ok(Came::default()),
-                Ok(other) => Err(unexpected("reading a history", &other)),
+                Ok(other) => Err(unexpected("replaying the stream", &other)),
                 Err(error) => Err(LoadError::Protocol(error.to_string())),
             };
         }
@@ -333,7 +333,7 @@ impl Progress {
             return Err(LoadError::Protocol("events without offsets".to_owned()));
         };
         if base < self.next {
-            return Err(LoadError::Protocol(format!("offset {} came again", base.0)));
+            return Err(LoadError::Protocol(format!("offset {} was delivered twice", base.0)));
         }
         let missing = (base.0 - self.next.0).saturating_sub(batch.skipped_before);
         let mut came = Came { payload_bytes: 0, missing };

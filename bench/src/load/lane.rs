@@ -277,10 +277,7 @@ impl Lane {
     fn answered(&mut self, ack: &PublishAck<'_>, now: Tick, window: &mut Window) -> Result<(), LoadError> {
         let at = self.unanswered.iter().position(|waiting| waiting.request == ack.request_id);
         let Some(waiting) = at.and_then(|at| self.unanswered.remove(at)) else {
-            return Err(LoadError::Protocol(format!(
-                "an answer to request {}, which waits for none",
-                ack.request_id
-            )));
+            return Err(LoadError::Protocol(format!("unexpected response to request {}", ack.request_id)));
         };
         match &ack.outcome {
             AckOutcome::Error { .. } => self.counts.refused += 1,

@@ -18,7 +18,7 @@ const CURVE: [f64; 13] =
 pub enum HistogramError {
     #[error("not a histogram in V2 encoding: {0}")]
     Encoding(String),
-    #[error("a histogram of other bounds")]
+    #[error("the histogram has different bounds")]
     Bounds,
 }
 

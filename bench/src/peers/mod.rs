@@ -38,15 +38,15 @@ pub enum PeerError {
     Compare(#[from] CompareError),
     #[error("{what}: {error}")]
     Load { what: String, error: LoadError },
-    #[error("a folder in {dir}: {error}")]
+    #[error("cannot create a directory in {dir}: {error}")]
     Folder { dir: std::path::PathBuf, error: std::io::Error },
     /// A write that survives a power cut has to reach a disk.
-    #[error("{dir} is on {kind}, which keeps its bytes in memory; name a folder on a disk")]
+    #[error("{dir} is on {kind}, which is in memory; choose a directory on a disk")]
     InMemory { dir: std::path::PathBuf, kind: String },
     #[error(transparent)]
     Shape(ShapeError),
     /// A server or a load that is not ours.
-    #[error("no program `{name}` {looked}; {how}")]
+    #[error("cannot find `{name}` {looked}; {how}")]
     NoProgram { name: &'static str, looked: String, how: &'static str },
     #[error("{name}: this felix-bench was built without the feature `peers`")]
     NoFeature { name: &'static str },

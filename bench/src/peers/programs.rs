@@ -40,7 +40,7 @@ pub const REDIS_BENCHMARK: Program = Program {
 pub const TASKSET: Program = Program {
     name: "taskset",
     env: "FELIX_TASKSET",
-    how: "it is in Debian's package `util-linux`; servers are kept on their CPU with it",
+    how: "it is in Debian's package `util-linux` and is needed to pin servers to a CPU",
 };
 
 impl Program {

@@ -49,7 +49,7 @@ impl PeersComparison {
             PeerError::Shape(ShapeError::Rule { shape: shape.name.clone(), rule: rule.to_owned() })
         };
         if shape.acks != Acks::Batch {
-            return Err(broken("peers are compared by what they answer: every batch must be acked"));
+            return Err(broken("peer comparisons measure acks, so every batch must be acked"));
         }
         if shape.subscribers > 0 || shape.shards > 1 || shape.rate.is_some() {
             return Err(broken("peers are compared in a closed loop on one shard without subscribers"));

@@ -80,14 +80,14 @@ pub const SYSTEMS: &[About] = &[
         name: "felix-memory",
         promise: Promise::Memory,
         says: "a batch is in the stream's memory, with its offsets, and readers see it",
-        differs: "QUIC with TLS, as everything of Felix; 64 MiB or 1,024 records are kept for readers that come later",
+        differs: "QUIC with TLS; 64 MiB or 1,024 records are kept for replay",
     },
     About {
         system: System::FelixPeriodic,
         name: "felix-periodic",
         promise: Promise::Written,
         says: "a batch was written to the log; a sync follows every 250 ms",
-        differs: "written past the page cache; every record has a checksum",
+        differs: "bypasses the page cache; every record has a checksum",
     },
     About {
         system: System::FelixOnCommit,
@@ -101,84 +101,84 @@ pub const SYSTEMS: &[About] = &[
         name: "sink",
         promise: Promise::Read,
         says: "a batch was read and thrown away",
-        differs: "the broker's driver, frames and answers without a stream",
+        differs: "the broker's transport, frames and acks, without storage",
     },
     About {
         system: System::NatsCore,
         name: "nats-core",
         promise: Promise::Read,
-        says: "the last message of a batch came back to its publisher: the server passed on all before it",
+        says: "the last message of a batch came back to its publisher, so the server forwarded the whole batch",
         differs: "TCP without TLS; nothing is kept, nobody else subscribes; each record is a message",
     },
     About {
         system: System::NatsMemory,
         name: "nats-memory",
         promise: Promise::Memory,
-        says: "every message of a batch was stored in memory by JetStream, one answer each",
-        differs: "TCP without TLS; each record is a message with an answer of its own; 64 MiB are kept",
+        says: "every message of a batch was stored in memory by JetStream",
+        differs: "TCP without TLS; each record is acked separately; 64 MiB are kept",
     },
     About {
         system: System::NatsFile,
         name: "nats-file",
         promise: Promise::Written,
-        says: "every message of a batch was written by JetStream, one answer each; a sync follows every two minutes",
-        differs: "TCP without TLS; each record is a message with an answer of its own; written to the page cache",
+        says: "every message of a batch was written by JetStream; a sync follows every two minutes",
+        differs: "TCP without TLS; each record is acked separately; written to the page cache",
     },
     About {
         system: System::NatsAlways,
         name: "nats-always",
         promise: Promise::Synced,
-        says: "every message of a batch was written and synced by JetStream (sync_interval: always), one answer each",
-        differs: "TCP without TLS; each record is a message with an answer and a sync of its own",
+        says: "every message of a batch was written and synced by JetStream (sync_interval: always)",
+        differs: "TCP without TLS; each record is synced and acked separately",
     },
     About {
         system: System::RedisXadd,
         name: "redis-xadd",
         promise: Promise::Memory,
-        says: "every entry of a batch is in a stream in memory, one answer each",
-        differs: "TCP without TLS; each record is a command with an answer of its own; about 64 MiB are kept",
+        says: "every entry of a batch is in an in-memory stream",
+        differs: "TCP without TLS; each record is a separate command; about 64 MiB are kept",
     },
     About {
         system: System::RedisXaddEverysec,
         name: "redis-xadd-everysec",
         promise: Promise::Written,
         says: "every entry of a batch is in a stream and its command in the append-only file; a sync follows every second",
-        differs: "TCP without TLS; each record is a command with an answer of its own; written to the page cache",
+        differs: "TCP without TLS; each record is a separate command; written to the page cache",
     },
     About {
         system: System::RedisXaddAlways,
         name: "redis-xadd-always",
         promise: Promise::Synced,
         says: "every entry of a batch is in a stream and its command in the append-only file, synced",
-        differs: "TCP without TLS; each record is a command with an answer of its own; one sync for what one turn read",
+        differs: "TCP without TLS; each record is a separate command; one sync per event-loop pass",
     },
     About {
         system: System::RedisSet,
         name: "redis-set",
         promise: Promise::Memory,
-        says: "every value of a batch was stored over the last one of its key, one answer each",
+        says: "every value of a batch replaced its key's previous value",
         differs: "TCP without TLS; no stream: one key for each publishing stream, older values are gone",
     },
     About {
         system: System::RedisSetAlways,
         name: "redis-set-always",
         promise: Promise::Synced,
-        says: "every value of a batch was stored over the last one of its key and its command synced",
-        differs: "TCP without TLS; no stream: older values are only in the append-only file; one sync for what one turn read",
+        says: "every value of a batch replaced its key's previous value and was synced",
+        differs: "TCP without TLS; no stream: older values are only in the append-only file; one sync per event-loop pass",
     },
     About {
         system: System::RedisGet,
         name: "redis-get",
         promise: Promise::Read,
         says: "every value of a batch was read from memory and sent",
-        differs: "TCP without TLS; a read: the payload goes from the server to the client, so it stands beside no publish",
+        differs: "TCP without TLS; a read, so it is not compared with a publish",
     },
     About {
         system: System::RedisBenchmarkSetAlways,
         name: "redis-benchmark-set-always",
         promise: Promise::Synced,
         says: "as redis-set-always",
-        differs: "redis-benchmark is the load: it sends a whole pipeline and waits for all of it; its own latencies",
+        differs: "load and latencies come from redis-benchmark, which sends a whole pipeline and waits for all replies",
     },
 ];
 
@@ -211,7 +211,7 @@ impl System {
 
 /// A name that is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("nothing is called {0}; there are {known}, and nats, redis, felix for all of their kind", known = SYSTEMS.iter().map(|about| about.name).collect::<Vec<_>>().join(", "))]
+#[error("unknown system {0}; choose from {known}, or the families nats, redis and felix", known = SYSTEMS.iter().map(|about| about.name).collect::<Vec<_>>().join(", "))]
 pub struct UnknownSystem(pub String);
 
 /// The systems that `names` mean: each a name or the first part of some. None named: all. The brokers they are compared with

@@ -160,10 +160,10 @@ fn why_not(reports: &[LoadReport]) -> Option<String> {
             ));
         }
         if report.batches == 0 {
-            return Some(format!("round {round} had no answer within its window"));
+            return Some(format!("round {round} received no acks"));
         }
         if report.server.as_ref().is_none_or(|server| server.seconds == 0.0) {
-            return Some(format!("round {round}: the CPU time of the server is not known"));
+            return Some(format!("round {round}: cannot read the server's CPU time"));
         }
     }
     None
@@ -235,7 +235,7 @@ impl fmt::Display for PeersReport {
             }
             writeln!(f)?;
         }
-        writeln!(f, "an answer says:")?;
+        writeln!(f, "an ack means:")?;
         for row in &self.rows {
             writeln!(f, "  {:<27} {}; differs: {}", row.name, row.says, row.differs)?;
         }

@@ -79,7 +79,7 @@ impl fmt::Display for Host {
         writeln!(f, "open files {}", number(self.open_files))?;
         writeln!(
             f,
-            "UDP        {} bytes to receive and {} to send granted",
+            "UDP        buffers of {} bytes to receive and {} to send",
             size(self.udp_recv_bytes),
             size(self.udp_send_bytes)
         )?;

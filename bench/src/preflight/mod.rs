@@ -52,16 +52,16 @@ pub struct PreflightPlan {
 /// Why there is no preflight, and so no result.
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
-    #[error("disk qualification: {0}")]
+    #[error("the disk test failed: {0}")]
     Disk(#[from] RawError),
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: std::io::Error },
-    #[error("{dir} lies on {kind}, which keeps its bytes in memory: name a folder on a disk")]
+    #[error("{dir} is on {kind}, which is in memory; choose a directory on a disk")]
     InMemory { dir: PathBuf, kind: String },
-    #[error("the path to {address}: {error}")]
+    #[error("cannot probe the path to {address}: {error}")]
     Path { address: IpAddr, error: std::io::Error },
     /// A broker would not start here.
-    #[error("this machine is not fit for a broker: {}", .0.join("; "))]
+    #[error("this machine cannot run a broker: {}", .0.join("; "))]
     Unfit(Vec<String>),
 }
 
@@ -165,29 +165,29 @@ fn judge(host: &Host, path: &PathProbe, noise: &[CpuNoise], mtu: u16) -> Vec<Rem
     {
         say(
             format!("the clock source is {source}: reading it is a system call"),
-            "boot with a stable TSC, or accept that latencies hold it",
+            "boot with a stable TSC, or expect latencies to include that cost",
         );
     }
     if path.largest < mtu {
         say(
-            format!("datagrams of {mtu} bytes do not arrive, the largest that do have {}", path.largest),
-            "raise the MTU of the interfaces on the way, or lower the shape's mtu",
+            format!("datagrams of {mtu} bytes do not arrive; the largest that do are {} bytes", path.largest),
+            "raise the MTU of every interface on the path, or lower the shape's mtu",
         );
     }
     if !path.gso || !path.gro {
         let missing = if path.gso { "GRO" } else { "GSO" };
-        say(format!("{missing} does not work here"), "use a kernel from 5.0 on, and look at `ethtool -k`");
+        say(format!("{missing} does not work here"), "use Linux 5.0 or later, and check `ethtool -k`");
     }
     for cpu in noise.iter().filter(|cpu| cpu.lost_percent > NOISE_PERCENT_MAX || !cpu.pinned) {
         let what = if cpu.pinned {
             format!(
-                "others had {:.1} % of CPU {} (worst gap {:.0} us)",
+                "other processes used {:.1} % of CPU {} (worst gap {:.0} us)",
                 cpu.lost_percent, cpu.cpu, cpu.worst_gap_us
             )
         } else {
-            format!("a thread cannot be kept on CPU {}", cpu.cpu)
+            format!("cannot pin a thread to CPU {}", cpu.cpu)
         };
-        say(what, "stop what else runs, or choose another CPU");
+        say(what, "stop other processes, or choose another CPU");
     }
     remarks
 }
@@ -213,7 +213,7 @@ impl fmt::Display for Preflight {
         for cpu in &self.noise {
             writeln!(
                 f,
-                "noise      CPU {}: {:.2} % had by others, worst gap {:.0} us",
+                "noise      CPU {}: {:.2} % used by other processes, worst gap {:.0} us",
                 cpu.cpu, cpu.lost_percent, cpu.worst_gap_us
             )?;
         }
@@ -282,7 +282,8 @@ mod tests {
                 .iter()
                 .map(Remark::line)
                 .collect();
-        for (line, part) in said.iter().zip(["powersave", "hpet", "1452", "GRO", "9.0 % of CPU 3", "be kept"])
+        for (line, part) in
+            said.iter().zip(["powersave", "hpet", "1452", "GRO", "9.0 % of CPU 3", "cannot pin"])
         {
             assert!(line.contains(part), "{line} does not say {part}");
         }

@@ -150,7 +150,7 @@ pub fn bars(
     let mut svg = Svg::new(WIDTH, height);
     let length = Length::of(bars, max, powers);
     let scale = |value: f64| LABEL + (WIDTH - LABEL - RIGHT) * length.part(value);
-    let how = if matches!(length, Length::Powers { .. }) { ", in powers of ten" } else { "" };
+    let how = if matches!(length, Length::Powers { .. }) { ", log scale" } else { "" };
     svg.text((12.0, 22.0), Anchor::Start, "t", &format!("{title} ({unit}{how})"));
     let base = TOP + ROW * bars.len() as f64;
     for at in length.marks() {
@@ -316,7 +316,7 @@ mod tests {
         assert_eq!(length, Length::Powers { low: -1.0, high: 3.0 });
         assert_eq!(length.marks(), [0.1, 1.0, 10.0, 100.0, 1_000.0]);
         assert_eq!((length.part(0.1), length.part(10.0), length.part(0.0)), (0.0, 0.5, 0.0));
-        assert!(bars(("t", "u"), &far, None, true).unwrap().contains("t (u, in powers of ten)"));
+        assert!(bars(("t", "u"), &far, None, true).unwrap().contains("t (u, log scale)"));
         assert!(bars(("t", "u"), &far, None, false).unwrap().contains("t (u)"));
         assert!(bars(("t", "u"), &[bar("a", 60.0), bar("b", 555.0)], None, true).unwrap().contains("t (u)"));
     }

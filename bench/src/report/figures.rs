@@ -73,7 +73,7 @@ pub fn cpu(result: &RunResult) -> Vec<String> {
 /// Quantiles of the answers, all trials together.
 pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
     let mut pictures = Vec::new();
-    for (title, is_ack) in [("Latency of answers", true), ("Latency of delivery", false)] {
+    for (title, is_ack) in [("Ack latency", true), ("Delivery latency", false)] {
         let all: Vec<(String, Vec<(f64, f64)>)> = result
             .cells
             .iter()
@@ -207,7 +207,7 @@ pub fn cores(result: &RunResult) -> Vec<String> {
             });
         }
     }
-    pages(("Threads of the server", "percent of one CPU"), &all, None, false)
+    pages(("Server threads", "percent of one CPU"), &all, None, false)
 }
 
 /// The disk alone, and durable cells beside its best.
@@ -229,7 +229,7 @@ pub fn disk(result: &RunResult) -> Vec<String> {
             colour: if row.recycled { 1 } else { 6 },
         }
     });
-    let mut pictures = pages(("The disk alone", "MB/s"), &rows.collect::<Vec<_>>(), None, false);
+    let mut pictures = pages(("Raw disk", "MB/s"), &rows.collect::<Vec<_>>(), None, false);
     let durable = result.cells.iter().filter(|cell| cell.cell.shape.storage.is_durable());
     let each = durable.filter_map(|cell| {
         let spread = cell.throughput()?;

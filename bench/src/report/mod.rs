@@ -59,7 +59,7 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     );
     head(&mut page, result);
     section(&mut page, "Throughput", THROUGHPUT, &figures::throughput(result));
-    section(&mut page, "CPU of the server", CPU, &figures::cpu(result));
+    section(&mut page, "Server CPU", CPU, &figures::cpu(result));
     section(&mut page, "Latency", LATENCY, &figures::latency(result, curves));
     section(&mut page, "Latency against load", AGAINST, &figures::against_load(result));
     section(&mut page, "In flight", LAW, &figures::law(result));
@@ -72,20 +72,20 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     page
 }
 
-const THROUGHPUT: &str = "Payload of batches that the broker appended, counted by the broker each second: the median of the \
-    steady window, then of the trials. The whisker is the range of the trials. Cells marked * were counted by the generator.";
-const CPU: &str = "User and system time of the whole server process over what it appended in the same seconds. Both \
-    pictures show the same time, once for each gigabyte of payload and once for each million records.";
-const LATENCY: &str = "From the moment a batch was written (closed loop) or due (open loop) to its answer; all trials \
-    together. A closed loop shows the latency of a full pipeline.";
-const AGAINST: &str = "Open loop: batches are due at fixed moments whatever the server does. Solid: what a user waits, from \
-    the moment the batch was due. Dashed: the part after it was written. The gap between them is queueing in the generator.";
-const LAW: &str = "Little's law: the rate times the mean service time. The red mark is what the shape allows. A bar well \
-    below its mark was held back by something else than the server.";
+const THROUGHPUT: &str = "Payload that the broker appended per second: the median of the steady window, then of the trials. Whiskers \
+ show the range of the trials. Cells marked * were counted by the load generator.";
+const CPU: &str =
+    "User and system time of the whole server process, per gigabyte of payload and per million records.";
+const LATENCY: &str = "Time from when a batch was sent (closed loop) or due (open loop) to its ack, over all trials. A closed loop \
+ shows the latency of a full pipeline.";
+const AGAINST: &str = "In an open loop, batches are due at a fixed rate. Solid lines measure from the due time, which is what a user \
+ waits; dashed lines from the send. The gap is queueing in the generator.";
+const LAW: &str = "Little's law: the rate times the mean service time. The red mark is the shape's limit. A bar well below its \
+ mark was limited by something other than the server.";
 const CORES: &str =
-    "The server's threads, percent of the steady window; of the trial with the median throughput.";
-const DISK: &str = "The disk as the preflight found it, and durable cells beside it. The dashed line is the fastest synced \
-    row: no durable cell can pass it.";
+    "CPU use of each server thread during the steady window, in the trial with the median throughput.";
+const DISK: &str = "Durable cells compared with the raw disk, as measured in preflight. The dashed line is the disk's fastest \
+ synced result.";
 
 const CELL_COLUMNS: [&str; 14] = [
     "cell",
@@ -136,7 +136,7 @@ fn head(page: &mut String, result: &RunResult) {
     if !unclean.is_empty() {
         let _ = writeln!(
             page,
-            "<p class=\"bad\">Not clean, so worth nothing: {}. See the table of records.</p>",
+            "<p class=\"bad\">Not clean, so the results are invalid: {}. See the table of records.</p>",
             unclean.join(", ")
         );
     }
@@ -276,7 +276,7 @@ fn settings(page: &mut String, result: &RunResult) {
                 largest.map_or("none".to_owned(), |bytes| bytes.to_string()),
             ]
         });
-        let columns = ["agent", "clock ahead", "round trip", "CPU had by others", "largest datagram"];
+        let columns = ["agent", "clock ahead", "round trip", "CPU used by others", "largest datagram"];
         table(page, "Agents", &columns, agents);
     }
     let cells = result.cells.iter().map(|cell| {

@@ -150,10 +150,10 @@ fn a_page_is_well_formed_and_needs_nothing_else() {
     for part in [
         "Throughput",
         "CPU per byte",
-        "Latency of answers",
+        "Ack latency",
         "Latency against load: open-1000",
         "Batches in flight",
-        "Threads of the server",
+        "Server threads",
     ] {
         assert!(page.contains(part), "no {part}");
     }
@@ -163,7 +163,9 @@ fn a_page_is_well_formed_and_needs_nothing_else() {
         (Some(1.0), None, None),
         "a sink of the same load, or no ratio"
     );
-    assert!(page.contains("DOES NOT BALANCE") && page.contains("Not clean, so worth nothing: plain"));
+    assert!(
+        page.contains("DOES NOT BALANCE") && page.contains("Not clean, so the results are invalid: plain")
+    );
 }
 
 #[test]

@@ -388,7 +388,7 @@ impl fmt::Display for RequestReport {
             self.group.subscription_per_s, self.group.group_per_s, self.group.group_us, self.group.ratio,
         )?;
         if !self.clean {
-            writeln!(f, "NOT CLEAN: requests were refused or not answered")?;
+            writeln!(f, "NOT CLEAN: some requests were refused or got no response")?;
         }
         Ok(())
     }

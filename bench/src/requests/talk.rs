@@ -61,7 +61,7 @@ pub fn check(shape: &Shape) -> Result<(), ShapeError> {
     if shape.lanes() == 1 && shape.batch_records == 1 && shape.rate.is_none() && shape.subscribers == 0 {
         return Ok(());
     }
-    let rule = "single requests have one stream, batches of one, and neither readers nor a rate".to_owned();
+    let rule = "request workloads need one stream, a batch size of 1, no subscribers and no rate".to_owned();
     Err(ShapeError::Rule { shape: shape.name.clone(), rule })
 }
 
@@ -148,7 +148,7 @@ impl<W: Work> Talk<'_, W> {
                 return Ok(());
             }
             if now >= self.heard + DEADLINE {
-                return Err(LoadError::TimedOut { what: "an answer", waited_s: DEADLINE.as_secs() });
+                return Err(LoadError::TimedOut { what: "a response", waited_s: DEADLINE.as_secs() });
             }
             let more = self.pump()?;
             self.endpoint.transmit();
@@ -214,7 +214,9 @@ impl<W: Work> Talk<'_, W> {
             match self.endpoint.quic.read(self.key, stream, READ_BYTES) {
                 ReadOutcome::Data(chunk) => self.reader.push(chunk),
                 ReadOutcome::Blocked => return Ok(()),
-                end => return Err(LoadError::Closed(format!("instead of an answer: {end:?}"))),
+                end => {
+                    return Err(LoadError::Closed(format!("the stream ended before the response: {end:?}")));
+                }
             }
         }
     }
@@ -228,11 +230,11 @@ impl<W: Work> Talk<'_, W> {
                 Message::Error(error) => {
                     Err(LoadError::Refused { what: "auth", message: error.message.to_string() })
                 }
-                other => Err(LoadError::Protocol(format!("{} in answer to auth", other.type_name()))),
+                other => Err(LoadError::Protocol(format!("{} in response to auth", other.type_name()))),
             };
         }
         let Some((asked, at)) = self.unanswered.pop_front() else {
-            return Err(LoadError::Protocol("an answer to nothing".to_owned()));
+            return Err(LoadError::Protocol("an unsolicited response".to_owned()));
         };
         let kind = self.plan.kind.name();
         if let Message::Error(error) = &message {
@@ -252,9 +254,9 @@ impl<W: Work> Talk<'_, W> {
                 Ok(())
             }
             Some((named, _)) => {
-                Err(LoadError::Protocol(format!("answer {} to request {}", named.0, asked.0)))
+                Err(LoadError::Protocol(format!("got response {} to request {}", named.0, asked.0)))
             }
-            None => Err(LoadError::Protocol(format!("{} in answer to a {kind}", message.type_name()))),
+            None => Err(LoadError::Protocol(format!("{} in response to a {kind}", message.type_name()))),
         }
     }
 
@@ -264,13 +266,13 @@ impl<W: Work> Talk<'_, W> {
             Form::Json => Features::ORDERED_ANSWERS,
         };
         if !hello.features().contains(needed) {
-            let message = "it does not answer in order, or not in this form".to_owned();
-            return Err(LoadError::Refused { what: "the form of requests", message });
+            let message = "the server does not support ordered responses or this encoding".to_owned();
+            return Err(LoadError::Refused { what: "the request encoding", message });
         }
         let ranges =
             self.plan.kind != RequestKind::GroupPage || hello.features().contains(Features::GROUP_RANGES);
         if !ranges {
-            let message = "it does not take one ack for many records".to_owned();
+            let message = "the server does not support range acks".to_owned();
             return Err(LoadError::Refused { what: "acks", message });
         }
         if self.plan.form == Form::Binary {

@@ -223,7 +223,7 @@ pub fn handle(
     (counts, features): (&mut SinkCounts, Features),
 ) -> Result<(), DecodeError> {
     match ended {
-        Ended::Request => Err(DecodeError::Malformed("a request that is not served")),
+        Ended::Request => Err(DecodeError::Malformed("unsupported request")),
         Ended::Publish(_) if !*authenticated => Err(DecodeError::Malformed("a publish before auth")),
         Ended::Publish(request) => {
             counts.publishes += 1;

@@ -81,7 +81,7 @@ impl Default for SinkOptions {
 /// Why there is no sink.
 #[derive(Debug, thiserror::Error)]
 pub enum SinkError {
-    #[error("a certificate cannot be made: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
     #[error("the certificate cannot be used: {0}")]
     Tls(String),

@@ -171,7 +171,7 @@ impl Relay {
             let publish =
                 BinaryPublish::decode(frame.flags, &frame.payload).map_err(|broken| broken.error)?;
             if asking.out.len() + asking.front.len() >= OUT_BYTES_MAX {
-                return Err(DecodeError::Malformed("answers that nobody reads"));
+                return Err(DecodeError::Malformed("the client is not reading its acks"));
             }
             self.counts.publishes += 1;
             if let Some((request, _)) = publish.acked {

@@ -103,8 +103,8 @@ async fn come(site: &Site, kind: Kind, number: u64) -> Result<u64, String> {
         }
         Kind::Stranger => match site.stranger().await {
             Err(Error::Auth(_)) => Ok(0),
-            Err(other) => Err(format!("a wrong token was told {other}")),
-            Ok(_) => Err("a wrong token was taken".to_owned()),
+            Err(other) => Err(format!("an invalid token got {other}")),
+            Ok(_) => Err("an invalid token was accepted".to_owned()),
         },
         Kind::BreaksOff(until) => {
             let target = site.target(site::SLOW_DURABLE).map_err(|error| words(&error))?;

@@ -170,7 +170,7 @@ async fn publish(
     let mut ledger = counting.await.unwrap_or_default();
     ledger.add(held);
     if let Err(error) = publisher.close().await {
-        ledger.wrong(Part::Flood, || format!("the end of a publisher: {error}"));
+        ledger.wrong(Part::Flood, || format!("cannot close a publisher: {error}"));
     }
     ledger
 }

@@ -68,11 +68,12 @@ impl Held {
     pub fn look(pid: u32, metrics: SocketAddr, data: &Path) -> io::Result<Held> {
         let page = Page::read(metrics)?;
         if page.total("ready_state") < 1.0 {
-            return Err(io::Error::other("the broker's metrics do not say that it is ready"));
+            return Err(io::Error::other("the broker's metrics do not report it as ready"));
         }
         let status = std::fs::read_to_string(proc::folder(pid).join("status"))?;
         let number = |name: &str| {
-            status_number(&status, name).ok_or_else(|| io::Error::other(format!("no {name} of the broker")))
+            status_number(&status, name)
+                .ok_or_else(|| io::Error::other(format!("cannot read the broker's {name}")))
         };
         let names = ZERO_AT_REST.iter().chain(SAME_AT_REST);
         Ok(Held {

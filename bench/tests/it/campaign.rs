@@ -268,7 +268,7 @@ fn an_agent_does_nothing_for_whoever_does_not_know_the_words() {
     std::fs::write(&file, with_agents(&[&agent], &other, "[[cells]]\nname = 'a'\n")).unwrap();
     let output = bench(&["campaign", file.to_str().unwrap(), "--out", place.path().to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(said(&output).contains("the token is another one"), "{}", said(&output));
+    assert!(said(&output).contains("wrong secret"), "{}", said(&output));
     std::fs::write(&token, "short").unwrap();
     let token = token.to_str().unwrap();
     let output = bench(&["agent", "--listen", "127.0.0.1:0", "--token-file", token]);

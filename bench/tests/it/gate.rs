@@ -70,7 +70,7 @@ fn a_row_that_is_not_in_the_table_is_refused_with_those_that_are() {
     let output = bench(&["gate", "--row", "bulky"]);
     assert_eq!(output.status.code(), Some(1));
     let errors = errors(&output);
-    assert!(errors.contains("no row is called bulky") && errors.contains("commit-bulk"), "{errors}");
+    assert!(errors.contains("unknown row bulky") && errors.contains("commit-bulk"), "{errors}");
 }
 
 #[test]

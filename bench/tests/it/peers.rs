@@ -74,10 +74,10 @@ fn a_server_that_was_asked_for_must_be_there() {
     let dir = folder.path().to_str().unwrap();
     let output = bench(&["peers", "--only", "redis-xadd-always", "--dir", dir], &[]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(errors(&output).contains("no program `redis-server`"), "{}", errors(&output));
+    assert!(errors(&output).contains("cannot find `redis-server`"), "{}", errors(&output));
     let output = bench(&["peers", "--only", "kafka", "--dir", dir], &[]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(errors(&output).contains("nothing is called kafka"), "{}", errors(&output));
+    assert!(errors(&output).contains("unknown system kafka"), "{}", errors(&output));
 }
 
 #[cfg(unix)]

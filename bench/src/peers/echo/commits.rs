@@ -41,7 +41,7 @@ impl Commits {
         // One more than the writes, for opening.
         let settings = FilesSettings { ops_max: WRITES_MAX + 1, pool_bytes: POOL_BYTES };
         let files = Files::new(io, settings);
-        let mut files = files.map_err(|_| EchoError::Memory("no ring for the disk"))?;
+        let mut files = files.map_err(|_| EchoError::Memory("cannot create an io_uring"))?;
         let volume = files
             .open_volume(dir)
             .map_err(|error| EchoError::Volume { dir: dir.to_owned(), why: error.to_string() })?;
@@ -62,7 +62,7 @@ impl Commits {
             Outcome::Opened { file, .. } => {
                 Ok(Commits { files, file, block, next: 0, waiting: HashMap::default() })
             }
-            _ => Err(EchoError::Memory("opened nothing")),
+            _ => Err(EchoError::Memory("opening the file returned no handle")),
         }
     }
 
@@ -109,5 +109,5 @@ impl Commits {
 }
 
 fn submit(files: &mut Files, token: u64, op: Op) -> Result<(), EchoError> {
-    files.submit(Token(token), op).map_err(|_| EchoError::Memory("more operations than allowed"))
+    files.submit(Token(token), op).map_err(|_| EchoError::Memory("too many disk operations in flight"))
 }

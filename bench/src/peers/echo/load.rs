@@ -36,10 +36,10 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
     shape.check()?;
     let rule = |rule: &str| ShapeError::Rule { shape: shape.name.clone(), rule: rule.to_owned() };
     if shape.lanes() != 1 || shape.inflight != 1 || shape.batch_records != 1 {
-        return Err(rule("an echo is asked one request at a time on one stream").into());
+        return Err(rule("an echo load must use one stream with one request in flight").into());
     }
     if shape.record_bytes > REQUEST_BYTES_MAX {
-        return Err(rule("a request to an echo has at most 1 MiB").into());
+        return Err(rule("an echo request must be at most 1 MiB").into());
     }
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
     let tls =
@@ -125,7 +125,7 @@ impl Run {
                 self.ask(self.endpoint.now());
             }
             if now >= self.deadline {
-                return Err(LoadError::TimedOut { what: "an answer", waited_s: DEADLINE.as_secs() });
+                return Err(LoadError::TimedOut { what: "a response", waited_s: DEADLINE.as_secs() });
             }
             self.write()?;
             self.endpoint.transmit();
@@ -158,7 +158,7 @@ impl Run {
                     while let Some(number) = self.answers.next(&mut bytes) {
                         if answered || number != self.asked {
                             let asked = self.asked;
-                            let what = format!("answer {number} to request {asked}");
+                            let what = format!("got response {number} to request {asked}");
                             return Err(LoadError::Protocol(what));
                         }
                         answered = true;
@@ -167,7 +167,9 @@ impl Run {
                     }
                 }
                 ReadOutcome::Blocked => return Ok(answered),
-                end => return Err(LoadError::Closed(format!("instead of an answer: {end:?}"))),
+                end => {
+                    return Err(LoadError::Closed(format!("the stream ended before the response: {end:?}")));
+                }
             }
         }
     }

@@ -13,7 +13,7 @@ pub const ANSWER_BYTES: usize = 8;
 
 /// A length beyond the bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a request of {0} bytes, allowed are {REQUEST_BYTES_MAX}")]
+#[error("a request of {0} bytes exceeds the limit of {REQUEST_BYTES_MAX}")]
 pub struct TooLong(pub u32);
 
 /// Finds the ends of requests.

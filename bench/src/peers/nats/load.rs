@@ -88,7 +88,7 @@ pub fn run(
 }
 
 fn joined(ended: Result<Result<(), LoadError>, tokio::task::JoinError>) -> Result<(), LoadError> {
-    ended.map_err(|error| LoadError::Closed(format!("a task of the load: {error}")))?
+    ended.map_err(|error| LoadError::Closed(format!("a load task failed: {error}")))?
 }
 
 /// Bytes without a pattern, the same ones every time.

@@ -49,7 +49,7 @@ impl NatsServer {
             .map_err(|error| PeerError::Folder { dir: folder.to_owned(), error })?;
         let mut process = programs::start(NATS_SERVER, &[OsString::from("-c"), file.into()], cpu, folder)?;
         let ports = folder.join(format!("nats-server_{}.ports", process.id()));
-        let address = process.wait_for("no file with its port", READY_DEADLINE, || {
+        let address = process.wait_for("it did not write its ports file", READY_DEADLINE, || {
             let address = client_address(&std::fs::read_to_string(&ports).ok()?)?;
             speaks(address).then_some(address)
         })?;

@@ -36,7 +36,7 @@ pub struct BenchmarkLine {
 pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
     let mut lines = csv.lines().filter(|line| line.starts_with('"'));
     let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
-        return Err("no line of figures".to_owned());
+        return Err("its output has no results".to_owned());
     };
     let fields = |line: &str| -> Vec<String> {
         // The first column is the command as it was given, which may hold commas within its quotes.
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn what_is_not_such_a_table_is_an_error() {
-        assert_eq!(parse("").unwrap_err(), "no line of figures");
+        assert_eq!(parse("").unwrap_err(), "its output has no results");
         assert!(parse(&CSV.replace("\"rps\"", "\"ops\"")).unwrap_err().contains("rps"));
         for bad in ["nan", "inf", "-1", "many"] {
             assert!(parse(&CSV.replace("130928.11", bad)).is_err(), "{bad}");

@@ -63,7 +63,7 @@ impl RedisCommand {
             (RedisCommand::Xadd, Reply::Value(Some(_))) => Ok(true),
             (RedisCommand::Set, Reply::Status(status)) if status == "OK" => Ok(true),
             (RedisCommand::Get, Reply::Value(Some(bytes))) if *bytes == u64::from(record_bytes) => Ok(true),
-            (_, other) => Err(LoadError::Protocol(format!("{other:?} in answer to {self:?}"))),
+            (_, other) => Err(LoadError::Protocol(format!("{other:?} in response to {self:?}"))),
         }
     }
 }
@@ -152,7 +152,7 @@ impl Lane {
         while self.unwritten > 0 {
             let end = (self.at + self.unwritten).min(self.batches.len());
             match self.socket.write(&self.batches[self.at..end]) {
-                Ok(0) => return Err(LoadError::Closed("a write of nothing".to_owned())),
+                Ok(0) => return Err(LoadError::Closed("a write made no progress".to_owned())),
                 Ok(count) => {
                     self.unwritten -= count;
                     self.at = (self.at + count) % self.batches.len();
@@ -287,7 +287,7 @@ impl Run<'_> {
                 lane.replies.next(&mut bytes).map_err(|error| LoadError::Protocol(error.to_string()))?;
             let Some(reply) = reply else { return Ok(()) };
             let Some(batch) = lane.waiting.front_mut() else {
-                return Err(LoadError::Protocol(format!("{reply:?} in answer to nothing")));
+                return Err(LoadError::Protocol(format!("unsolicited reply {reply:?}")));
             };
             batch.refused |= !self.what.check(&reply, self.shape.record_bytes)?;
             batch.answers_left -= 1;

@@ -26,9 +26,9 @@ pub enum Reply {
 pub enum NoReply {
     #[error("a line of more than {LINE_BYTES_MAX} bytes")]
     LongLine,
-    #[error("a line that is no reply: {0:?}")]
+    #[error("invalid reply: {0:?}")]
     Line(String),
-    #[error("a value without its end")]
+    #[error("unterminated value")]
     ValueEnd,
 }
 

@@ -63,7 +63,7 @@ impl RedisServer {
         let mut args: Vec<OsString> = args.into_iter().flatten().map(OsString::from).collect();
         args.extend([OsString::from("--dir"), folder.into()]);
         let mut process = programs::start(REDIS_SERVER, &args, cpu, folder)?;
-        process.wait_for("no answer to PING", READY_DEADLINE, || ping(address))?;
+        process.wait_for("no reply to PING", READY_DEADLINE, || ping(address))?;
         Ok(RedisServer { process, address })
     }
 

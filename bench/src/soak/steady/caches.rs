@@ -228,7 +228,7 @@ impl Writer {
             let outcome = cache.get(&key).await;
             count(ledger.part(Part::Cache), &outcome);
             if matches!(outcome, Ok(Some(_))) {
-                ledger.wrong(Part::Cache, || format!("{key} has a value after its life"));
+                ledger.wrong(Part::Cache, || format!("{key} has a value after its TTL"));
             }
         }
         let key = format!("t/{}/{}", self.number, self.step % KEYS);
@@ -274,7 +274,9 @@ impl Told {
         let number = change.value.map_or(Some(sequence.next()), |value| number(&value).checked_sub(before));
         match number {
             Some(number) if number < u64::MAX - before => sequence.told(number),
-            _ => self.ledger.wrong(Part::Watch, || "a change that nobody made".to_owned()),
+            _ => self
+                .ledger
+                .wrong(Part::Watch, || "a watch reported a change that was never written".to_owned()),
         }
     }
 
