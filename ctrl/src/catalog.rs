@@ -36,9 +36,9 @@ pub enum CatalogError {
     Invalid(&'static str),
     #[error("{0} does not exist")]
     NotFound(&'static str),
-    #[error("{0} exists already")]
+    #[error("{0} already exists")]
     Exists(&'static str),
-    #[error("{0} exists with other settings")]
+    #[error("{0} already exists with different settings")]
     Differs(&'static str),
     #[error("{0}")]
     Conflict(String),
@@ -68,7 +68,7 @@ pub fn create_tenant(
 ) -> Result<Tenant, CatalogError> {
     check_name(NameKind::Tenant, &body.tenant_id)?;
     if RESERVED_TENANTS.contains(&body.tenant_id.as_str()) {
-        return Err(CatalogError::Invalid("this tenant id is the name of a route"));
+        return Err(CatalogError::Invalid("this tenant id is reserved for an API route"));
     }
     check_text(&body.display_name)?;
     if tx.get::<Tenant>(&row::tenant(&body.tenant_id))?.is_some() {

@@ -121,7 +121,8 @@ fn rows_and_seq<T: DeserializeOwned>(found: Vec<Vec<(Key, Row)>>) -> Result<(Vec
     let mut found = found.into_iter();
     let rows = found.next().unwrap_or_default();
     let seq = found.next().unwrap_or_default();
-    let (_, seq) = seq.first().ok_or_else(|| StoreError::Damaged("a sequence is missing".to_owned()))?;
+    let (_, seq) =
+        seq.first().ok_or_else(|| StoreError::Damaged("a sequence number is missing".to_owned()))?;
     let items = rows.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
     Ok((items, parse(seq)?))
 }

@@ -46,7 +46,7 @@ impl Counter {
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// Nothing was written; safe to try again.
-    #[error("the write gave up waiting for its turn; nothing was written")]
+    #[error("timed out waiting for other writes; nothing was written")]
     Busy,
     /// The write may or may not be there after a restart.
     #[error(transparent)]
@@ -89,7 +89,7 @@ impl Ledger {
         match store.commit(&batch) {
             Ok(()) => {}
             Err(CommitError::Conflict) => {
-                return Err(StoreError::Open("another process writes to it".into()));
+                return Err(StoreError::Open("another process is writing to the store".into()));
             }
             Err(CommitError::Store(e)) => return Err(e),
         }
@@ -277,7 +277,7 @@ pub fn parse<T: DeserializeOwned>(row: &Row) -> Result<T, StoreError> {
 }
 
 fn parse_value<T: DeserializeOwned>(value: &[u8]) -> Result<T, StoreError> {
-    serde_json::from_slice(value).map_err(|e| StoreError::Damaged(format!("a row does not parse: {e}")))
+    serde_json::from_slice(value).map_err(|e| StoreError::Damaged(format!("cannot parse a row: {e}")))
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ impl Metrics {
             registry: Registry::default(),
         };
         registry.register("controlplane_requests", "Requests by status", m.requests.clone());
-        registry.register("inflight_requests", "Requests being answered", m.inflight_requests.clone());
+        registry.register("inflight_requests", "Requests in flight", m.inflight_requests.clone());
         let help = "Requests without a valid token, by reason";
         registry.register("controlplane_auth_rejected", help, m.auth_rejected.clone());
         registry.register(
@@ -78,12 +78,16 @@ impl Metrics {
             m.bootstrap_attempts.clone(),
         );
         registry.register("node_count", "Brokers by lifecycle", m.node_count.clone());
-        registry.register("node_registrations", "Registrations of brokers", m.node_registrations.clone());
-        registry.register("node_transitions", "Lifecycle changes of brokers", m.node_transitions.clone());
-        registry.register("node_expiry", "Brokers marked down by silence", m.node_expiry.clone());
-        let help = "Shards without a leader that could serve";
+        registry.register("node_registrations", "Broker registrations", m.node_registrations.clone());
+        registry.register("node_transitions", "Broker lifecycle changes", m.node_transitions.clone());
+        registry.register(
+            "node_expiry",
+            "Brokers marked down after missed heartbeats",
+            m.node_expiry.clone(),
+        );
+        let help = "Shards with no eligible leader";
         registry.register("shards_unplaceable", help, m.shards_unplaceable.clone());
-        let help = "Shards with fewer copies than wanted";
+        let help = "Shards with fewer replicas than requested";
         registry.register("shards_under_replicated", help, m.shards_under_replicated.clone());
         let help = "Whether this instance places shards";
         registry.register("placement_lease_held", help, m.placement_lease_held.clone());

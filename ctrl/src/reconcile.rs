@@ -88,7 +88,7 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     let everything = |prefix: Vec<u8>| Want::under(&prefix, usize::MAX);
     let wants = [row::nodes(), row::streams(), row::caches(), row::assignments()].map(everything);
     let [nodes, streams, caches, assignments] = <[_; 4]>::try_from(plane.ledger.read(&wants)?)
-        .map_err(|_| StoreError::Damaged("a read answered another number of ranges".to_owned()))?;
+        .map_err(|_| StoreError::Damaged("a read returned the wrong number of ranges".to_owned()))?;
     let nodes: Vec<Node> = nodes.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
     count_nodes(plane, &nodes);
     let now = clock::since_boot();
@@ -217,7 +217,7 @@ pub async fn sweep(plane: &Arc<Plane>, now: Duration) -> Result<usize, RegistryE
             tracing::warn!(
                 node = node.node_id,
                 incarnation,
-                "a broker was silent past its lease and is down"
+                "marked a broker down because its lease expired"
             );
             plane.metrics.node_expiry.inc();
             plane.metrics.node_transitions.inc();

@@ -69,7 +69,7 @@ pub async fn run(config: &Config) -> Result<(), ServiceError> {
     tracing::info!("draining");
     tokio::select! {
         () = end(config, plane, running) => {}
-        () = signals.next() => tracing::warn!("a second signal: ending at once"),
+        () = signals.next() => tracing::warn!("received a second signal; exiting immediately"),
     }
     if let Some(path) = &config.ready_file {
         // The addresses in it are nobody's any more; a file that is gone already is as good.
@@ -97,7 +97,7 @@ pub async fn start(config: &Config, plane: Arc<Plane>) -> Result<Running, Servic
     };
     for (name, (addr, _)) in [("API", &public), ("metrics", &operations)] {
         if !addr.ip().is_loopback() {
-            tracing::warn!(%addr, "the {name} listener speaks plain HTTP on a reachable address");
+            tracing::warn!(%addr, "the {name} listener serves plain HTTP on a non-loopback address");
         }
     }
     let url = |addr: SocketAddr| format!("http://{addr}");
@@ -136,7 +136,7 @@ pub async fn end(config: &Config, plane: Arc<Plane>, running: Running) {
         }
     };
     if tokio::time::timeout(config.drain_timeout(), requests).await.is_err() {
-        tracing::warn!("requests were still running at the end of the drain budget");
+        tracing::warn!("requests were still running at the drain deadline");
     }
     running.operations.stop();
 }
@@ -187,7 +187,7 @@ async fn serve(listener: TcpListener, router: Router, mut closing: watch::Receiv
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "a connection was not accepted");
+                tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }

@@ -77,15 +77,15 @@ pub struct Batch {
 /// The store cannot serve. The text is for the log, never for a client.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("the store was written by a newer version (format {found}, this program knows {known})")]
+    #[error("the store was written by a newer version (format {found}; this build supports {known})")]
     NewerFormat { found: u32, known: u32 },
     #[error("the store is damaged: {0}")]
     Damaged(String),
     #[error("cannot open the store: {0}")]
     Open(String),
-    #[error("an earlier write failed, and nothing is written until a restart")]
+    #[error("an earlier write failed; restart felix-ctrl to resume writes")]
     Poisoned,
-    #[error("input or output failed: {0}")]
+    #[error("I/O error: {0}")]
     Io(String),
 }
 
@@ -93,7 +93,7 @@ pub enum StoreError {
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// A condition did not hold; nothing was written.
-    #[error("a condition of the write no longer holds")]
+    #[error("the write conflicts with a concurrent change")]
     Conflict,
     /// The batch may or may not be there after a restart.
     #[error(transparent)]

@@ -92,8 +92,9 @@ impl TokenError {
 impl SigningKeys {
     /// A fresh key pair from the system's random source.
     pub fn generate() -> Result<SigningKeys, SigningError> {
-        let pair = Ed25519KeyPair::generate().map_err(|_| SigningError("no key was generated".to_owned()))?;
-        let document = pair.to_pkcs8().map_err(|_| SigningError("the key has no document".to_owned()))?;
+        let pair =
+            Ed25519KeyPair::generate().map_err(|_| SigningError("cannot generate a key".to_owned()))?;
+        let document = pair.to_pkcs8().map_err(|_| SigningError("cannot encode the key".to_owned()))?;
         let public = pair.public_key().as_ref();
         let fingerprint = digest::digest(&digest::SHA256, public);
         let kid: String = hex::encode(fingerprint.as_ref()).chars().take(32).collect();

@@ -32,10 +32,10 @@ pub enum DecodeError {
     #[error("frame version {0} is not supported")]
     UnsupportedVersion(u16),
     /// Flag bits without a meaning, alone or in this combination. The stream can go on after the body.
-    #[error("flags {0:#06x} have no meaning")]
+    #[error("unknown flags {0:#06x}")]
     UnknownFlags(u16),
     /// The input ends before the layout does.
-    #[error("the input ends too early")]
+    #[error("the input is truncated")]
     Incomplete,
     /// The bytes break a rule of their layout.
     #[error("malformed: {0}")]

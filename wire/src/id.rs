@@ -74,7 +74,7 @@ pub struct NodeId(Arc<str>);
 
 /// The text is not a node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a node id is 1 to {NODE_ID_LEN_MAX} characters of a-z, 0-9, '-', '.', '_'")]
+#[error("a node id must be 1 to {NODE_ID_LEN_MAX} characters of a-z, 0-9, '-', '.', '_'")]
 pub struct InvalidNodeId;
 
 impl NodeId {

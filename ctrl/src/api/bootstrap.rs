@@ -88,7 +88,7 @@ pub async fn initialize(
         return Err(ApiError::already_initialized());
     };
     count(&plane, "done", "none");
-    tracing::info!(tenant, kid, "a tenant was bootstrapped");
+    tracing::info!(tenant, kid, "initialized a tenant");
     Ok(Json(BootstrapAnswer {
         jwks_url: format!("/v1/tenants/{tenant}/.well-known/jwks.json"),
         tenant_id: tenant,
@@ -141,14 +141,14 @@ fn granted(tenant: &str, body: &DevTokenRequest) -> Result<Vec<String>, ApiError
     }
     let expanded = expand_implied(&permissions);
     if expanded.len() > TOKEN_PERMISSIONS_MAX {
-        return Err(ApiError::invalid("a token holds at most 256 permissions"));
+        return Err(ApiError::invalid("a token can have at most 256 permissions"));
     }
     Ok(expanded.iter().map(ToString::to_string).collect())
 }
 
 fn check_tenant(tenant: &str, object: &ObjectPattern) -> Result<(), ApiError> {
     match object.tenant() {
-        Some(other) if other != tenant => Err(ApiError::invalid("an object names another tenant")),
+        Some(other) if other != tenant => Err(ApiError::invalid("a permission refers to another tenant")),
         _ => Ok(()),
     }
 }
@@ -203,7 +203,7 @@ fn check_bootstrap(tenant: &str, body: &BootstrapRequest) -> Result<(), ApiError
         body.groupings.len(),
     ];
     if counts.into_iter().any(|n| n > BOOTSTRAP_ITEMS_MAX) {
-        return Err(ApiError::invalid("a list holds more than 1024 entries"));
+        return Err(ApiError::invalid("a list can have at most 1024 entries"));
     }
     let named = |text: &String| !text.is_empty() && text.len() <= TEXT_BYTES_MAX;
     let issuers = body.idp_issuers.iter().map(|idp| &idp.issuer);

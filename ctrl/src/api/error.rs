@@ -30,7 +30,7 @@ impl ApiError {
 
     /// One answer for every token that is missing or not valid.
     pub fn unauthorized() -> ApiError {
-        ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "a valid token is needed")
+        ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "a valid token is required")
     }
 
     /// `right`: an action, and the object that the request names.
@@ -80,7 +80,7 @@ impl ApiError {
         match status {
             StatusCode::NOT_FOUND => ApiError::not_found("there is no such route"),
             StatusCode::METHOD_NOT_ALLOWED => {
-                ApiError::new(status, "validation_error", "the route does not take this method")
+                ApiError::new(status, "validation_error", "the route does not support this method")
             }
             StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(),
             status if status.is_client_error() => {

@@ -144,8 +144,8 @@ fn describe(error: &serde_json::Error) -> String {
         text.to_owned()
     } else {
         match text.rsplit_once(", expected ") {
-            Some((_, expected)) => format!("another value than expected: {expected}"),
-            None => "not a JSON document of this form".to_owned(),
+            Some((_, expected)) => format!("expected {expected}"),
+            None => "not the expected JSON document".to_owned(),
         }
     };
     format!("invalid body: {said}{at}")

@@ -71,7 +71,7 @@ fn check(body: &Resources) -> Result<(), ApiError> {
     let streams: HashSet<_> = body.streams.iter().map(|s| &s.stream).collect();
     let caches: HashSet<_> = body.caches.iter().map(|c| &c.cache).collect();
     if streams.len() + caches.len() != count {
-        return Err(ApiError::invalid("a name is repeated"));
+        return Err(ApiError::invalid("the request contains a duplicate name"));
     }
     Ok(())
 }

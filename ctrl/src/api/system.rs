@@ -40,7 +40,7 @@ pub async fn ready(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>
     match ready {
         true => Ok(ok()),
         false if plane.is_draining() => Err(ApiError::not_ready("draining")),
-        false => Err(ApiError::not_ready("the store does not work")),
+        false => Err(ApiError::not_ready("the store is unavailable; see the felix-ctrl log")),
     }
 }
 

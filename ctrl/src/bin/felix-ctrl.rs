@@ -108,7 +108,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
 }
 
 fn start_logs(config: &Config) -> anyhow::Result<tracing_appender::non_blocking::WorkerGuard> {
-    let filter = EnvFilter::try_new(&config.log_level).context("log_level is not a filter")?;
+    let filter = EnvFilter::try_new(&config.log_level).context("log_level is not a valid filter")?;
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
     match config.log_format {

@@ -160,7 +160,7 @@ impl Tree {
         let Some(format) = get(FORMAT_KEY)? else {
             return match self.db.is_empty() {
                 true => Ok(None),
-                false => Err(StoreError::Damaged("it holds rows and no format".to_owned())),
+                false => Err(StoreError::Damaged("it has rows but no format version".to_owned())),
             };
         };
         let found = u32::from_be_bytes(fixed(&format, "format")?);
@@ -169,7 +169,7 @@ impl Tree {
         }
         let mut image = Image::default();
         let commit = get(COMMIT_KEY)?
-            .ok_or_else(|| StoreError::Damaged("it holds a format and no commit number".to_owned()))?;
+            .ok_or_else(|| StoreError::Damaged("it has a format version but no commit number".to_owned()))?;
         image.version = u64::from_be_bytes(fixed(&commit, "commit number")?);
         for entry in self.db.range::<&[u8], _>(&[1_u8][..]..) {
             let (key, stored) = entry.map_err(|e| StoreError::Damaged(e.to_string()))?;
@@ -233,7 +233,7 @@ fn decode_row(stored: &[u8]) -> Result<Row, StoreError> {
     let (head, value) = stored
         .split_first_chunk::<9>()
         .filter(|(head, _)| head[0] == ROW_TAG)
-        .ok_or_else(|| StoreError::Damaged("a row has no known form".to_owned()))?;
+        .ok_or_else(|| StoreError::Damaged("a row has an unknown format".to_owned()))?;
     let [_, version @ ..] = *head;
     Ok(Row { version: u64::from_be_bytes(version), value: Arc::from(value) })
 }

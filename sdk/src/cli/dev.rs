@@ -66,7 +66,7 @@ fn make_places(context: PathBuf, data_dir: &Path) -> Option<(PathBuf, PathBuf)> 
     match running_path(&context, data_dir) {
         Ok(running) => Some((context, running)),
         Err(error) => {
-            remark(&format!("{}: {error}; no context is saved", context.display()));
+            remark(&format!("{}: {error}; the context was not saved", context.display()));
             None
         }
     }
@@ -88,7 +88,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
     let told = running.into_iter().chain([in_folder]).chain(ready_file).collect();
     tokio::select! {
         started = cluster.start(told, context) => started?,
-        () = signals.next() => return Err(Failure::other("ended before it was ready")),
+        () = signals.next() => return Err(Failure::other("stopped before it was ready")),
     }
     let file = cluster.dev_file()?;
     let outcome = match demo_file {
@@ -96,7 +96,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
             tokio::select! {
                 outcome = demonstrate(path, file, cluster.broker_killer()) => outcome,
                 failure = cluster.keep() => Err(failure),
-                () = signals.next() => Err(Failure::other("ended before the demonstration was over")),
+                () = signals.next() => Err(Failure::other("stopped before the demo finished")),
             }
         }
         None => {
@@ -104,7 +104,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
             if let Some(before) = before {
                 let folder = before.data_dir.display();
                 remark(&format!(
-                    "commands without --dev reach this cluster now, and no longer that of {folder}"
+                    "commands without --dev now use this cluster instead of the one in {folder}"
                 ));
             }
             tokio::select! {
@@ -120,7 +120,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
         () = signals.next() => false,
     };
     outcome?;
-    if ordered { Ok(()) } else { Err(Failure::other("a server did not end in order")) }
+    if ordered { Ok(()) } else { Err(Failure::other("a server did not shut down gracefully")) }
 }
 
 /// Runs the demonstration on threads of its own and prints its reports.
@@ -130,7 +130,7 @@ async fn demonstrate(path: PathBuf, file: DevFile, killer: BrokerKiller) -> Outc
         // Nobody waits any more when a signal came.
         let _ = done.send(demo::run(&path, &file, &killer));
     });
-    over.await.unwrap_or_else(|_| Err(Failure::other("the demonstration broke off")))
+    over.await.unwrap_or_else(|_| Err(Failure::other("the demo stopped unexpectedly")))
 }
 
 /// For the person at the terminal; one that is gone misses nothing.
@@ -147,15 +147,15 @@ fn welcome(file: &DevFile, flag: Option<&std::path::Path>, has_logs: bool) -> St
     };
     let pid = file.pids.broker;
     let on_disk = format!(
-        "With the stream `{DURABLE_STREAM}` on disk, which keeps its records when the broker ends, however it ends:\n\n  \
+        "The durable stream `{DURABLE_STREAM}` keeps its records even if the broker is killed:\n\n  \
          seq 1000 | {felix} pub {DURABLE_STREAM} --key-column 1\n  kill -9 {pid}\n  \
          {felix} sub {DURABLE_STREAM} --from earliest --until-end\n\n"
     );
     let on_disk = if has_logs { on_disk } else { String::new() };
     format!(
         "felix dev is ready\n\n  broker         {broker}\n  control plane  {ctrl}\n  metrics        {metrics}/metrics\n  \
-         data           {data}\n\nIn another terminal, with the stream `{STREAM}` in memory:\n\n  {felix} sub {STREAM}\n  \
-         echo hello | {felix} pub {STREAM}\n\n{on_disk}Ctrl-C ends it.",
+         data           {data}\n\nIn another terminal, try the in-memory stream `{STREAM}`:\n\n  {felix} sub {STREAM}\n  \
+         echo hello | {felix} pub {STREAM}\n\n{on_disk}Press Ctrl-C to stop.",
         broker = file.broker_addr,
         ctrl = file.controlplane_url,
         metrics = file.metrics_url,

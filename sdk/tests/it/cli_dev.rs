@@ -322,7 +322,7 @@ fn the_demonstration_checks_every_byte_and_leaves_nothing_running() {
     let place = Place::new();
     let done = Done::from(place.dev(&["--demo"]).output().unwrap());
     // It killed its broker, which came back.
-    assert!(done.stderr.contains("felix-broker ended (signal 9), starting it again"), "{done:?}");
+    assert!(done.stderr.contains("felix-broker exited (signal 9); restarting it"), "{done:?}");
     let report = done.ok();
     assert!(report.contains("every byte arrived once"), "{report}");
     assert!(report.contains("nothing acknowledged is missing"), "{report}");
@@ -331,7 +331,7 @@ fn the_demonstration_checks_every_byte_and_leaves_nothing_running() {
             report.lines().find(|line| line.contains(words)).unwrap_or_else(|| panic!("{words}: {report}"));
         line.split_whitespace().rev().nth(1).unwrap().parse().unwrap()
     };
-    let all = records("acknowledged in the end");
+    let all = records("acknowledged in total");
     let (acknowledged, unknown) = (records("kill -9"), records("outcome unknown"));
     assert!(all / 2 <= acknowledged && acknowledged < all && acknowledged + unknown <= all, "{report}");
     assert_eq!(records("read back"), all, "{report}");
@@ -353,7 +353,7 @@ fn nouns_and_verbs_have_the_statuses_that_scripts_expect() {
     assert!(made.stderr.contains("created"), "{made:?}");
     let again = place.run(&create);
     assert!(again.status == 0 && again.stderr.contains("exists already"), "{again:?}");
-    place.run(&["stream", "create", "parcels", "--shards", "3"]).fails(4, "other settings");
+    place.run(&["stream", "create", "parcels", "--shards", "3"]).fails(4, "different settings");
     place.run(&["stream", "create", "or ders"]).fails(4, "");
     place.run(&["stream", "info", "nothing"]).fails(5, "there is no stream `nothing`");
     place.run(&["namespace", "info", "nothing"]).fails(5, "nothing");

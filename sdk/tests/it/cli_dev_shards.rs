@@ -36,7 +36,7 @@ fn values_have_lives_and_conditions_and_outlive_a_killed_broker() {
     assert!(made.stderr.contains("created"), "{made:?}");
     // At once: nothing here waits for anything.
     place.run(&["cache", "put", "sessions", "k", "one"]).ok();
-    place.run(&["cache", "create", "sessions", "--shards", "2"]).fails(4, "other settings");
+    place.run(&["cache", "create", "sessions", "--shards", "2"]).fails(4, "different settings");
     place.run(&["cache", "get", "sessions", "nothing"]).fails(5, "`nothing` has no value");
     place.run(&["cache", "get", "nowhere", "k"]).fails(5, "there is no cache `");
     let got = |key: &str| place.run(&["cache", "get", "sessions", key, "--output", "json"]).json();

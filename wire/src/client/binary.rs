@@ -40,7 +40,7 @@ const VALUE_ROOM_MAX: usize = 32 << 10;
 /// What a record of a poll adds to its head, bytes.
 const RECORD_HEAD_LEN: usize = size_of::<fb::Record>();
 
-const DAMAGED: DecodeError = DecodeError::Malformed("the head is damaged");
+const DAMAGED: DecodeError = DecodeError::Malformed("the header is damaged");
 
 /// How a message is written.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

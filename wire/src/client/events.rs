@@ -134,7 +134,7 @@ impl EventBatch {
         if let Some(base) = base_offset
             && base.get().checked_add(u64::from(count)).is_none()
         {
-            return Err(DecodeError::Malformed("offsets past the end of 64 bits"));
+            return Err(DecodeError::Malformed("the offsets overflow 64 bits"));
         }
         let timestamped = flags.contains(Flags::EVENT_TIMESTAMPS);
         let prefix = if timestamped { TIMESTAMP_LEN } else { 0 };

@@ -25,8 +25,8 @@ pub(super) fn check_grammar(text: &str) -> Result<(), DecodeError> {
 
 fn refuse(error: &serde_json::Error) -> DecodeError {
     DecodeError::Malformed(match error.classify() {
-        serde_json::error::Category::Data => "a member is missing, repeated or not what it should be",
-        serde_json::error::Category::Eof => "the JSON ends too early",
+        serde_json::error::Category::Data => "a field is missing, duplicated or invalid",
+        serde_json::error::Category::Eof => "the JSON is truncated",
         serde_json::error::Category::Syntax | serde_json::error::Category::Io => "not JSON",
     })
 }

@@ -86,17 +86,17 @@ impl<'a> PublishAck<'a> {
         let message = cursor.str16()?;
         let mut outcome = match status {
             STATUS_OK if flags.intersects(Flags::ACK_CODE | Flags::ACK_DETAIL) => {
-                return Err(DecodeError::Malformed("an error code on a success"));
+                return Err(DecodeError::Malformed("a successful ack has an error code"));
             }
             STATUS_OK => AckOutcome::Ok { offset: None },
             STATUS_ERROR if flags.contains(Flags::ACK_OFFSET) => {
-                return Err(DecodeError::Malformed("an offset on a failure"));
+                return Err(DecodeError::Malformed("a failed ack has an offset"));
             }
             STATUS_ERROR => {
                 let code = read_code(flags, &mut cursor)?;
                 AckOutcome::Error { message: Cow::Borrowed(message), code }
             }
-            _ => return Err(DecodeError::Malformed("no such ack status")),
+            _ => return Err(DecodeError::Malformed("unknown ack status")),
         };
         let owner = if flags.contains(Flags::ACK_OWNER) { Some(read_owner(&mut cursor)?) } else { None };
         if let AckOutcome::Ok { offset } = &mut outcome
@@ -200,7 +200,7 @@ pub fn encode_ok(request_id: RequestId, offset: Option<Offset>, out: &mut BytesM
 fn read_code(flags: Flags, cursor: &mut Cursor<'_>) -> Result<Option<AckCode>, DecodeError> {
     if !flags.contains(Flags::ACK_CODE) {
         if flags.contains(Flags::ACK_DETAIL) {
-            return Err(DecodeError::Malformed("a detail without a code"));
+            return Err(DecodeError::Malformed("an error detail has no error code"));
         }
         return Ok(None);
     }

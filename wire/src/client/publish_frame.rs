@@ -45,10 +45,10 @@ pub struct PublishDecodeError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// A tenant, namespace or stream of more than 65,535 bytes.
-    #[error("a name of {0} bytes is over {NAME_LEN_MAX}")]
+    #[error("a name of {0} bytes exceeds the limit of {NAME_LEN_MAX}")]
     NameTooLong(usize),
     /// A key of more than 65,535 bytes.
-    #[error("a key of {0} bytes is over {KEY_LEN_MAX}")]
+    #[error("a key of {0} bytes exceeds the limit of {KEY_LEN_MAX}")]
     KeyTooLong(usize),
     /// A payload length that does not fit its 32 bits.
     #[error("a payload of {0} bytes does not fit a frame")]
@@ -135,7 +135,7 @@ impl<'a> BinaryPublish<'a> {
     /// As `decode`; `Malformed` for an acked publish. The request id is always absent.
     pub fn decode_unacked(flags: u16, payload: &'a Bytes) -> Result<Self, PublishDecodeError> {
         if Flags(flags).contains(Flags::PUBLISH_ACKED) {
-            let error = DecodeError::Malformed("an acked publish where no answer is possible");
+            let error = DecodeError::Malformed("an acked publish needs a bidirectional stream");
             return Err(PublishDecodeError { request_id: None, error });
         }
         Self::decode(flags, payload)
@@ -227,7 +227,7 @@ fn read_publish<'a>(
         let mode = match mode {
             1 => AckMode::PerMessage,
             2 => AckMode::PerBatch,
-            _ => return Err(DecodeError::Malformed("no such ack mode")),
+            _ => return Err(DecodeError::Malformed("unknown ack mode")),
         };
         acked = Some((id, mode));
     }

@@ -37,7 +37,7 @@ pub(super) fn scan(text: &str) -> Result<Envelope<'_>, DecodeError> {
     scanner.object(1)?;
     scanner.skip_space();
     if scanner.peek().is_some() {
-        return Err(DecodeError::Malformed("bytes after the JSON object"));
+        return Err(DecodeError::Malformed("unexpected bytes after the JSON object"));
     }
     let value = scanner.type_value.ok_or(DecodeError::Malformed("a message needs a type"))?;
     let type_name = unquote(value).ok_or(DecodeError::Malformed("the type must be a string"))?;
@@ -171,7 +171,7 @@ impl<'a> Scanner<'a> {
         }
         let quoted = self.text.get(start..self.at).ok_or(NOT_JSON)?;
         if escaped && unquote(quoted).is_none() {
-            return Err(DecodeError::Malformed("a bad escape in a string"));
+            return Err(DecodeError::Malformed("invalid escape in a string"));
         }
         Ok(quoted)
     }
@@ -207,7 +207,7 @@ fn check_unique(keys: &mut [&str]) -> Result<(), DecodeError> {
     if repeated { Err(REPEATED) } else { Ok(()) }
 }
 
-const REPEATED: DecodeError = DecodeError::Malformed("a member is repeated");
+const REPEATED: DecodeError = DecodeError::Malformed("duplicate field");
 
 fn has_equal_neighbours<T: PartialEq>(sorted: &[T]) -> bool {
     sorted.iter().zip(sorted.iter().skip(1)).any(|(a, b)| a == b)

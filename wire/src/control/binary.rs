@@ -21,13 +21,13 @@ const TABLE_BYTES_MIN: usize = 4;
 /// Why bytes are not a feed document.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BinaryError {
-    #[error("the document is not of this form")]
+    #[error("the document is not in the binary format")]
     Identifier,
     #[error("the document is damaged: {0}")]
     Invalid(String),
-    #[error("the document holds {0} where another was expected")]
+    #[error("the document unexpectedly contains {0}")]
     OtherBody(&'static str),
-    #[error("the document holds an unknown value of {0}")]
+    #[error("the document has an unknown value for {0}")]
     UnknownValue(&'static str),
 }
 

@@ -105,7 +105,7 @@ impl ActionSet {
 pub enum PermissionError {
     #[error("invalid permission: it must be action:object")]
     Shape,
-    #[error("invalid action: it is one of {}", Action::ALL.map(Action::as_str).join(", "))]
+    #[error("invalid action: it must be one of {}", Action::ALL.map(Action::as_str).join(", "))]
     Action,
     #[error("invalid object: {0}")]
     Object(&'static str),
@@ -125,10 +125,8 @@ impl Segment {
         match text {
             "" => Err(PermissionError::Object("a segment is empty")),
             "*" => Ok(Segment::Any),
-            name if name.contains('*') => {
-                Err(PermissionError::Object("a star must stand for a whole segment"))
-            }
-            name if name.contains(':') => Err(PermissionError::Object("a segment holds a colon")),
+            name if name.contains('*') => Err(PermissionError::Object("`*` must be a whole segment")),
+            name if name.contains(':') => Err(PermissionError::Object("a segment contains a colon")),
             name => Ok(Segment::Name(name.into())),
         }
     }
@@ -256,7 +254,7 @@ impl ObjectPattern {
             "node" => Pattern::Node { node_id: named(rest)? },
             "cluster" if rest == "*" => Pattern::Cluster,
             "cluster" => return Err(PermissionError::Object("the cluster is spelled cluster:*")),
-            _ => return Err(PermissionError::Object("it is of no known kind")),
+            _ => return Err(PermissionError::Object("unknown object type")),
         };
         Ok(ObjectPattern(pattern))
     }
@@ -393,7 +391,7 @@ impl Permission {
     pub fn new(action: Action, object: ObjectPattern) -> Result<Permission, PermissionError> {
         let of_keys = matches!(object.0, Pattern::CacheKey { .. });
         if of_keys && !matches!(action, Action::CacheRead | Action::CacheWrite) {
-            return Err(PermissionError::Object("a cache key takes cache.read and cache.write only"));
+            return Err(PermissionError::Object("only cache.read and cache.write can apply to a key"));
         }
         Ok(Permission { action, object })
     }
@@ -470,7 +468,7 @@ fn stars_trail(segments: &[&Segment]) -> Result<(), PermissionError> {
     let named_after_star =
         segments.iter().skip_while(|segment| !segment.is_any()).any(|segment| !segment.is_any());
     match named_after_star {
-        true => Err(PermissionError::Object("a star may stand only over starred segments")),
+        true => Err(PermissionError::Object("every segment after `*` must also be `*`")),
         false => Ok(()),
     }
 }
@@ -485,17 +483,17 @@ fn parse_cache(rest: &str) -> Result<Pattern, PermissionError> {
     stars_trail(&[&namespace, &cache])?;
     let Some(key) = parts.next() else { return Ok(Pattern::Cache { tenant, namespace, cache }) };
     let (Segment::Name(namespace), Segment::Name(cache)) = (namespace, cache) else {
-        return Err(PermissionError::Object("a key needs its namespace and cache named"));
+        return Err(PermissionError::Object("a key needs an explicit namespace and cache"));
     };
     let (stem, starred) = match key.strip_suffix('*') {
         Some(stem) => (stem, true),
         None => (key, false),
     };
     let key = match (stem, starred) {
-        ("", true) => return Err(PermissionError::Object("a bare star is spelled without the key part")),
+        ("", true) => return Err(PermissionError::Object("to match every key, omit the key segment")),
         ("", false) => return Err(PermissionError::Object("the key is empty")),
         (stem, _) if stem.contains('*') => {
-            return Err(PermissionError::Object("a star may only end a key"));
+            return Err(PermissionError::Object("`*` is allowed only at the end of a key"));
         }
         (stem, true) => KeyPattern::Prefix(stem.into()),
         (stem, false) => KeyPattern::Exact(stem.into()),

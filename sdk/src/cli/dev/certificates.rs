@@ -65,7 +65,7 @@ impl Certificates {
             .map_err(|error| Failure::other(format!("{}: {error}", self.ca_key_file.display())))?;
         let key = KeyPair::from_pem(&pem).map_err(|error| {
             Failure::other(format!(
-                "{} is no key ({error}): remove the folder it is in to get a new authority",
+                "{} is not a valid key ({error}); remove its directory to generate a new CA",
                 self.ca_key_file.display()
             ))
         })?;
@@ -136,7 +136,7 @@ fn write(path: &std::path::Path, pem: &str) -> Outcome {
 }
 
 fn failed(error: rcgen::Error) -> Failure {
-    Failure::other(format!("cannot make a certificate: {error}"))
+    Failure::other(format!("cannot create a certificate: {error}"))
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ impl BrokerKiller {
     /// # Errors
     /// `Other`: nobody keeps the cluster any more.
     pub async fn kill(&self) -> Outcome {
-        let gone = || Failure::other("the cluster is not kept any more");
+        let gone = || Failure::other("the cluster is shutting down");
         let (done, dead) = oneshot::channel();
         self.0.send(done).await.map_err(|_| gone())?;
         dead.await.map_err(|_| gone())
@@ -248,7 +248,7 @@ impl Cluster {
         if self.tokens.is_due()
             && let Err(failure) = self.renew_tokens().await
         {
-            remark(&format!("tokens were not renewed, trying again: {failure}"));
+            remark(&format!("cannot renew tokens, retrying: {failure}"));
         }
         if self.leaf_due <= SystemTime::now() {
             self.certificates.renew_leaf()?;
@@ -260,9 +260,9 @@ impl Cluster {
     async fn recover_ctrl(&mut self) -> Outcome {
         let (how, age) = Server::last_words(self.ctrl.take()).await;
         let Some(pause) = self.ctrl_restarts.ended(age) else {
-            return Err(Failure::other(format!("felix-ctrl keeps ending ({how})")));
+            return Err(Failure::other(format!("felix-ctrl keeps exiting ({how})")));
         };
-        remark(&format!("felix-ctrl ended ({how}), starting it again"));
+        remark(&format!("felix-ctrl exited ({how}); restarting it"));
         tokio::time::sleep(pause).await;
         let again = async {
             self.start_ctrl().await?;
@@ -275,9 +275,9 @@ impl Cluster {
     async fn recover_broker(&mut self) -> Outcome {
         let (how, age) = Server::last_words(self.broker.take()).await;
         let Some(pause) = self.broker_restarts.ended(age) else {
-            return Err(Failure::other(format!("felix-broker keeps ending ({how})")));
+            return Err(Failure::other(format!("felix-broker keeps exiting ({how})")));
         };
-        remark(&format!("felix-broker ended ({how}), starting it again"));
+        remark(&format!("felix-broker exited ({how}); restarting it"));
         tokio::time::sleep(pause).await;
         let again = async {
             self.start_broker().await?;
@@ -348,7 +348,7 @@ impl Cluster {
                 Err(failure) => failure,
             };
             if Instant::now() >= deadline {
-                return Err(seen.while_doing("the broker started and does not serve"));
+                return Err(seen.while_doing("the broker started but is not serving"));
             }
             tokio::time::sleep(SERVED_PAUSE).await;
         }
@@ -438,7 +438,7 @@ impl Cluster {
     }
 
     fn ctrl_ready(&self) -> Outcome<&CtrlReady> {
-        self.ctrl_ready.as_ref().ok_or_else(|| Failure::other("the control plane never was ready"))
+        self.ctrl_ready.as_ref().ok_or_else(|| Failure::other("the control plane never became ready"))
     }
 
     /// What others need to know.
@@ -448,7 +448,7 @@ impl Cluster {
     pub fn dev_file(&self) -> Outcome<DevFile> {
         let ctrl = self.ctrl_ready()?;
         let broker =
-            self.broker_ready.as_ref().ok_or_else(|| Failure::other("the broker never was ready"))?;
+            self.broker_ready.as_ref().ok_or_else(|| Failure::other("the broker never became ready"))?;
         let pid = |server: &Option<Server>| server.as_ref().map_or(0, Server::pid);
         Ok(DevFile {
             broker_addr: broker.broker_addr.clone(),
@@ -511,7 +511,7 @@ fn write(file: &DevFile, path: &Path) -> Outcome {
 fn report(outcome: Outcome) {
     match outcome {
         Ok(()) => remark("ready again"),
-        Err(failure) => remark(&format!("not ready again: {failure}")),
+        Err(failure) => remark(&format!("not ready after the restart: {failure}")),
     }
 }
 
@@ -537,5 +537,7 @@ fn loopback(port: u16) -> OsString {
 fn port_of(text: &str) -> Outcome<u16> {
     let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let parsed: Result<SocketAddr, _> = address.parse();
-    parsed.map(|address| address.port()).map_err(|_| Failure::other(format!("`{text}` is no address")))
+    parsed
+        .map(|address| address.port())
+        .map_err(|_| Failure::other(format!("`{text}` is not a valid address")))
 }

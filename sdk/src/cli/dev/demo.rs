@@ -137,17 +137,19 @@ impl Check {
         };
         let number = u64::from_be_bytes(*number);
         let index = usize::try_from(number).unwrap_or(usize::MAX);
-        let Some(arrived) = self.arrived.get_mut(index) else { return wrong("a record is of no chunk") };
+        let Some(arrived) = self.arrived.get_mut(index) else {
+            return wrong("a record matches no chunk of the file");
+        };
         if std::mem::replace(arrived, true) {
-            return wrong("a record came twice");
+            return wrong("a record arrived twice");
         }
         let from = index * CHUNK_BYTES;
         if self.content[from..self.content.len().min(from + CHUNK_BYTES)] != *bytes {
-            return wrong("a record has other bytes than the file");
+            return wrong("a record differs from the file");
         }
         let Some(last) = self.last.get_mut(shard as usize) else { return wrong("there is no such shard") };
         if last.is_some_and(|last| last >= number) {
-            return wrong("records came in another order");
+            return wrong("records arrived out of order");
         }
         *last = Some(number);
         self.missing -= 1;

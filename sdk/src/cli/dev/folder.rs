@@ -29,7 +29,7 @@ impl Folder {
         let failed =
             |path: &Path, error: std::io::Error| Failure::other(format!("{}: {error}", path.display()));
         if root.exists() && !root.is_dir() {
-            return Err(Failure::usage(format!("--data-dir {}: it is no folder", root.display())));
+            return Err(Failure::usage(format!("--data-dir {} is not a directory", root.display())));
         }
         for folder in
             [root.to_owned(), root.join("run"), root.join("log"), root.join("tls"), root.join("tokens")]
@@ -53,7 +53,7 @@ impl Folder {
                 // Only for the message.
                 let _ = lock.read_to_string(&mut holder);
                 return Err(Failure::other(format!(
-                    "another `felix dev` (process {}) uses {}: end it, or choose another folder with --data-dir",
+                    "another `felix dev` (process {}) is using {}; stop it, or choose another --data-dir",
                     holder.trim(),
                     root.display()
                 )));
@@ -126,6 +126,6 @@ mod tests {
     fn what_is_no_folder_is_said_to_be_none() {
         let failure = Folder::open(Path::new("/dev/null")).map(|_| ()).unwrap_err();
         assert_eq!(failure.kind.status(), 2);
-        assert!(failure.message.contains("no folder"), "{failure}");
+        assert!(failure.message.contains("not a directory"), "{failure}");
     }
 }

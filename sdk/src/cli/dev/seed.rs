@@ -65,7 +65,7 @@ pub fn stream(api: &Api, seed: Seed<'_>) -> Outcome {
         Ok(held) => {
             if held.durable != seed.durable {
                 let place = if held.durable { "on disk" } else { "in memory" };
-                remark(&format!("the stream `{}` was there already, {place}, and stays so", seed.name));
+                remark(&format!("the stream `{}` already exists {place}; leaving it unchanged", seed.name));
             }
             return Ok(());
         }

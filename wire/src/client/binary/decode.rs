@@ -23,10 +23,9 @@ use crate::id::{Generation, LeaseId, Offset, RequestId, Sequence, ShardIndex};
 
 type Decoded<'a> = Result<Message<'a>, DecodeError>;
 
-const UNKNOWN_BODY: DecodeError = DecodeError::Malformed("the head is of an unknown kind");
-const UNKNOWN_CHOICE: DecodeError = DecodeError::Malformed("the head holds an unknown choice");
-pub(super) const STRAY_TAIL: DecodeError =
-    DecodeError::Malformed("bytes behind a head that says nothing of them");
+const UNKNOWN_BODY: DecodeError = DecodeError::Malformed("the header has an unknown message kind");
+const UNKNOWN_CHOICE: DecodeError = DecodeError::Malformed("the header has an unknown enum value");
+pub(super) const STRAY_TAIL: DecodeError = DecodeError::Malformed("unexpected bytes after the header");
 
 /// The message of a head and its tail.
 ///
@@ -225,7 +224,7 @@ fn number_refused<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
             node_id: m
                 .node_id()
                 .map(Cow::Borrowed)
-                .ok_or(DecodeError::Malformed("a leader without a name"))?,
+                .ok_or(DecodeError::Malformed("the leader has no name"))?,
             addr: m.addr().map(Cow::Borrowed),
         },
         _ => return Err(UNKNOWN_CHOICE),

@@ -126,7 +126,7 @@ async fn read_back(client: &Client, content: &Bytes, places: &[Option<Published>
     let mut read = 0;
     while subscription.positions() != ends {
         let next = tokio::time::timeout(SILENCE, subscription.next()).await.map_err(|_| {
-            Failure::other(format!("{} acknowledged records do not come back", check.missing))
+            Failure::other(format!("{} acknowledged records could not be read back", check.missing))
         })?;
         let event = next.ok_or_else(|| Failure::other("the subscription ended early"))??;
         let number = check.record(event.shard, &event.payload)?;
@@ -152,16 +152,16 @@ impl fmt::Display for Story {
         };
         writeln!(
             f,
-            "the same to `{STREAM}`, a stream on disk over {SHARDS} shards, whose broker is killed:"
+            "the same file to `{STREAM}`, a durable stream with {SHARDS} shards, killing the broker midway:"
         )?;
-        line(f, "acknowledged when the broker was dead (kill -9)", self.acknowledged_at_kill)?;
-        line(f, "sent and without an answer then: outcome unknown", self.unknown_at_kill)?;
-        line(f, "acknowledged in the end, by the broker started again", self.records)?;
-        line(f, "read back from the earliest", self.read)?;
+        line(f, "acknowledged before kill -9", self.acknowledged_at_kill)?;
+        line(f, "in flight at the kill (outcome unknown)", self.unknown_at_kill)?;
+        line(f, "acknowledged in total after the restart", self.records)?;
+        line(f, "read back from the start", self.read)?;
         write!(
             f,
-            "  nothing acknowledged is missing, nothing is there twice, each record is at its acknowledged offset and in \
-             order\n  within its shard ({:.3} s with the broker's absence)",
+            "  nothing acknowledged is missing or duplicated; each record is at its acknowledged offset\n  and \
+             in order within its shard ({:.3} s, including the restart)",
             self.published.as_secs_f64()
         )
     }
