@@ -43,7 +43,7 @@ impl HostPort {
             .map_err(|e| failed(e.to_string()))?
             .collect();
         if found.is_empty() {
-            return Err(failed("the name has no address".to_owned()));
+            return Err(failed("the host name has no addresses".to_owned()));
         }
         Ok(found)
     }

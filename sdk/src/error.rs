@@ -10,19 +10,19 @@ use felix_wire::error_code::{ErrorCode, RetryClass};
 
 use crate::subscribe::Gap;
 
-/// A broker's coded answer "no" (client-protocol 8).
+/// An error response from a broker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}{}", reason.as_deref().map(|r| format!(" ({r})")).unwrap_or_default())]
 pub struct Refusal {
-    /// The code; `None` when the broker gave only a text.
+    /// The error code; `None` if the broker sent only a message.
     pub code: Option<ErrorCode>,
-    /// What may be done next.
+    /// Whether and how the request may be retried.
     pub retry: RetryClass,
-    /// For people.
+    /// A human-readable description. Match on the code instead of this text.
     pub message: String,
     /// `detail.reason`, for example `publish_queue_full` or `not_ready`.
     pub reason: Option<String>,
-    /// How long to wait before trying again, when the broker said so.
+    /// How long to wait before retrying, if the broker specified it.
     pub retry_after: Option<Duration>,
 }
 
@@ -42,63 +42,63 @@ impl Refusal {
     }
 }
 
-/// Connecting, authenticating, and every request that is neither a publish nor a subscription.
+/// An error from connecting, authenticating, or a request other than a publish or subscription.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The builder was given something that cannot work.
+    /// The client's configuration is invalid.
     #[error("configuration: {message}")]
     Config {
         /// What is wrong with it.
         message: String,
     },
-    /// No token could be had.
+    /// A token could not be obtained.
     #[error("token: {message}")]
     Token {
-        /// What the provider or the file said.
+        /// The error from the token provider or file.
         message: String,
     },
-    /// No broker answered.
+    /// No broker could be reached.
     #[error("cannot reach {broker}: {message}")]
     Unreachable {
         /// The address as it was configured or learned.
         broker: String,
-        /// What the last attempt said.
+        /// The error from the last attempt.
         message: String,
     },
-    /// The broker refused our identity on a stream.
+    /// The broker rejected the token.
     #[error("authentication refused: {0}")]
     Auth(Refusal),
     /// The broker refused the request.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// The connection or the stream ended before the answer: a request that writes may have been applied.
+    /// The connection or stream ended before the response. A write may have been applied.
     #[error("connection lost: {message}")]
     Lost {
-        /// What the transport said.
+        /// The transport error.
         message: String,
     },
-    /// No answer in time: a request that writes may have been applied.
-    #[error("no answer to {what} within {waited:?}")]
+    /// The request timed out. A write may have been applied.
+    #[error("{what} timed out after {waited:?}")]
     TimedOut {
-        /// What was asked.
+        /// The request type.
         what: &'static str,
-        /// How long it was waited for.
+        /// How long the client waited.
         waited: Duration,
     },
-    /// The broker allows no more streams at once, over all connections that this client may have to it. Nothing was sent.
+    /// Every connection that this client may open is at the broker's QUIC stream limit. Nothing was sent.
     #[error("no stream to the broker is free: {message}")]
     NoStream {
-        /// What was waited for, or what the bound is.
+        /// The limit that was reached.
         message: String,
     },
-    /// The broker said something the protocol does not allow here.
+    /// The broker violated the protocol.
     #[error("protocol violation: {message}")]
     Protocol {
-        /// What was seen.
+        /// A description of the violation.
         message: String,
     },
-    /// The broker did not announce this request.
+    /// The broker does not support this request.
     #[error("the broker does not serve {what}")]
     NotServed {
         /// The request.
@@ -131,7 +131,7 @@ impl Error {
         Self::Protocol { message: message.into() }
     }
 
-    /// The broker's answer, when there was one.
+    /// The broker's error response, if there was one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Auth(refusal) | Self::Refused(refusal) => Some(refusal),
@@ -139,12 +139,12 @@ impl Error {
         }
     }
 
-    /// The code of the broker's answer.
+    /// The broker's error code, if there was one.
     pub fn code(&self) -> Option<&ErrorCode> {
         self.refusal().and_then(|refusal| refusal.code.as_ref())
     }
 
-    /// What may be done next.
+    /// Whether and how the request may be retried.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             Self::Config { .. } | Self::Token { .. } | Self::NotServed { .. } | Self::Closed => {
@@ -156,7 +156,7 @@ impl Error {
         }
     }
 
-    /// A request that writes may have been applied.
+    /// Whether a write may have been applied despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         self.retry_class() == RetryClass::OutcomeUnknown
     }
@@ -178,7 +178,7 @@ impl Error {
     }
 }
 
-/// One publish (a record or a batch that is accepted or refused whole).
+/// An error from publishing a record or a batch. A batch is accepted or rejected as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
@@ -190,47 +190,47 @@ pub enum PublishError {
         /// The largest frame.
         limit: usize,
     },
-    /// Nothing was sent: a batch holds 1 to `limit` records.
-    #[error("a batch holds 1 to {limit} records, not {records}")]
+    /// Nothing was sent: a batch must have 1 to `limit` records.
+    #[error("a batch must have 1 to {limit} records, not {records}")]
     RecordCount {
-        /// Records given.
+        /// The number of records in the batch.
         records: usize,
-        /// Most records of one batch.
+        /// The maximum number of records per batch.
         limit: usize,
     },
-    /// Nothing was sent: a routing key has at most 65,535 bytes.
+    /// Nothing was sent: a routing key must be at most 65,535 bytes.
     #[error("a key of {bytes} bytes is longer than 65,535")]
     KeyTooLong {
-        /// Bytes given.
+        /// The length of the key.
         bytes: usize,
     },
-    /// Nothing was written: the broker refused, and sending again did not help within the retry time.
+    /// Nothing was written: the broker refused the publish, including any retries.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// Nothing was written: no broker could take it within the retry time.
+    /// Nothing was written: no broker was available within the retry time.
     #[error("not sent: {0}")]
     Unavailable(Error),
-    /// The records may have been written: the answer is missing or says so.
+    /// The records may have been written: the ack was lost, or the broker reported an unknown outcome.
     #[error("outcome unknown: {cause}")]
     OutcomeUnknown {
-        /// Why nobody knows.
+        /// Why the outcome is unknown.
         cause: String,
-        /// The broker's answer, when it was one.
+        /// The broker's error response, if there was one.
         refusal: Option<Refusal>,
     },
-    /// Fire-and-forget records were handed to a connection that was lost: some may not have arrived.
+    /// The connection was lost with fire-and-forget records in flight. Some may not have arrived.
     #[error("{frames} unacknowledged frames may not have arrived")]
     MayBeLost {
         /// Frames written and not known to have arrived.
         frames: u64,
     },
-    /// The broker ended the idempotent producer on the send's shard. Everything of this publisher for that shard fails
-    /// this way from then on; a new publisher begins with a new producer.
-    #[error("{}: the producer was ended: {reason}", if *.outcome_unknown { "outcome unknown" } else { "not written" })]
+    /// The broker rejected the idempotent producer on this shard. Later sends from this publisher to the shard fail
+    /// the same way; open a new publisher to get a new producer.
+    #[error("{}: the broker rejected this producer: {reason}", if *.outcome_unknown { "outcome unknown" } else { "not written" })]
     ProducerEnded {
-        /// What the broker said.
+        /// The broker's reason.
         reason: ProducerEnd,
-        /// An earlier copy of this send, whose answer is missing, may have been written. Otherwise nothing of it was.
+        /// Whether an earlier, unacknowledged attempt may have been written. If false, nothing was written.
         outcome_unknown: bool,
     },
     /// Nothing was sent: the publisher is closed.
@@ -238,25 +238,25 @@ pub enum PublishError {
     Closed,
 }
 
-/// Why a broker ended an idempotent producer on one shard (client-protocol 10.8).
+/// Why a broker rejected an idempotent producer on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProducerEnd {
-    /// The shard's next batch of this producer would be one that was acknowledged before: it has lost records, or serves
-    /// an older state.
-    #[error("the shard expects batch {expected}, which is behind what it acknowledged")]
+    /// The shard expects a batch that it already acknowledged: it has lost records or was restored to an older state.
+    #[error("the shard expects batch {expected}, which it had already acknowledged; it may have lost data")]
     SequenceGap {
-        /// The number it expects.
+        /// The sequence number that the shard expects.
         expected: u64,
     },
-    /// The batch is older than what the shard remembers of the producer. It was taken once, nobody knows where.
-    #[error("the batch is older than what the shard remembers")]
+    /// The batch is too old to check for duplicates. It was stored once, at an unknown offset.
+    #[error("batch too old to check for duplicates")]
     SequenceExpired,
-    /// The shard does not know the producer any more: it had too many others, or retention removed all its records.
+    /// The shard has forgotten the producer, because newer producers displaced it or retention removed all its
+    /// records.
     #[error("the shard does not know the producer")]
     UnknownProducer,
-    /// The shard holds other records under the batch's number.
-    #[error("the shard holds other records under the batch's number")]
+    /// The shard has different records under this sequence number.
+    #[error("the shard has different records under this sequence number")]
     SequenceReused,
 }
 
@@ -265,7 +265,7 @@ impl PublishError {
         Self::OutcomeUnknown { cause: cause.into(), refusal: None }
     }
 
-    /// The broker's answer, when there was one.
+    /// The broker's error response, if there was one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) | Self::OutcomeUnknown { refusal: Some(refusal), .. } => Some(refusal),
@@ -274,12 +274,12 @@ impl PublishError {
         }
     }
 
-    /// The code of the broker's answer.
+    /// The broker's error code, if there was one.
     pub fn code(&self) -> Option<&ErrorCode> {
         self.refusal().and_then(|refusal| refusal.code.as_ref())
     }
 
-    /// What may be done next.
+    /// Whether and how the request may be retried.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             Self::TooLarge { .. } | Self::RecordCount { .. } | Self::KeyTooLong { .. } | Self::Closed => {
@@ -295,27 +295,27 @@ impl PublishError {
         }
     }
 
-    /// The records may exist.
+    /// Whether the records may have been written despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         self.retry_class() == RetryClass::OutcomeUnknown
     }
 }
 
-/// Why a publish was not taken at once.
+/// Why a publish could not be queued immediately.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TryPublishError {
-    /// The byte budget is used up: wait for a receipt, then try again. Nothing was sent.
+    /// The publisher's buffer is full. Nothing was sent; await a receipt, then retry.
     #[error("the publisher's window is full")]
     Full,
-    /// It could not be taken at all. Nothing was sent.
+    /// The publish was rejected. Nothing was sent.
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
 
-/// Which way a cursor is out of range (client-protocol 11.2).
+/// The direction in which an offset is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CursorReason {
-    /// The record is not held any more.
+    /// The record has been removed.
     #[error("no longer held; the oldest held is")]
     TooOld,
     /// The offset is past the tail.
@@ -323,26 +323,26 @@ pub enum CursorReason {
     InFuture,
 }
 
-/// A subscription, or one shard of it.
+/// An error from a subscription or one of its shards.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscribeError {
-    /// The requested offset is not there. The shard ends.
+    /// The requested offset is out of range. Delivery from this shard ends.
     #[error("shard {shard}: offset {requested} is {reason} {available}")]
     Cursor {
         /// The shard.
         shard: u32,
         /// Which way it is out of range.
         reason: CursorReason,
-        /// The offset asked for.
+        /// The requested offset.
         requested: u64,
-        /// The oldest offset held, or the tail.
+        /// The oldest available offset, or the tail.
         available: u64,
     },
-    /// Records are missing from what this subscription delivers. The shard goes on.
+    /// The subscription missed some records. Delivery from this shard continues.
     #[error("shard {}: records are missing", .0.shard)]
     Gap(Gap),
-    /// The stream was deleted. The shard ends.
+    /// The stream was deleted. Delivery from this shard ends.
     #[error("shard {shard}: the stream was deleted")]
     StreamDeleted {
         /// The shard.
@@ -352,19 +352,19 @@ pub enum SubscribeError {
     #[error("unknown stream")]
     UnknownStream,
     /// The stream has no such shard.
-    #[error("the stream has {shards} shards, there is no shard {shard}")]
+    #[error("there is no shard {shard}; the stream has {shards} shards")]
     UnknownShard {
-        /// The shard asked for.
+        /// The requested shard.
         shard: u32,
-        /// How many there are.
+        /// The stream's shard count.
         shards: u32,
     },
-    /// The broker refused or ended it, or could not be asked. The shard ends.
+    /// The broker refused or ended the subscription, or was unreachable. Delivery from this shard ends.
     #[error("shard {shard}: {error}")]
     Failed {
         /// The shard.
         shard: u32,
-        /// What happened.
+        /// The underlying error.
         error: Error,
     },
     /// The subscription could not be opened.
@@ -373,12 +373,12 @@ pub enum SubscribeError {
 }
 
 impl SubscribeError {
-    /// After this item the shard it names delivers nothing more.
+    /// Whether this error ends delivery from its shard.
     pub fn ends_shard(&self) -> bool {
         !matches!(self, Self::Gap(_))
     }
 
-    /// The code of the broker's answer.
+    /// The broker's error code, if there was one.
     pub fn code(&self) -> Option<&ErrorCode> {
         match self {
             Self::Failed { error, .. } | Self::Open(error) => error.code(),
@@ -386,7 +386,7 @@ impl SubscribeError {
         }
     }
 
-    /// What may be done next.
+    /// Whether and how the request may be retried.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             Self::Failed { error, .. } | Self::Open(error) if error.is_worth_another_read() => {

@@ -48,36 +48,36 @@ use crate::request::{Ask, Place, Repeat, RequestError};
 pub struct Claim {
     /// The shard.
     pub shard: u32,
-    /// The record.
+    /// The record's offset.
     pub offset: Offset,
-    /// Which delivery of the record this is, from 1.
+    /// The delivery attempt, counted from 1.
     pub attempts: u32,
-    /// The lease of the shard under which it was claimed, of a consumer that has leases: when a later one of the shard has
-    /// begun, the claim is not settled but refused.
+    /// The shard lease under which the record was claimed, if any. Once a newer lease begins, the broker rejects
+    /// attempts to settle this claim.
     pub lease: Option<LeaseId>,
 }
 
-/// A record that is claimed.
+/// A claimed record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
-    /// What it is settled by.
+    /// The handle used to ack, nack or extend this delivery.
     pub claim: Claim,
-    /// Its bytes.
+    /// The record's payload.
     pub payload: Bytes,
-    /// Offsets right before it that hold no record. They are no loss.
+    /// The number of unused offsets immediately before this record. They are not lost records.
     pub skipped: u64,
-    /// When it was appended, when the broker told.
+    /// When the record was appended, if the broker reported it.
     pub appended_at: Option<SystemTime>,
 }
 
-/// What one poll asks for.
+/// Options for one poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Poll {
-    /// Most records, 1 to 1,000.
+    /// The maximum number of records, 1 to 1,000.
     pub max_records: u32,
-    /// How long the broker waits for the first one; it may wait less.
+    /// The longest time that the broker waits for the first record.
     pub wait: Duration,
-    /// Gives back first what this member holds from other connections; needs a name.
+    /// First redeliver the records that this member holds on other connections. Requires a member name.
     pub reclaim: bool,
 }
 
@@ -87,48 +87,48 @@ impl Default for Poll {
     }
 }
 
-/// A position to begin at or to go to.
+/// Where a group starts or seeks to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SeekTo {
-    /// The oldest record held.
+    /// The oldest available record.
     #[default]
     Earliest,
-    /// The end: what is published from now on.
+    /// The end of the shard, so that only new records are delivered.
     Latest,
     /// This offset.
     Offset(Offset),
 }
 
-/// Where a group is on one shard.
+/// A group's position on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupPosition {
     /// The shard.
     pub shard: u32,
     /// The position.
     pub offset: Offset,
-    /// The request moved it.
+    /// Whether the request changed the position.
     pub moved: bool,
 }
 
-/// How a group is doing on one shard.
+/// A group's progress on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupInfo {
     /// The shard.
     pub shard: u32,
-    /// Everything below is finished; `None` for a group without a position.
+    /// Every record below this offset is settled; `None` if the group has no position yet.
     pub committed: Option<Offset>,
     /// The shard's next offset.
     pub tail: Offset,
-    /// Records claimed now.
+    /// Records currently claimed.
     pub in_flight: u64,
-    /// Records owed again.
+    /// Records waiting for redelivery.
     pub owed: u64,
     /// Records on the dead letter list.
     pub dead_letters: u64,
 }
 
-/// A consumer group of a stream. Clones share everything. A group begins to be with its first poll, at the oldest record,
-/// or with [`Group::create`].
+/// A handle to a consumer group. Clones share their state. The group is created by [`Group::create`], or at the
+/// oldest record by its first poll.
 #[derive(Clone)]
 pub struct Group {
     place: Arc<Place>,
@@ -154,16 +154,16 @@ impl NackBackoff {
 }
 
 impl Client {
-    /// A group of a stream. Nothing is asked yet.
+    /// Returns a handle to a consumer group without contacting the broker.
     ///
     /// # Errors
-    /// [`Error::Config`] for a name of a group that is not 1 to 255 bytes without control characters, and when the stream
-    /// has no namespace and the client no default.
+    /// [`Error::Config`] if the group name is not 1 to 255 bytes without control characters, or if neither the stream
+    /// nor the client names a namespace.
     pub fn group(&self, stream: impl Into<StreamName>, group: &str) -> Result<Group, Error> {
         if group.is_empty() || group.len() > GROUP_NAME_LEN_MAX || group.chars().any(char::is_control) {
             let most = GROUP_NAME_LEN_MAX;
             return Err(Error::config(format!(
-                "a group's name has 1 to {most} bytes and no control characters"
+                "a group name must be 1 to {most} bytes without control characters"
             )));
         }
         let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
@@ -181,19 +181,22 @@ impl Client {
 }
 
 impl Group {
-    /// Polls under this name, so that its successor can reclaim what it holds.
+    /// Sets the member name, so that a later process with the same name can take over this one's claims.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for a name that has not 1 to 128 bytes.
+    /// [`RequestError::Invalid`] if the name is not 1 to 128 bytes.
     pub fn member(mut self, name: &str) -> Result<Self, RequestError> {
         if name.is_empty() || name.len() > CONSUMER_LEN_MAX {
-            return Err(RequestError::invalid(format!("a member's name has 1 to {CONSUMER_LEN_MAX} bytes")));
+            return Err(RequestError::invalid(format!(
+                "a member name must be 1 to {CONSUMER_LEN_MAX} bytes"
+            )));
         }
         self.member = Some(name.into());
         Ok(self)
     }
 
-    /// How long claims hold, at least a millisecond; the broker's default without it. The broker has a bound, 12 hours.
+    /// Sets how long claims last, overriding the broker's default. The minimum is a millisecond, and brokers cap it
+    /// at 12 hours by default.
     pub fn visibility(mut self, visibility: Duration) -> Self {
         self.visibility = Some(visibility.max(Duration::from_millis(1)));
         self
@@ -206,19 +209,19 @@ impl Group {
         self
     }
 
-    /// How many shards the stream has.
+    /// Returns the stream's shard count.
     ///
     /// # Errors
-    /// `not_found` for a stream that is not known, else what asking said.
+    /// See [`RequestError`]. The code is `not_found` if the stream does not exist.
     pub async fn shard_count(&self) -> Result<u32, RequestError> {
         self.place.shard_count().await
     }
 
-    /// Claims records of one shard; none when there is nothing within the time to wait.
+    /// Claims records from one shard. The result is empty if none arrive within the wait time.
     ///
     /// # Errors
-    /// As [`RequestError`] says. With an unknown outcome, and when the call is cancelled, records may be claimed, and are
-    /// owed again when that lapses.
+    /// See [`RequestError`]. If the outcome is unknown or the call is cancelled, records may have been claimed; they
+    /// are redelivered when the claims expire.
     pub async fn poll(&self, shard: u32, poll: Poll) -> Result<Vec<Delivery>, RequestError> {
         if self.pinned().as_ref().is_some_and(|pinned| pinned.outdated) {
             self.follow_recreation().await;
@@ -234,10 +237,10 @@ impl Group {
     ) -> Result<Vec<Delivery>, RequestError> {
         if !(1..=GROUP_POLL_RECORDS_MAX).contains(&poll.max_records) {
             let most = GROUP_POLL_RECORDS_MAX;
-            return Err(RequestError::invalid(format!("a poll is for 1 to {most} records")));
+            return Err(RequestError::invalid(format!("a poll must request 1 to {most} records")));
         }
         if poll.reclaim && self.member.is_none() {
-            return Err(RequestError::invalid("only a member with a name can reclaim"));
+            return Err(RequestError::invalid("reclaiming needs a member name"));
         }
         let mut needs = Features::CONSUMER_GROUP;
         if self.member.is_some() {
@@ -283,11 +286,11 @@ impl Group {
         Ok(records)
     }
 
-    /// Finishes a record. Doing so twice is no error. Without a lease this is so whoever holds its claim now: a record whose
-    /// claim lapsed, and that somebody else has got since, is finished for them too.
+    /// Acknowledges a record. Acknowledging twice is harmless. Without a lease, a late ack settles the record even if
+    /// its claim has expired and another consumer now holds it.
     ///
     /// # Errors
-    /// As [`RequestError`] says; code `stale_claim` when the claim is not known any more.
+    /// See [`RequestError`]. The code is `stale_claim` if the claim is no longer valid.
     pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
         let stream = self.claimed_stream();
         let acked = async {
@@ -297,17 +300,17 @@ impl Group {
         self.settled(claim, acked).await
     }
 
-    /// Gives a record back: it is owed again, after `delay` if there is one.
+    /// Returns a record for redelivery, after `delay` if given.
     ///
     /// # Errors
-    /// As [`RequestError`] says; code `stale_claim` when the claim has lapsed or the record was handed out again.
+    /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.
     pub async fn nack(&self, claim: Claim, delay: impl Into<Option<Duration>>) -> Result<(), RequestError> {
         let delay = delay.into().or(self.backoff.map(|backoff| backoff.delay(claim.attempts)));
         self.settled(claim, self.give_back(claim, delay, false)).await
     }
 
-    /// Gives a record back at which nobody has looked: it is owed again at once, and the attempt does not count. Brokers of
-    /// others count it.
+    /// Returns an unprocessed record for immediate redelivery without using an attempt. Other broker implementations
+    /// may count the attempt.
     ///
     /// # Errors
     /// As [`Group::nack`].
@@ -361,7 +364,7 @@ impl Group {
         self.place.answer(ask, message, done).await
     }
 
-    /// Holds a claim for `by` from now on; answers how long it holds, which the broker may have bounded.
+    /// Extends a claim to `by` from now. Returns the granted duration, which the broker may cap.
     ///
     /// # Errors
     /// As [`Group::nack`].
@@ -391,10 +394,10 @@ impl Group {
         self.place.answer(ask, message, read).await.map(Duration::from_millis)
     }
 
-    /// Puts a record on the dead letter list and finishes it.
+    /// Settles a record as a dead letter.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn dead_letter(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
         let ask = self.ask("group_dead_letter", needs, shard, Repeat::Same).await?;
@@ -414,10 +417,10 @@ impl Group {
         self.settled(claim, buried).await
     }
 
-    /// The dead letters of one shard, lowest offset first.
+    /// Lists one shard's dead letters, lowest offset first.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
         let ask = self.ask("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
         let read = |answer: &Message<'_>| match answer {
@@ -427,21 +430,21 @@ impl Group {
         self.place.answer(ask, |id| Message::GroupDeadLetters(self.request(shard, id)), read).await
     }
 
-    /// The group's stream, to read what a dead letter holds. That takes the right to subscribe.
+    /// Returns the stream's log, for reading the payloads of dead letters. Reading needs permission to subscribe.
     pub fn log(&self) -> Log {
         Log::of(self.place.clone())
     }
 
-    /// Takes a dead letter off the list for good.
+    /// Permanently removes a record from the dead-letter list.
     ///
     /// # Errors
-    /// As [`RequestError`] says; code `not_found` when it is not on the list.
+    /// See [`RequestError`]. The code is `not_found` if the record is not a dead letter.
     pub async fn discard(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
         let ask = self.ask("group_discard", Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
         self.place.answer(ask, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
     }
 
-    /// Takes a dead letter off the list and hands it out again, with its attempts counted anew.
+    /// Redelivers a dead letter with a fresh attempt count.
     ///
     /// # Errors
     /// As [`Group::discard`].
@@ -450,10 +453,10 @@ impl Group {
         self.place.answer(ask, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
     }
 
-    /// Gives the group a position on every shard where it has none. Where it has one, that stays.
+    /// Sets the group's starting position on every shard. Existing positions are unchanged.
     ///
     /// # Errors
-    /// As [`RequestError`] says; shards before the one that failed are done.
+    /// See [`RequestError`]. Shards before the failed one have been updated.
     pub async fn create(&self, at: SeekTo) -> Result<Vec<GroupPosition>, RequestError> {
         let mut positions = Vec::new();
         for shard in 0..self.shard_count().await? {
@@ -462,18 +465,18 @@ impl Group {
         Ok(positions)
     }
 
-    /// Moves the group's position on one shard. Claims that stand are void.
+    /// Moves the group's position on one shard and cancels its current claims.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn seek(&self, shard: u32, to: SeekTo) -> Result<GroupPosition, RequestError> {
         self.seek_to(shard, to, false).await
     }
 
-    /// How the group is doing on one shard.
+    /// Returns the group's progress on one shard.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn describe(&self, shard: u32) -> Result<GroupInfo, RequestError> {
         let ask = self.ask("group_describe", Features::GROUP_ADMIN, shard, Repeat::Read).await?;
         let read = |answer: &Message<'_>| match answer {
@@ -495,10 +498,10 @@ impl Group {
         Ok(GroupInfo { shard, ..info })
     }
 
-    /// Removes the group on every shard; true when there was one on any.
+    /// Deletes the group from every shard. Returns whether it existed on any.
     ///
     /// # Errors
-    /// As [`RequestError`] says; shards before the one that failed are done.
+    /// See [`RequestError`]. Shards before the failed one have been updated.
     pub async fn delete(&self) -> Result<bool, RequestError> {
         let read = |answer: &Message<'_>| match answer {
             Message::GroupDeleted(deleted) => Some((Some(deleted.request_id), deleted.existed)),
@@ -513,12 +516,12 @@ impl Group {
         Ok(existed)
     }
 
-    /// Polling the shards all the time, those that the broker leases to it or all, as a stream of records.
+    /// Builds a consumer that polls continuously and yields claimed records.
     pub fn deliveries(&self) -> DeliveriesBuilder {
         DeliveriesBuilder::new(self.clone())
     }
 
-    /// Running a handler for every record, with its claim held and settled.
+    /// Builds a worker that runs a handler for each record, extending and settling its claim.
     pub fn worker(&self) -> WorkerBuilder {
         WorkerBuilder::new(self.clone())
     }
@@ -566,7 +569,7 @@ impl Group {
         let shards = self.shard_count().await?;
         if shard >= shards {
             return Err(RequestError::invalid(format!(
-                "the stream has {shards} shards, there is no shard {shard}"
+                "there is no shard {shard}; the stream has {shards} shards"
             )));
         }
         Ok(Ask::new(what, needs, shard, repeat))

@@ -6,68 +6,66 @@ use std::time::Duration;
 
 use felix_wire::limits::{FRAME_PAYLOAD_MAX, KEY_LEN_MAX, NAME_LEN_MAX};
 
-/// One address is given up after this long (client-protocol 6).
+/// Timeout for connecting to one address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An answer to one request is awaited this long (client-protocol 11.2).
+/// Timeout for the response to one request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The oldest unanswered publish of a stream is awaited this long (client-protocol 10.4).
+/// Timeout for the oldest unacknowledged publish on a stream.
 pub const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long "unknown stream" is taken for "not known yet": creation reaches brokers by a feed.
+/// How long `not_found` is retried, because a new stream takes a moment to reach the brokers.
 pub const NOT_FOUND_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Publishes that were refused with nothing written are sent again for this long.
+/// How long a publish that was refused with nothing written is retried.
 pub const RETRY_REFUSED: Duration = Duration::from_secs(5);
 
-/// Idempotent publishes are sent again until this long after acceptance, whatever became of the earlier copies. Longer
-/// than a broker takes to start.
+/// How long an idempotent publish is retried after it was queued. Longer than a broker takes to restart.
 pub const RETRY_IDEMPOTENT: Duration = Duration::from_secs(60);
 
-/// Unsettled batches of one producer on one shard, all of which the shard remembers (client-protocol 10.8): any of them
-/// can be sent again.
+/// Batches in flight per producer and shard. The shard remembers this many, so any of them can be retried.
 pub const PRODUCER_BATCHES_MAX: u64 = 64;
 
-/// What is tried within a retry time gets at least this long.
+/// Minimum time allowed for one attempt, even near the retry deadline.
 pub const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
-/// How many times longer than a new stream one that was there is taken for "not known yet": a broker that has just been
-/// started reads the catalog first.
+/// How many times longer `not_found` is retried for a stream that existed before, because a restarted broker must
+/// first load the catalog.
 pub const KNOWN_BEFORE_FACTOR: u32 = 10;
 
-/// One call of a token provider (client-protocol 4.2).
+/// Timeout for one call to a token provider.
 pub const TOKEN_PROVIDER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After a failed refresh the provider is left alone for this long (client-protocol 4.2).
+/// Pause before calling a token provider again after a failure.
 pub const TOKEN_REFRESH_PAUSE: Duration = Duration::from_secs(5);
 
-/// Address families and hosts are tried this far apart, so a silent first one costs little.
+/// Delay between connection attempts to different addresses, so that an unresponsive address costs little.
 pub const DIAL_STAGGER: Duration = Duration::from_millis(250);
 
-/// A handshake nobody answered is begun again after this long, beside the first one.
+/// Delay before starting a second handshake alongside one that got no response.
 pub const DIAL_AGAIN: Duration = Duration::from_secs(1);
 
-/// How long a running subscription asks for a token that is accepted, when tokens can be renewed.
+/// How long a running subscription keeps trying to obtain a valid token, if tokens can be renewed.
 pub const IDENTITY_PATIENCE: Duration = Duration::from_secs(30);
 
-/// A shard owner that could not be reached is left alone for this long (client-protocol 17.2).
+/// Pause before retrying an unreachable shard owner.
 pub const OWNER_PAUSE: Duration = Duration::from_secs(30);
 
-/// Redirects followed for one request (client-protocol 17.3).
+/// Maximum redirects followed for one request.
 pub const REDIRECT_HOPS_MAX: usize = 3;
 
-/// First and longest wait between two attempts to reach a broker.
+/// Initial delay between attempts to reach a broker.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-/// See [`BACKOFF_FIRST`].
+/// Maximum delay between attempts to reach a broker.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Silence after which a PING is sent, and after which the connection is dead (client-protocol 1.1).
+/// Idle time before the client sends a PING.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// See [`KEEP_ALIVE`].
+/// Silence after which a connection is considered lost.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Largest datagram looked for: ten of them are one segmented send.
+/// Largest datagram probed. Ten of them fit in one segmented send.
 pub const MTU_UPPER_BOUND: u16 = 6_500;
 /// Datagram size until the path is known; every network carries it.
 pub const MTU_INITIAL: u16 = 1_200;
@@ -79,76 +77,75 @@ pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Bytes written and not yet acknowledged by the transport, per connection.
 pub const SEND_WINDOW_BYTES: u64 = 8 << 20;
-/// Subscriptions of one connection; more of them get another one.
+/// Subscriptions per connection. Beyond this the client opens another connection.
 pub const EVENT_STREAMS_PER_CONNECTION: u32 = 1_024;
-/// Event streams the broker may have open on one connection: those that have just ended may not be given back yet.
+/// Event streams that the broker may open per connection, with headroom for streams that have just ended.
 pub const EVENT_STREAMS_MAX: u32 = 2 * EVENT_STREAMS_PER_CONNECTION;
-/// Publish streams of one connection; more of them get another one. Brokers allow 1,024 streams (client-protocol 1.1), and
-/// requests need some.
+/// Publish streams per connection. Brokers allow 1,024 streams, and requests need some of them.
 pub const LANES_PER_CONNECTION: u32 = 768;
 /// Connections to one core of a broker. Only thousands of publish streams or subscriptions need more than one.
 pub const CONNECTIONS_PER_CORE: usize = 8;
-/// Requests unanswered on one stream, at a broker that answers in order.
+/// Requests in flight per stream, if the broker responds in order.
 pub const ORDERED_REQUESTS_PER_STREAM: usize = 64;
-/// Request streams of one connection to such a broker: one that waits for lost packets does not hold up the others.
+/// Request streams per connection to such a broker, so that packet loss on one does not delay all requests.
 pub const ORDERED_STREAMS_PER_CONNECTION: usize = 4;
-/// Request streams of one connection to any other broker: one request each (client-protocol 12). With the publish streams
-/// and those that wait it is less than brokers allow.
+/// Request streams per connection to other brokers, each carrying one request at a time. Together with publish and
+/// long-poll streams, this stays below the broker's limit.
 pub const REQUEST_STREAMS_PER_CONNECTION: usize = 64;
-/// Streams of one connection whose request may wait at the broker for something to happen.
+/// Streams per connection for long polls.
 pub const WAITING_STREAMS_PER_CONNECTION: usize = 128;
-/// A request stream that nobody used for so long is ended.
+/// Idle time before a request stream is closed.
 pub const REQUEST_STREAM_IDLE: Duration = Duration::from_secs(60);
-/// Numbered writes of one handle that are on their way, each under its own producer: a shard remembers 4,096.
+/// Idempotent writes in flight per handle. Each uses its own producer, and a shard remembers 4,096 producers.
 pub const NUMBERED_WRITES_MAX: usize = 64;
-/// Producers that one write is tried under, when shards do not know them.
+/// Maximum new producers tried for one write when the shard does not know them.
 pub const NEW_PRODUCERS_MAX: u32 = 3;
 
-/// Bytes of a group's name.
+/// Maximum length of a group name, in bytes.
 pub const GROUP_NAME_LEN_MAX: usize = 255;
-/// Records that a consumer has claimed and not handed out, unless it says otherwise.
+/// Default number of records that a consumer prefetches.
 pub const GROUP_PREFETCH: usize = 32;
-/// How long a poll of a consumer waits at the broker, unless it says otherwise: a stop waits for it.
+/// Default time that a poll waits at the broker. Stopping waits for polls in flight.
 pub const GROUP_POLL_WAIT: Duration = Duration::from_secs(2);
-/// How long a consumer waits for the broker to hear that it leaves its group.
+/// Timeout for leaving a group.
 pub const GROUP_LEAVE_PATIENCE: Duration = Duration::from_secs(2);
-/// Handlers of a worker that run at the same time, unless it says otherwise.
+/// Default number of concurrent handlers in a worker.
 pub const WORKER_CONCURRENCY: usize = 16;
-/// How long a worker's claims hold before they are extended, unless its group says otherwise.
+/// Default duration of a worker's claims between extensions.
 pub const WORKER_VISIBILITY: Duration = Duration::from_secs(30);
-/// How long a worker that is stopped waits for its handlers, unless it says otherwise.
+/// Default time that a stopping worker waits for its handlers.
 pub const WORKER_STOP_PATIENCE: Duration = Duration::from_secs(30);
-/// After that a worker gives back the records of handlers that it has ended, for so long.
+/// Time that a stopping worker spends returning the records of cancelled handlers.
 pub const WORKER_GIVE_BACK: Duration = Duration::from_secs(10);
 
-/// Shards a subscription asks for at once when it is opened, so that each has its own deadline.
+/// Shards that a subscription opens concurrently, so that each gets its full deadline.
 pub const OPENING_MAX: usize = 128;
-/// An event stream nobody asked for is closed after this long.
+/// Time before an unsolicited event stream is closed.
 pub const UNCLAIMED_STREAM_AGE: Duration = Duration::from_secs(30);
 
-/// Asked of the system for a connection's socket, each way. Half of it is the kernel's own overhead.
+/// Requested size of a socket's send and receive buffers. The kernel uses half for overhead.
 pub const UDP_BUFFER_BYTES: usize = 8 << 20;
 /// Bytes of accepted and unsettled records per publisher.
 pub const PUBLISH_BUDGET_BYTES: u32 = 4 << 20;
 /// Charged for each accepted send besides its bytes, so that empty records are bounded too.
 pub const PUBLISH_ITEM_OVERHEAD_BYTES: usize = 64;
-/// Publishes of one shard on the wire and unanswered, when the broker grants more.
+/// Publishes in flight per shard, even if the broker allows more.
 pub const PUBLISH_IN_FLIGHT_MAX: usize = 1_024;
-/// Records merged into one frame unless the publisher says otherwise.
+/// Default maximum records per batch.
 pub const BATCH_RECORDS_MAX: usize = 1_024;
-/// Bytes merged into one frame unless the publisher says otherwise.
+/// Default maximum bytes per batch.
 pub const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Most bytes of records merged into one frame, whatever its names and key are.
+/// Maximum record bytes per frame, leaving room for the longest names and key.
 pub const FRAME_RUN_BYTES_MAX: usize = FRAME_PAYLOAD_MAX as usize - 3 * NAME_LEN_MAX - KEY_LEN_MAX - 64;
 /// Encoded bytes waiting for the transport; beyond it records stay unmerged in the lane's queue.
 pub const WRITE_AHEAD_BYTES: usize = 512 << 10;
 /// Records and values of at least this size are handed to the transport without a copy.
 pub const ZERO_COPY_BYTES: usize = 32 << 10;
-/// How often the shards of a stream are asked for while unacknowledged records are sent (client-protocol 6).
+/// How often routes are refreshed during fire-and-forget publishing.
 pub const ROUTE_REFRESH: Duration = Duration::from_secs(5);
-/// Times one send may be routed again because its shard count was outdated.
+/// Maximum times that one send is rerouted because its shard count was out of date.
 pub const REROUTES_MAX: u32 = 8;
-/// A stream that was flushed waits this long for the broker's end of it.
+/// How long a flush waits for the broker to finish the stream.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Event bytes a subscription holds for a reader that is busy; beyond it streams are not read.

@@ -179,7 +179,7 @@ impl Api {
                 Credential::Bearer(secret) if status == 401 => explain(refusal, &secret.read()?),
                 Credential::None if status == 401 => Failure::new(
                     refusal.kind,
-                    "the control plane wants a token: give --controlplane-token-file (--token-file is for brokers)",
+                    "the control plane requires a token; pass --controlplane-token-file (--token-file is for brokers)",
                 ),
                 _ => refusal,
             });

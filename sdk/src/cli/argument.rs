@@ -27,7 +27,7 @@ pub fn value(given: Option<&str>) -> Outcome<Bytes> {
 pub fn key(given: &str) -> Outcome<String> {
     let bytes = text_or_file(given)?;
     let text = std::str::from_utf8(&bytes)
-        .map_err(|error| Failure::usage(format!("{given}: a key is UTF-8 text: {error}")))?;
+        .map_err(|error| Failure::usage(format!("{given}: a key must be UTF-8 text: {error}")))?;
     if !given.starts_with('@') || given.starts_with("@@") {
         return Ok(text.to_owned());
     }

@@ -19,7 +19,7 @@ const LOOK_AFTER: Duration = Duration::from_millis(50);
 
 /// There is no tenant, namespace or node of that name; `noun` is that of its commands.
 pub fn absent(noun: &str, name: &str) -> Failure {
-    let message = format!("there is no {noun} `{name}`: `felix {noun} ls` lists those that are there");
+    let message = format!("there is no {noun} `{name}`; list them with `felix {noun} ls`");
     Failure::new(Kind::NotFound, message)
 }
 
@@ -27,7 +27,7 @@ pub fn absent(noun: &str, name: &str) -> Failure {
 pub fn absent_in(namespace: &str, noun: &str, name: &str) -> Failure {
     let flag = if namespace == DEFAULT_NAMESPACE { String::new() } else { format!(" -n {namespace}") };
     let message = format!(
-        "there is no {noun} `{name}` in the namespace `{namespace}`: `felix {noun} ls{flag}` lists those that are there"
+        "there is no {noun} `{name}` in the namespace `{namespace}`; list them with `felix {noun} ls{flag}`"
     );
     Failure::new(Kind::NotFound, message)
 }

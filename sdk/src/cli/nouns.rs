@@ -28,6 +28,6 @@ pub struct Context {
 
 /// Shows what a create answered, and says whether it is new.
 fn show_created<T: serde::Serialize>(format: Format, answer: &Answer<T>) -> Outcome {
-    remark(if answer.created { "created" } else { "exists already, with these settings" });
+    remark(if answer.created { "created" } else { "already exists with these settings" });
     format.one(&answer.document)
 }

@@ -97,7 +97,7 @@ pub fn confirm(what: &str, yes: bool) -> Outcome {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{what}: give --yes to do this without being asked")));
+        return Err(Failure::usage(format!("{what}: pass --yes to confirm")));
     }
     eprint!("{}? [y/N] ", escape(what));
     let mut answer = String::new();

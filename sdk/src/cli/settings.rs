@@ -181,7 +181,7 @@ impl Settings {
 
     fn from_context(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
         let path = context_path(name, variable)
-            .ok_or_else(|| Failure::usage("no folder for contexts: set FELIX_CONTEXT_DIR or HOME"))?;
+            .ok_or_else(|| Failure::usage("no directory for contexts; set FELIX_CONTEXT_DIR or HOME"))?;
         let found = if name == DEFAULT_CONTEXT { find_context(&path)? } else { None };
         found.map_or_else(|| DevFile::read(&path), Ok).map(Settings::from_dev_file)
     }
@@ -287,7 +287,7 @@ impl Settings {
         self.bootstrap_url.as_deref().zip(self.bootstrap_token.as_ref()).ok_or_else(|| match &self.ended {
             Some(data_dir) => has_ended(data_dir),
             None => Failure::usage(
-                "tokens are minted by a `felix dev` only: start one, or name its ready file with --dev",
+                "this command needs a running `felix dev`; start one, or pass its ready file with --dev",
             ),
         })
     }
@@ -296,18 +296,20 @@ impl Settings {
         match &self.ended {
             Some(data_dir) => has_ended(data_dir),
             None if self.brokers.is_none() && self.controlplane_url.is_none() => {
-                let message = format!("{NO_CLUSTER}: `felix dev` starts one; for one elsewhere, give {flag}");
+                let message =
+                    format!("{NO_CLUSTER}: start one with `felix dev`, or pass {flag} to use another");
                 Failure::new(Kind::Unreachable, message)
             }
-            None => Failure::usage(format!("no {what} is known: give {flag}")),
+            None => Failure::usage(format!("no {what} is configured; pass {flag}")),
         }
     }
 }
 
 fn has_ended(data_dir: &Path) -> Failure {
     let folder = data_dir.display();
-    let message =
-        format!("{NO_CLUSTER}: that of {folder} has ended; `felix dev --data-dir {folder}` starts it again");
+    let message = format!(
+        "{NO_CLUSTER}: the one in {folder} has stopped; restart it with `felix dev --data-dir {folder}`"
+    );
     Failure::new(Kind::Unreachable, message)
 }
 

@@ -54,9 +54,8 @@ fn runs(claims: &[Claim], most: usize) -> Vec<Run> {
 }
 
 impl Group {
-    /// Finishes records, as [`Group::ack`] does each of them, with one request for up to 1,000 neighbours where the broker
-    /// takes that. Gives a result for each claim, in the order given: that one is stale does not keep the others from being
-    /// finished.
+    /// Acknowledges many records, with one request for up to 1,000 consecutive offsets if the broker supports it.
+    /// Returns a result for each claim, in order, as [`Group::ack`] would. A stale claim does not affect the others.
     pub async fn ack_all(&self, claims: &[Claim]) -> Vec<Result<(), RequestError>> {
         let mut results: Vec<Option<Result<(), RequestError>>> = vec![None; claims.len()];
         let features = match self.place.features().await {
@@ -86,7 +85,7 @@ impl Group {
             }
         }
         let lost =
-            || RequestError::OutcomeUnknown { cause: "the request was ended".to_owned(), refusal: None };
+            || RequestError::OutcomeUnknown { cause: "the request was cancelled".to_owned(), refusal: None };
         results.into_iter().map(|result| result.unwrap_or_else(|| Err(lost()))).collect()
     }
 

@@ -24,18 +24,18 @@ use crate::group::{Delivery, Group};
 use crate::limits::{GROUP_LEAVE_PATIENCE, GROUP_POLL_WAIT, GROUP_PREFETCH};
 use crate::request::RequestError;
 
-/// Polling a shard failed for good: it delivers nothing more. Of a consumer with leases it may also be that it cannot be a
-/// member of the group any more, which ends all shards and is told of shard 0.
+/// Polling a shard failed permanently. If a leased consumer loses its membership, delivery from every shard ends and
+/// the error names shard 0.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("shard {shard}: {error}")]
 pub struct PollError {
     /// The shard.
     pub shard: u32,
-    /// What happened.
+    /// The underlying error.
     pub error: Box<RequestError>,
 }
 
-/// Options of a consumer.
+/// Options for a consumer.
 #[must_use = "a builder does nothing until `open`"]
 pub struct DeliveriesBuilder {
     group: Group,
@@ -79,51 +79,50 @@ impl DeliveriesBuilder {
         self
     }
 
-    /// How long one poll waits at the broker, 2 s by default; with leases a quarter of their term at most. A stop waits for
-    /// it.
+    /// Sets how long each poll waits at the broker: 2 s by default, and at most a quarter of the lease term. Stopping
+    /// waits for polls in flight.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Whether the first poll of each shard takes over what a member of the same name holds from other connections. By
-    /// default it does, when the group has a member's name.
+    /// Sets whether the first poll of each shard takes over claims that a member with the same name holds on other
+    /// connections. On by default for named members.
     pub fn reclaim(mut self, reclaim: bool) -> Self {
         self.reclaim = reclaim;
         self
     }
 
-    /// Whether the broker deals the shards of the stream among the consumers of the group, so that each is polled by one; by
-    /// default it does where it can and there is more than one shard. A consumer without a member's name gets a random one.
-    /// Otherwise every consumer polls all shards.
+    /// Sets whether the broker assigns each shard to one consumer. On by default if the broker supports leases and
+    /// the stream has several shards; an unnamed consumer gets a random name. When off, every consumer polls all
+    /// shards.
     pub fn leased(mut self, leased: bool) -> Self {
         self.leased = leased;
         self
     }
 
-    /// How long the shards of this consumer stay its own when it is not heard of any more, 1 s to 10 minutes; 10 s by
-    /// default. After that others get them.
+    /// Sets how long this consumer keeps its shards without a heartbeat: 1 s to 10 minutes, 10 s by default.
     pub fn term(mut self, term: Duration) -> Self {
         self.term = Some(term);
         self
     }
 
-    /// Only these shards, without leases; by default all, or those that it is dealt.
+    /// Polls only these shards, without leases.
     pub fn shards(mut self, shards: Vec<u32>) -> Self {
         self.shards = Some(shards);
         self
     }
 
-    /// Begins to poll.
+    /// Starts polling.
     ///
     /// # Errors
-    /// When the stream is not known or cannot be asked for; [`RequestError::Invalid`] for no shard, or one that is not
-    /// there, and for a term out of its range.
+    /// Fails if the stream does not exist or is unreachable. Returns [`RequestError::Invalid`] for an empty shard
+    /// list, an unknown shard or a term out of range.
     pub async fn open(self) -> Result<Deliveries, RequestError> {
         let terms = Duration::from_millis(GROUP_TERM_MS_MIN)..=Duration::from_millis(GROUP_TERM_MS_MAX);
         if self.term.is_some_and(|term| !terms.contains(&term)) {
             return Err(RequestError::invalid(format!(
-                "a term has {GROUP_TERM_MS_MIN} to {GROUP_TERM_MS_MAX} milliseconds"
+                "a term must be {GROUP_TERM_MS_MIN} to {GROUP_TERM_MS_MAX} milliseconds"
             )));
         }
         self.group.follow_recreation().await;
@@ -136,10 +135,7 @@ impl DeliveriesBuilder {
         }
         let shards = self.shards.unwrap_or_else(|| (0..count).collect());
         if shards.is_empty() || shards.iter().any(|shard| *shard >= count) {
-            return Err(RequestError::invalid(format!(
-                "the shards are 0 to {}, and one is needed",
-                count - 1
-            )));
+            return Err(RequestError::invalid(format!("choose at least one shard from 0 to {}", count - 1)));
         }
         let share = (self.prefetch / shards.len()).clamp(1, GROUP_POLL_RECORDS_MAX as usize);
         let (errors, failed) = mpsc::channel(shards.len());
@@ -213,7 +209,7 @@ impl Deliveries {
         Self { buffer, failed, holder, recreated: false, pollers, stopping, leaving }
     }
 
-    /// The next record; `None` when every shard has ended. Can be cancelled without losing an item.
+    /// Returns the next record, or `None` once every shard has ended. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Delivery, PollError>> {
         self.next_held().await.map(|item| item.map(|held| held.delivery))
     }
@@ -223,9 +219,9 @@ impl Deliveries {
         poll_fn(|cx| self.poll_held(false, cx)).await
     }
 
-    /// Ends polling, waits for polls that are on their way, and gives back what was not handed out; what cannot be given
-    /// back is owed again after the visibility timeout. One with leases gives up its shards then, so records that were handed
-    /// out are best settled before.
+    /// Stops polling, waits for polls in flight and releases prefetched records. Any that cannot be released are
+    /// redelivered after the visibility timeout. A leased consumer also gives up its shards, so settle your records
+    /// first.
     pub async fn stop(mut self) {
         self.request_stop();
         while self.failed.recv().await.is_some() {}

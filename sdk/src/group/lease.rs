@@ -19,16 +19,16 @@ use crate::request::{Ask, Repeat, RequestError};
 /// The leader of this shard deals all of them.
 const DEALER: u32 = 0;
 
-/// A member of a group that takes shards by lease.
+/// A group member that holds shard leases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupMember {
-    /// The name it has given itself.
+    /// The member name.
     pub name: String,
-    /// Who it is.
+    /// The principal that it authenticated as.
     pub principal: String,
-    /// How long it still counts as alive without another sign of it.
+    /// Time until its membership expires without another heartbeat.
     pub left: Duration,
-    /// What it holds, by shard.
+    /// Its leases, in shard order.
     pub leases: Vec<MemberLease>,
 }
 
@@ -37,11 +37,11 @@ pub struct GroupMember {
 pub struct MemberLease {
     /// The shard.
     pub shard: u32,
-    /// Which of its leases.
+    /// The lease number.
     pub lease: LeaseId,
-    /// How long it still holds without another sign of its member.
+    /// Time until the lease expires without another heartbeat.
     pub left: Duration,
-    /// It has been asked back for another member.
+    /// Whether the broker has asked the member to release the shard.
     pub given_back: bool,
 }
 
@@ -53,11 +53,10 @@ pub(crate) struct Stay<'a> {
 }
 
 impl Group {
-    /// The members of the group that take its shards by lease, by name; those that poll shards by themselves are not among
-    /// them.
+    /// Lists the group's leased members, sorted by name. Consumers without leases are not included.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn members(&self) -> Result<Vec<GroupMember>, RequestError> {
         let ask = Ask::new("group_members", Features::GROUP_LEASES, DEALER, Repeat::Read);
         let message = |request_id| {

@@ -16,18 +16,18 @@ use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::{Ask, Place, Repeat, RequestError};
 
-/// A group as a listing tells of it.
+/// One group in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupSummary {
-    /// Its name.
+    /// The group name.
     pub name: String,
-    /// Records it has not finished, on those shards. One that it finished before an earlier one counts.
+    /// Records not yet settled on the listed shards. A record settled ahead of an earlier one still counts.
     pub lag: u64,
-    /// How it is doing on each shard that knows it, in order; at least one.
+    /// Progress on each shard that knows the group, in shard order. Never empty.
     pub shards: Vec<GroupInfo>,
 }
 
-/// The groups of a stream that this client manages, a page of each shard at a time.
+/// A paged listing of the stream's groups that this client may manage.
 pub struct GroupListing {
     place: Arc<Place>,
     /// None until the first request.
@@ -54,10 +54,10 @@ struct Row {
 type RowPage = (Vec<Row>, bool);
 
 impl Client {
-    /// The consumer groups of a stream. Nothing is asked yet.
+    /// Lists a stream's consumer groups. No request is sent until the listing is read.
     ///
     /// # Errors
-    /// [`Error::Config`] when the stream has no namespace and the client no default.
+    /// [`Error::Config`] if neither the stream nor the client names a namespace.
     pub fn groups(&self, stream: impl Into<StreamName>) -> Result<GroupListing, Error> {
         let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
         Ok(GroupListing { place, shards: None })
@@ -65,10 +65,11 @@ impl Client {
 }
 
 impl GroupListing {
-    /// The next group by name; `None` behind the last one. One that comes or goes meanwhile may be told or not.
+    /// Returns the next group in name order, or `None` at the end. Groups created or deleted meanwhile may or may not
+    /// appear.
     ///
     /// # Errors
-    /// As [`RequestError`] says; the same may be asked again.
+    /// See [`RequestError`]. The call may be retried.
     pub async fn next(&mut self) -> Result<Option<GroupSummary>, RequestError> {
         let shards = match &mut self.shards {
             Some(shards) => shards,

@@ -26,39 +26,39 @@ use crate::request::RequestError;
 /// Requests that finish records which are unanswered at once; what is finished meanwhile goes with the next of them.
 const ACKS_AT_ONCE: usize = 4;
 
-/// What becomes of a record.
+/// A handler's decision about a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Settle {
-    /// It is finished.
+    /// Acknowledge the record.
     Ack,
-    /// It is handed out again, after the delay if there is one.
+    /// Redeliver the record.
     Nack {
-        /// How long it waits.
+        /// How long to wait before redelivery.
         delay: Option<Duration>,
     },
-    /// It goes on the dead letter list.
+    /// Move the record to the dead-letter list.
     DeadLetter,
 }
 
-/// What a worker has done.
+/// Totals for one run of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WorkerReport {
     /// Records that were acknowledged.
     pub acked: u64,
-    /// Records that were given back, also because their handler panicked or the worker was stopped.
+    /// Records that were nacked, including after a handler panic or a stop.
     pub nacked: u64,
     /// Records that became dead letters.
     pub dead_lettered: u64,
-    /// Records whose claim was lost before their handler ended: somebody else gets them.
+    /// Records whose claim was lost before their handler finished. They are redelivered.
     pub lost: u64,
-    /// Records whose settlement failed: they may be handed out again.
+    /// Records that could not be settled. They may be redelivered.
     pub unsettled: u64,
     /// Handlers that panicked.
     pub panicked: u64,
 }
 
-/// Options of a worker.
+/// Options for a worker.
 #[must_use = "a builder does nothing until `run`"]
 pub struct WorkerBuilder {
     group: Group,
@@ -83,49 +83,51 @@ impl WorkerBuilder {
         }
     }
 
-    /// Handlers that run at the same time, at least 1; 16 by default. About as many records are claimed, and at least one
-    /// of each shard.
+    /// Sets the number of concurrent handlers: at least 1, 16 by default. The worker claims about as many records,
+    /// and at least one per shard.
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.concurrency = handlers.max(1);
         self
     }
 
-    /// How long one poll waits at the broker, 2 s by default. A stop waits for it.
+    /// Sets how long each poll waits at the broker, 2 s by default. Stopping waits for polls in flight.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// How long a stop waits for handlers, 30 s by default; those that run longer are ended, and their records are given
-    /// back, for which 10 s more are waited.
+    /// Sets how long stopping waits for handlers, 30 s by default. The worker then cancels them and spends up to 10 s
+    /// returning their records.
     pub fn stop_patience(mut self, patience: Duration) -> Self {
         self.stop_patience = patience;
         self
     }
 
-    /// Whether the broker deals the shards among the workers of the group; see [`DeliveriesBuilder::leased`](crate::DeliveriesBuilder::leased).
+    /// Sets whether the broker assigns each shard to one worker; see
+    /// [`DeliveriesBuilder::leased`](crate::DeliveriesBuilder::leased).
     pub fn leased(mut self, leased: bool) -> Self {
         self.leased = leased;
         self
     }
 
-    /// How long the shards of this worker stay its own when it is not heard of any more; see [`DeliveriesBuilder::term`](crate::DeliveriesBuilder::term).
+    /// Sets how long this worker keeps its shards without a heartbeat; see
+    /// [`DeliveriesBuilder::term`](crate::DeliveriesBuilder::term).
     pub fn term(mut self, term: Duration) -> Self {
         self.term = Some(term);
         self
     }
 
-    /// Only these shards, without leases; by default all, or those that it is dealt.
+    /// Polls only these shards, without leases.
     pub fn shards(mut self, shards: Vec<u32>) -> Self {
         self.shards = Some(shards);
         self
     }
 
-    /// Runs `handler` for every record until `stop` is ready, or no shard can be polled any more. Then no more records are
-    /// claimed, those that wait are given back, and running handlers are waited for.
+    /// Runs `handler` for each record until `stop` completes or every shard has failed. The worker then releases
+    /// prefetched records and waits for running handlers.
     ///
     /// # Errors
-    /// When the stream is not known or cannot be asked for, and what ended the last shard.
+    /// Fails if the stream does not exist or is unreachable, or with the error that ended the last shard.
     pub async fn run<H, F>(
         self,
         handler: H,

@@ -92,7 +92,7 @@ fn read_refused(refused: PublishRefused<'_>, shard: u32) -> Result<Answered, Err
             Ok(Answered { leader, ..Answered::new(refused.request_id, Answer::Refused(refusal)) })
         }
         RefusalReason::OffsetMismatch { .. } => {
-            Err(Error::protocol("an offset mismatch in answer to an unconditional publish"))
+            Err(Error::protocol("an offset mismatch in response to an unconditional publish"))
         }
     }
 }

@@ -106,7 +106,7 @@ impl Encoder {
         count: usize,
         run_len: usize,
     ) -> Result<(), Error> {
-        let too_large = || Error::protocol("a publish frame over its limits");
+        let too_large = || Error::protocol("the publish frame exceeds its limits");
         let head = PublishHead {
             tenant: &self.tenant,
             namespace: self.name.namespace(),

@@ -67,9 +67,9 @@ pub(crate) enum Answer {
 /// The broker broke the rules of client-protocol 10.4 or 10.8.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UnexpectedAnswer {
-    #[error("an answer to request {0} is not owed")]
+    #[error("unexpected ack for request {0}")]
     NotOwed(RequestId),
-    #[error("the answer to request {0} contradicts an earlier one, or itself")]
+    #[error("inconsistent ack for request {0}")]
     Contradiction(RequestId),
 }
 
@@ -176,7 +176,7 @@ impl Lane {
             (Numbers::Plain, true) => self.numbers = Numbers::Wanted,
             (Numbers::Plain, false) | (Numbers::Wanted | Numbers::Of(_), true) => {}
             (Numbers::Wanted | Numbers::Of(_), false) => {
-                self.forsake(Numbers::Plain, "the broker does not serve producers any more");
+                self.forsake(Numbers::Plain, "the broker no longer supports idempotent publishing");
             }
         }
     }
@@ -423,7 +423,7 @@ impl Lane {
     /// Everything that waits, in order; for a lane that ends because the stream has other shards now.
     pub(crate) fn take_waiting(&mut self) -> VecDeque<Item> {
         assert!(self.flights.is_empty(), "a lane ends after its flights");
-        self.forsake(Numbers::Plain, "the stream has other shards now, so it cannot be sent again");
+        self.forsake(Numbers::Plain, "the stream's shard count changed, so the publish cannot be retried");
         self.waiting_bytes = 0;
         self.waiting_records = 0;
         std::mem::take(&mut self.waiting)

@@ -5,11 +5,11 @@ use felix_wire::id::Offset;
 
 use crate::error::{CursorReason, Error, Refusal};
 
-/// One request.
+/// An error from a cache, counter, group or log request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// Nothing was sent: an argument cannot be.
+    /// Nothing was sent: an argument is invalid.
     #[error("{message}")]
     Invalid {
         /// What is wrong with it.
@@ -23,18 +23,18 @@ pub enum RequestError {
         /// The largest frame.
         limit: usize,
     },
-    /// Nothing was applied: the broker refused, and asking again did not help within the retry time.
+    /// Nothing was applied: the broker refused the request, including any retries.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// Nothing was applied: no broker could be asked, or, for a request that only reads, none answered.
+    /// Nothing was applied: no broker was reachable, or a read got no response.
     #[error("{0}")]
     Unavailable(Error),
-    /// It may have been applied: the answer is missing or says so.
+    /// The request may have been applied: the response was lost, or the broker reported an unknown outcome.
     #[error("outcome unknown: {cause}")]
     OutcomeUnknown {
-        /// Why nobody knows.
+        /// Why the outcome is unknown.
         cause: String,
-        /// The broker's answer, when it was one.
+        /// The broker's error response, if there was one.
         refusal: Option<Refusal>,
     },
 }
@@ -44,7 +44,7 @@ impl RequestError {
         Self::Invalid { message: message.into() }
     }
 
-    /// The broker's answer, when there was one.
+    /// The broker's error response, if there was one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) | Self::OutcomeUnknown { refusal: Some(refusal), .. } => Some(refusal),
@@ -53,12 +53,12 @@ impl RequestError {
         }
     }
 
-    /// The code of the broker's answer.
+    /// The broker's error code, if there was one.
     pub fn code(&self) -> Option<&ErrorCode> {
         self.refusal().and_then(|refusal| refusal.code.as_ref())
     }
 
-    /// What may be done next.
+    /// Whether and how the request may be retried.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             Self::Invalid { .. } | Self::TooLarge { .. } => RetryClass::Fatal,
@@ -69,12 +69,12 @@ impl RequestError {
         }
     }
 
-    /// It may have been applied.
+    /// Whether the request may have been applied despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::OutcomeUnknown { .. })
     }
 
-    /// The cache, stream or record that was named is not there.
+    /// Whether the cache, stream or record does not exist.
     pub fn is_not_found(&self) -> bool {
         self.code() == Some(&ErrorCode::NotFound)
     }
@@ -89,45 +89,45 @@ impl From<Error> for RequestError {
     }
 }
 
-/// A write that must land at an offset, or a commit.
+/// An error from a conditional publish or a commit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConditionError {
-    /// Nothing was written: the shard's next offset is another one.
+    /// Nothing was written: the shard's next offset is not the expected one.
     #[error("the shard's next offset is {tail}")]
     OffsetMismatch {
         /// The shard's next offset.
         tail: Offset,
     },
-    /// It failed as any request may.
+    /// The request failed for another reason.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl ConditionError {
-    /// It may have been written.
+    /// Whether the write may have been applied despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::Request(error) if error.is_outcome_unknown())
     }
 }
 
-/// Reading a page of a log.
+/// An error from reading a page of a log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The offset is not there.
+    /// The offset is out of range.
     #[error("shard {shard}: offset {requested} is {reason} {available}")]
     Cursor {
         /// The shard.
         shard: u32,
         /// Which way it is out of range.
         reason: CursorReason,
-        /// The offset asked for.
+        /// The requested offset.
         requested: u64,
-        /// The oldest offset held, or the tail.
+        /// The oldest available offset, or the tail.
         available: u64,
     },
-    /// It failed as any request may.
+    /// The request failed for another reason.
     #[error(transparent)]
     Request(#[from] RequestError),
 }

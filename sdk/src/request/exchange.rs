@@ -144,7 +144,7 @@ fn understand<T>(
         }
         Message::Unsupported(unsupported) => {
             check_id(what, unsupported.request_id, id)?;
-            let message = format!("the broker does not know {what}");
+            let message = format!("the broker does not support {what}");
             let code = Some(ErrorCode::InvalidRequest);
             Ok((Said::Refused(refusal(code, RetryClass::Fatal, &message, None)), Keep::Yes))
         }
@@ -160,7 +160,7 @@ fn understand<T>(
 fn check_id(what: &'static str, named: Option<RequestId>, id: RequestId) -> Result<(), Error> {
     match named {
         Some(named) if named != id => {
-            Err(Error::protocol(format!("an answer to {what} names request {named} instead of {id}")))
+            Err(Error::protocol(format!("a response to {what} has request id {named} instead of {id}")))
         }
         _ => Ok(()),
     }

@@ -108,7 +108,7 @@ impl Numbers {
         Err(RequestError::Refused(crate::connection::refusal(
             None,
             felix_wire::error_code::RetryClass::Fatal,
-            "the shard takes the number of no producer",
+            "the shard rejected every new producer",
             None,
         )))
     }
@@ -152,12 +152,11 @@ fn settled<T>(outcome: Outcome<T>, what: &str) -> Result<Written<T>, RequestErro
             Ok(Written::OffsetMismatch(tail))
         }
         Said::Number(reason) => Err(RequestError::OutcomeUnknown {
-            cause: format!("an earlier {what} has no answer, and a copy of it was refused: {reason:?}"),
+            cause: format!("an earlier {what} got no response, and its retry was refused: {reason:?}"),
             refusal: None,
         }),
-        Said::Elsewhere(_) | Said::Refused(_) => Err(RequestError::OutcomeUnknown {
-            cause: format!("{what} was not followed to its end"),
-            refusal: None,
-        }),
+        Said::Elsewhere(_) | Said::Refused(_) => {
+            Err(RequestError::OutcomeUnknown { cause: format!("{what} was interrupted"), refusal: None })
+        }
     }
 }

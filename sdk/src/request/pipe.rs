@@ -62,7 +62,7 @@ impl<R> Pipe<R> {
     /// When it is none, or the wrong one: nothing that comes after it can be trusted.
     pub(crate) fn answered(&mut self, frame: &Frame) -> Result<(), Error> {
         let Some(Owed { tell, room, .. }) = self.owed.pop_front() else {
-            return Err(Error::protocol("an answer to a request that was not made"));
+            return Err(Error::protocol("unsolicited response"));
         };
         // Before the caller knows, who may have the next request at hand.
         drop(room);

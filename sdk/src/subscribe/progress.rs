@@ -9,72 +9,72 @@ use felix_wire::id::Offset;
 use crate::error::{Error, SubscribeError};
 use crate::subscribe::{Event, Position};
 
-/// Everything a subscription tells.
+/// A record, notice or error from a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Item {
     /// A record.
     Event(Event),
-    /// Something that loses nothing by itself.
+    /// A status change that does not itself mean lost records.
     Notice(Notice),
     /// Missing records, or the end of a shard.
     Error(SubscribeError),
 }
 
-/// What happens to a shard and is no error.
+/// A change in the status of one shard's subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
-    /// The connection to its broker was lost, or the broker ended the reading. It is looked for.
+    /// The connection was lost or the broker ended the subscription. The client is reconnecting.
     Away {
         /// The shard.
         shard: u32,
-        /// What was seen.
+        /// The cause.
         error: Error,
     },
-    /// Reading goes on after [`Notice::Away`].
+    /// Delivery resumed after [`Notice::Away`].
     Back {
         /// The shard.
         shard: u32,
         /// The next record to be delivered, when offsets are known.
         next: Option<Offset>,
-        /// The shard's end when reading went on, when the broker told.
+        /// The shard's end when delivery resumed, if the broker reported it.
         live: Option<Offset>,
-        /// How long it was away.
+        /// How long the interruption lasted.
         away: Duration,
     },
-    /// The broker stopped because this reader was too slow. A shard on disk is read again from this offset; one in memory
-    /// may have a [`crate::Gap`] next.
+    /// The broker stopped sending because this reader was too slow. A durable shard resumes from this offset; an
+    /// in-memory shard may report a [`crate::Gap`] next.
     Lagged {
         /// The shard.
         shard: u32,
         /// The first record the broker did not send.
         from: Offset,
     },
-    /// The shard is served elsewhere now and is followed.
+    /// The shard moved, and the client is following it.
     Moved {
         /// The shard.
         shard: u32,
     },
 }
 
-/// How far one shard has come.
+/// A subscription's progress on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardProgress {
     /// The shard.
     pub shard: u32,
-    /// Nothing below it was going to be delivered, as the broker said first; `None` without offsets.
+    /// The offset where the subscription started; `None` without offsets.
     pub start_offset: Option<Offset>,
-    /// The shard's end when it was subscribed to: what is below was there before. `None` without offsets.
+    /// The shard's end when the subscription started; `None` without offsets.
     pub live_offset: Option<Offset>,
-    /// Where to go on after the events handed out.
+    /// The position to resume from after the events delivered so far.
     pub next: Option<Position>,
-    /// Offsets passed over that hold no record.
+    /// Unused offsets that were skipped.
     pub skipped: u64,
-    /// Records that are known to be missing from what was handed out. Gaps of unknown size are not in it.
+    /// Records known to have been missed, excluding gaps of unknown size.
     pub missing: u64,
     /// Times the broker stopped because this reader was too slow.
     pub lagged: u64,
-    /// Times the broker was lost and found again.
+    /// The number of reconnections.
     pub resumed: u64,
 }
 
@@ -88,8 +88,8 @@ impl ShardProgress {
         Self { shard, start_offset, live_offset, next, skipped: 0, missing: 0, lagged: 0, resumed: 0 }
     }
 
-    /// Everything that was there when the shard was subscribed to has been handed out, or is known to be missing. `None`
-    /// without offsets.
+    /// Whether every record that existed at subscription time has been delivered or reported missing; `None` without
+    /// offsets.
     pub fn is_caught_up(&self) -> Option<bool> {
         let live = self.live_offset?;
         Some(self.next.is_some_and(|position| position.next >= live) || self.start_offset == Some(live))

@@ -201,7 +201,7 @@ async fn an_answer_that_does_not_come_is_given_up_in_time() {
     cache.shard_count().await.unwrap();
     trick(&broker, RequestTrick::Swallow);
     let error = cache.put("k", "v", None).await.unwrap_err();
-    assert!(error.is_outcome_unknown() && error.to_string().contains("no answer to cache_put"), "{error}");
+    assert!(error.is_outcome_unknown() && error.to_string().contains("cache_put timed out"), "{error}");
     trick(&broker, RequestTrick::Swallow);
     let error = cache.get("k").await.unwrap_err();
     let timed_out = matches!(error, RequestError::Unavailable(Error::TimedOut { what: "cache_get", .. }));

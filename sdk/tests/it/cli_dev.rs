@@ -131,9 +131,9 @@ fn a_stream_is_served_when_its_creation_returns() {
     let done = place.run(&create);
     let quick = place.run(&[&create[..], &["--no-wait"]].concat());
     cli::signal(broker, "CONT");
-    assert!(done.stderr.contains("it may not be served yet: after 5 s no broker has answered"), "{done:?}");
+    assert!(done.stderr.contains("it may not be served yet: after 5 s no broker responded"), "{done:?}");
     done.ok();
-    assert!(quick.stderr.contains("exists already") && !quick.stderr.contains("served"), "{quick:?}");
+    assert!(quick.stderr.contains("already exists") && !quick.stderr.contains("served"), "{quick:?}");
     dev.stop();
 }
 
@@ -352,7 +352,7 @@ fn nouns_and_verbs_have_the_statuses_that_scripts_expect() {
     let made = place.run(&create);
     assert!(made.stderr.contains("created"), "{made:?}");
     let again = place.run(&create);
-    assert!(again.status == 0 && again.stderr.contains("exists already"), "{again:?}");
+    assert!(again.status == 0 && again.stderr.contains("already exists"), "{again:?}");
     place.run(&["stream", "create", "parcels", "--shards", "3"]).fails(4, "different settings");
     place.run(&["stream", "create", "or ders"]).fails(4, "");
     place.run(&["stream", "info", "nothing"]).fails(5, "there is no stream `nothing`");

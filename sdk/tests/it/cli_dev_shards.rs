@@ -86,7 +86,7 @@ fn counters_count_every_add_once_also_over_a_killed_broker() {
     place.run(&["counter", "add", "visits", "other", "0"]).ok();
     let least = i64::MIN.to_string();
     place.run(&["counter", "add", "visits", "below", "-1"]).ok();
-    place.run(&["counter", "add", "visits", "below", &least]).fails(4, "does not fit");
+    place.run(&["counter", "add", "visits", "below", &least]).fails(4, "would overflow");
     kill_broker(&dev);
     let sum = |key: &str| place.run(&["counter", "get", "visits", key, "--output", "json"]).json();
     assert_eq!(sum("home"), json!({ "key": "home", "value": 42 }));

@@ -47,7 +47,7 @@ fn wait(settings: &Settings, look: impl AsyncFnOnce(&mut String) -> Outcome) {
         return;
     }
     let waited = on_runtime(async {
-        let mut last = "no broker has answered".to_owned();
+        let mut last = "no broker responded".to_owned();
         match tokio::time::timeout(SERVED_WAIT, look(&mut last)).await {
             Ok(outcome) => outcome,
             Err(_) => Err(Failure::other(format!("after {} s {last}", SERVED_WAIT.as_secs()))),
@@ -119,7 +119,7 @@ async fn missing(
 }
 
 fn unserved(owner: &ShardOwner) -> Option<String> {
-    owner.unavailable.as_ref().map(|reason| format!("nobody serves shard {} ({reason})", owner.shard))
+    owner.unavailable.as_ref().map(|reason| format!("no broker serves shard {} ({reason})", owner.shard))
 }
 
 /// `None` when the broker does not tell owners.

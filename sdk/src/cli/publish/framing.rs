@@ -13,11 +13,11 @@ const LENGTH_BYTES: usize = 4;
 /// Where a record ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
-    /// At a newline, which is not part of it; a last line may lack it
+    /// One record per line, without the newline
     Line,
-    /// With its file
+    /// One record per file
     Whole,
-    /// After as many bytes as the four before it say, most significant first
+    /// Each record follows its 4-byte big-endian length
     Length,
 }
 
