@@ -157,7 +157,7 @@ where
         Err(mpsc::RecvTimeoutError::Disconnected) => Err(match handle.join() {
             Err(error) => describe(core, error),
             Ok(Err(error)) => ExecutorError::Start { core, reason: error.to_string() },
-            Ok(Ok(_)) => ExecutorError::Start { core, reason: "it ended before it began".to_owned() },
+            Ok(Ok(_)) => ExecutorError::Start { core, reason: "the thread exited during startup".to_owned() },
         }),
     }
 }

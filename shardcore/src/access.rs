@@ -80,7 +80,7 @@ impl fmt::Display for Forbidden<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.action {
             Some(action) => write!(f, "{action} on {}", self.object),
-            None => write!(f, "any right on {}", self.object),
+            None => write!(f, "any permission on {}", self.object),
         }
     }
 }

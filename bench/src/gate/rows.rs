@@ -3,6 +3,10 @@
 //! Invariants: names are unique; a row of the table that cannot be measured is in the list with its reason; shapes of both
 //! arms of a row have the same depth and ack traffic.
 //! Not here: measuring (`run`), judging (`verdict`).
+//!
+//! Reading the rows: `two-cores` and `wrong-core` share a CPU with the load, so only their CPU time is meaningful.
+//! `readers-*-send` compare with `sink --relay`, which forwards without copying. `latency-beside` loads broker and sink
+//! at half the broker's measured rate. `idle-memory` is a fresh broker's growth over 1,000 authenticated connections.
 
 use super::arm::{Arm, Figure, Server};
 use super::verdict::{Asked, Bound};

@@ -62,12 +62,12 @@ pub struct Round {
 /// Why bytes are not a round of this use of the slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RoundFault {
-    #[error("no round begins here")]
+    #[error("no round header found")]
     NotARound,
     /// It may be one, but it goes on behind the bytes given.
     #[error("{need} bytes needed")]
     Short { need: usize },
-    #[error("checksum of the round does not fit")]
+    #[error("round checksum mismatch")]
     Checksum,
     #[error("malformed round")]
     Malformed,

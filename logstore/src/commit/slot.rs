@@ -43,11 +43,11 @@ pub struct SlotHead {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SlotFault {
     /// Never used.
-    #[error("no slot begins here")]
+    #[error("no slot header found")]
     NotASlot,
-    #[error("slot version {0} is not known")]
+    #[error("unsupported slot version {0}")]
     Version(u32),
-    #[error("both heads of the slot are damaged")]
+    #[error("both slot headers are damaged")]
     Damaged,
 }
 

@@ -96,21 +96,21 @@ impl EngineConfig {
     /// Says which does not.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.slots < SLOTS_MIN || self.slot_bytes < SLOT_BYTES_MIN {
-            return Err("an engine needs 4 slots of 1 MiB");
+            return Err("an engine needs at least 4 slots of 1 MiB");
         }
         if self.slot_bytes > u64::from(u32::MAX) || !self.slot_bytes.is_multiple_of(crate::limits::BLOCK) {
-            return Err("a slot is whole blocks and below 4 GiB");
+            return Err("the slot size must be a whole number of blocks below 4 GiB");
         }
         if self.memory_bytes_max < 2 * BATCH_BYTES_MAX as usize {
-            return Err("memory for two of the largest batches is needed");
+            return Err("log memory must hold two of the largest batches");
         }
         if self.pool_fill_bytes < SEGMENT_BYTES_MIN
             || !self.pool_fill_bytes.is_multiple_of(crate::limits::BLOCK)
         {
-            return Err("a file that is filled ahead is whole blocks and at least 64 KiB");
+            return Err("a prefilled file must be a whole number of blocks and at least 64 KiB");
         }
         if self.space_high_bytes < self.space_low_bytes || self.direct_depth == 0 || self.reads_max == 0 {
-            return Err("a bound is upside down or nothing");
+            return Err("a limit is zero, or a minimum exceeds its maximum");
         }
         Ok(())
     }

@@ -2,6 +2,10 @@
 //! Invariants: a write that the disk does not answer for long counts no more when it is asked whether there are enough, so
 //! one slow file holds nobody else up.
 //! Not here: writing (`commit`).
+//!
+//! With `on_commit` each write syncs itself, so kernel workers pay for the sync; plain writes with one shared `fdatasync`
+//! measured slower and cost more CPU. Fewer large writes in flight did not help either. Small writes are not split to
+//! overlap, because device flushes wait for each other: halving them lost about a tenth of the throughput.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -385,7 +385,7 @@ impl Engine {
         fill.busy = false;
         self.ask_again();
         if let Err(error) = result {
-            self.trouble("filling a file ahead", error);
+            self.trouble("prefilling a spare segment", error);
             self.pool.not_before = Some(now + FILL_AGAIN);
             self.drop_fill();
         }

@@ -245,7 +245,7 @@ impl Engine {
                 slot.state = SlotState::Aside;
                 slot.unmade = true;
                 self.slots.missing.push(index);
-                self.trouble("making a commit slot", error);
+                self.trouble("creating a commit slot", error);
             }
         }
         self.stand_slot();
@@ -307,7 +307,7 @@ impl Engine {
                 }
             }
             Err(error) => {
-                self.trouble("a slot's head", error);
+                self.trouble("a write of a slot header", error);
                 self.set_aside(index);
             }
         }

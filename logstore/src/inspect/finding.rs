@@ -75,37 +75,37 @@ impl Finding {
 /// What it is. Ends of offsets and rounds are exclusive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum What {
-    #[error("both copies of the slot's head are damaged")]
+    #[error("both copies of the slot header are damaged")]
     SlotHeadDamaged,
-    #[error("copy {copy} of the slot's head is damaged; the other one is used")]
+    #[error("copy {copy} of the slot header is damaged; using the other copy")]
     SlotHeadCopyDamaged { copy: u8 },
-    #[error("the file has {len} bytes, its head says {due}")]
+    #[error("the file has {len} bytes, but its header says {due}")]
     Cut { len: u64, due: u64 },
-    #[error("{fault}: rounds {from} to {last} are lost, though later ones are there", last = .to - 1)]
+    #[error("{fault}: rounds {from} to {last} are lost, although later rounds exist", last = .to - 1)]
     RoundDamaged { from: u64, to: u64, fault: RoundFault },
-    #[error("rounds {from} to {last} are lost, though later ones are there", last = .to - 1)]
+    #[error("rounds {from} to {last} are lost, although later rounds exist", last = .to - 1)]
     RoundsMissing { from: u64, to: u64 },
-    #[error("a piece of shard {key} in round {round} is not whole, though later rounds are there")]
+    #[error("a piece of shard {key} in round {round} is incomplete, although later rounds exist")]
     PieceDamaged { round: u64, key: ShardKey },
-    #[error("the last round is not whole ({fault}): a start leaves it out")]
+    #[error("the last round is incomplete ({fault}); recovery will skip it")]
     TornRound { fault: RoundFault },
     #[error(
-        "a piece of shard {key} in round {round} is not whole and was never synced: a start leaves it out"
+        "a piece of shard {key} in round {round} is incomplete and was never synced; recovery will skip it"
     )]
     TornPiece { round: u64, key: ShardKey },
-    #[error("rounds {from} to {last} are not there; as far as is known they were never synced", last = .to - 1)]
+    #[error("rounds {from} to {last} are missing, but were apparently never synced", last = .to - 1)]
     RoundsUnsynced { from: u64, to: u64 },
-    #[error("the slot was being made and was never used")]
+    #[error("the slot was being created and was never used")]
     SlotUnfinished,
     #[error("the directory of the shard is missing")]
     DirectoryMissing,
     #[error("the segment is missing")]
     SegmentMissing,
-    #[error("the head of the segment is damaged")]
+    #[error("the segment header is damaged")]
     HeadDamaged,
-    #[error("the head is of shard {key} segment {:016x}", seq.0)]
+    #[error("the header belongs to shard {key} segment {:016x}", seq.0)]
     HeadForeign { key: ShardKey, seq: SegmentSeq },
-    #[error("version {0} is not known")]
+    #[error("unsupported version {0}")]
     Version(u32),
     #[error("{fault}: offsets {from} to {last} cannot be read", from = from.0, last = to.0.saturating_sub(1))]
     Unreadable { fault: BatchFault, from: Offset, to: Offset },
@@ -113,27 +113,28 @@ pub enum What {
     DurableLost { fault: BatchFault, found: Offset, durable: Offset },
     #[error("offsets {from} to {last} are in no segment", from = from.0, last = to.0.saturating_sub(1))]
     OffsetsMissing { from: Offset, to: Offset },
-    #[error("ends with offset {found} at byte {found_byte}, but what follows says {due} at byte {due_byte}", found = found.0, due = due.0)]
+    #[error("ends with offset {found} at byte {found_byte}, but should end with {due} at byte {due_byte}", found = found.0, due = due.0)]
     EndMismatch { found: Offset, found_byte: u64, due: Offset, due_byte: u64 },
-    #[error("the last batch is not the one that what follows names")]
+    #[error("the last batch does not match the checksum recorded for it")]
     EndChecksum,
     #[error("cannot be read: {0}")]
     Io(String),
     #[error("{fault}: offsets {from} to {last} cannot be read, all below the start offset", from = from.0, last = to.0.saturating_sub(1))]
     BelowStart { fault: BatchFault, from: Offset, to: Offset },
-    #[error("torn tail from offset {from} on ({fault}; {whole_behind} whole batches behind it): never durable, a start cuts it off", from = from.0)]
+    #[error("torn tail from offset {from} on ({fault}; {whole_behind} intact batches follow): never durable, so \
+     recovery will truncate it", from = from.0)]
     TornTail { fault: BatchFault, from: Offset, whole_behind: u64 },
-    #[error("retired: below the start offset, a start removes it")]
+    #[error("retired: below the start offset, so recovery will remove it")]
     Retired,
-    #[error("left over: cut off the log, a start removes it")]
+    #[error("left over from a truncation; recovery will remove it")]
     LeftOver,
-    #[error("made ready for use and never used, a start removes it")]
+    #[error("prepared but never used; recovery will remove it")]
     NeverUsed,
-    #[error("foreign: no file of a log")]
+    #[error("foreign: not a log file")]
     ForeignFile,
-    #[error("the shard is deleted, a start removes its files")]
+    #[error("the shard is deleted; recovery will remove its files")]
     Deleted,
-    #[error("missing: a start of a broker meanwhile could not be kept away")]
+    #[error("missing: the volume could not be locked during this inspection")]
     NoLock,
 }
 

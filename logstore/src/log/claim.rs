@@ -47,13 +47,13 @@ pub enum ClaimError {
     /// No such log on this engine.
     #[error("no such log here")]
     Unknown,
-    #[error("the log takes no writes: {0}")]
+    #[error("the log is read-only: {0}")]
     Stopped(StopReason),
     /// More records or bytes than a batch may have.
-    #[error("a batch has at most {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes")]
+    #[error("a batch can have at most {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes")]
     TooLarge,
     /// A segment is being made ready, or memory is full of bytes on their way to the disk. `Event::Room` follows.
-    #[error("no room for the moment")]
+    #[error("the write buffer is full")]
     NoRoom,
     /// The volume is nearly full. Writes go on by themselves when there is space again.
     #[error("the volume is nearly full")]

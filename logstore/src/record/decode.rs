@@ -18,20 +18,20 @@ use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BatchFault {
     /// Nothing of ours begins here, or something of an earlier use.
-    #[error("no batch begins here")]
+    #[error("no batch header found")]
     NotABatch,
     /// It may be one, but it goes on behind the bytes given.
     #[error("{need} bytes needed")]
     Short { need: usize },
     /// Written by a later version of this program.
-    #[error("batch version {0} is not known")]
+    #[error("unsupported batch version {0}")]
     Version(u8),
     /// A kind, flag or codec of a later version.
-    #[error("the batch uses {0} that is not known")]
+    #[error("the batch uses {0} that this build does not support")]
     Unsupported(&'static str),
-    #[error("checksum of the head does not fit")]
+    #[error("header checksum mismatch")]
     Checksum,
-    #[error("checksum of record {record} does not fit")]
+    #[error("checksum mismatch in record {record}")]
     RecordChecksum { record: u32 },
     #[error("malformed: {0}")]
     Malformed(&'static str),
@@ -147,7 +147,7 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
         used += RECORD_HEAD_BYTES + payload.len();
     }
     if used != raw.stored || !body.get(used..).unwrap_or_default().iter().all(|byte| *byte == 0) {
-        return Err(BatchFault::Malformed("bytes behind the last record"));
+        return Err(BatchFault::Malformed("trailing bytes after the last record"));
     }
     if crc != raw.checksum {
         return Err(BatchFault::Checksum);

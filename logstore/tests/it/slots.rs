@@ -174,7 +174,7 @@ fn without_a_slot_and_without_room_for_one_claims_are_refused_until_one_can_be_m
         let refused = world.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
         assert_eq!(refused.err(), Some(ClaimError::NoSpace));
     }
-    assert!(troubles(&world, "making a commit slot") > 6, "it is tried again and again");
+    assert!(troubles(&world, "creating a commit slot") > 6, "it is tried again and again");
 
     switches.full.set(false);
     world.run_until(|world| world.engine.has_space());

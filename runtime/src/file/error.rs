@@ -11,12 +11,12 @@ pub enum DiskError {
     NoSpace,
     #[error("no such file or directory")]
     Missing,
-    #[error("the name is taken")]
+    #[error("the file already exists")]
     Exists,
     #[error("the directory is not empty")]
     NotEmpty,
     /// Somebody else still held a lock on it when the wait was over.
-    #[error("locked by somebody else")]
+    #[error("locked by another process")]
     Locked,
     /// The process or the machine has no descriptor left.
     #[error("no file descriptor left")]
@@ -24,13 +24,13 @@ pub enum DiskError {
     #[error("not permitted, or the volume is read-only")]
     Denied,
     /// The file system does not do direct I/O.
-    #[error("the file system refuses direct I/O")]
+    #[error("the file system does not support direct I/O")]
     DirectRefused,
     /// Place or length is not a whole number of blocks, or the length is nothing.
-    #[error("not whole blocks")]
+    #[error("the I/O is not aligned to blocks")]
     Misaligned,
     /// The file was opened for something else.
-    #[error("the file is not open for that")]
+    #[error("the file is not open for this operation")]
     WrongMode,
     /// The file is closed, closing, or was never opened.
     #[error("no such open file")]

@@ -112,7 +112,7 @@ impl<T> Ring<T> {
         match ring.submit_and_wait(0) {
             Ok(taken) => self.unseen.set(self.unseen.get().saturating_sub(taken)),
             // Interrupted, or short of memory: the entries stay in line.
-            Err(error) => tracing::debug!(%error, "the ring took nothing"),
+            Err(error) => tracing::debug!(%error, "io_uring submission failed"),
         }
     }
 
@@ -121,7 +121,7 @@ impl<T> Ring<T> {
         let ring = self.ring.borrow();
         match ring.submit_and_wait(1) {
             Ok(taken) => self.unseen.set(self.unseen.get().saturating_sub(taken)),
-            Err(error) => tracing::debug!(%error, "the ring was not waited for"),
+            Err(error) => tracing::debug!(%error, "waiting for io_uring failed"),
         }
     }
 

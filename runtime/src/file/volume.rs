@@ -23,7 +23,7 @@ pub enum VolumeError {
     /// See [`DiskError::DirectRefused`] and the others.
     #[error("{path}: {source}")]
     Unusable { path: PathBuf, source: DiskError },
-    #[error("more volumes than there are numbers")]
+    #[error("too many volumes")]
     TooMany,
 }
 

@@ -44,7 +44,7 @@ pub enum BindError {
     #[error("a group needs at least one core")]
     NoCores,
     /// `{cores}` consecutive ports were needed and the last one would be above 65535.
-    #[error("no room for {cores} ports from {port} on")]
+    #[error("{cores} consecutive ports from {port} would exceed 65535")]
     NoPorts { port: u16, cores: u16 },
     #[error("{what} on {address}: {source}")]
     Io { what: &'static str, address: SocketAddr, source: io::Error },
@@ -120,7 +120,7 @@ impl ReusePortGroup {
         match attach_steering(&sockets[0].socket, cores) {
             Ok(()) => ReusePortGroup::of(sockets, Steering::Bpf),
             Err(error) => {
-                tracing::warn!(%error, "the kernel refused the steering program: one port per core");
+                tracing::warn!(%error, "the kernel rejected the BPF steering program; using one port per core");
                 drop(sockets);
                 ReusePortGroup::bind_per_core(address, cores, buffers)
             }

@@ -115,7 +115,7 @@ impl Trains {
     fn strike(&mut self, errno: i32) {
         self.strikes += 1;
         if errno == libc::EIO || self.strikes >= STRIKES_MAX {
-            tracing::warn!(errno, "segmented sends are refused: datagrams go out one by one");
+            tracing::warn!(errno, "UDP segmentation offload is unavailable; sending datagrams one at a time");
             self.segmented = false;
         }
     }

@@ -194,7 +194,7 @@ fn a_missing_right_is_named_as_a_permission_spells_it() {
         "cache.read on cache:t/n/s/k*",
         "group.consume on group:t/n/s/g",
         "group.manage on stream:t/n/s",
-        "any right on stream:t/n/s",
+        "any permission on stream:t/n/s",
     ];
     assert_eq!(told.map(|missing| missing.to_string()), expected);
 }

@@ -127,23 +127,23 @@ pub struct MemberView {
 /// Why a request is refused. Nothing of it happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseRefused {
-    #[error("a member has a name of 1 to {CONSUMER_LEN_MAX} bytes without control characters")]
+    #[error("a member name must be 1 to {CONSUMER_LEN_MAX} bytes without control characters")]
     MemberName,
-    #[error("a term has {GROUP_TERM_MS_MIN} to {GROUP_TERM_MS_MAX} milliseconds")]
+    #[error("a term must be {GROUP_TERM_MS_MIN} to {GROUP_TERM_MS_MAX} milliseconds")]
     Term,
     #[error("the stream has no such shard")]
     NoSuchShard,
-    #[error("the lease was never given out")]
+    #[error("the lease was never issued")]
     NeverHeld,
-    #[error("the member is not known: it has to join")]
+    #[error("unknown member; join the group again")]
     UnknownMember,
-    #[error("another instance of the member has taken its place")]
+    #[error("another instance has replaced this member")]
     MemberReplaced,
-    #[error("the group has {MEMBERS_MAX} members")]
+    #[error("the group has reached its limit of {MEMBERS_MAX} members")]
     TooManyMembers,
-    #[error("the broker's core has {ROSTERS_MAX} groups with members")]
+    #[error("the core has reached its limit of {ROSTERS_MAX} groups with members")]
     TooManyGroups,
-    #[error("the members of groups take all of the memory that they may")]
+    #[error("group membership has reached its memory limit")]
     TooMuchMemory,
 }
 

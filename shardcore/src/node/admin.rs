@@ -176,7 +176,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         match event {
             Event::Call(done) => self.agent.take(done)?,
             Event::Core(FromCore::Ready { core, addr }) => {
-                tracing::debug!(%core, %addr, "core serves");
+                tracing::debug!(%core, %addr, "core is serving");
                 self.status.core_ready();
             }
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),

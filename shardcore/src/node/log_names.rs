@@ -102,7 +102,7 @@ impl LogNames {
         self.writing = Some(tokio::task::spawn_blocking(move || {
             for root in roots {
                 if let Err(error) = ready_file::write_private(&root.join(FILE), text.as_bytes()) {
-                    tracing::debug!(%error, folder = %root.display(), "the names of streams were not written");
+                    tracing::debug!(%error, folder = %root.display(), "cannot write .stream-names");
                 }
             }
         }));

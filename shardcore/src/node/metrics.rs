@@ -88,21 +88,17 @@ impl Collector for StatusCollector {
         }
         if let ends_at @ 1.. = load(&status.credential_ends_at) {
             let left = signed(ends_at) - signed(load(&status.unix_s));
-            let help = "Time until the node's credential ends; negative once it has.";
+            let help = "Time until the node token expires; negative once it has expired.";
             single(&mut encoder, "broker_credential_expires_in_seconds", help, &ConstGauge::new(left))?;
         }
         let counters = [
-            ("broker_heartbeats", "Heartbeats answered.", load(&status.heartbeats)),
+            ("broker_heartbeats", "Heartbeats acknowledged by the control plane.", load(&status.heartbeats)),
             (
                 "broker_certificate_reloads",
                 "Times the certificate was replaced.",
                 load(&status.certificate_reloads),
             ),
-            (
-                "drain_forced",
-                "Cores that did not settle within the drain budget.",
-                load(&status.drain_forced),
-            ),
+            ("drain_forced", "Cores still busy at the drain deadline.", load(&status.drain_forced)),
         ];
         for (name, help, value) in counters {
             single(&mut encoder, name, help, &ConstCounter::new(value))?;
@@ -113,7 +109,7 @@ impl Collector for StatusCollector {
                 "Heartbeats and registrations that failed.",
                 &status.heartbeat_failures,
             ),
-            ("broker_sync_failures", "Readings of the control plane that failed.", &status.fetch_failures),
+            ("broker_sync_failures", "Failed reads from the control plane.", &status.fetch_failures),
         ] {
             let series =
                 FAILURE_KINDS.iter().zip(cells).map(|(kind, cell)| (*kind, ConstCounter::new(load(cell))));
@@ -128,7 +124,11 @@ fn gauges(status: &NodeStatus) -> [(&'static str, &'static str, i64); 8] {
     let load = |cell: &AtomicU64| cell.load(Relaxed);
     let age_ms = load(&status.now_ms).saturating_sub(load(&status.heartbeat_sent_ms));
     [
-        ("ready_state", "1 while the node takes traffic.", i64::from(status.readiness() == Readiness::Ready)),
+        (
+            "ready_state",
+            "1 while the node is ready for traffic.",
+            i64::from(status.readiness() == Readiness::Ready),
+        ),
         (
             "broker_membership_live",
             "1 while the control plane counts this node as serving.",
@@ -136,17 +136,21 @@ fn gauges(status: &NodeStatus) -> [(&'static str, &'static str, i64); 8] {
         ),
         (
             "broker_heartbeat_age_seconds",
-            "Time since the last answered heartbeat was sent.",
+            "Time since the last acknowledged heartbeat was sent.",
             signed(age_ms / 1_000),
         ),
         ("broker_node_catalog_nodes", "Nodes with a client address.", signed(load(&status.nodes))),
         ("broker_routes_version", "Version of the newest routes.", signed(load(&status.routes_version))),
         (
             "log_refused",
-            "Logs that were refused when the broker started; as of then. Their shards are not served before it is started again.",
+            "Logs refused at startup. Their shards are not served until they are repaired and the broker restarts.",
             signed(load(&status.logs_refused)),
         ),
-        ("log_unclaimed", "Logs that no stream of the catalog names.", signed(load(&status.logs_unclaimed))),
+        (
+            "log_unclaimed",
+            "Logs that the catalog does not list; see felix cluster orphans.",
+            signed(load(&status.logs_unclaimed)),
+        ),
         (
             "drain_duration_ms",
             "How long the drain took, once it ended.",
@@ -164,8 +168,8 @@ struct TenantCollector {
 const TENANT_FAMILIES: [(&str, &str, TenantCount); 5] = [
     ("tenant_published_messages", "Records appended.", TenantCount::PublishedRecords),
     ("tenant_published_bytes", "Payload bytes of the records appended.", TenantCount::PublishedBytes),
-    ("tenant_delivered_messages", "Records written to event streams.", TenantCount::DeliveredRecords),
-    ("tenant_delivered_bytes", "Payload bytes of those records.", TenantCount::DeliveredBytes),
+    ("tenant_delivered_messages", "Records delivered to subscribers.", TenantCount::DeliveredRecords),
+    ("tenant_delivered_bytes", "Payload bytes delivered to subscribers.", TenantCount::DeliveredBytes),
     ("tenant_publish_refused", "Publishes refused with nothing written.", TenantCount::Refused),
 ];
 
@@ -179,7 +183,7 @@ impl Collector for TenantCollector {
             let series = totals.iter().map(|t| (&t.tenant, ConstCounter::new(t.counts[count as usize])));
             family(&mut encoder, name, help, "tenant", series)?;
         }
-        let help = "Publishes of a full shard dropped at once (with shed on) or given up after their wait.";
+        let help = "Publishes to a full shard that were shed or timed out.";
         let zero = ConstCounter::new(0u64);
         let kind = zero.metric_type();
         let mut full = encoder.encode_descriptor("tenant_publish_queue_full", help, None, kind)?;
@@ -190,7 +194,7 @@ impl Collector for TenantCollector {
                 value.encode(full.encode_family(&labels)?)?;
             }
         }
-        let help = "Times a tenant was counted under `_overflow` for want of a label.";
+        let help = "Times a tenant was counted under `_overflow`; raise tenant_metrics_max if this grows.";
         single(&mut encoder, "tenant_metrics_overflow", help, &ConstCounter::new(overflowed))
     }
 }

@@ -309,7 +309,7 @@ fn understood(
             let number = match (producer_id, sequence) {
                 (Some(producer), Some(sequence)) => Some((producer, sequence)),
                 (None, None) => None,
-                _ => return Err(Refusal::invalid("a number is a producer and a sequence")),
+                _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
             };
             let answering = Answering::Sum { request_id: named()?, reads_reused: reads.reused };
             (Ask::CounterAdd { key, delta, number }, answering)

@@ -94,7 +94,7 @@ impl Session {
         }
         if !matches!(flags, Flags::JSON | Flags::BINARY_MESSAGE) {
             self.violation(cx);
-            return self.refuse_frame(id, &Refusal::invalid("a frame that only a broker sends"), cx);
+            return self.refuse_frame(id, &Refusal::invalid("clients cannot send this frame type"), cx);
         }
         match Message::decode_frame(&frame) {
             Ok(message) => self.request(id, identity, message, cx),
@@ -135,7 +135,7 @@ fn refusal_of(error: DecodeError) -> Refusal {
         DecodeError::InvalidMagic => Refusal::invalid("not a frame"),
         DecodeError::UnsupportedVersion(_) => Refusal::invalid("unsupported frame version"),
         DecodeError::UnknownFlags(_) => Refusal::invalid("unknown frame flags"),
-        DecodeError::Incomplete => Refusal::invalid("the frame ends too early"),
+        DecodeError::Incomplete => Refusal::invalid("the frame is truncated"),
         DecodeError::Malformed(what) => Refusal::invalid(what),
     }
 }

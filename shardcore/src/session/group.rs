@@ -153,7 +153,7 @@ fn understood(
         Message::GroupDeadLetter(GroupOffset { count: Some(_), .. })
         | Message::GroupDiscard(GroupOffset { count: Some(_), .. })
         | Message::GroupRedrive(GroupOffset { count: Some(_), .. }) => {
-            return Err(Refusal::invalid("only an ack is of more than one record"));
+            return Err(Refusal::invalid("only group_ack accepts a count"));
         }
         Message::GroupAck(m) => GroupWhat::Ack { offset: m.offset, count: m.count.unwrap_or(1) },
         Message::GroupNack(m) => {

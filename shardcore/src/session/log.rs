@@ -125,7 +125,7 @@ fn hand_on(
     let granted = principal.stream(right, name, ()).map_err(Refusal::forbidden)?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
     if !route.is_durable() {
-        return Err(Refusal::invalid("that needs a durable stream"));
+        return Err(Refusal::invalid("this request needs a durable stream"));
     }
     // A declared width counts for every publish that is routed by its key (client-protocol 10.6).
     let declared = stream.declared.as_ref().filter(|d| *d.namespace == *name.1 && *d.stream == *name.2);
@@ -180,13 +180,13 @@ fn commit(m: &Commit<'_>) -> Result<StreamAsk, Refusal> {
     let number = match (m.producer_id, m.sequence) {
         (Some(producer), Some(sequence)) => Some((producer, sequence)),
         (None, None) => None,
-        _ => return Err(Refusal::invalid("a number is a producer and a sequence")),
+        _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
     };
     let changes = m.changes.iter().map(change).collect();
     let record = CommitRecord { event: &m.event, changes }.encode(COMMIT_BYTES_MAX);
     let record = record.map_err(|why| match why {
         CommitRefused::KeyTooLong => Refusal::key_too_long(),
-        CommitRefused::TooLarge { .. } => Refusal::limit("a commit has at most 11 MiB"),
+        CommitRefused::TooLarge { .. } => Refusal::limit("a commit must be at most 11 MiB"),
     })?;
     Ok(StreamAsk::Commit { record, expected: m.expected_offset, number })
 }
@@ -200,7 +200,7 @@ fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
 
 fn publish_if(m: &PublishIf<'_>) -> Result<StreamAsk, Refusal> {
     if m.payloads.is_empty() {
-        return Err(Refusal::invalid("an empty batch"));
+        return Err(Refusal::invalid("the batch is empty"));
     }
     if m.payloads.count() > BATCH_RECORDS_MAX {
         return Err(Refusal::limit("too many records in a batch"));
@@ -249,7 +249,12 @@ pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMu
         }
         (Answered::Commit | Answered::Publish, Reply::OffsetMismatch { tail }) => {
             let reason = RefusalReason::OffsetMismatch { tail: *tail };
-            write_refused(request_id, reason, "the next offset of the shard is another one", out);
+            write_refused(
+                request_id,
+                reason,
+                "the shard's next offset does not match the expected offset",
+                out,
+            );
             return true;
         }
         (Answered::State, Reply::State { value, version, as_of }) => Message::StateValue(StateValue {

@@ -72,7 +72,7 @@ impl Session {
         let wants = matches!(ack, Some(AckRequest::PerMessage | AckRequest::PerBatch));
         if let Some(stream) = self.streams.get_mut(&id) {
             if wants && request_id.is_none() {
-                return write_error(stream, &Refusal::invalid("an acked publish without request_id"));
+                return write_error(stream, &Refusal::invalid("an acked publish needs a request_id"));
             }
             stream.publishes = true;
         }
@@ -168,7 +168,7 @@ impl Session {
             return Err(Refusal::unauthenticated());
         };
         if incoming.records.is_empty() {
-            return Err(Refusal::invalid("an empty batch"));
+            return Err(Refusal::invalid("the batch is empty"));
         }
         if incoming.records.count() > BATCH_RECORDS_MAX {
             return Err(Refusal::limit("too many records in a batch"));

@@ -114,7 +114,7 @@ impl Session {
             Message::ShardOwners(m) => shard_owners(stream, &principal, &m, cx),
             Message::Subscribe(m) => subscribe(stream, (&principal, identity), &m, cx),
             Message::CacheWatch(m) => watch_request(stream, (&principal, identity), &m, cx),
-            Message::Auth(_) => write_error(stream, &Refusal::invalid("the stream is authenticated already")),
+            Message::Auth(_) => write_error(stream, &Refusal::invalid("the stream is already authenticated")),
             Message::Unknown(unknown) => unsupported(stream, &unknown.type_name, None, unknown.request_id),
             Message::Extension(m) if status_request(stream, &principal, &m, cx) => {}
             Message::Extension(m) => unsupported(stream, "extension", Some(&m.name), m.request_id),

@@ -83,7 +83,7 @@ fn understood(m: &CacheWatch<'_>) -> Result<(Interest, WatchFrom), Refusal> {
         (Some(key), None) => Interest::Key(key.as_bytes().into()),
         (None, Some(prefix)) => Interest::Prefix(prefix.as_bytes().into()),
         (Some(_), Some(_)) | (None, None) => {
-            return Err(Refusal::invalid("a watch is of a key or of a prefix"));
+            return Err(Refusal::invalid("a watch needs either a key or a prefix"));
         }
     };
     if interest.bytes().len() > KEY_BYTES_MAX {
@@ -115,7 +115,7 @@ fn placed<'r>(
         (Interest::Key(key), _) => Placing::Key { key: Some(key), declared: None },
         (Interest::Prefix(_), Some(shard)) => Placing::Shard(shard),
         (Interest::Prefix(_), None) if route.shards() > 1 => {
-            let refusal = Refusal::invalid("the keys of a prefix are on all shards: a watch has to name one");
+            let refusal = Refusal::invalid("a prefix watch must name a shard");
             return Err(Misplaced::Refused(refusal));
         }
         (Interest::Prefix(_), None) => Placing::Shard(ShardIndex(0)),

@@ -402,7 +402,7 @@ impl CacheShard {
                 return Ok(());
             }
             Err(AddRefused::Overflow { after, .. }) => {
-                let why = "the sum does not fit 64 bits; nothing was added".into();
+                let why = "the sum would overflow 64 bits; nothing was added".into();
                 let reply = Reply::Refused(AskRefused::Invalid(why));
                 self.owe(LogRole::Counters, after, asker, reply, cx);
                 return Ok(());
@@ -478,7 +478,7 @@ impl CacheShard {
         let value = match self.cache.read_back(key, at, &record.payload) {
             Ok(value) => value,
             Err(error) => {
-                tracing::error!(%error, "a value of a cache cannot be read back");
+                tracing::error!(%error, "cannot read a cache value from the log");
                 return self.answer(asker, Reply::Refused(AskRefused::Unreadable), cx);
             }
         };

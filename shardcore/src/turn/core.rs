@@ -299,7 +299,7 @@ impl Core {
             ToCore::Volumes(_) => {}
             ToCore::Tls(tls) => {
                 if let Err(error) = self.quic.set_server_tls(&tls) {
-                    tracing::error!(%error, "the new certificate cannot be used; the old one stays");
+                    tracing::error!(%error, "cannot use the new certificate; keeping the old one");
                 }
             }
             ToCore::Drain if self.drain == Drain::No => {

@@ -176,7 +176,7 @@ impl ControlPlane {
     pub async fn jwks(&self, tenant: &str) -> Result<Jwks, ApiError> {
         let mut url = reqwest::Url::parse(&self.base).map_err(|e| ApiError::Setup(e.to_string()))?;
         url.path_segments_mut()
-            .map_err(|()| ApiError::Setup("the control plane's address has no path".to_owned()))?
+            .map_err(|()| ApiError::Setup("controlplane_url is not a valid base URL".to_owned()))?
             .pop_if_empty()
             .extend(["v1", "tenants", tenant, ".well-known", "jwks.json"]);
         let answer = self.http.get(url).timeout(CALL).send().await;

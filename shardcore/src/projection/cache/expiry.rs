@@ -11,10 +11,10 @@ pub struct Expiry(u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TtlError {
     /// It would end before it began.
-    #[error("a time to live of {ttl_ms} ms is negative")]
+    #[error("a TTL of {ttl_ms} ms is negative")]
     Negative { ttl_ms: i64 },
     /// Now and the life together do not fit 64 bits of milliseconds.
-    #[error("a time to live of {ttl_ms} ms ends later than can be told")]
+    #[error("a TTL of {ttl_ms} ms is too long")]
     TooLong { ttl_ms: u64 },
 }
 

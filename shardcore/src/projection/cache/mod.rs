@@ -193,13 +193,13 @@ pub enum Delete {
 /// Why a write is not taken, whatever the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRefused {
-    #[error("a key has at most {KEY_BYTES_MAX} bytes")]
+    #[error("a key must be at most {KEY_BYTES_MAX} bytes")]
     KeyTooLong,
-    #[error("a value has at most {bytes_max} bytes here")]
+    #[error("a value in this cache must be at most {bytes_max} bytes")]
     ValueTooLarge { bytes_max: usize },
-    #[error("the shard has as many keys as it can have")]
+    #[error("the shard has reached its key limit")]
     TooManyKeys,
-    #[error("keys take all the memory that the broker has for them; those that are there can be written")]
+    #[error("no memory for new keys; delete keys or raise key_memory_percent")]
     NoRoomForKeys,
 }
 

@@ -52,10 +52,10 @@ pub enum WatchFrom {
 pub enum WatchRefused {
     #[error("the shard ends at {tail}")]
     InFuture { tail: Offset },
-    #[error("the shard has {WATCHES_MAX} watches")]
+    #[error("the shard has reached its limit of {WATCHES_MAX} watches")]
     TooMany,
     /// Of a cache in memory: all its current values would be held for the watch.
-    #[error("the current values are more than a watch may hold")]
+    #[error("too many current values for one watch; use a longer prefix")]
     TooMuch,
 }
 

@@ -64,9 +64,9 @@ pub struct CommitRecord<'a> {
 /// Why a commit cannot be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommitRefused {
-    #[error("a key has at most {KEY_BYTES_MAX} bytes")]
+    #[error("a key must be at most {KEY_BYTES_MAX} bytes")]
     KeyTooLong,
-    #[error("a commit has at most {bytes_max} bytes")]
+    #[error("a commit must be at most {bytes_max} bytes")]
     TooLarge { bytes_max: usize },
 }
 

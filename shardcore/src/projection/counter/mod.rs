@@ -103,18 +103,18 @@ impl Draft {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AddRefused {
     /// The sum would not fit. It may be told when the settled end has reached `after`.
-    #[error("{sum} and {delta} do not fit 64 bits")]
+    #[error("adding {delta} to {sum} would overflow 64 bits")]
     Overflow { sum: i64, delta: i64, after: Offset },
-    #[error("a key has at most {KEY_BYTES_MAX} bytes")]
+    #[error("a key must be at most {KEY_BYTES_MAX} bytes")]
     KeyTooLong,
-    #[error("the shard has as many counters as it can have")]
+    #[error("the shard has reached its counter limit")]
     TooManyCounters,
-    #[error("counters in memory have at most {bytes_max} bytes")]
+    #[error("in-memory counters are limited to {bytes_max} bytes; raise cache_memory_percent")]
     NoRoom { bytes_max: usize },
-    #[error("keys take all the memory that the broker has for them; counters that are there can be added to")]
+    #[error("no memory for new counters; raise key_memory_percent")]
     NoRoomForKeys,
     /// Of a numbered add, by the rules of producers (semantics 2.5). Never `Append` or `Duplicate`.
-    #[error("the number of the add is refused: {0:?}")]
+    #[error("the add's sequence number was rejected: {0:?}")]
     Number(Verdict),
 }
 

@@ -153,29 +153,29 @@ pub enum Seek {
 /// Why a request is refused. Nothing changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GroupRefused {
-    #[error("a group has a name of 1 to {NAME_BYTES_MAX} bytes without control characters")]
+    #[error("a group name must be 1 to {NAME_BYTES_MAX} bytes without control characters")]
     GroupName,
-    #[error("a member has a name of 1 to {CONSUMER_LEN_MAX} bytes")]
+    #[error("a member name must be 1 to {CONSUMER_LEN_MAX} bytes")]
     MemberName,
-    #[error("a poll asks for at least one record")]
+    #[error("a poll must request at least one record")]
     NoRecords,
-    #[error("an ack is of 1 to {GROUP_POLL_RECORDS_MAX} records")]
+    #[error("an ack must cover 1 to {GROUP_POLL_RECORDS_MAX} records")]
     AckCount,
-    #[error("the shard has {GROUPS_MAX} groups")]
+    #[error("the shard has reached its limit of {GROUPS_MAX} groups")]
     TooManyGroups,
-    #[error("the group has {POLLS_MAX} polls")]
+    #[error("the group has reached its limit of {POLLS_MAX} waiting polls")]
     TooManyPolls,
-    #[error("the record was never handed out")]
+    #[error("the record was never delivered")]
     NeverHandedOut,
-    #[error("the claim is not known any more")]
+    #[error("the claim is no longer valid")]
     StaleClaim,
-    #[error("a later lease of the shard has taken its place")]
+    #[error("a newer lease now holds this shard")]
     StaleLease,
-    #[error("the record is no dead letter of the group")]
+    #[error("the record is not a dead letter of this group")]
     NotListed,
-    #[error("the list of dead letters is full")]
+    #[error("the dead-letter list is full; discard or redrive some")]
     TooManyDeadLetters,
-    #[error("the group has too many unfinished records")]
+    #[error("the group has too many unsettled records")]
     TooManyUnfinished,
     #[error("the shard ends at {tail}")]
     InFuture { tail: Offset },

@@ -31,9 +31,9 @@ pub const PRODUCER_BYTES_MAX: u64 = (PRODUCER_BYTES + BATCHES_PER_PRODUCER_MAX *
 pub enum SnapshotError {
     #[error("not a snapshot of producers")]
     NotASnapshot,
-    #[error("version {0} of the snapshot is not known")]
+    #[error("unsupported snapshot version {0}")]
     Version(u32),
-    #[error("checksum of the snapshot does not fit")]
+    #[error("snapshot checksum mismatch")]
     Checksum,
     #[error("malformed snapshot: {0}")]
     Malformed(&'static str),

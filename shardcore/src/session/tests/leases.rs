@@ -115,7 +115,7 @@ fn names_and_terms_that_cannot_be_are_refused_with_their_reason() {
         for message in [join("s", "g", name, None), heartbeat(name)] {
             let (code, why) = refusal(&mut pair, stream, &message);
             assert_eq!(
-                (code, why.contains("a member has a name")),
+                (code, why.contains("a member name must")),
                 (ErrorCode::InvalidRequest, true),
                 "{why}"
             );
@@ -123,10 +123,10 @@ fn names_and_terms_that_cannot_be_are_refused_with_their_reason() {
     }
     for group in ["", "a\nb", &"g".repeat(256)] {
         let (code, why) = refusal(&mut pair, stream, &join("s", group, "m", None));
-        assert_eq!((code, why.contains("a group has a name")), (ErrorCode::InvalidRequest, true), "{why}");
+        assert_eq!((code, why.contains("a group name must")), (ErrorCode::InvalidRequest, true), "{why}");
     }
     for term in [0, 999, 600_001, u64::MAX] {
         let (code, why) = refusal(&mut pair, stream, &join("s", "g", "m", Some(term)));
-        assert_eq!((code, why.contains("a term has")), (ErrorCode::InvalidRequest, true), "{why}");
+        assert_eq!((code, why.contains("a term must")), (ErrorCode::InvalidRequest, true), "{why}");
     }
 }

@@ -77,7 +77,7 @@ impl CacheShard {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(start)) => return self.cache.copies_put_off(*start),
             Err(PageLoss::Damaged { .. } | PageLoss::Unreadable) => {
-                tracing::error!(%from, "the log of a cache cannot be read and is not compacted any more");
+                tracing::error!(%from, "cannot read a cache log; its compaction has stopped");
                 return self.cache.compaction_failed();
             }
         };
@@ -88,7 +88,7 @@ impl CacheShard {
         let copies = match self.cache.compact_page(batches, end, cx.unix_ms) {
             Ok(copies) => copies,
             Err(error) => {
-                tracing::error!(%error, "the log of a cache is not compacted any more");
+                tracing::error!(%error, "compaction of a cache log has stopped");
                 return;
             }
         };

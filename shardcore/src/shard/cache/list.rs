@@ -18,7 +18,7 @@ impl CacheShard {
         let life = *self.listed_ms.get_or_insert(cx.unix_ms);
         let from = match ask.from {
             Some((of, _)) if of != life => {
-                let why = "the shard was started again since the listing began: list again";
+                let why = "the shard restarted during the listing; list again";
                 return Reply::Refused(AskRefused::Invalid(why.into()));
             }
             from => from.map_or(0, |(_, slot)| slot),

@@ -350,7 +350,7 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     assert_eq!(ask(&mut world, lives(0)), Reply::Written);
     assert_eq!(value(&mut world, 1), None, "it was over at once");
     let Reply::Refused(AskRefused::Invalid(why)) = ask(&mut world, lives(u64::MAX)) else { panic!() };
-    assert!(why.contains("later than can be told"), "{why}");
+    assert!(why.contains("is too long"), "{why}");
     assert_eq!(ask(&mut world, lives(1_000_000)), Reply::Written);
     assert_eq!(value(&mut world, 1), Some(b"v".to_vec()));
     let add = |delta| Ask::CounterAdd { key: key(1), delta, number: None };
