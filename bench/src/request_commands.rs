@@ -30,10 +30,10 @@ pub enum CounterArg {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum FormArg {
-    /// With raw values, as our own clients write.
+    /// Binary, as the Rust SDK sends them.
     #[default]
     Binary,
-    /// As published clients write.
+    /// JSON, as the Python client sends them.
     Json,
 }
 
@@ -53,14 +53,14 @@ pub struct RequestArgs {
     /// Read or write keys of a cache (--stream names it) instead of publishing; values have --size bytes.
     #[arg(long, value_enum, value_name = "WHAT")]
     cache: Option<CacheArg>,
-    /// Add to counters beside a cache (--stream names it) instead of publishing.
+    /// Add to a cache's counters (--stream names the cache) instead of publishing.
     #[arg(long, value_enum, value_name = "WHAT")]
     counter: Option<CounterArg>,
-    /// Poll a consumer group of a durable stream that holds records of --size bytes, and finish each of them, instead of
-    /// publishing; needs a broker that runs.
+    /// Poll and acknowledge records instead of publishing; needs a running broker with a durable stream of --size
+    /// records.
     #[arg(long)]
     group: bool,
-    /// Keys that are read or written in turn; those that are read are written first.
+    /// Number of keys to cycle through; a get workload writes them first.
     #[arg(long, value_name = "COUNT", default_value_t = KEYS, value_parser = keys)]
     pub keys: usize,
 }
@@ -69,7 +69,7 @@ pub struct RequestArgs {
 fn keys(text: &str) -> Result<usize, String> {
     let count: usize = text.parse().map_err(|_| "not a number".to_owned())?;
     let fits = (1..=100_000_000).contains(&count);
-    if fits { Ok(count) } else { Err("1 to 100000000 keys".to_owned()) }
+    if fits { Ok(count) } else { Err("must be 1 to 100000000 keys".to_owned()) }
 }
 
 impl RequestArgs {
@@ -87,31 +87,31 @@ impl RequestArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CompareRequestsArgs {
-    /// Runs of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Bytes of a value and of a record.
+    /// Value and record size.
     #[arg(long, default_value_t = 256, value_parser = values::size_in(1..=1_048_576))]
     size: u32,
-    /// Unanswered requests where CPU is compared.
+    /// Requests in flight in the CPU comparisons.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=256))]
     inflight: u32,
-    /// How the broker is asked; the sink is always asked in the binary form.
+    /// Encoding of requests to the broker; the sink always gets binary.
     #[arg(long, value_enum, default_value_t = FormArg::Binary)]
     form: FormArg,
-    /// Seconds before anything is counted.
+    /// Warm-up time before measuring.
     #[arg(long, default_value_t = 0.5, value_parser = seconds)]
     warmup: f64,
-    /// Seconds of each run that are counted.
+    /// Time to measure in each run.
     #[arg(long, default_value_t = 2.0, value_parser = seconds)]
     seconds: f64,
-    /// Folder for the servers' files, on a disk; what is made in it is removed.
+    /// Directory on a disk for the servers' temporary files.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of the servers.
@@ -151,19 +151,19 @@ pub struct RestartArgs {
     /// Instead of a cache, time the first publish to a stream of this size, such as 200MB, and of ten times this size.
     #[arg(long, value_name = "SIZE", conflicts_with = "keys", value_parser = felix_wire::input::size)]
     stream_bytes: Option<u64>,
-    /// Keys.
+    /// Number of keys.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     keys: u32,
-    /// Bytes of a value.
+    /// Value size.
     #[arg(long, default_value_t = 256, value_parser = values::size_in(1..=1_048_576))]
     size: u32,
-    /// Folder for the broker's files, on a disk; what is made in it is removed.
+    /// Directory on a disk for the broker's temporary files.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Largest datagram that path discovery tries, bytes of UDP payload.
+    /// Largest UDP payload that path MTU discovery tries.
     #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
     mtu: u16,
-    /// CPU of the load.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     cpu: usize,
     /// CPU of the broker.

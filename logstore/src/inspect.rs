@@ -59,11 +59,11 @@ pub struct BatchRange {
 pub enum InspectError {
     #[error("a broker is using this directory ({path} is locked)")]
     InUse { path: PathBuf },
-    #[error("{path} is no log directory: it has neither `slots` nor `shards`")]
+    #[error("{path} is not a log directory: it has neither `slots` nor `shards`")]
     NotALog { path: PathBuf },
     #[error("no shard begins with `{prefix}`")]
     NoSuchShard { prefix: String },
-    #[error("{path}: slot version {version} is not known")]
+    #[error("{path}: unsupported slot version {version}")]
     Version { path: PathBuf, version: u32 },
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },

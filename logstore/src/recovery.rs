@@ -94,7 +94,7 @@ pub enum RecoveryError {
     /// Another process uses the volume, or one that is gone still has writes in flight.
     #[error("{path} is locked by another process")]
     Locked { path: DiskPath },
-    #[error("{path}: slot version {version} is not known")]
+    #[error("{path}: unsupported slot version {version}")]
     Version { path: DiskPath, version: u32 },
     #[error("{path}: {error}")]
     Disk { path: DiskPath, error: DiskError },

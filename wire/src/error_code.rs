@@ -11,15 +11,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// What a client may do after a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetryClass {
-    /// Nothing applied, send again.
+    /// Nothing was applied; retry.
     Retry,
-    /// Nothing applied, wait first (`ErrorDetail::retry_after_ms`).
+    /// Nothing was applied; retry after `ErrorDetail::retry_after_ms`.
     RetryAfter,
-    /// Nothing applied, ask another broker.
+    /// Nothing was applied; retry at another broker.
     Redirect,
-    /// May have been applied.
+    /// The request may have been applied.
     OutcomeUnknown,
-    /// Will fail again. Also what an unknown class reads as.
+    /// Retrying will not help. Unknown classes also decode as this.
     Fatal,
 }
 
@@ -28,7 +28,7 @@ impl RetryClass {
     pub const ALL: [Self; 5] =
         [Self::Retry, Self::RetryAfter, Self::Redirect, Self::OutcomeUnknown, Self::Fatal];
 
-    /// The byte of binary acks.
+    /// The encoding in binary acks.
     #[must_use]
     pub const fn number(self) -> u8 {
         match self {
@@ -94,31 +94,31 @@ pub enum ErrorCode {
     NotFound,
     /// Malformed, unknown flags, missing request id, second auth, bad shard or filter.
     InvalidRequest,
-    /// Nobody serves the shard now.
+    /// No broker is currently serving the shard.
     ShardUnavailable,
     /// Another broker leads; only where the `not_leader` message cannot be sent.
     NotLeader,
-    /// Written here, not confirmed.
+    /// The leader wrote the records, but a quorum did not confirm them in time.
     QuorumTimeout,
     /// Leadership moved after the write.
     LeadershipLost,
-    /// Stopped waiting.
+    /// The broker timed out waiting for the write to be confirmed.
     Unacknowledged,
-    /// Refused for load.
+    /// The broker or shard is overloaded.
     Overloaded,
-    /// Over a configured limit.
+    /// A limit was exceeded.
     LimitExceeded,
-    /// Shutting down.
+    /// The broker is shutting down.
     Draining,
-    /// A failure of ours; pass `RetryClass::Retry` for reads and before any write.
+    /// An internal broker error. Sent with `RetryClass::Retry` for reads and before any write.
     Internal,
-    /// The disk failed; pass `RetryClass::Retry` for reads.
+    /// The disk is full, failing or damaged. The retry class says whether retrying can help.
     Storage,
-    /// The group claim is not known any more.
+    /// The group claim is no longer valid.
     StaleClaim,
     /// The credential was revoked; also ends open event streams.
     Revoked,
-    /// A keyed publish was routed by an outdated width.
+    /// A keyed publish was routed with an outdated shard count.
     StaleWidth,
     /// A number this build does not know, from a binary ack.
     UnknownNumber(u16),
@@ -148,8 +148,8 @@ impl ErrorCode {
         Self::StaleWidth,
     ];
 
-    /// The number of binary acks, 1 to 17. An unknown name has none and goes out as the largest number, which
-    /// no reader knows either, so its retry class is what counts.
+    /// The encoding in binary acks, 1 to 17. An unknown name encodes as the largest number, so readers rely on its
+    /// retry class.
     #[must_use]
     pub fn number(&self) -> u16 {
         match self {
@@ -201,7 +201,7 @@ impl ErrorCode {
         })
     }
 
-    /// The class that goes with this code unless the sender knows better; unknown codes are `Fatal`.
+    /// The default retry class for this code; `Fatal` for unknown codes.
     #[must_use]
     pub fn default_retry(&self) -> RetryClass {
         match self {

@@ -13,7 +13,7 @@ pub enum KeyMapping {
     /// Hash modulo the number of shards.
     #[default]
     Modulo,
-    /// Jump consistent hash: widening moves only the keys it must.
+    /// Jump consistent hash: adding shards moves as few keys as possible.
     JumpHash,
 }
 

@@ -103,7 +103,7 @@ pub fn run(plan: &RestartPlan) -> Result<RestartReport, PeerError> {
     let mut broker = start(plan, folder.path())?;
     let after_stop_s = answers(&broker, plan.keys, began)?;
     let resident_after_stop = resident(&broker);
-    eprintln!("ready {after_stop_s:.2} s after the start that followed a stop");
+    eprintln!("ready {after_stop_s:.2} s after a graceful restart");
     let stopped = gets(plan, &broker, Fill::Nothing)?;
     let began = Instant::now();
     end_by_id(broker.ready().pids.broker, "felix-");
@@ -140,9 +140,10 @@ fn start(plan: &RestartPlan, folder: &Path) -> Result<DevBroker, PeerError> {
 fn stop(broker: DevBroker) -> Result<(), PeerError> {
     match broker.stop() {
         Some(0) => Ok(()),
-        status => {
-            Err(PeerError::Program { name: "felix dev".to_owned(), why: format!("it left with {status:?}") })
-        }
+        status => Err(PeerError::Program {
+            name: "felix dev".to_owned(),
+            why: format!("it exited with {status:?}"),
+        }),
     }
 }
 
@@ -221,7 +222,7 @@ impl fmt::Display for RestartReport {
         )?;
         writeln!(
             out,
-            "{:.0} B of memory for a key ({:.0} MiB without keys, {:.0} MiB after the stop, {:.0} MiB after the kill)",
+            "{:.0} B of memory per key ({:.0} MiB without keys, {:.0} MiB after the stop, {:.0} MiB after the kill)",
             self.bytes_per_key(),
             mib(self.resident_empty),
             mib(self.resident_after_stop),
@@ -229,7 +230,7 @@ impl fmt::Display for RestartReport {
         )?;
         writeln!(
             out,
-            "gets of {} and {} keys in turn per second afterwards: {:.0} and {:.0}{}",
+            "gets per second afterwards, over {} and {} keys: {:.0} and {:.0}{}",
             self.keys,
             self.keys,
             self.gets_per_s.0,

@@ -62,7 +62,7 @@ impl Engine {
                 }
             }
             Err(error) => {
-                self.trouble("a segment's head", error);
+                self.trouble("a write of a segment header", error);
                 self.stop_log(log, StopReason::SegmentFailed);
             }
         }
@@ -133,7 +133,7 @@ impl Engine {
                 // Nothing was promised: the next try has another number, when space is asked about again.
                 self.starve(log);
                 self.space.create_failed = Some(self.now);
-                self.trouble("making a segment", error);
+                self.trouble("creating a segment", error);
             }
         }
     }

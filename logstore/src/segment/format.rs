@@ -57,13 +57,13 @@ pub struct SegmentHead {
 /// Why a block is not the head of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentFault {
-    #[error("no segment begins here")]
+    #[error("no segment header found")]
     NotASegment,
-    #[error("segment version {0} is not known")]
+    #[error("unsupported segment version {0}")]
     Version(u32),
-    #[error("checksum of the segment's head does not fit")]
+    #[error("segment header checksum mismatch")]
     Checksum,
-    #[error("malformed segment head")]
+    #[error("malformed segment header")]
     Malformed,
 }
 

@@ -69,7 +69,7 @@ impl Walk {
                 Ok(_) if self.byte.is_multiple_of(BLOCK) => {
                     return Step::End {
                         byte: self.byte,
-                        fault: BatchFault::Malformed("another offset was due"),
+                        fault: BatchFault::Malformed("unexpected base offset"),
                     };
                 }
                 Err(fault) if fault != BatchFault::NotABatch => return Step::End { byte: self.byte, fault },

@@ -85,7 +85,7 @@ async fn accept(listener: &TcpListener, slots: &Arc<Semaphore>) -> Option<(TcpSt
     match listener.accept().await {
         Ok((stream, _)) => Some((stream, slot)),
         Err(error) => {
-            tracing::warn!(%error, "a connection to the metrics listener was not accepted");
+            tracing::warn!(%error, "cannot accept a connection on the metrics listener");
             tokio::time::sleep(ACCEPT_PAUSE).await;
             None
         }

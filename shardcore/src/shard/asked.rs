@@ -149,7 +149,7 @@ impl Shard {
             return self.answer(asker, Reply::Ends { start, end }, cx.out);
         }
         if self.logged.is_none() || cx.store.is_none() {
-            let why = Arc::from("that needs a durable stream");
+            let why = Arc::from("this request needs a durable stream");
             return self.answer(asker, Reply::Refused(AskRefused::Invalid(why)), cx.out);
         }
         let asked = self.asked.get_or_insert_with(|| Box::new(Asked::new(life)));

@@ -317,7 +317,7 @@ impl GroupShard {
             }
             Err(PageLoss::Unreadable) => {
                 let pause = self.log.read_failed(cx.now);
-                tracing::error!(?pause, "groups are not served: their log is read again after a pause");
+                tracing::error!(?pause, "cannot read a group log; retrying");
                 return;
             }
         };
@@ -341,7 +341,7 @@ impl GroupShard {
     }
 
     fn break_down(&mut self, why: String) {
-        tracing::error!(why, "the consumer groups of a shard are not served");
+        tracing::error!(why, "cannot serve a shard's consumer groups");
         self.broken.get_or_insert(why.into());
     }
 
@@ -372,7 +372,8 @@ impl GroupShard {
     pub fn log_stopped(&mut self, cx: &mut ShardCx<'_>) {
         self.log.stop(cx);
         self.doubt(Doubt::LogFailed, cx);
-        self.broken.get_or_insert("the groups' log has failed and takes no writes".into());
+        self.broken
+            .get_or_insert("the group log is read-only after a failed write; restart the broker".into());
         // A poll that was not answered has claimed nothing.
         self.poll_of.clear();
         for (_, OpenPoll { asker, .. }) in std::mem::take(&mut self.polls) {

@@ -137,7 +137,7 @@ fn no_report_is_status_2_with_the_reason() {
     let (status, reason) = status_and_reason(folder.path(), &["--shard", "x"]);
     assert!(status == 2 && reason.contains("no shard begins with `x`"), "{status} {reason}");
     let (status, reason) = status_and_reason(&folder.path().join("slots"), &[]);
-    assert!(status == 2 && reason.contains("no log directory"), "{status} {reason}");
+    assert!(status == 2 && reason.contains("not a log directory"), "{status} {reason}");
     let (status, _) = status_and_reason(folder.path(), &["--limit", "5"]);
     assert_eq!(status, 2);
     let (status, help, _) = inspect(folder.path(), &["--help"]);

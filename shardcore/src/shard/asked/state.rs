@@ -233,15 +233,16 @@ impl ShardState {
 
     /// There is no memory for it: it goes, and is not read again for a while.
     pub(super) fn give_up(&mut self, now: Tick) {
-        let why =
-            AskRefused::Limit("the state of the shard takes more memory than the broker has for it".into());
+        let why = AskRefused::Limit(
+            "the shard's commit state exceeds its memory budget; raise key_memory_percent".into(),
+        );
         // State that was loaded only for its snapshot must not delay the first reader.
         let again = if self.is_read(now) { now + ROOM_AGAIN } else { now };
         self.known = Known::Lost { again, why };
     }
 
     fn refuse(&mut self, why: AskRefused) {
-        tracing::error!(?why, "the state of a shard cannot be served");
+        tracing::error!(?why, "cannot serve a shard's commit state");
         self.known = Known::Refused(why);
     }
 }
@@ -254,7 +255,7 @@ fn take(core: &mut StateCore, batch: &Batch) -> Result<(), AskRefused> {
 }
 
 fn too_many() -> AskRefused {
-    AskRefused::Limit("the state of the shard has too many keys".into())
+    AskRefused::Limit("the shard's commit state has too many keys".into())
 }
 
 /// The value of a key, on its way from the log.

@@ -82,10 +82,7 @@ impl CacheShard {
             Err(PageLoss::Unreadable) => {
                 if let Some(log) = self.journal(role) {
                     let pause = log.read_failed(cx.now);
-                    tracing::error!(
-                        ?pause,
-                        "a shard of a cache is not served: its log is read again after a pause"
-                    );
+                    tracing::error!(?pause, "cannot read a cache shard's log; retrying");
                 }
                 return;
             }
@@ -141,7 +138,7 @@ impl CacheShard {
     }
 
     fn break_down(&mut self, why: String) {
-        tracing::error!(why, "a shard of a cache is not served");
+        tracing::error!(why, "cannot serve a cache shard");
         self.broken.get_or_insert(why.into());
         self.replay = Replay::default();
     }
