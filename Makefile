@@ -1,14 +1,13 @@
-# `make demo` builds everything and runs the main job; `make test` installs what the tests need and passes them.
+# `make test` installs what the tests need and runs them; `.ci/run` adds the lints. See docs/testing.md.
 
 CARGO ?= cargo
-# Where the programs are. Another folder than the default is taken as it is, nothing is built for it.
+# Where `make demo` finds the binaries. Only the default directory is built first.
 BIN ?= target/release
-FEATURES := felix-sdk/cli
-# Tests have the clients of what the bench compares with.
-TEST_FEATURES := $(FEATURES),felix-bench/peers
-SERVERS := -p felix-ctrl -p felix-shardcore -p felix-sdk
+# Every test and lint uses this one feature set, so nothing is compiled twice.
+ALL := --workspace --all-features
+PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 3 --dist loadfile bench/tests/python
 
-.PHONY: demo build test
+.PHONY: demo build test test-long soak
 
 demo:
 ifeq ($(BIN),target/release)
@@ -18,11 +17,23 @@ demo:
 	$(BIN)/felix dev --demo --port 0 --data-dir target/felix-demo
 
 build:
-	$(CARGO) build --release $(SERVERS) --features $(FEATURES)
+	$(CARGO) build --release --workspace --features cli
 
-# The tests start the programs, so these are built first.
+# Building the tests also builds the binaries and examples that they start.
 test:
 	.ci/tools
-	$(CARGO) build --profile ci --workspace --features $(TEST_FEATURES) --bins
-	$(CARGO) nextest run --no-fail-fast --cargo-profile ci --workspace --features $(TEST_FEATURES)
-	.venv/bin/python -m pytest -q -p no:cacheprovider bench/tests/python
+	$(CARGO) nextest run --cargo-profile ci $(ALL)
+	$(PYTEST)
+
+test-long:
+	FELIX_TEST_LONG=1 $(MAKE) test
+	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
+	$(MAKE) soak SOAK_SECONDS=60
+	.ci/install-test
+
+# Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
+SOAK_SECONDS ?= 15
+soak:
+	dir=$$(mktemp -d) && trap 'rm -rf "$$dir"' EXIT && chmod 1777 "$$dir" && \
+	install $(addprefix target/ci/felix,-bench -broker -ctrl) target/ci/felix "$$dir" && cd "$$dir" && \
+	HOME="$$dir" "$(CURDIR)/.ci/unprivileged" ./felix-bench soak --cycles 5 --seconds $(SOAK_SECONDS) --no-times --dir "$$dir"
