@@ -155,7 +155,10 @@ fn what_a_growing_log_leaves_behind_does_not_keep_its_large_files_out_of_the_poo
     let new = Rc::new(Cell::new(0));
     let counted = new.clone();
     world.disk.sim().choose_faults(move |asked| {
-        counted.set(counted.get() + u32::from(matches!(asked.kind, OpKind::Presize | OpKind::Unlink)));
+        let segment = asked.path.is_some_and(|path| path.name().ends_with(".seg"));
+        counted.set(
+            counted.get() + u32::from(segment && matches!(asked.kind, OpKind::Presize | OpKind::Unlink)),
+        );
         None
     });
     let retired = world.engine.counts().retired;
@@ -185,7 +188,9 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
     let (seen, counted) = (names.clone(), syncs.clone());
     world.disk.sim().choose_faults(move |asked| {
         match asked.kind {
-            OpKind::Rename => seen.borrow_mut().extend(asked.path.map(ToString::to_string)),
+            OpKind::Rename => seen
+                .borrow_mut()
+                .extend(asked.path.map(ToString::to_string).filter(|path| path.ends_with(".seg"))),
             OpKind::SyncDir => counted.set(counted.get() + 1),
             _ => {}
         }
