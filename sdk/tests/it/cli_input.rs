@@ -110,6 +110,8 @@ async fn ambiguous_input_stops_at_the_bad_line_and_names_the_cause() {
         ("--key-field id", b"{\"id\":null}", "a key must be", &[]),
         ("--key-field id", b"[{\"id\":1}]", "turns an array into lines", &[]),
         ("--framing jsonl", b"{\n}\n", "line 1: invalid JSON", &[]),
+        ("--framing jsonl", b"[\n{}]", "jq -c '.[]'", &[]),
+        ("--framing jsonl", b"{\"n\":NaN}", "near `:NaN}`", &[]),
         ("--framing csv --key-field id", b"", "needs --framing jsonl", &[]),
     ];
     for (flags, input, cause, published) in cases {

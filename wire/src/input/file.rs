@@ -40,7 +40,7 @@ pub fn read_text_from(source: impl Read) -> io::Result<String> {
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let bytes = read_bytes(File::open(path)?)?;
     let mut pem = Vec::with_capacity(bytes.len());
-    for line in String::from_utf8_lossy(&bytes).lines() {
+    for line in String::from_utf8_lossy(&bytes).split(['\r', '\n']).filter(|line| !line.is_empty()) {
         pem.extend_from_slice(line.trim_start_matches(BOM).trim().as_bytes());
         pem.push(b'\n');
     }

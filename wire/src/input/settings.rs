@@ -125,9 +125,12 @@ impl Parser<'_> {
 /// One short line with the position and the cause. The source line is left out: it may be huge or secret.
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     toml::from_str(text).map_err(|error| {
-        let message = truncate(error.message().trim(), TOML_MESSAGE_CHARS);
+        let mut message = truncate(error.message().trim(), TOML_MESSAGE_CHARS);
         let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return message };
         let line = before.split('\n').count();
+        if text.lines().nth(line - 1).is_some_and(|line| line.contains(['\u{a0}', '“', '”'])) {
+            message.push_str("; the line contains a non-breaking space or curly quotes");
+        }
         match before.rsplit('\n').next().and_then(|start| start.split_once('=')) {
             Some((key, _)) => format!("line {line}, `{}`: {message}", excerpt(key.trim())),
             None => format!("line {line}: {message}"),

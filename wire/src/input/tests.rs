@@ -84,7 +84,7 @@ fn files_are_decoded_and_bounded() {
     assert!(read_text_from(io::repeat(b'x')).unwrap_err().to_string().contains("too large"));
 
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, b"\xef\xbb\xbf  one \r\n\xef\xbb\xbftwo").unwrap();
+    std::fs::write(&file, b"\xef\xbb\xbf  one \r\xef\xbb\xbftwo").unwrap();
     assert_eq!(read_pem(&file).unwrap(), b"one\ntwo\n");
     assert!(read_token(&file).is_err());
     std::fs::write(&file, "\u{feff}a.b.c \r\n\r\n").unwrap();
@@ -98,6 +98,7 @@ fn messages_are_short_and_free_of_control_characters() {
     assert!(size(&long).unwrap_err().len() < 300);
     let error = from_toml::<toml::Table>(&format!("a = 1\ntoken = {long}")).unwrap_err();
     assert!(error.starts_with("line 2, `token`: ") && !error.contains('é'), "{error}");
+    assert!(from_toml::<toml::Table>("a =\u{a0}1").unwrap_err().contains("non-breaking space"));
 }
 
 #[test]

@@ -34,10 +34,7 @@ impl KeySource {
                 Ok(Some(record.slice_ref(field)))
             }
             KeySource::Json { field } => {
-                let value = serde_json::from_slice(record).map_err(|error| {
-                    let cause = error.to_string().replace(" at line 1 ", " at ");
-                    format!("invalid JSON ({cause}); expected one value per line, as `jq -c` writes")
-                })?;
+                let value = serde_json::from_slice(record).map_err(|error| invalid_json(record, &error))?;
                 field.as_deref().map(|path| json_key(value, path)).transpose()
             }
         }
@@ -66,6 +63,18 @@ pub fn too_few_columns(columns: usize, index: usize, separator: u8) -> String {
         separator.escape_ascii(),
         index + 1
     )
+}
+
+fn invalid_json(record: &[u8], error: &serde_json::Error) -> String {
+    if error.is_eof() {
+        let filter = if record.starts_with(b"[") { "'.[]'" } else { "." };
+        return format!(
+            "invalid JSON: the value does not end on this line; `jq -c {filter}` writes one value per line"
+        );
+    }
+    // Starting one byte early shows a trailing comma or a stray carriage return.
+    let context = String::from_utf8_lossy(record.get(error.column().saturating_sub(2)..).unwrap_or_default());
+    format!("invalid JSON near `{}`: {}", excerpt(&context), error.to_string().replace(" at line 1 ", " at "))
 }
 
 /// Numbers keep their digits as written, so `7` and `"7"` are the same key and large ids stay exact.
