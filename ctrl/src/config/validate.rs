@@ -68,10 +68,10 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     }
     match (config.storage_backend, &config.data_dir) {
         (None | Some(StorageBackend::Sled), None) => {
-            return refuse("give a data_dir, or ask for storage_backend = \"memory\"".to_owned());
+            return refuse("set data_dir, or set storage_backend = \"memory\"".to_owned());
         }
         (Some(StorageBackend::Memory), Some(_)) => {
-            return refuse("storage_backend = \"memory\" uses no data_dir; give one of them".to_owned());
+            return refuse("storage_backend = \"memory\" uses no data_dir; set only one of them".to_owned());
         }
         _ => {}
     }

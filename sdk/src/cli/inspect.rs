@@ -16,7 +16,7 @@ const PROGRAM: &str = "felix-broker";
 #[derive(Clone, Debug, Args)]
 #[command(disable_help_flag = true)]
 pub struct InspectArgs {
-    /// What to look at: `log <DIR> ...`; `--help` says more
+    /// What to inspect, such as `log <DIR>`; add `--help` for details
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }

@@ -16,14 +16,15 @@ use crate::cache::keys::{CacheKey, CounterSum, KeyListing};
 
 #[derive(Clone, Debug, Args)]
 pub struct KeysArgs {
+    /// Cache name
     cache: String,
-    /// Only those that begin so
+    /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
-    /// End after so many
+    /// Stop after this many keys
     #[arg(long, value_name = "LINES")]
     limit: Option<u64>,
-    /// How each is written
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     pub output: Rendering,
 }

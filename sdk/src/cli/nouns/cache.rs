@@ -24,37 +24,41 @@ pub enum Verb {
     /// Show one cache
     #[command(visible_alias = "show")]
     Info {
+        /// Cache name
         cache: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Make a cache
+    /// Create a cache
     Create(CreateArgs),
     /// Delete a cache with its values and counters
     Rm {
+        /// Cache name
         cache: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
-    /// List the keys that have a value, in no order
+    /// List keys, in no particular order
     #[command(visible_alias = "scan")]
     Keys(KeysArgs),
-    /// Print the value of a key (5 when it has none)
+    /// Print a key's value (exit status 5 if it has none)
     Get {
+        /// Cache name
         cache: String,
-        /// Text, or @FILE
+        /// Key, as text or @FILE
         key: String,
         #[command(flatten)]
         output: OutputArgs,
     },
     /// Set a key
     Put(PutArgs),
-    /// Remove a key (5 when it has no value)
+    /// Delete a key (exit status 5 if it has no value)
     #[command(visible_alias = "del")]
     Delete {
+        /// Cache name
         cache: String,
-        /// Text, or @FILE
+        /// Key, as text or @FILE
         key: String,
         /// Only when the value has this version
         #[arg(long, value_name = "VERSION")]
@@ -62,17 +66,18 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Print changes of keys as they come
+    /// Print changes to keys as they happen
     Watch(WatchArgs),
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct CreateArgs {
+    /// Cache name
     cache: String,
-    /// Shards that keys are spread over; fixed for the cache's life
+    /// Number of shards, fixed at creation
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Copies of each shard, the leader's among them
+    /// Replicas of each shard, including the leader (recorded, not yet enforced)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: u32,
     #[command(flatten)]
@@ -81,13 +86,14 @@ pub struct CreateArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct PutArgs {
+    /// Cache name
     cache: String,
-    /// Text, or @FILE
+    /// Key, as text or @FILE
     key: String,
-    /// Text, @FILE, or - for standard input, which is also read without it; a text that begins with @ is given as @@
+    /// Value, as text, @FILE or - for standard input (the default). Write a leading @ as @@
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
-    /// How long the value lives, for example 90s, 15m or 250ms; for ever without it
+    /// Expire the value after this long, such as 90s or 15m [default: never]
     #[arg(long, value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
     ttl: Option<Duration>,
     /// Only when the key has no value
@@ -186,7 +192,7 @@ impl Verb {
             }
             Verb::Create(args) => {
                 if args.replication_factor > 1 {
-                    remark("a shard has one copy, on one broker, whatever was asked for");
+                    remark("replication is not implemented yet: each shard has one copy");
                 }
                 let body = CacheCreate {
                     display_name: args.cache.clone(),

@@ -21,19 +21,20 @@ key, its value is gone too.";
 #[derive(Clone, Debug, Args)]
 #[command(after_help = SHARED_KEYS)]
 pub struct CommitArgs {
+    /// Stream name
     stream: String,
-    /// The entity whose shard it is committed to: text, or @FILE
+    /// Entity key, which selects the shard, as text or @FILE
     entity: String,
-    /// The event: text, @FILE, or - for standard input, which is also read without it
+    /// Event, as text, @FILE or - for standard input (the default)
     #[arg(allow_hyphen_values = true)]
     event: Option<String>,
-    /// Sets a key of the state; the value is text or @FILE
+    /// Set a state key; the value is text or @FILE
     #[arg(long, value_name = "KEY=VALUE")]
     put: Vec<String>,
-    /// Removes a key of the state
+    /// Delete a state key
     #[arg(long, value_name = "KEY")]
     delete: Vec<String>,
-    /// Only when the shard's next offset is this one
+    /// Commit only if this is the shard's next offset
     #[arg(long, value_name = "OFFSET")]
     expect_offset: Option<u64>,
     #[command(flatten)]
@@ -101,13 +102,14 @@ impl CommitArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum StateVerb {
-    /// Print a value (5 when the key has none)
+    /// Print a key's value (exit status 5 if it has none)
     #[command(after_help = SHARED_KEYS)]
     Get {
+        /// Stream name
         stream: String,
-        /// The entity: text, or @FILE
+        /// Entity key, which selects the shard, as text or @FILE
         entity: String,
-        /// Text, or @FILE
+        /// Key, as text or @FILE
         key: String,
         #[command(flatten)]
         output: OutputArgs,

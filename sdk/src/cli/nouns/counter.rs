@@ -15,23 +15,25 @@ use crate::counter::Counters;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
-    /// List the counters that something was added to, in no order
+    /// List counters, in no particular order
     Ls(KeysArgs),
     /// Add to a counter and print the sum
     Add {
+        /// Cache name
         cache: String,
-        /// Text, or @FILE
+        /// Key, as text or @FILE
         key: String,
-        /// What to add; may be negative
+        /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         delta: i64,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Print the sum (5 when nothing was ever added)
+    /// Print a counter (exit status 5 if it does not exist)
     Get {
+        /// Cache name
         cache: String,
-        /// Text, or @FILE
+        /// Key, as text or @FILE
         key: String,
         #[command(flatten)]
         output: OutputArgs,

@@ -12,13 +12,16 @@ pub enum Verb {
     Ls(#[command(flatten)] OutputArgs),
     /// Show one namespace
     Info {
+        /// Namespace name
         name: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Make a namespace
+    /// Create a namespace
     Create {
+        /// Namespace name
         name: String,
+        /// Human-readable name
         #[arg(long, default_value = "")]
         display_name: String,
         #[command(flatten)]
@@ -26,8 +29,9 @@ pub enum Verb {
     },
     /// Delete a namespace with everything in it
     Rm {
+        /// Namespace name
         name: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },

@@ -11,20 +11,23 @@ pub enum Verb {
     Ls(#[command(flatten)] OutputArgs),
     /// Show one broker
     Info {
+        /// Broker id, as shown by `felix node ls`
         node_id: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Give a broker no new shards; those it has stay until shards can be moved. A restart of the broker ends it
+    /// Stop assigning new shards to a broker until it restarts. It keeps its current shards
     Drain {
+        /// Broker id, as shown by `felix node ls`
         node_id: String,
         #[command(flatten)]
         output: OutputArgs,
     },
     /// Take a broker out of the cluster
     Deregister {
+        /// Broker id, as shown by `felix node ls`
         node_id: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -32,8 +35,9 @@ pub enum Verb {
     },
     /// Forget a broker that has left
     Rm {
+        /// Broker id, as shown by `felix node ls`
         node_id: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },

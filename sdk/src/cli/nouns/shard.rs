@@ -26,7 +26,7 @@ pub enum Verb {
         /// Shards of every tenant and namespace
         #[arg(long)]
         all: bool,
-        /// Also ask the brokers which of their cores serves each shard
+        /// Also show which core serves each shard
         #[arg(long, conflicts_with = "all")]
         cores: bool,
         #[command(flatten)]
@@ -36,6 +36,7 @@ pub enum Verb {
     Info {
         /// Stream or cache
         name: String,
+        /// Shard number, counted from 0
         shard: u32,
         #[command(flatten)]
         output: OutputArgs,

@@ -12,13 +12,16 @@ pub enum Verb {
     Ls(#[command(flatten)] OutputArgs),
     /// Show one tenant
     Info {
+        /// Tenant id
         tenant_id: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Make a tenant
+    /// Create a tenant
     Create {
+        /// Tenant id
         tenant_id: String,
+        /// Human-readable name
         #[arg(long, default_value = "")]
         display_name: String,
         #[command(flatten)]
@@ -26,8 +29,9 @@ pub enum Verb {
     },
     /// Delete a tenant with everything in it
     Rm {
+        /// Tenant id
         tenant_id: String,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },

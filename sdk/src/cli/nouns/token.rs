@@ -24,16 +24,16 @@ pub enum AudienceArg {
 
 /// Every action, with the objects that it is about and what it lets do.
 const RIGHTS: &str = "\
-Rights are ACTION:OBJECT. A star stands for a whole name, and for all names after it.
+A permission is ACTION:OBJECT. A * matches a whole name and everything below it.
 
 For brokers:
   stream.publish    stream:TENANT/NAMESPACE/STREAM   publish, commit
   stream.subscribe  stream:TENANT/NAMESPACE/STREAM   subscribe, read, consume in its groups
-  group.consume     group:TENANT/NAMESPACE/STREAM/GROUP   poll and finish records of a group
-  group.manage      group:TENANT/NAMESPACE/STREAM/GROUP   create, move, describe and delete a group
+  group.consume     group:TENANT/NAMESPACE/STREAM/GROUP   poll and acknowledge records of a group
+  group.manage      group:TENANT/NAMESPACE/STREAM/GROUP   create, seek, describe and delete a group
   cache.read        cache:TENANT/NAMESPACE/CACHE, or cache:TENANT/NAMESPACE/CACHE/KEY, where KEY may end in a star
   cache.write       the same
-  stream.manage     stream:TENANT/NAMESPACE/STREAM   manage its groups, look at its shards
+  stream.manage     stream:TENANT/NAMESPACE/STREAM   manage its groups, inspect its shards
 
 For the control plane (--audience controlplane):
   stream.manage     stream:TENANT/NAMESPACE/STREAM   list, create, change and delete streams
@@ -47,27 +47,27 @@ Known and used by nothing yet: rbac.view, rbac.policy.manage, rbac.assignment.ma
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
-    /// Mint a token at the control plane of a `felix dev` and print it
+    /// Create and print a token for a `felix dev` cluster
     #[command(after_help = RIGHTS)]
     Create {
-        /// A right, such as stream.publish:stream:demo/default/* (all are below); may be repeated
+        /// Permission to grant, such as stream.publish:stream:demo/default/* (see below); repeatable
         #[arg(long, required = true, value_name = "ACTION:OBJECT", value_parser = permission)]
         permission: Vec<String>,
-        /// How long it is valid
+        /// Token lifetime
         #[arg(long, default_value = "15m", value_name = "TIME", value_parser = input::seconds)]
         ttl: Duration,
-        /// Who it is for
+        /// Server that will accept the token
         #[arg(long, value_enum, default_value = "broker")]
         audience: AudienceArg,
-        /// Whom it names
+        /// User or service that the token identifies
         #[arg(long, default_value = "developer")]
         principal: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show what a token says; nothing is verified
+    /// Show a token's claims without verifying them
     Info {
-        /// File that holds it, standard input when absent or `-`
+        /// Token file, or - for standard input (the default)
         file: Option<PathBuf>,
         #[command(flatten)]
         output: OutputArgs,

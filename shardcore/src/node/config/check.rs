@@ -66,35 +66,38 @@ impl Settings {
         refuse(
             self.preauth_max_frame_bytes > frame,
             format!(
-                "preauth_max_frame_bytes ({}) is over max_frame_bytes ({frame})",
+                "preauth_max_frame_bytes ({}) exceeds max_frame_bytes ({frame})",
                 self.preauth_max_frame_bytes
             ),
         );
-        refuse(self.preauth_max_frame_bytes.0 < 1_024, "preauth_max_frame_bytes is under 1KiB".to_owned());
+        refuse(
+            self.preauth_max_frame_bytes.0 < 1_024,
+            "preauth_max_frame_bytes is less than 1KiB".to_owned(),
+        );
         refuse(
             self.event_batch_max_bytes > frame,
             format!(
-                "event_batch_max_bytes ({}) is over max_frame_bytes ({frame})",
+                "event_batch_max_bytes ({}) exceeds max_frame_bytes ({frame})",
                 self.event_batch_max_bytes
             ),
         );
         refuse(
             self.stream_recv_window > self.conn_recv_window,
             format!(
-                "stream_recv_window ({}) is over conn_recv_window ({})",
+                "stream_recv_window ({}) exceeds conn_recv_window ({})",
                 self.stream_recv_window, self.conn_recv_window
             ),
         );
         refuse(
             self.stream_recv_window < self.preauth_max_frame_bytes,
             format!(
-                "stream_recv_window ({}) is under preauth_max_frame_bytes ({})",
+                "stream_recv_window ({}) is less than preauth_max_frame_bytes ({})",
                 self.stream_recv_window, self.preauth_max_frame_bytes
             ),
         );
         refuse(
             !(64 << 10..=1 << 32).contains(&self.conn_send_window.0),
-            format!("conn_send_window is {}; it can be 64KiB to 4GiB", self.conn_send_window),
+            format!("conn_send_window is {}; it must be 64KiB to 4GiB", self.conn_send_window),
         );
         refuse(
             self.conn_recv_window.0 > u64::from(u32::MAX),
@@ -111,7 +114,7 @@ impl Settings {
         refuse(
             !INITIAL_MTU.contains(&self.initial_mtu),
             format!(
-                "initial_mtu is {}; it can be {} to {}",
+                "initial_mtu is {}; it must be {} to {}",
                 self.initial_mtu,
                 INITIAL_MTU.start(),
                 INITIAL_MTU.end()
@@ -123,7 +126,7 @@ impl Settings {
             refuse(
                 !DATAGRAM_BYTES.contains(&value),
                 format!(
-                    "{name} is {value}; it can be {} to {}",
+                    "{name} is {value}; it must be {} to {}",
                     DATAGRAM_BYTES.start(),
                     DATAGRAM_BYTES.end()
                 ),
@@ -131,16 +134,19 @@ impl Settings {
         }
         refuse(
             self.mtu_upper_bound < self.initial_mtu,
-            format!("mtu_upper_bound ({}) is under initial_mtu ({})", self.mtu_upper_bound, self.initial_mtu),
+            format!(
+                "mtu_upper_bound ({}) is less than initial_mtu ({})",
+                self.mtu_upper_bound, self.initial_mtu
+            ),
         );
         refuse(
             self.max_udp_payload < ANNOUNCED_PAYLOAD_MIN,
-            format!("max_udp_payload ({}) is under {ANNOUNCED_PAYLOAD_MIN}", self.max_udp_payload),
+            format!("max_udp_payload ({}) is less than {ANNOUNCED_PAYLOAD_MIN}", self.max_udp_payload),
         );
         refuse(
             self.keepalive_ms >= self.max_idle_timeout_ms,
             format!(
-                "keepalive_ms ({}) is not under max_idle_timeout_ms ({})",
+                "keepalive_ms ({}) must be less than max_idle_timeout_ms ({})",
                 self.keepalive_ms, self.max_idle_timeout_ms
             ),
         );
@@ -155,14 +161,14 @@ impl Settings {
         let dirs = self.storage_dirs();
         refuse(
             dirs.iter().any(|dir| dir.as_os_str().is_empty()),
-            "storage_dir has an empty folder in it".to_owned(),
+            "storage_dir contains an empty path".to_owned(),
         );
         refuse(
             dirs.len() > VOLUMES_MAX,
-            format!("storage_dir has {} folders; at most {VOLUMES_MAX}", dirs.len()),
+            format!("storage_dir has {} directories; the maximum is {VOLUMES_MAX}", dirs.len()),
         );
         let twice = (0..dirs.len()).any(|at| dirs[..at].contains(&dirs[at]));
-        refuse(twice, "storage_dir names a folder twice".to_owned());
+        refuse(twice, "storage_dir lists a directory twice".to_owned());
         for (name, value, range) in [
             ("segment_bytes", self.segment_bytes, SEGMENT_BYTES),
             ("commit_slot_bytes", self.commit_slot_bytes, SLOT_BYTES),
@@ -170,21 +176,24 @@ impl Settings {
         ] {
             refuse(
                 !range.contains(&value.0),
-                format!("{name} is {value}; it can be {} to {}", Size(*range.start()), Size(*range.end())),
+                format!("{name} is {value}; it must be {} to {}", Size(*range.start()), Size(*range.end())),
             );
         }
         refuse(
             !self.commit_slot_bytes.0.is_multiple_of(4_096) || !self.segment_bytes.0.is_multiple_of(4_096),
-            "commit_slot_bytes and segment_bytes are whole blocks of 4KiB".to_owned(),
+            "commit_slot_bytes and segment_bytes must be multiples of 4KiB".to_owned(),
         );
         for (name, ms) in
             [("fsync_interval_ms", self.fsync_interval_ms), ("retention_check_ms", self.retention_check_ms)]
         {
-            refuse(!(1..=TIME_MS_MAX).contains(&ms), format!("{name} is {ms}; it can be 1 to {TIME_MS_MAX}"));
+            refuse(
+                !(1..=TIME_MS_MAX).contains(&ms),
+                format!("{name} is {ms}; it must be 1 to {TIME_MS_MAX}"),
+            );
         }
         refuse(
             self.disk_low.0 == 0,
-            "disk_low is 0: a full drive would be met in the middle of a write".to_owned(),
+            "disk_low must be above 0, or the drive could fill up during a write".to_owned(),
         );
     }
 
@@ -207,34 +216,34 @@ impl Settings {
             ("group_max_attempts", self.group_max_attempts),
             ("group_max_in_flight", self.group_max_in_flight),
         ] {
-            refuse(value == 0 || value > 1 << 24, format!("{name} is {value}; it can be 1 to {}", 1 << 24));
+            refuse(value == 0 || value > 1 << 24, format!("{name} is {value}; it must be 1 to {}", 1 << 24));
         }
         refuse(
             self.max_streams_per_conn < self.preauth_max_streams_per_conn
                 || self.max_streams_per_conn > STREAMS_PER_CONN_MAX,
             format!(
-                "max_streams_per_conn is {}; it can be {} (preauth_max_streams_per_conn) to {STREAMS_PER_CONN_MAX}",
+                "max_streams_per_conn is {}; it must be {} (preauth_max_streams_per_conn) to {STREAMS_PER_CONN_MAX}",
                 self.max_streams_per_conn, self.preauth_max_streams_per_conn
             ),
         );
         refuse(
             self.subscriber_queue_capacity > self.subscriber_queue_max,
             format!(
-                "subscriber_queue_capacity ({}) is over subscriber_queue_max ({})",
+                "subscriber_queue_capacity ({}) exceeds subscriber_queue_max ({})",
                 self.subscriber_queue_capacity, self.subscriber_queue_max
             ),
         );
         refuse(
             self.ring_memory_percent == 0 || self.ring_memory_percent > 60,
-            format!("ring_memory_percent is {}; it can be 1 to 60", self.ring_memory_percent),
+            format!("ring_memory_percent is {}; it must be 1 to 60", self.ring_memory_percent),
         );
         refuse(
             self.cache_memory_percent == 0 || self.cache_memory_percent > 60,
-            format!("cache_memory_percent is {}; it can be 1 to 60", self.cache_memory_percent),
+            format!("cache_memory_percent is {}; it must be 1 to 60", self.cache_memory_percent),
         );
         refuse(
             self.key_memory_percent == 0 || self.key_memory_percent > 60,
-            format!("key_memory_percent is {}; it can be 1 to 60", self.key_memory_percent),
+            format!("key_memory_percent is {}; it must be 1 to 60", self.key_memory_percent),
         );
         for (name, value, least) in [
             ("auth_timeout_ms", self.auth_timeout_ms, 1),
@@ -250,14 +259,14 @@ impl Settings {
         ] {
             refuse(
                 value < least || value > TIME_MS_MAX,
-                format!("{name} is {value}; it can be {least} to {TIME_MS_MAX}"),
+                format!("{name} is {value}; it must be {least} to {TIME_MS_MAX}"),
             );
         }
         refuse(
             self.tenant_metrics_max > TENANT_METRICS_MAX,
-            format!("tenant_metrics_max is {}; {TENANT_METRICS_MAX} is the most", self.tenant_metrics_max),
+            format!("tenant_metrics_max is {}; the maximum is {TENANT_METRICS_MAX}", self.tenant_metrics_max),
         );
-        refuse(self.spin_us > 1_000_000, format!("spin_us is {}; a second is the most", self.spin_us));
+        refuse(self.spin_us > 1_000_000, format!("spin_us is {}; the maximum is 1s", self.spin_us));
     }
 
     fn check_tls(&self, problems: &mut Vec<String>) {
@@ -269,7 +278,7 @@ impl Settings {
         let own = self.tls_cert.is_some() && self.tls_key.is_some();
         refuse(
             self.tls_cert.is_some() != self.tls_key.is_some(),
-            "tls_cert and tls_key go together; one is missing",
+            "tls_cert and tls_key must be set together",
         );
         refuse(self.tls_require_cert && !own, "tls_require_cert is on and tls_cert, tls_key are not set");
         refuse(
@@ -278,7 +287,7 @@ impl Settings {
         );
         refuse(
             self.tls_cert_export.is_some() && own,
-            "tls_cert_export is for the generated certificate, not one's own",
+            "tls_cert_export exports only a generated certificate; unset it or tls_cert",
         );
     }
 
@@ -309,8 +318,7 @@ impl Settings {
         );
         refuse(
             self.node_token.is_none() && self.node_token_file.is_none(),
-            "node_token_file (or node_token) is required: the control plane answers nobody without a credential"
-                .to_owned(),
+            "node_token_file (or node_token) is required to authenticate with the control plane".to_owned(),
         );
         if let Some(addr) = &self.node_advertise_addr {
             refuse(
@@ -329,7 +337,7 @@ impl Settings {
             let local = host.starts_with("localhost") || host.parse().is_ok_and(is_loopback);
             if !local {
                 doubts.push(
-                    "controlplane_url is plain http: the node's credential crosses the network readable"
+                    "controlplane_url is plain http: the node's token crosses the network unencrypted"
                         .to_owned(),
                 );
             }
