@@ -162,6 +162,7 @@ pub fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
     let floor: u64 = tx.get(&row::node_incarnation_floor())?.unwrap_or(0);
     tx.put(row::node_incarnation_floor(), &floor.max(node.status.incarnation));
     tx.delete(row::node_identity(node_id));
+    tx.delete(row::node_retention(node_id));
     tx.delete(row::node(node_id));
     Ok(())
 }

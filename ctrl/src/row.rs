@@ -79,6 +79,11 @@ pub fn node_identity(node_id: &str) -> Key {
     key(&["node-identity", node_id])
 }
 
+/// The retention defaults that a node reported.
+pub fn node_retention(node_id: &str) -> Key {
+    key(&["node-retention", node_id])
+}
+
 /// The highest incarnation of any deleted node.
 pub fn node_incarnation_floor() -> Key {
     counter("node-incarnation-floor")

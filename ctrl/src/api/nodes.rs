@@ -60,6 +60,10 @@ pub async fn register(
     let sharing = Arc::clone(&plane);
     let written = plane.ledger.write(move |tx| {
         let node = registry::admit(tx, &body, sharing.ledger.cluster_id(), wall)?;
+        match body.default_retention {
+            Some(defaults) => tx.put(row::node_retention(&node.node_id), &defaults),
+            None => tx.delete(row::node_retention(&node.node_id)),
+        }
         // Before the row is there: a sweep must never see the new registration without its lease.
         sharing.leases().registered(&node.node_id, node.status.incarnation, clock::since_boot(), wall);
         Ok::<_, RegistryError>(node)

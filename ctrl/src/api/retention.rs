@@ -15,9 +15,11 @@ pub struct BrokerDefaults<'a> {
 
 impl BrokerDefaults<'_> {
     pub fn read(ledger: &Ledger) -> Result<BrokerDefaults<'_>, StoreError> {
-        let nodes = ledger.list::<Node>(&row::nodes())?.into_iter();
-        let by_node =
-            nodes.map(|node| (node.node_id, Retention::defaults_in(&node.status.features))).collect();
+        let mut by_node = BTreeMap::new();
+        for node in ledger.list::<Node>(&row::nodes())? {
+            let defaults = ledger.get(row::node_retention(&node.node_id))?;
+            by_node.insert(node.node_id, defaults);
+        }
         Ok(BrokerDefaults { ledger, by_node })
     }
 

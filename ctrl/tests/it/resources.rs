@@ -315,17 +315,17 @@ async fn unknown_fields_are_accepted_with_a_warning() {
 async fn effective_retention_follows_the_broker_that_serves_the_stream() {
     let world = World::new().await;
     world.start_loops();
-    let register = async |id: &str, port: u16, features: &[&str]| {
-        let body =
-            json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"), "features": features});
+    let register = async |id: &str, port: u16, defaults: Value| {
+        let body = json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"),
+            "default_retention": defaults});
         assert!(world.post("/v1/nodes", body).await.status.is_success());
     };
     let effective = async || world.get(STREAMS).await.json()["items"][0].get("effective_retention").cloned();
-    register("a", 1, &[]).await;
+    register("a", 1, Value::Null).await;
     world.create_stream(stream("s")).await;
     world.assignments(1).await;
     assert_eq!(effective().await, None, "an older broker reports no defaults");
-    register("a", 1, &["default_retention=60,0"]).await;
-    register("b", 2, &["default_retention=5,5"]).await;
+    register("a", 1, json!({"max_age_seconds": 60, "max_size_bytes": 0})).await;
+    register("b", 2, json!({"max_age_seconds": 5, "max_size_bytes": 5})).await;
     assert_eq!(effective().await, Some(json!({"max_age_seconds": 60, "max_size_bytes": null})));
 }

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
-use felix_wire::control::{Heartbeat, Jwks, OrphanOrders, RegisterNode, Registration, Rejection};
+use felix_wire::control::{Heartbeat, Jwks, OrphanOrders, RegisterNode, Registration, Rejection, Retention};
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
 
@@ -66,6 +66,7 @@ pub struct AgentSettings {
     pub sync_interval: Duration,
     /// How the node presents itself.
     pub registration: RegisterNode,
+    pub default_retention: Retention,
 }
 
 /// A call that ended.
@@ -95,6 +96,7 @@ pub struct Agent {
     clock: Clock,
     status: Arc<NodeStatus>,
     registration: Arc<RegisterNode>,
+    default_retention: Retention,
     catalog: Catalog,
     membership: Membership,
     keys: KeyCache,
@@ -128,6 +130,7 @@ impl Agent {
             clock,
             status,
             registration: Arc::new(settings.registration),
+            default_retention: settings.default_retention,
             catalog: Catalog::new(settings.sync_interval),
             membership: Membership::default(),
             keys: KeyCache::default(),
@@ -171,7 +174,8 @@ impl Agent {
             match say {
                 Say::Register => {
                     let identity = Some(self.volumes.identity(self.process, logs));
-                    let body = Registration { node: (*node).clone(), identity };
+                    let default_retention = Some(self.default_retention);
+                    let body = Registration { node: (*node).clone(), identity, default_retention };
                     self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
                 }
                 Say::Heartbeat { incarnation } => {

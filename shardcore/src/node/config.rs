@@ -109,6 +109,14 @@ impl Settings {
         }
     }
 
+    /// The retention defaults, as reported to the control plane.
+    pub fn default_retention(&self) -> felix_wire::control::Retention {
+        felix_wire::control::Retention {
+            max_age_seconds: Some(self.retention_seconds),
+            max_size_bytes: Some(self.retention_bytes.0),
+        }
+    }
+
     /// What the logs of a core are to be like.
     pub fn store_settings(&self) -> StoreSettings {
         StoreSettings {

@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use felix_wire::control::{Capacity, NodeSpec, RegisterNode, Retention};
+use felix_wire::control::{Capacity, NodeSpec, RegisterNode};
 
 use super::config::Settings;
 
@@ -25,7 +25,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             labels: std::collections::BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: vec![Retention::defaults_feature(settings.retention_seconds, settings.retention_bytes.0)],
+        features: Vec::new(),
     }
 }
 

@@ -186,6 +186,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
         shards_per_core: u32::try_from(settings.shards_per_core).unwrap_or(u32::MAX),
         sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
         registration,
+        default_retention: settings.default_retention(),
     };
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
     agent.use_volumes(volumes, &roots);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::RegisterNode;
+use super::{RegisterNode, Retention};
 
 /// Response header that carries the control plane's cluster id.
 pub const CLUSTER_HEADER: &str = "x-felix-cluster-id";
@@ -16,6 +16,9 @@ pub struct Registration {
     pub node: RegisterNode,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<NodeIdentity>,
+    /// The limits that the broker applies to streams that set none; 0 is unlimited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_retention: Option<Retention>,
 }
 
 /// The process and the storage behind a node id.

@@ -4,10 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Retention, Stream};
 
-/// Starts the entry of a node's `features` that reports its defaults, as `SECONDS,BYTES` with 0 for no limit.
-/// Every control plane release stores that list and, unlike labels, operators cannot edit it.
-const DEFAULTS_FEATURE: &str = "default_retention=";
-
 impl Retention {
     /// A limit that is never reached, which overrides the broker's default. It is the largest integer that every JSON
     /// parser keeps exact, and older servers treat it as an ordinary limit.
@@ -21,21 +17,6 @@ impl Retention {
             max_age_seconds: limit(self.max_age_seconds, defaults.max_age_seconds),
             max_size_bytes: limit(self.max_size_bytes, defaults.max_size_bytes),
         }
-    }
-
-    /// The node feature that reports a broker's defaults.
-    pub fn defaults_feature(seconds: u64, bytes: u64) -> String {
-        format!("{DEFAULTS_FEATURE}{seconds},{bytes}")
-    }
-
-    /// The defaults among a node's features. Older brokers report none.
-    pub fn defaults_in(features: &[String]) -> Option<Retention> {
-        let (seconds, bytes) =
-            features.iter().find_map(|f| f.strip_prefix(DEFAULTS_FEATURE))?.split_once(',')?;
-        Some(Retention {
-            max_age_seconds: Some(seconds.parse().ok()?),
-            max_size_bytes: Some(bytes.parse().ok()?),
-        })
     }
 }
 
