@@ -30,22 +30,22 @@ const WRITE_BYTES: usize = 256 << 10;
 pub struct SubArgs {
     /// Stream to read
     stream: String,
-    /// Where to begin: latest, earliest, or an offset
+    /// Where to start: latest, earliest or an offset
     #[arg(long, default_value = "latest", value_parser = start)]
     from: Start,
     /// Only this shard
     #[arg(long)]
     shard: Option<u32>,
-    /// End after so many records
+    /// Stop after this many records
     #[arg(long, value_name = "RECORDS")]
     count: Option<u64>,
-    /// End with the last record that was there at the start
+    /// Stop after the last record that existed when the command started
     #[arg(long)]
     until_end: bool,
-    /// Put shard/offset and a tab in front of each record
+    /// Prefix each record with shard/offset and a tab
     #[arg(long)]
     show_offsets: bool,
-    /// How a record is written
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     pub output: Rendering,
 }

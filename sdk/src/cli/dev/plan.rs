@@ -45,29 +45,29 @@ const PREDRAIN_SETTING: &str = "shutdown_predrain_ms";
 
 #[derive(Clone, Debug, Args)]
 pub struct DevArgs {
-    /// Folder for everything that is kept
+    /// Directory for the cluster's data
     #[arg(long, value_name = "DIR", default_value = "./felix-data")]
     data_dir: PathBuf,
     /// CPUs the broker serves on, such as 0,2-3; `auto` takes all it may use
     #[arg(long, value_name = "LIST", default_value = "auto")]
     cores: String,
-    /// Client port (UDP); the control plane gets the same number (TCP), the broker's metrics the next. 0 takes free ones
+    /// Broker (UDP) and control plane (TCP) port; metrics use the next port. 0 picks free ports
     #[arg(long, default_value_t = DEFAULT_PORT, value_parser = clap::value_parser!(u16).range(..=65_534))]
     port: u16,
-    /// Write where everything is to this file once it is ready (JSON, complete or absent)
+    /// Once ready, write the addresses and credential paths to this JSON file
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
-    /// Publish a file while a subscriber reads it, check every byte; then again to a stream on disk, whose broker is killed
-    /// in the middle; and end
+    /// Run a demo and exit: publish a file and verify every byte, first in memory, then on disk while the
+    /// broker is killed and restarted
     #[arg(long)]
     demo: bool,
-    /// File for --demo; this program itself by default
+    /// File to publish in the demo [default: this binary]
     #[arg(long, value_name = "FILE", requires = "demo")]
     demo_file: Option<PathBuf>,
-    /// How long a token is valid; files are rewritten after two thirds of it
+    /// Token lifetime; token files are renewed after two thirds of it
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = input::seconds)]
     token_ttl: Duration,
-    /// The broker has no logs: streams and caches are in memory, and durable ones are refused
+    /// Keep streams and caches in memory only; durable streams are rejected
     #[arg(long, conflicts_with = "demo")]
     memory: bool,
     /// After the catalog was lost: rebuild it from the broker's logs. The failed start prints the id
@@ -76,7 +76,7 @@ pub struct DevArgs {
     /// After the broker's logs were lost: restart their shards empty. The failed start prints the id
     #[arg(long, value_name = "ID")]
     accept_lost_volume: Option<String>,
-    /// Setting of the broker, such as max_frame_bytes=1MiB; may be repeated
+    /// Broker setting, such as max_frame_bytes=1MiB; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = setting)]
     set: Vec<(String, String)>,
 }

@@ -27,7 +27,7 @@ enum FramingArg {
 
 #[derive(Clone, Debug, Args)]
 pub struct LayoutArgs {
-    /// How to split the input into records [default: line; csv with a column name; jsonl with --key-field]
+    /// How to split the input into records. A column name implies csv, and --key-field jsonl [default: line]
     #[arg(long, value_enum, alias = "format")]
     framing: Option<FramingArg>,
     /// Key for every record. Records with the same key stay in order
@@ -39,7 +39,7 @@ pub struct LayoutArgs {
     /// Take each key from this JSON field, such as `id` or `user.id`
     #[arg(long, value_name = "FIELD")]
     key_field: Option<String>,
-    /// Column separator, one byte [default: tab; detected for csv]
+    /// Column separator, one byte. Detected from the first row for csv [default: "\t"]
     #[arg(long, value_name = "BYTE", value_parser = separator, visible_alias = "separator")]
     key_separator: Option<u8>,
     /// Do not publish the first row of each file. A column name implies this

@@ -12,12 +12,12 @@ use crate::subscribe::Event;
 /// See the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Rendering {
-    /// Its bytes and a newline
+    /// The payload, followed by a newline
     #[default]
     Text,
-    /// An object a line: shard, offset, and payload or payload_base64
+    /// One JSON object per line, with shard, offset, and payload or payload_base64
     Json,
-    /// Its length in four bytes, most significant first, and its bytes
+    /// A 4-byte big-endian length, followed by the payload
     Raw,
 }
 

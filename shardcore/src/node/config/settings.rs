@@ -54,7 +54,7 @@ macro_rules! settings {
 const MIB: u64 = 1 << 20;
 
 settings! {
-    /// Client address (QUIC). `[::]` serves IPv6 and IPv4 where the host has both.
+    /// Listen address for clients (QUIC). `[::]` accepts both IPv6 and IPv4.
     quic_bind: SocketAddr = SocketAddr::from(([0u16; 8], 5_000)), "FELIX_QUIC_BIND";
     /// Address of `/metrics`, `/live` and `/ready` (HTTP, no authentication).
     metrics_bind: SocketAddr = SocketAddr::from(([0, 0, 0, 0], 8_080)), "FELIX_BROKER_METRICS_BIND";
@@ -62,64 +62,64 @@ settings! {
     cores: CoreList = CoreList::Auto, "FELIX_CORES";
     /// Pin each core's thread to its CPU.
     pin: bool = true, "FELIX_PIN";
-    /// How long a core looks for work before it parks, in microseconds. 0 parks at once.
+    /// How long an idle core polls for work before it sleeps. 0 sleeps at once.
     spin_us: u64 = 50, "FELIX_SPIN_US";
-    /// Memory the broker plans with, beside the buffers of logs; 0 takes three quarters of what the machine or its cgroup has.
+    /// Memory budget, excluding log buffers. 0 uses three quarters of the machine's or cgroup's memory.
     memory: Size = Size(0), "FELIX_MEMORY";
-    /// Share of a core's memory for all its replay rings, in percent.
+    /// Percentage of each core's memory for replay buffers.
     ring_memory_percent: u64 = 25, "FELIX_RING_MEMORY_PERCENT";
-    /// Bytes for all replay rings of one core; 0 takes the share above.
+    /// Replay buffer memory per core. 0 uses `ring_memory_percent`.
     ring_memory: Size = Size(0), "FELIX_RING_MEMORY";
-    /// Share of a core's memory for values of caches, in percent; without a storage folder also for keys and counters.
+    /// Percentage of each core's memory for cache values, and for keys and counters if there is no storage directory.
     cache_memory_percent: u64 = 15, "FELIX_CACHE_MEMORY_PERCENT";
-    /// Share of a core's memory for the keys of durable caches and counters, in percent; a quarter as much for the state of commits.
+    /// Percentage of each core's memory for durable cache and counter keys. Commit state gets a quarter as much.
     key_memory_percent: u64 = 20, "FELIX_KEY_MEMORY_PERCENT";
-    /// Most shards given to one core before the next one is tried; 0 spreads evenly.
+    /// Shards to place on a core before trying the next. 0 spreads them evenly.
     shards_per_core: u64 = 0, "FELIX_SHARDS_PER_CORE";
-    /// Drop unacknowledged publishes of a full shard instead of holding them back.
+    /// When a shard is full, drop publishes that request no ack instead of applying backpressure.
     shed: bool = false, "FELIX_SHED";
-    /// Folder for the broker's data.
+    /// Directory for the broker's data.
     data_dir: Option<String> = None, "FELIX_DATA_DIR", Path;
-    /// Folders for the logs of durable streams, one per drive, separated by commas; by default `log` in the data folder.
+    /// Comma-separated log directories, one per drive. The default is `log` under `data_dir`.
     storage_dir: Option<String> = None, "FELIX_DURABLE_STORAGE_DIR", Paths;
     /// When a publish to a durable stream is acknowledged: written (`none`, `periodic`) or synced (`on_commit`).
     fsync: FsyncMode = FsyncMode::Periodic, "FELIX_DURABLE_FSYNC_MODE";
-    /// With `periodic`: from one sync to the next, in milliseconds.
+    /// Time between syncs when `fsync` is `periodic`.
     fsync_interval_ms: u64 = 250, "FELIX_DURABLE_FSYNC_INTERVAL_MS";
-    /// Largest segment of a log; a log begins with small ones.
+    /// Maximum size of a log segment.
     segment_bytes: Size = Size(256 * MIB), "FELIX_DURABLE_SEGMENT_BYTES";
-    /// Each of the four files that small writes of a core are committed to first.
+    /// Size of each of the four commit files that absorb a core's small writes.
     commit_slot_bytes: Size = Size(64 * MIB), "FELIX_COMMIT_SLOT_BYTES";
-    /// Bytes that may be on their way to one drive from one core; then publishes wait. A core's buffers take twice this and 64MiB.
+    /// Bytes in flight per core and drive before publishes wait. A core's buffers use twice this plus 64MiB.
     log_memory: Size = Size(64 * MIB), "FELIX_LOG_MEMORY";
-    /// Bytes kept of each shard of a stream that does not say; 0 keeps everything.
+    /// Size limit per shard for streams that set none. 0 is unlimited.
     retention_bytes: Size = Size(0), "FELIX_DURABLE_RETENTION_BYTES";
-    /// Seconds for which a record is kept in a stream that does not say; 0 keeps everything.
+    /// Age limit for streams that set none. 0 is unlimited.
     retention_seconds: u64 = 0, "FELIX_DURABLE_RETENTION_SECONDS";
-    /// How often retention is looked at, in milliseconds.
+    /// How often to apply retention.
     retention_check_ms: u64 = 60_000, "FELIX_DURABLE_RETENTION_CHECK_MS";
-    /// Bytes a core reads or writes in a second to make logs of caches, counters and groups shorter, four times as many when one is far too long; 0 lets them grow.
+    /// Compaction I/O rate per core, quadrupled when compaction falls far behind. 0 disables compaction.
     compaction_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_COMPACTION_BYTES_PER_SEC";
-    /// With less free on a drive, writes to its durable streams are refused; with twice as much they go on.
+    /// Reject durable writes when a drive has less free space than this; resume at twice as much.
     disk_low: Size = Size(1_024 * MIB), "FELIX_DISK_LOW";
-    /// How long a record that was handed out to a consumer group stays claimed, in milliseconds.
+    /// How long a consumer has to acknowledge a record before it is redelivered.
     group_visibility_timeout_ms: u64 = 30_000, "FELIX_GROUP_VISIBILITY_TIMEOUT_MS";
-    /// The longest claim, extension or delay of a record of a group, in milliseconds.
+    /// Longest visibility timeout, extension or nack delay that a consumer may request.
     group_max_visibility_ms: u64 = 43_200_000, "FELIX_GROUP_MAX_VISIBILITY_MS";
-    /// How often a record is handed out before it is a dead letter.
+    /// Delivery attempts before a record becomes a dead letter.
     group_max_attempts: u64 = 5, "FELIX_GROUP_MAX_ATTEMPTS";
-    /// Records of one group of a shard that may be handed out and unfinished.
+    /// Maximum unacknowledged records per group and shard.
     group_max_in_flight: u64 = 10_000, "FELIX_GROUP_MAX_IN_FLIGHT";
-    /// How long a poll may wait for a first record, in milliseconds.
+    /// Longest time a poll may wait for its first record.
     group_max_wait_ms: u64 = 30_000, "FELIX_GROUP_MAX_WAIT_MS";
-    /// File to write, once serving, with the addresses in use (JSON, mode 0600, complete or absent).
+    /// Once ready, write the bound addresses to this JSON file (atomically, mode 0600).
     ready_file: Option<String> = None, "FELIX_READY_FILE", Path;
 
     /// Certificate chain (PEM). Without one a certificate is generated, on loopback only.
     tls_cert: Option<String> = None, "FELIX_TLS_CERT", Path;
     /// Private key of the certificate (PEM).
     tls_key: Option<String> = None, "FELIX_TLS_KEY", Path;
-    /// Refuse to start without a certificate of one's own.
+    /// Refuse to start without `tls_cert` and `tls_key`.
     tls_require_cert: bool = false, "FELIX_TLS_REQUIRE_CERT";
     /// File to write the generated certificate to, so that clients can trust it.
     tls_cert_export: Option<String> = None, "FELIX_TLS_CERT_EXPORT", Path;
@@ -128,7 +128,7 @@ settings! {
     controlplane_url: Option<String> = None, "FELIX_CONTROLPLANE_URL";
     /// Certificate authority to trust for the control plane (PEM) instead of the system's.
     controlplane_ca: Option<String> = None, "FELIX_CONTROLPLANE_CA", Path;
-    /// Time between two reads of the catalog, in milliseconds.
+    /// How often to poll the control plane for catalog changes.
     controlplane_sync_interval_ms: u64 = 2_000, "FELIX_CONTROLPLANE_SYNC_INTERVAL_MS";
 
     /// Name of this node: 1 to 253 of `a-z 0-9 - . _`. Required, and the same at every start.
@@ -136,92 +136,91 @@ settings! {
     /// Id of a cluster that may take over this broker's logs after their catalog was lost.
     adopt_cluster: Option<String> = None, "FELIX_ADOPT_CLUSTER";
     /// Ids of volumes that are lost for good, separated by commas; their shards restart empty.
-    accept_lost_volume: Option<String> = None, "FELIX_ACCEPT_LOST_VOLUME";
-    /// Address other nodes reach this one at (`ip:port`); by default the client address.
+    accept_lost_volume: Option<String> = None, "FELIX_ACCEPT_LOST_VOLUME", List;
+    /// Address advertised to other brokers (`ip:port`). The default is the client address.
     node_advertise_addr: Option<String> = None, "FELIX_NODE_ADVERTISE_ADDR";
-    /// Address clients are told (`host:port`); by default the bound one, seen from the control plane's side.
+    /// Address advertised to clients (`host:port`). The default is the bound address that faces the control plane.
     client_advertise_addr: Option<String> = None, "FELIX_CLIENT_ADVERTISE_ADDR";
     /// Failure domain of this node.
     node_zone: Option<String> = None, "FELIX_NODE_ZONE";
     /// Region of this node.
     region_id: String = "local".to_owned(), "FELIX_REGION_ID";
-    /// Credential for the control plane.
+    /// Token for the control plane.
     node_token: Option<String> = None, "FELIX_NODE_TOKEN";
-    /// File with that credential, read again when it changes.
+    /// File with the control plane token; reread when it changes.
     node_token_file: Option<String> = None, "FELIX_NODE_TOKEN_FILE", Path;
 
     /// Largest frame payload accepted.
     max_frame_bytes: Size = Size(16 * MIB), "FELIX_MAX_FRAME_BYTES";
     /// Largest frame payload before a stream has authenticated.
     preauth_max_frame_bytes: Size = Size(64 << 10), "FELIX_PREAUTH_MAX_FRAME_BYTES";
-    /// Streams a connection may open before anything on it has authenticated.
+    /// Maximum QUIC streams per connection before it authenticates.
     preauth_max_streams_per_conn: u64 = 16, "FELIX_PREAUTH_MAX_STREAMS_PER_CONN";
-    /// Streams an authenticated connection may open and have open. It is allowed 64 at first and more as it uses them: each that is allowed costs a little memory.
+    /// Maximum QUIC streams per authenticated connection. The allowance starts at 64 and grows with use.
     max_streams_per_conn: u64 = 1_024, "FELIX_MAX_STREAMS_PER_CONN";
-    /// From the handshake to the first authentication, in milliseconds.
+    /// How long a new connection has to authenticate.
     auth_timeout_ms: u64 = 10_000, "FELIX_AUTH_TIMEOUT_MS";
-    /// Connections of the whole broker.
+    /// Maximum client connections to the broker.
     max_client_connections: u64 = 8_192, "FELIX_MAX_CLIENT_CONNECTIONS";
-    /// Connections of one address at one core.
+    /// Maximum connections per client address on each core.
     max_connections_per_ip: u64 = 512, "FELIX_MAX_CONNECTIONS_PER_IP";
 
-    /// How long an acknowledged publish may wait for a full shard before it is refused, in milliseconds.
+    /// How long a publish waits for room in a full shard before it is rejected.
     publish_queue_wait_ms: u64 = 2_000, "FELIX_PUBLISH_QUEUE_WAIT_MS";
-    /// How long a publish may be on its way to a disk that does not answer before it is answered "outcome unknown", in
-    /// milliseconds.
+    /// How long a publish waits for a stalled disk before it fails with an unknown outcome.
     publish_confirm_wait_ms: u64 = 60_000, "FELIX_PUBLISH_CONFIRM_WAIT_MS";
-    /// Acknowledged publishes a stream may have unanswered.
+    /// Maximum unacknowledged publishes per QUIC stream.
     publish_window: u64 = 256, "FELIX_BROKER_PUBLISH_WINDOW";
-    /// Receive window of one stream, also what it may have parked.
+    /// Receive window per QUIC stream, which also limits the requests it can queue.
     stream_recv_window: Size = Size(4 * MIB), "FELIX_BROKER_PUB_STREAM_RECV_WINDOW";
     /// Receive window of one authenticated connection.
     conn_recv_window: Size = Size(16 * MIB), "FELIX_BROKER_PUB_CONN_RECV_WINDOW";
-    /// Bytes a connection may have sent without the client's acknowledgement.
+    /// Maximum unacknowledged bytes sent on a connection.
     conn_send_window: Size = Size(MIB), "FELIX_CONN_SEND_WINDOW";
 
-    /// Most records in a live event frame.
+    /// Maximum records per frame sent to a live subscriber.
     event_batch_max_events: u64 = 64, "FELIX_EVENT_BATCH_MAX_EVENTS";
-    /// Most bytes in a live event frame; one record is always sent.
+    /// Maximum bytes per frame sent to a live subscriber. A larger record is sent alone.
     event_batch_max_bytes: Size = Size(256 << 10), "FELIX_EVENT_BATCH_MAX_BYTES";
-    /// Queue of a subscriber that asks for none, in frames.
+    /// Default length of a subscriber's queue, in frames.
     subscriber_queue_capacity: u64 = 512, "FELIX_SUBSCRIBER_QUEUE_CAPACITY";
     /// Largest queue a subscriber may ask for, in frames.
     subscriber_queue_max: u64 = 4_096, "FELIX_SUBSCRIBER_QUEUE_MAX";
-    /// What a subscriber that does not keep up gets: `block`, `drop_new` or `drop_old`.
+    /// What to do when a subscriber's queue is full: `block`, `drop_new` or `drop_old`.
     sub_queue_policy: QueuePolicy = QueuePolicy::DropNew, "FELIX_SUB_QUEUE_POLICY";
-    /// Subscriptions of one connection.
+    /// Maximum subscriptions and watches per connection.
     max_subscriptions_per_conn: u64 = 4_096, "FELIX_MAX_SUBSCRIPTIONS_PER_CONN";
-    /// Subscriptions of the whole broker.
+    /// Maximum subscriptions and watches on the broker.
     max_subscriptions_total: u64 = 16_384, "FELIX_MAX_SUBSCRIPTIONS_TOTAL";
     /// Bytes an in-memory shard keeps for replay.
     replay_ring_max_bytes: Size = Size(64 * MIB), "FELIX_REPLAY_RING_MAX_BYTES";
     /// Records an in-memory shard keeps for replay.
     replay_ring_max_records: u64 = 1_024, "FELIX_REPLAY_RING_MAX_RECORDS";
 
-    /// Tenants with metrics of their own; the others share the label `_overflow`.
+    /// Maximum tenants with their own metric label; the rest share `_overflow`.
     tenant_metrics_max: u64 = 100, "FELIX_TENANT_METRICS_MAX";
 
-    /// Send buffer of each client socket, as far as the system grants it.
+    /// Send buffer to request for each UDP socket; the kernel may cap it.
     udp_send_buffer: Size = Size(8 * MIB), "FELIX_UDP_SEND_BUFFER";
-    /// Receive buffer of each client socket, as far as the system grants it.
+    /// Receive buffer to request for each UDP socket; the kernel may cap it.
     udp_recv_buffer: Size = Size(8 * MIB), "FELIX_UDP_RECV_BUFFER";
     /// Largest datagram that path discovery tries, in bytes.
     mtu_upper_bound: u64 = 8_900, "FELIX_MTU_UPPER_BOUND", Size;
-    /// Size of the first datagrams, in bytes.
+    /// Datagram size before path MTU discovery.
     initial_mtu: u64 = 1_200, "FELIX_INITIAL_MTU", Size;
-    /// Largest datagram announced as welcome, in bytes.
+    /// Largest datagram that clients may send.
     max_udp_payload: u64 = 8_900, "FELIX_MAX_UDP_PAYLOAD", Size;
-    /// Keep-alive of a silent connection, in milliseconds; 0 sends none.
+    /// Keep-alive interval on idle connections. 0 disables keep-alives.
     keepalive_ms: u64 = 2_000, "FELIX_KEEPALIVE_MS";
-    /// A connection silent for this long is gone, in milliseconds.
+    /// Close a connection after this long without a packet.
     max_idle_timeout_ms: u64 = 6_000, "FELIX_MAX_IDLE_TIMEOUT_MS";
 
-    /// Time between readiness going off and the first refused connection, in milliseconds.
+    /// How long to keep accepting connections, while reporting not ready, after a shutdown signal.
     shutdown_predrain_ms: u64 = 0, "FELIX_SHUTDOWN_PREDRAIN_MS";
-    /// Budget for the whole drain, in milliseconds.
+    /// How long to wait for requests in flight at shutdown.
     shutdown_drain_timeout_ms: u64 = 25_000, "FELIX_SHUTDOWN_DRAIN_TIMEOUT_MS";
-    /// `text` or `json`, one event a line on standard error.
+    /// Format of the log on standard error: `text` or `json`.
     log_format: LogFormat = LogFormat::Text, "FELIX_LOG_FORMAT";
-    /// Least level logged (`error`, `warn`, `info`, `debug`, `trace`), or per-target rules.
+    /// Log level (`off`, `error`, `warn`, `info`, `debug`, `trace`) or a filter such as `info,felix=debug`.
     log_level: String = "info".to_owned(), "FELIX_LOG_LEVEL", LogLevel;
 }

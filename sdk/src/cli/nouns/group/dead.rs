@@ -10,7 +10,7 @@ use crate::group::Group;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
-    /// List them
+    /// List dead letters
     Ls {
         #[command(flatten)]
         group: GroupArgs,
@@ -20,17 +20,17 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Give records up by hand
+    /// Move records to the dead-letter list
     Add {
         #[command(flatten)]
         group: GroupArgs,
-        /// shard/offset
+        /// Records, each as shard/offset
         #[arg(required = true)]
         records: Vec<ClaimArg>,
     },
-    /// Take them off the list for good
+    /// Remove dead letters permanently
     Discard(Chosen),
-    /// Take them off the list and hand them out again, with their attempts counted anew
+    /// Redeliver dead letters, resetting their attempt counts
     Redrive(Chosen),
 }
 
@@ -38,10 +38,10 @@ pub enum Verb {
 pub struct Chosen {
     #[command(flatten)]
     group: GroupArgs,
-    /// shard/offset
+    /// Records, each as shard/offset
     #[arg(required_unless_present = "all")]
     records: Vec<ClaimArg>,
-    /// All that are on the list
+    /// Select every dead letter
     #[arg(long, conflicts_with = "records")]
     all: bool,
 }
