@@ -6,10 +6,13 @@
 
 mod process;
 
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+
+use rustix::process::Signal;
 
 use crate::target::{Ready, TargetError};
 pub use process::{Process, end_by_id};
@@ -59,9 +62,41 @@ pub fn binary(name: &str) -> Result<PathBuf, ClusterError> {
 /// A control plane and a broker under `felix dev`. Ended in order when dropped.
 #[derive(Debug)]
 pub struct DevBroker {
+    launch: DevLaunch,
     process: Process,
     ready_file: PathBuf,
     ready: Ready,
+}
+
+/// How `felix dev` is started; see [`DevBroker::start`].
+#[derive(Debug)]
+struct DevLaunch {
+    dir: PathBuf,
+    args: Vec<String>,
+    environment: Vec<(&'static str, OsString)>,
+}
+
+impl DevLaunch {
+    fn start(&self, port: u16, ready_file: &Path) -> Result<(Process, Ready), ClusterError> {
+        let program = binary("felix")?;
+        let mut command = Command::new(&program);
+        command
+            // It ends with us, however we end; its servers end with it.
+            .args(["tied-exec", &std::process::id().to_string()])
+            .arg(&program)
+            .args(["--", "dev"])
+            .arg("--data-dir")
+            .arg(self.dir.join("data"))
+            .args(["--port", &port.to_string(), "--ready-file"])
+            .arg(ready_file)
+            .args(&self.args)
+            .envs(self.environment.iter().cloned())
+            // What is started for a run must not become what a person's commands talk to.
+            .env("FELIX_CONTEXT_DIR", self.dir.join("context"));
+        let mut process = Process::start("felix dev", command, &self.dir.join("felix-dev.log"))?;
+        let ready = process.wait_ready(ready_file, READY_DEADLINE)?;
+        Ok((process, ready))
+    }
 }
 
 impl DevBroker {
@@ -72,25 +107,48 @@ impl DevBroker {
     /// # Errors
     /// There is no such program, or it did not become ready within a minute; nothing is left running then.
     pub fn start(dir: &Path, cores: &str, extra_args: &[&str]) -> Result<DevBroker, ClusterError> {
-        let program = binary("felix")?;
+        let ttl = if extra_args.contains(&TOKEN_TTL[0]) { &[][..] } else { &TOKEN_TTL };
+        let args = [&["--cores", cores], ttl, extra_args].concat().into_iter().map(str::to_owned).collect();
+        let launch = DevLaunch { dir: dir.to_owned(), args, environment: Vec::new() };
         let ready_file = dir.join("ready.json");
-        let mut command = Command::new(&program);
-        command
-            // It ends with us, however we end; its servers end with it.
-            .args(["tied-exec", &std::process::id().to_string()])
-            .arg(&program)
-            .args(["--", "dev"])
-            .arg("--data-dir")
-            .arg(dir.join("data"))
-            .args(["--cores", cores, "--port", "0", "--ready-file"])
-            .arg(&ready_file)
-            .args(if extra_args.contains(&TOKEN_TTL[0]) { &[][..] } else { &TOKEN_TTL })
-            .args(extra_args)
-            // What is started for a run must not become what a person's commands talk to.
-            .env("FELIX_CONTEXT_DIR", dir.join("context"));
-        let mut process = Process::start("felix dev", command, &dir.join("felix-dev.log"))?;
-        let ready = process.wait_ready(&ready_file, READY_DEADLINE)?;
-        Ok(DevBroker { process, ready_file, ready })
+        let (process, ready) = launch.start(0, &ready_file)?;
+        Ok(DevBroker { launch, process, ready_file, ready })
+    }
+
+    /// Sets an environment variable from the next [`DevBroker::restart`] on.
+    pub fn set_env(&mut self, name: &'static str, value: impl Into<OsString>) {
+        self.launch.environment.push((name, value.into()));
+    }
+
+    /// Shuts both servers down gracefully and starts them again with the same data and broker port. Returns the exit status.
+    ///
+    /// # Errors
+    /// As `start`.
+    pub fn restart(&mut self) -> Result<Option<i32>, ClusterError> {
+        let status = self.end();
+        // A graceful shutdown has already removed it.
+        let _ = std::fs::remove_file(&self.ready_file);
+        (self.process, self.ready) = self.launch.start(self.ready.broker_addr.port(), &self.ready_file)?;
+        Ok(status)
+    }
+
+    /// Kills the broker and waits until `felix dev` has started a new one.
+    ///
+    /// # Errors
+    /// No broker became ready within a minute.
+    pub fn kill_broker(&mut self) -> Result<(), ClusterError> {
+        let killed = self.ready.pids.broker;
+        end_by_id(killed, "felix-broker");
+        let replaced = || Ready::read(&self.ready_file).ok().filter(|ready| ready.pids.broker != killed);
+        self.ready = self.process.wait_for("no new broker", READY_DEADLINE, replaced)?;
+        Ok(())
+    }
+
+    /// Suspends the broker process for `time`.
+    pub fn freeze_broker(&self, time: Duration) {
+        process::signal(self.ready.pids.broker, Signal::STOP);
+        std::thread::sleep(time);
+        process::signal(self.ready.pids.broker, Signal::CONT);
     }
 
     /// What the ready file said when it was last read.

@@ -18,6 +18,9 @@ pub struct SoakArgs {
     /// Seconds of load in each cycle; a few of rest come on top.
     #[arg(long, default_value_t = 30.0, value_parser = seconds)]
     seconds: f64,
+    /// Broker restarts after the last cycle, with paused readers, an idle producer and clock steps; 0 skips them.
+    #[arg(long, default_value_t = 20, value_name = "COUNT")]
+    restarts: u32,
     /// Folder for the broker's files, under 1 GiB; what is made in it is removed [default: that of temporary files].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -51,6 +54,7 @@ impl From<SoakError> for CommandError {
 pub fn run(args: &SoakArgs) -> Result<ExitCode, CommandError> {
     let plan = SoakPlan {
         cycles: args.cycles,
+        restarts: args.restarts,
         judges_times: !args.no_times,
         seconds: args.seconds,
         dir: args.dir.clone().unwrap_or_else(std::env::temp_dir),

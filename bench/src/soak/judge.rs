@@ -80,6 +80,8 @@ pub struct Run {
     pub more: u32,
     /// Records that the broker counted as appended since the first cycle began.
     pub appended_at_broker: u64,
+    /// The counts of the restart phase, which follows the cycles.
+    pub restarts: Ledger,
 }
 
 /// What became of a rule.
@@ -143,6 +145,8 @@ pub fn passed(table: &[Verdict]) -> bool {
 pub fn ledger(run: &Run) -> Ledger {
     let mut whole = Ledger::default();
     run.cycles.iter().for_each(|cycle| whole.add(cycle.ledger.clone()));
+    // The broker's count of appended records is read before the first restart.
+    whole.add(Ledger { appended: 0, maybe_appended: 0, ..run.restarts.clone() });
     whole
 }
 
@@ -318,12 +322,15 @@ fn counted(part: Part, whole: &Ledger) -> Verdict {
     }
     let lost = tally.missing + tally.repeated + tally.wrong;
     let told = match part {
-        Part::Cache | Part::Counter | Part::Churn | Part::Flood => true,
+        Part::Cache | Part::Counter | Part::Churn | Part::Flood | Part::IdleProducer | Part::ClockSteps => {
+            true
+        }
         _ => tally.told > 0,
     };
     let rule = format!("{}: nothing lost", part.name());
     let kept = lost == 0 && tally.balances() && tally.done > 0 && told;
-    verdict(&rule, measured, "each once".to_owned(), kept)
+    let bound = if part == Part::RestartGroup { "each at least once, none dead" } else { "each once" };
+    verdict(&rule, measured, bound.to_owned(), kept)
 }
 
 /// The broker has appended what it said it has.

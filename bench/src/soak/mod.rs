@@ -2,7 +2,7 @@
 //! Owns: the cycles and their phases, what is seen of the broker between them.
 //! Invariants: every cycle does the same; a phase is bounded in time, also when the broker answers nothing; what was started is
 //! ended, and what was made is removed.
-//! Not here: the phases (`steady`, `churn`, `slow`, `overload`, `probe`), the rules (`judge`).
+//! Not here: the phases (`steady`, `churn`, `slow`, `overload`, `probe`, `restarts`), the rules (`judge`).
 
 pub mod judge;
 pub mod sample;
@@ -13,6 +13,7 @@ mod churn;
 mod overload;
 mod probe;
 mod report;
+mod restarts;
 mod rude;
 mod slow;
 mod steady;
@@ -24,7 +25,7 @@ use std::time::Duration;
 use felix_sdk::{Error, PublishError, RequestError, SubscribeError, WatchError};
 use tokio::time::Instant;
 
-use crate::cluster::ClusterError;
+use crate::cluster::{ClusterError, DevBroker};
 use crate::load::LoadError;
 use crate::scrape::Page;
 use crate::scratch::Scratch;
@@ -57,6 +58,8 @@ const TENANT_PUBLISHED: &str = "tenant_published_messages_total";
 #[derive(Debug, Clone)]
 pub struct SoakPlan {
     pub cycles: u32,
+    /// Broker restarts after the last cycle.
+    pub restarts: u32,
     /// Whether rules of time and rates decide; else they are told.
     pub judges_times: bool,
     /// Seconds of load in each cycle; rest comes on top.
@@ -121,14 +124,24 @@ pub fn run(plan: &SoakPlan, told: &mut dyn FnMut(u32, &Cycle)) -> Result<SoakRep
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let began = Instant::now();
     let outcome = runtime.block_on(cycles(plan, &site, &data, told));
+    let outcome = check_not_restarted(&mut broker, &site).and(outcome).and_then(|mut run| {
+        if plan.restarts > 0 {
+            let phase = runtime.block_on(restarts::run(&mut broker, &site, plan.restarts));
+            let cycle = plan.cycles + run.more;
+            run.restarts =
+                phase.map_err(|error| SoakError::Phase { cycle, phase: "restarts", error: error.into() })?;
+        }
+        Ok(run)
+    });
     runtime.shutdown_timeout(Duration::from_secs(5));
-    let now = broker.reread()?.pids.broker;
-    if now != site.pid() {
-        return Err(SoakError::Restarted { before: site.pid(), now, log: broker.log() });
-    }
     let run = outcome?;
     let status = broker.stop();
     Ok(SoakReport::new(plan, began.elapsed(), run, status))
+}
+
+fn check_not_restarted(broker: &mut DevBroker, site: &Site) -> Result<(), SoakError> {
+    let (before, now) = (site.pid(), broker.reread()?.pids.broker);
+    if now == before { Ok(()) } else { Err(SoakError::Restarted { before, now, log: broker.log() }) }
 }
 
 async fn cycles(

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::SoakError;
 use super::rude::{Rude, Until};
 use super::site::{self, Site};
-use super::steady::{Checked, PATIENCE, count, published, record};
+use super::steady::{Checked, PATIENCE, count, mixed_len, published, record};
 use super::tally::{Ledger, Part};
 
 /// Written to each stream and to the cache. The transport holds up to 4 MiB of a stream that is not read.
@@ -61,9 +61,11 @@ async fn stream(site: &Site, stream: &'static str, cycle: u32, until: Instant) -
     let publisher = client.publisher(stream).retry_refused(Duration::ZERO).open().await?;
     let mut ledger = Ledger::default();
     let (mut end, mut excused) = (0, BTreeSet::new());
-    while end * RECORD_BYTES < BYTES {
+    let mut written = 0;
+    while written < BYTES {
         let numbers = end..end + BATCH;
-        let records = numbers.clone().map(|number| record(cycle, 0, number, RECORD_BYTES as usize)).collect();
+        let records = numbers.clone().map(|number| record(cycle, 0, number, mixed_len(number))).collect();
+        written += numbers.clone().map(|number| mixed_len(number) as u64).sum::<u64>();
         let outcome = match publisher.send_batch(records, Bytes::from_static(b"slow")).await {
             Ok(receipt) => receipt.await.map(drop),
             Err(error) => Err(error),

@@ -32,6 +32,14 @@ pub enum Part {
     Slow,
     /// Records published to a broker that is given more than it takes.
     Flood,
+    /// Records published and subscribed to across restarts.
+    RestartStream,
+    /// The same records, consumed by a slow group.
+    RestartGroup,
+    /// Publishes of a producer that stays idle for longer than retention keeps its records.
+    IdleProducer,
+    /// Locks with a TTL, taken around steps of the wall clock.
+    ClockSteps,
 }
 
 impl Part {
@@ -48,6 +56,10 @@ impl Part {
             Part::Churn => "connections",
             Part::Slow => "slow readers",
             Part::Flood => "overload",
+            Part::RestartStream => "stream across restarts",
+            Part::RestartGroup => "group across restarts",
+            Part::IdleProducer => "idle producer",
+            Part::ClockSteps => "locks across clock steps",
         }
     }
 }

@@ -57,7 +57,7 @@ fn sound() -> Run {
         }),
         quiet: Some(Quiet { before_us: 900, bound_us: 20_000, back_ms: Some(500) }),
     };
-    let mut run = Run { cycles: vec![cycle; 5], more: 0, appended_at_broker: 5_000 };
+    let mut run = Run { cycles: vec![cycle; 5], appended_at_broker: 5_000, ..Run::default() };
     // The first cycle makes what is made once and kept.
     run.cycles[0].before.open.by_kind.insert("socket".to_owned(), 3);
     run.cycles[0].before.gauges.insert("cache_keys".to_owned(), 0.0);

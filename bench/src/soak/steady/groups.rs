@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::PATIENCE;
-use super::streams::record;
+use super::streams::{mixed_len, record};
 use crate::soak::SoakError;
 use crate::soak::site::{self, Site};
 use crate::soak::tally::{Ledger, Part, Tally};
@@ -22,7 +22,6 @@ use crate::soak::tally::{Ledger, Part, Tally};
 const GROUP: &str = "workers";
 const PACE: Duration = Duration::from_millis(20);
 const BATCH: u64 = 4;
-const RECORD_BYTES: usize = 512;
 /// Longer than any pause of a machine that is busy with other things.
 const VISIBILITY: Duration = Duration::from_secs(120);
 const POLL: Poll = Poll { max_records: 32, wait: Duration::from_millis(250), reclaim: false };
@@ -134,7 +133,7 @@ async fn publish(client: &Client, cycle: u32, until: Instant, records: &Shared) 
     while Instant::now() < until {
         ticks.tick().await;
         let batch: Vec<Bytes> =
-            (next..next + BATCH).map(|number| record(cycle, 0, number, RECORD_BYTES)).collect();
+            (next..next + BATCH).map(|number| record(cycle, 0, number, mixed_len(number))).collect();
         let key = Bytes::from(format!("job-{}", next % 64));
         tally.asked += BATCH;
         let outcome: Result<_, PublishError> = match publisher.send_batch(batch, key).await {

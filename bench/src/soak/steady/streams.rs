@@ -17,10 +17,9 @@ use crate::soak::tally::{Ledger, Part, Sequence};
 
 /// Publishers, each with a key of its own.
 const WRITERS: u32 = 4;
-/// From one publish of a writer to the next, records of each, and bytes of a record.
+/// From one publish of a writer to the next, and records of each.
 const PACE: Duration = Duration::from_millis(20);
 const BATCH: u64 = 4;
-const RECORD_BYTES: usize = 512;
 /// Cycle, writer, number.
 const HEAD_BYTES: usize = 4 + 4 + 8;
 
@@ -35,12 +34,26 @@ pub fn record(cycle: u32, writer: u32, number: u64, len: usize) -> Bytes {
     Bytes::from(bytes)
 }
 
+/// The size of record `number` in a mixed workload: mostly tiny, some over a datagram, a few over 64 KiB. The mean is about
+/// 2 KiB.
+#[must_use]
+pub fn mixed_len(number: u64) -> usize {
+    let hash = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize;
+    let most = match number % 101 {
+        7 => 256 << 10,
+        step if step.is_multiple_of(8) => 8 << 10,
+        _ => 256,
+    };
+    HEAD_BYTES + hash % most
+}
+
 fn fill(number: u64) -> u8 {
     number.to_le_bytes()[0] ^ 0x5a
 }
 
 /// Cycle, writer and number; `None` for bytes that nobody wrote so.
-fn read(record: &[u8]) -> Option<(u32, u32, u64)> {
+#[must_use]
+pub fn read(record: &[u8]) -> Option<(u32, u32, u64)> {
     let (cycle, rest) = record.split_first_chunk()?;
     let (writer, rest) = rest.split_first_chunk()?;
     let (number, rest) = rest.split_first_chunk()?;
@@ -189,7 +202,8 @@ async fn write(
     while Instant::now() < until {
         ticks.tick().await;
         let numbers = written.end..written.end + BATCH;
-        let records = numbers.clone().map(|number| record(cycle, writer, number, RECORD_BYTES)).collect();
+        let records =
+            numbers.clone().map(|number| record(cycle, writer, number, mixed_len(number))).collect();
         written.end = numbers.end;
         let outcome = match publisher.send_batch(records, key.clone()).await {
             Ok(receipt) => receipt.await.map(drop),

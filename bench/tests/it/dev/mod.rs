@@ -1,7 +1,7 @@
 //! A `felix dev` for one test, and the SDK's clients of it. Invariants: it is ended with the test, also when that fails.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use felix_bench::cluster::DevBroker;
 use felix_sdk::{Client, Event, Gap, SubscribeError, Subscription};
@@ -46,13 +46,8 @@ impl Dev {
 
     /// Kills the broker and waits until `felix dev` has started another one on the same port.
     pub fn restart_broker(&mut self) {
-        let (address, pid) = (self.broker.ready().broker_addr, self.broker.ready().pids.broker);
-        felix_bench::cluster::end_by_id(pid, "felix-broker");
-        let deadline = Instant::now() + DEADLINE;
-        while self.broker.reread().is_err() || self.broker.ready().pids.broker == pid {
-            assert!(Instant::now() < deadline, "no other broker\n{}", self.broker.log());
-            std::thread::yield_now();
-        }
+        let address = self.broker.ready().broker_addr;
+        self.broker.kill_broker().unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(self.broker.ready().broker_addr, address);
     }
 
