@@ -4,6 +4,7 @@
 //! Not here: logging and metrics (`turn::groups`).
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::status::ShardStatus;
@@ -64,6 +65,13 @@ impl GroupsCore {
         for at in all {
             let lost = self.with(at, now, out, |group, extent, _, _| group.shard_starts(before, extent));
             self.note_lost(at, lost);
+        }
+    }
+
+    /// Moves a group that has reached `hole` past it. A power loss or a repair can leave millions of offsets without records.
+    pub fn pass_hole(&mut self, group: &str, hole: &Range<u64>, now: Tick, out: &mut Vec<GroupOutput>) {
+        if let Some(at) = self.names.get(group).copied() {
+            self.with(at, now, out, |group, extent, _, _| group.pass_hole(hole, extent));
         }
     }
 

@@ -6,6 +6,7 @@
 //! Not here: the records' bytes, the log of groups (`super`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
@@ -664,6 +665,15 @@ impl Group {
         );
         self.next = extent.start;
         existed
+    }
+
+    /// Finishes the rest of a range without records, if the next new offset lies in it.
+    pub fn pass_hole(&mut self, hole: &Range<u64>, extent: Extent) {
+        let end = hole.end.min(extent.end);
+        if (hole.start..end).contains(&self.next) {
+            self.finish(self.next, end - self.next, extent);
+            self.next = end;
+        }
     }
 
     /// Drops all state at or past `end`, where a shortened log will put new records. For a group that was just replayed.

@@ -4,9 +4,12 @@
 //! becomes a dead letter, so that it is seen and holds up nothing.
 //! Not here: which records those are (`projection::group`), what was read for the polls before (`ahead`).
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
+use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 
 use super::GroupShard;
 use super::ahead::Plan;
@@ -50,6 +53,8 @@ pub(super) struct Fetching {
     /// Where the next damage begins, as far as is known.
     until_max: Offset,
     bytes: usize,
+    /// Offsets without records that reach further than a poll could.
+    hole: Option<Range<u64>>,
 }
 
 /// How payloads are taken out of a page.
@@ -83,6 +88,7 @@ impl Fetching {
             until: Offset(0),
             until_max: Offset(0),
             bytes: 0,
+            hole: None,
         }
     }
 
@@ -119,6 +125,12 @@ impl Fetching {
         match payloads {
             Payloads::Shared => self.share(batches),
             Payloads::Copied => self.copy_all(batches),
+        }
+        if let Some(head) = batches.last().map(Batch::head)
+            && head.kind == BatchKind::Skip
+            && head.end().0.saturating_sub(self.until.0) > u64::from(GROUP_POLL_RECORDS_MAX)
+        {
+            self.hole = Some(head.base.0..head.end().0);
         }
         let read_to = batches.last().map_or(self.until, |batch| batch.head().end());
         self.settle(from, read_to.min(self.until).max(Offset(from.0 + 1)), &Found::Gone);
@@ -337,6 +349,9 @@ impl GroupShard {
             };
             self.groups.cancel(poll, cx.now, &mut self.outputs);
             return self.end_poll(poll, Reply::Refused(refused));
+        }
+        if let (Some(group), Some(hole)) = (&group, &fetching.hole) {
+            self.groups.pass_hole(group, hole, cx.now, &mut self.outputs);
         }
         let (taken, gone) = (fetching.taken(), fetching.which(&Found::Gone));
         let handed = self.groups.fetched(poll, (&taken, &gone), cx.now, &mut self.outputs);

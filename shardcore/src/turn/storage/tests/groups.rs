@@ -406,6 +406,18 @@ fn nothing_is_dead_lettered_while_a_full_volume_refuses_acks() {
 }
 
 #[test]
+fn a_group_crosses_the_hole_of_a_power_loss_in_a_few_polls() {
+    let mut world = world(Fsync::None, 1).lose_power(Fsync::None);
+    grant(&mut world, &mut Vec::new());
+    world.publish(0, 7, None);
+    world.run(MS * 500);
+    let [(7, Some(offset))] = world.settled()[..] else { panic!("the publish failed") };
+    assert!(offset > 10_000, "{offset}");
+    let delivered: Vec<_> = (0..4).flat_map(|_| polled(&mut world, 2)).collect();
+    assert_eq!(delivered.last(), Some(&(offset, 7, 1)));
+}
+
+#[test]
 fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     let mut world = world(Fsync::OnCommit, 5);
     let mut poll_under = |lease: u64| {
