@@ -55,6 +55,10 @@ impl Queue {
         serde_json::from_str(&self.run(&format!("{line} --output json")).0).unwrap()
     }
 
+    fn metric(&self, name: &str) -> u64 {
+        self.dev.metrics().iter().filter(|(key, _)| key.contains(name)).map(|(_, value)| *value as u64).sum()
+    }
+
     async fn recreate(&self, shards: u32) {
         self.run("stream rm q --yes");
         self.dev.broker.create_durable_stream("q", shards).unwrap();
@@ -168,11 +172,7 @@ async fn records_lost_to_retention_are_counted_and_shown() {
     queue.run("group poll q g --ack --count 5");
     queue.group.dead_letter(0, poll_one(&queue.group).await.claim.offset).await.unwrap();
     queue.run("stream set q --retention-age 1s");
-    let metric = |name: &str| -> f64 {
-        queue.dev.metrics().iter().filter(|(key, _)| key.contains(name)).map(|(_, value)| value).sum()
-    };
-    let counts =
-        || [metric("group_records_lost"), metric("group_dead_letters_lost")].map(|count| count as u64);
+    let counts = || [queue.metric("group_records_lost"), queue.metric("group_dead_letters_lost")];
     until("the metrics", async || (counts() == [94, 1]).then_some(())).await;
     let log = queue.dev.broker.ready_file().with_file_name("data/log/broker.log");
     until("the log line", async || std::fs::read_to_string(&log).unwrap().find("retention removed records"))
@@ -250,4 +250,21 @@ async fn workers_and_the_cli_consume_every_shard_of_a_recreated_stream() {
     assert_eq!(report.acked, 6);
     let output = cli.wait_with_output().unwrap();
     assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("recreated"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn poll_responses_that_overflow_the_connection_cost_no_attempt() {
+    let queue = Queue::start(1, &["group_visibility_timeout_ms=600000"]).await;
+    // One record wakes all polls at once, and their responses exceed the 64 MiB that a connection may have queued.
+    let mut consumers = Vec::new();
+    for name in 0..9 {
+        let group = queue.client.group("q", &name.to_string()).unwrap();
+        consumers.push(group.deliveries().wait(DEADLINE).open().await.unwrap());
+    }
+    until("the polls", async || (queue.metric("group_polls_waiting") == 9).then_some(())).await;
+    let publisher = queue.client.publisher("q").open().await.unwrap();
+    publisher.send(vec![b'x'; 11 << 20], None).await.unwrap().await.unwrap();
+    for deliveries in &mut consumers {
+        assert_eq!(next(deliveries).await.claim.attempts, 1);
+    }
 }
