@@ -93,6 +93,9 @@ fn a_restored_stream_and_cache_are_served_after_a_repair_and_the_group_misses_no
     let _broker = start(dir);
     assert_eq!(felix(dir, "cache get c key").unwrap().trim_end(), "old");
     publish_and_consume(dir, 2_000..2_005);
+    let shards: serde_json::Value =
+        serde_json::from_str(&felix(dir, "group describe s g --output json").unwrap()).unwrap();
+    assert_eq!(shards[0]["rewound_to"], 1_000, "{shards}");
     assert_eq!(
         felix(dir, "sub s --from earliest --until-end").unwrap(),
         lines(0..1_000) + &lines(2_000..2_005)
