@@ -217,11 +217,12 @@ impl Group {
         self.place.shard_count().await
     }
 
-    /// Claims records from one shard. The result is empty if none arrive within the wait time.
+    /// Claims records from one shard. Returns an empty list if none arrives within [`Poll::wait`].
     ///
     /// # Errors
-    /// See [`RequestError`]. If the outcome is unknown or the call is cancelled, records may have been claimed; they
-    /// are redelivered when the claims expire.
+    /// See [`RequestError`]. If the outcome is unknown or the call is cancelled, records may stay claimed until the
+    /// visibility timeout. After the stream was [recreated](RequestError::is_stream_recreated), one poll fails and
+    /// the next reads the new stream.
     pub async fn poll(&self, shard: u32, poll: Poll) -> Result<Vec<Delivery>, RequestError> {
         if self.pinned().as_ref().is_some_and(|pinned| pinned.outdated) {
             self.follow_recreation().await;
@@ -300,7 +301,8 @@ impl Group {
         self.settled(claim, acked).await
     }
 
-    /// Returns a record for redelivery, after `delay` if given.
+    /// Reports a failed attempt. The record is redelivered after `delay`, or else after the
+    /// [backoff](Group::nack_backoff).
     ///
     /// # Errors
     /// See [`RequestError`]. The code is `stale_claim` if the claim expired or the record was redelivered.

@@ -33,7 +33,7 @@ pub enum Settle {
     Ack,
     /// Redeliver the record.
     Nack {
-        /// How long to wait before redelivery.
+        /// The delay before redelivery. `None` uses [`Group::nack_backoff`].
         delay: Option<Duration>,
     },
     /// Move the record to the dead-letter list.
@@ -123,11 +123,11 @@ impl WorkerBuilder {
         self
     }
 
-    /// Runs `handler` for each record until `stop` completes or every shard has failed. The worker then releases
-    /// prefetched records and waits for running handlers.
+    /// Runs `handler` for each record until `stop` completes or every shard has failed, then releases prefetched
+    /// records and waits for running handlers. If the stream is recreated, the worker continues with the new one.
     ///
     /// # Errors
-    /// Fails if the stream does not exist or is unreachable, or with the error that ended the last shard.
+    /// Fails if the stream is unknown or unreachable at the start, or with the error of the last shard to fail.
     pub async fn run<H, F>(
         self,
         handler: H,
