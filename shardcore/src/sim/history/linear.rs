@@ -18,6 +18,8 @@ pub struct Span {
     pub call: Tick,
     /// None when its outcome is not known.
     pub ret: Option<Tick>,
+    /// Its response shows that it changed nothing.
+    pub read_only: bool,
 }
 
 /// What a search came to.
@@ -74,6 +76,13 @@ pub fn search<S: Clone + Eq + Hash>(
         if done >= furthest.0 {
             furthest = (done, next.iter().copied().filter(|at| spans[*at].ret.is_some()).collect());
         }
+        // A read that fits now can be moved here in any valid order, so no other choice needs trying.
+        if let Some(&read) =
+            next.iter().find(|at| spans[**at].read_only && steps(&state, **at).contains(&state))
+        {
+            stack.push((placed.with(read), state, done + 1));
+            continue;
+        }
         // The last one pushed is tried first: the one that had to be done first, and those that need not be done last.
         next.sort_by_key(|at| std::cmp::Reverse(spans[*at].ret.unwrap_or(Tick::MAX)));
         for at in next {
@@ -107,13 +116,29 @@ mod tests {
     }
 
     fn verdict(ops: &[(u64, Option<u64>, Op)]) -> Verdict {
-        let span = |(call, ret, _): &(u64, Option<u64>, Op)| Span { call: Tick(*call), ret: ret.map(Tick) };
+        let span = |(call, ret, op): &(u64, Option<u64>, Op)| Span {
+            call: Tick(*call),
+            ret: ret.map(Tick),
+            read_only: ret.is_some() && matches!(op, Op::Read(_)),
+        };
         let spans: Vec<Span> = ops.iter().map(span).collect();
         search(&spans, 0, |state, at| match ops[at].2 {
             Op::Write(value) => vec![value],
             Op::Read(value) if value == *state => vec![value],
             Op::Read(_) => Vec::new(),
         })
+    }
+
+    #[test]
+    fn many_concurrent_reads_are_decided() {
+        let ending_with = |value| {
+            let mut ops = vec![(0, Some(50), Op::Write(1)), (0, Some(60), Op::Write(2))];
+            ops.extend([(0, Some(70), Op::Read(2)); 40]);
+            ops.push((80, Some(90), Op::Read(value)));
+            verdict(&ops)
+        };
+        assert_eq!(ending_with(1), Verdict::Orderly);
+        assert_eq!(ending_with(0), Verdict::Disorderly { stuck: vec![42] });
     }
 
     #[test]

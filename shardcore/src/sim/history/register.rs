@@ -104,16 +104,21 @@ impl KeyAsk {
 }
 
 /// Those that may have happened and what they say, with their numbers in the history.
-fn placed<W: Copy, T: Copy>(history: &[Entry<W, T>], reads: impl Fn(&W) -> bool) -> (Vec<usize>, Vec<Span>) {
+fn placed<W: Copy, T: Copy>(
+    history: &[Entry<W, T>],
+    reads: impl Fn(&Entry<W, T>) -> bool,
+) -> (Vec<usize>, Vec<Span>) {
     let counts = |entry: &Entry<W, T>| match entry.outcome {
-        Outcome::Open => !reads(&entry.what),
+        Outcome::Open => !reads(entry),
         Outcome::Refused => false,
         Outcome::Told(..) => true,
     };
     let kept: Vec<usize> = (0..history.len()).filter(|at| counts(&history[*at])).collect();
     let span = |at: &usize| match history[*at].outcome {
-        Outcome::Told(ret, _) => Span { call: history[*at].call, ret: Some(ret) },
-        _ => Span { call: history[*at].call, ret: None },
+        Outcome::Told(ret, _) => {
+            Span { call: history[*at].call, ret: Some(ret), read_only: reads(&history[*at]) }
+        }
+        _ => Span { call: history[*at].call, ret: None, read_only: false },
     };
     let spans = kept.iter().map(span).collect();
     (kept, spans)
@@ -142,7 +147,7 @@ fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
 /// # Errors
 /// They have none, or none was found in time.
 pub fn check_sums(history: &[Entry<SumAsk, SumTold>]) -> Result<(), String> {
-    let (kept, spans) = placed(history, |what| *what == SumAsk::Get);
+    let (kept, spans) = placed(history, |entry| entry.what == SumAsk::Get);
     let verdict = search(&spans, None, |state: &Option<i64>, at| {
         let entry = &history[kept[at]];
         let told = if let Outcome::Told(_, told) = entry.outcome { Some(told) } else { None };
@@ -279,7 +284,13 @@ fn step(
 /// They have none, or none was found in time, or versions are not what they must be.
 pub fn check_key(history: &[Entry<KeyAsk, KeyTold>]) -> Result<(), String> {
     let versions = Versions::gather(history)?;
-    let (kept, spans) = placed(history, |what| *what == KeyAsk::Get);
+    let (kept, spans) = placed(history, |entry| {
+        entry.what == KeyAsk::Get
+            || matches!(
+                entry.outcome,
+                Outcome::Told(_, KeyTold::Value(None, _) | KeyTold::Condition { applied: false, .. })
+            )
+    });
     let verdict = search(&spans, None, |held: &Option<usize>, at| {
         let entry = &history[kept[at]];
         let found = states(history, *held, entry).into_iter();
