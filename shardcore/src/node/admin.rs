@@ -101,8 +101,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         let mut told = Step::Run;
         while self.shutdown.step() < Step::Done {
             let now = self.clock.now();
-            self.status.now_ms.store(now.as_micros() / 1_000, Relaxed);
-            self.status.unix_s.store(self.clock.unix_micros() / 1_000_000, Relaxed);
+            self.publish_times(now);
             if self.shutdown.step() < Step::Stop {
                 self.agent.ask(&self.logs);
                 self.agent.tell(&mut self.links, &mut self.logs);
@@ -146,6 +145,14 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             }
         }
         Ok(())
+    }
+
+    fn publish_times(&self, now: Tick) {
+        self.status.now_ms.store(now.as_micros() / 1_000, Relaxed);
+        self.status.unix_s.store(self.clock.unix_micros() / 1_000_000, Relaxed);
+        if let Some(certificate) = &self.certificate {
+            self.status.certificate_expires_at.store(certificate.files.expires_at(), Relaxed);
+        }
     }
 
     async fn next_event(&mut self, now: Tick) -> Event {

@@ -91,6 +91,11 @@ impl Collector for StatusCollector {
             let help = "Time until the node token expires; negative once it has expired.";
             single(&mut encoder, "broker_credential_expires_in_seconds", help, &ConstGauge::new(left))?;
         }
+        if let expires_at @ 1.. = load(&status.certificate_expires_at) {
+            let left = signed(expires_at) - signed(load(&status.unix_s));
+            let help = "Time until the TLS certificate expires; negative once it has.";
+            single(&mut encoder, "broker_certificate_expires_in_seconds", help, &ConstGauge::new(left))?;
+        }
         let counters = [
             ("broker_heartbeats", "Heartbeats acknowledged by the control plane.", load(&status.heartbeats)),
             (

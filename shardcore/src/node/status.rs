@@ -39,6 +39,8 @@ pub struct NodeStatus {
     pub credential_ends_at: AtomicU64,
     /// Seconds since 1970 as of the admin thread's last turn.
     pub unix_s: AtomicU64,
+    /// Seconds since 1970; 0 for a generated certificate.
+    pub certificate_expires_at: AtomicU64,
     /// Nodes with a client address.
     pub nodes: AtomicU64,
     /// Version of the newest routes.

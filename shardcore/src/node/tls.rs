@@ -1,9 +1,10 @@
 //! The broker's certificate: from files that are read again when they change, or generated for loopback.
 //! Scope: per process, on the admin thread.
 //! Owns: the certificate files' last good content.
-//! Invariants: a pair that does not parse or does not fit never replaces one that works; a pair is reported as bad once.
+//! Invariants: a pair that clients would reject never replaces one that works; a pair is reported as bad once.
 //! Not here: TLS settings (`runtime::quic`), telling the cores (`links`).
 
+mod leaf;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -16,8 +17,9 @@ use felix_runtime::quic::server_tls;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 
+use self::leaf::LeafError;
 pub use self::watch::FileWatch;
 
 /// Why there is no server configuration.
@@ -27,16 +29,16 @@ pub enum TlsError {
     Read { path: PathBuf, error: io::Error },
     #[error("{path}: no usable {what} in it: {reason}")]
     Pem { path: PathBuf, what: &'static str, reason: String },
-    #[error("certificate and key do not work together: {0}")]
+    #[error("cannot use tls_cert with tls_key: {0}")]
     Pair(#[from] rustls::Error),
-    #[error("a certificate cannot be generated: {0}")]
+    #[error("tls_cert {path}: the certificate {error}")]
+    Leaf { path: PathBuf, error: LeafError },
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
 /// Names the generated certificate is good for.
 const GENERATED_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// A certificate or key file larger than this is not one.
-const PEM_BYTES_MAX: u64 = 1 << 20;
 
 /// A certificate that was made here, for development on loopback only.
 pub struct Generated {
@@ -69,6 +71,7 @@ pub struct CertificateFiles {
     key: PathBuf,
     /// Content of the last reading, usable or not.
     seen: Option<(Vec<u8>, Vec<u8>)>,
+    expires_at: u64,
 }
 
 impl CertificateFiles {
@@ -77,7 +80,8 @@ impl CertificateFiles {
     /// # Errors
     /// A file that cannot be read, holds no certificate or key, or a key of another certificate.
     pub fn load(cert: &Path, key: &Path) -> Result<(CertificateFiles, Arc<ServerConfig>), TlsError> {
-        let mut files = CertificateFiles { cert: cert.to_owned(), key: key.to_owned(), seen: None };
+        let mut files =
+            CertificateFiles { cert: cert.to_owned(), key: key.to_owned(), seen: None, expires_at: 0 };
         let (chain_pem, key_pem) = files.read()?;
         let config = files.configure(&chain_pem, &key_pem)?;
         files.seen = Some((chain_pem, key_pem));
@@ -94,8 +98,16 @@ impl CertificateFiles {
             return Ok(None);
         }
         let config = self.configure(&chain_pem, &key_pem);
-        self.seen = Some((chain_pem, key_pem));
+        // A certificate that is installed early is retried until it becomes valid.
+        if !matches!(config, Err(TlsError::Leaf { error: LeafError::NotYetValid(_), .. })) {
+            self.seen = Some((chain_pem, key_pem));
+        }
         config.map(Some)
+    }
+
+    /// When the certificate in use expires, in seconds since 1970.
+    pub fn expires_at(&self) -> u64 {
+        self.expires_at
     }
 
     /// The folders to watch: of both files, as a mounted secret replaces a link beside them.
@@ -109,7 +121,7 @@ impl CertificateFiles {
         Ok((read_bounded(&self.cert)?, read_bounded(&self.key)?))
     }
 
-    fn configure(&self, chain_pem: &[u8], key_pem: &[u8]) -> Result<Arc<ServerConfig>, TlsError> {
+    fn configure(&mut self, chain_pem: &[u8], key_pem: &[u8]) -> Result<Arc<ServerConfig>, TlsError> {
         let bad = |path: &PathBuf, what, reason: &dyn std::fmt::Display| TlsError::Pem {
             path: path.clone(),
             what,
@@ -122,7 +134,11 @@ impl CertificateFiles {
             return Err(bad(&self.cert, "certificate", &"no CERTIFICATE section"));
         }
         let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| bad(&self.key, "private key", &e))?;
-        Ok(Arc::new(server_tls(chain, key)?))
+        let expires_at = leaf::check(&chain[0], UnixTime::now().as_secs())
+            .map_err(|error| TlsError::Leaf { path: self.cert.clone(), error })?;
+        let config = server_tls(chain, key)?;
+        self.expires_at = expires_at;
+        Ok(Arc::new(config))
     }
 }
 
@@ -134,14 +150,5 @@ fn parent(path: &Path) -> PathBuf {
 }
 
 fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
-    use io::Read;
-    let read = || {
-        let mut bytes = Vec::new();
-        std::fs::File::open(path)?.take(PEM_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > PEM_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, "larger than 1 MiB"));
-        }
-        Ok(bytes)
-    };
-    read().map_err(|error| TlsError::Read { path: path.to_owned(), error })
+    felix_wire::input::read_pem(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }

@@ -205,6 +205,7 @@ async fn a_replaced_certificate_is_taken_while_running() {
     renew();
     let taken = async || {
         let metrics = fetch(&ready, "/metrics").await?.1;
+        assert!(metrics.contains("\nfelix_broker_certificate_expires_in_seconds "), "{metrics}");
         metrics.contains("felix_broker_certificate_reloads_total 1\n").then_some(())
     };
     until("certificate taken", taken).await;

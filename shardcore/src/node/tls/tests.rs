@@ -8,7 +8,12 @@ struct Pair {
 }
 
 fn pair() -> Pair {
-    let params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    pair_with(|_| {})
+}
+
+fn pair_with(change: fn(&mut CertificateParams)) -> Pair {
+    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    change(&mut params);
     let key = KeyPair::generate().unwrap();
     Pair { cert: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
 }
@@ -133,4 +138,33 @@ async fn a_change_in_the_folder_ends_the_wait() {
         }
     };
     tokio::time::timeout(Duration::from_secs(20), seen).await.unwrap();
+}
+
+#[test]
+fn a_certificate_that_clients_reject_never_replaces_a_good_one() {
+    let folder = Folder::with(&pair_with(|params| params.not_after = rcgen::date_time_ymd(2100, 1, 1)));
+    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key).unwrap();
+    for (bad, cause) in [
+        (pair_with(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1)), "expired"),
+        (pair_with(|params| params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained)), "CA:FALSE"),
+        (
+            pair_with(|params| params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth)),
+            "serverAuth",
+        ),
+        (pair_with(|params| params.not_before = rcgen::date_time_ymd(2200, 1, 1)), "not valid for another"),
+    ] {
+        folder.put(&bad.cert, &bad.key);
+        let error = files.reload().unwrap_err().to_string();
+        assert!(error.contains(cause) && error.contains("cert.pem"), "{error}");
+        assert_eq!(files.expires_at(), 4_102_444_800);
+        assert!(CertificateFiles::load(&folder.cert, &folder.key).is_err());
+    }
+    assert!(files.reload().is_err(), "a certificate that is not valid yet is retried");
+}
+
+#[test]
+fn a_byte_order_mark_is_ignored() {
+    let Pair { cert, key } = pair();
+    let folder = Folder::with(&Pair { cert: format!("\u{feff}{cert}"), key: format!("\u{feff}{key}") });
+    assert!(CertificateFiles::load(&folder.cert, &folder.key).is_ok());
 }

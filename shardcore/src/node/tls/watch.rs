@@ -45,7 +45,7 @@ impl FileWatch {
             Ok(watcher)
         });
         if let Err(error) = &watcher {
-            tracing::warn!(%error, poll_s = POLL.as_secs(), "certificate folders cannot be watched; polling");
+            tracing::warn!(%error, poll_s = POLL.as_secs(), "cannot watch the certificate directories; polling");
         }
         FileWatch {
             changed,
