@@ -1,24 +1,20 @@
-//! Who this node says it is: its name, and the addresses it gives to others. Scope: per process, once at start.
+//! Who this node says it is: its name, and the addresses it gives to others.
 //! Invariants: an address given out is never an unspecified one (`0.0.0.0`, `::`) and never has port 0.
 //! Not here: registering (`agent`).
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use felix_wire::control::{Capacity, NodeSpec, RegisterNode};
 
 use super::config::Settings;
 
-/// How the node presents itself once `bound` is its client address.
+/// How the node presents itself once `bound` is its client address. Wildcards remain until [`resolve`].
 pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> RegisterNode {
-    let reachable =
-        SocketAddr::new(reachable_ip(bound.ip(), settings.controlplane_url.as_deref()), bound.port());
     RegisterNode {
         node_id: node_id.to_owned(),
         spec: NodeSpec {
-            advertise_addr: settings.node_advertise_addr.clone().unwrap_or_else(|| reachable.to_string()),
-            client_addr: Some(
-                settings.client_advertise_addr.clone().unwrap_or_else(|| reachable.to_string()),
-            ),
+            advertise_addr: settings.node_advertise_addr.clone().unwrap_or_else(|| bound.to_string()),
+            client_addr: Some(settings.client_advertise_addr.clone().unwrap_or_else(|| bound.to_string())),
             kafka_addr: None,
             region: settings.region_id.clone(),
             zone: settings.node_zone.clone(),
@@ -34,25 +30,50 @@ pub fn local_address(bound: SocketAddr) -> SocketAddr {
     if bound.ip().is_unspecified() { SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port())) } else { bound }
 }
 
-/// `ip` itself, or, when it stands for all addresses, the one that packets to the control plane leave from.
-fn reachable_ip(ip: IpAddr, controlplane_url: Option<&str>) -> IpAddr {
-    if !ip.is_unspecified() {
-        return ip;
+/// Replaces wildcard addresses with the local address that routes to the control plane. Called for every registration,
+/// because DNS and routes may not be up when the broker starts.
+pub async fn resolve(spec: &mut NodeSpec, controlplane_url: &str) -> Result<(), String> {
+    if spec.client_addr.iter().chain([&spec.advertise_addr]).all(|addr| wildcard(addr).is_none()) {
+        return Ok(());
     }
-    controlplane_url.and_then(source_ip_towards).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    let url = reqwest::Url::parse(controlplane_url).map_err(|error| error.to_string())?;
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let targets = tokio::net::lookup_host((host, url.port_or_known_default().unwrap_or_default()))
+        .await
+        .map_err(|error| format!("cannot resolve {host}: {error}"))?;
+    replace_wildcards(spec, &targets.filter_map(source_towards).collect::<Vec<_>>())
 }
 
-/// The source address of the route to the host of `url`; no packet is sent.
-fn source_ip_towards(url: &str) -> Option<IpAddr> {
-    let url = reqwest::Url::parse(url).ok()?;
-    let host = url.host_str()?.trim_start_matches('[').trim_end_matches(']');
-    let port = url.port_or_known_default()?;
-    (host, port).to_socket_addrs().ok()?.find_map(|target| {
-        let any: IpAddr = if target.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(target).ok()?;
-        socket.local_addr().ok().map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified())
-    })
+fn replace_wildcards(spec: &mut NodeSpec, sources: &[IpAddr]) -> Result<(), String> {
+    // An IPv6 wildcard is bound dual-stack.
+    let served = |bound: SocketAddr| {
+        let loopback = sources.iter().any(IpAddr::is_loopback).then_some(Ipv4Addr::LOCALHOST.into());
+        sources.iter().copied().find(|ip| bound.is_ipv6() || ip.is_ipv4()).or(loopback)
+    };
+    let address = |ip: Option<IpAddr>, bound: SocketAddr| match ip {
+        Some(ip) => Ok(SocketAddr::new(ip, bound.port()).to_string()),
+        None => Err(format!("no route from quic_bind {bound}; bind to [::] or set client_advertise_addr")),
+    };
+    if let Some(bound) = spec.client_addr.as_deref().and_then(wildcard) {
+        spec.client_addr = Some(address(served(bound), bound)?);
+    }
+    if let Some(bound) = wildcard(&spec.advertise_addr) {
+        // Clients do not dial this address, so the other family is no reason to refuse.
+        spec.advertise_addr = address(served(bound).or(sources.first().copied()), bound)?;
+    }
+    Ok(())
+}
+
+fn wildcard(address: &str) -> Option<SocketAddr> {
+    address.parse().ok().filter(|address: &SocketAddr| address.ip().is_unspecified())
+}
+
+/// The source address of the route to `target`; no packet is sent.
+fn source_towards(target: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if target.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(target).ok()?;
+    socket.local_addr().ok().map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified())
 }
 
 #[cfg(test)]
@@ -64,8 +85,23 @@ mod tests {
     }
 
     #[test]
-    fn all_addresses_become_the_one_that_the_control_plane_sees() {
-        let node = registration(&settings(), "n", "[::]:5000".parse().unwrap());
+    fn the_advertised_address_is_in_the_bound_family_and_never_a_guess() {
+        let advertised = |bound: &str, sources: &[&str]| {
+            let mut spec = registration(&settings(), "n", bound.parse().unwrap()).spec;
+            let sources: Vec<_> = sources.iter().map(|ip| ip.parse().unwrap()).collect();
+            replace_wildcards(&mut spec, &sources).map(|()| spec.client_addr.unwrap())
+        };
+        assert_eq!(advertised("0.0.0.0:7", &["fd00::2", "10.0.0.2"]).unwrap(), "10.0.0.2:7");
+        assert_eq!(advertised("[::]:7", &["fd00::2", "10.0.0.2"]).unwrap(), "[fd00::2]:7");
+        assert_eq!(advertised("0.0.0.0:7", &["::1"]).unwrap(), "127.0.0.1:7");
+        assert!(advertised("0.0.0.0:7", &["fd00::2"]).unwrap_err().contains("client_advertise_addr"));
+        assert!(advertised("[::]:7", &[]).is_err());
+    }
+
+    #[tokio::test]
+    async fn all_addresses_become_the_one_that_the_control_plane_sees() {
+        let mut node = registration(&settings(), "n", "[::]:5000".parse().unwrap());
+        resolve(&mut node.spec, "http://127.0.0.1:8443").await.unwrap();
         assert_eq!(node.spec.client_addr.as_deref(), Some("127.0.0.1:5000"));
         assert_eq!(node.spec.advertise_addr, "127.0.0.1:5000");
     }

@@ -119,7 +119,11 @@ impl ControlPlane {
     /// # Errors
     /// As every call here: not reached, refused, or not understood.
     pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
-        let response = self.send(CALL, || Ok(self.request(Method::POST, "/v1/nodes").json(body))).await?;
+        let mut body = body.clone();
+        crate::node::identity::resolve(&mut body.node.spec, &self.base)
+            .await
+            .map_err(ApiError::Unreachable)?;
+        let response = self.send(CALL, || Ok(self.request(Method::POST, "/v1/nodes").json(&body))).await?;
         let cluster = cluster_of(&response).map(str::to_owned);
         let answer = self.read(response).await;
         if let Some(cluster) = &cluster {
