@@ -3,9 +3,13 @@
 //! Invariants: all copies of one `Clock` share one zero, so a `Tick` may travel between cores; `now` never steps back.
 //! Not here: timers (each machine names its own next deadline), simulated time (`sim::SimClock`).
 
+mod timeline;
+
 use std::fmt;
 use std::ops::{Add, AddAssign};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+pub use timeline::{Reading, Timeline};
 
 /// A moment, in nanoseconds since the process started (or since the simulation did).
 ///
@@ -90,11 +94,42 @@ impl Clock {
     /// Microseconds since 1970 by the wall clock. May step in both directions: for timestamps shown to
     /// people and for expiry times that another process made, never for deadlines.
     pub fn unix_micros(&self) -> u64 {
-        match SystemTime::now().duration_since(UNIX_EPOCH) {
-            Ok(since) => u64::try_from(since.as_micros()).unwrap_or(u64::MAX),
-            Err(_) => 0,
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let micros = u64::try_from(since.as_micros()).unwrap_or(u64::MAX);
+        micros.saturating_add_signed(crate::failpoint::clock_offset_ms().saturating_mul(1_000))
+    }
+
+    /// Reads the wall clock and the boot clock together.
+    pub fn reading(&self) -> Reading {
+        loop {
+            let reading = self.quick_reading();
+            // Preemption between the two reads would look like a step.
+            if uptime_ms() - reading.uptime_ms <= 2 {
+                return reading;
+            }
         }
     }
+
+    /// Returns the wall time in milliseconds since 1970, and records any step in `timeline`.
+    pub fn track(&self, timeline: &mut Timeline) -> u64 {
+        let mut reading = self.quick_reading();
+        if timeline.has_stepped(reading) {
+            reading = self.reading();
+            timeline.observe(reading);
+        }
+        reading.wall_ms
+    }
+
+    fn quick_reading(&self) -> Reading {
+        Reading { uptime_ms: uptime_ms(), wall_ms: self.unix_micros() / 1_000 }
+    }
+}
+
+fn uptime_ms() -> u64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is to a timespec that outlives the call.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    time.tv_sec.unsigned_abs() * 1_000 + time.tv_nsec.unsigned_abs() / 1_000_000
 }
 
 #[cfg(test)]

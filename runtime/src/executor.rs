@@ -97,7 +97,25 @@ impl CoreIo {
 #[derive(Debug)]
 pub struct CoreJoin<T: Send + 'static> {
     core: u16,
-    handle: ExecutorJoinHandle<io::Result<T>>,
+    handle: Handle<io::Result<T>>,
+}
+
+#[derive(Debug)]
+enum Handle<T: Send + 'static> {
+    Executor(ExecutorJoinHandle<T>),
+    /// Used where the host denies an executor its rings.
+    Thread(std::thread::JoinHandle<T>),
+}
+
+impl<T: Send + 'static> Handle<T> {
+    fn join(self) -> Result<T, GlommioError<()>> {
+        match self {
+            Handle::Executor(handle) => handle.join(),
+            Handle::Thread(handle) => handle
+                .join()
+                .map_err(|panic| GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(panic))),
+        }
+    }
 }
 
 impl<T: Send + 'static> CoreJoin<T> {
@@ -138,17 +156,24 @@ where
 {
     let core = spec.index;
     let (started, starting) = mpsc::channel();
-    let placement = spec.cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let handle = LocalExecutorBuilder::new(placement)
-        .name(&format!("{}-{core}", spec.name))
-        .io_memory(IO_MEMORY_BYTES)
-        .preempt_timer(PREEMPT)
-        .spawn(move || async move {
-            let io = open(spec, socket)?;
-            let _ = started.send(());
-            io::Result::Ok(task(io).await)
-        })
-        .map_err(|error| describe(core, error))?;
+    let (cpu, name) = (spec.cpu, format!("{}-{core}", spec.name));
+    let run = move || async move {
+        let io = open(spec, socket)?;
+        let _ = started.send(());
+        io::Result::Ok(task(io).await)
+    };
+    let handle = if crate::probe::executor_fits(core) {
+        LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
+            .name(&name)
+            .io_memory(IO_MEMORY_BYTES)
+            .preempt_timer(PREEMPT)
+            .spawn(run)
+            .map(Handle::Executor)
+    } else {
+        let thread = std::thread::Builder::new().name(name).spawn(move || run_without_executor(cpu, run()));
+        thread.map(Handle::Thread).map_err(GlommioError::from)
+    };
+    let handle = handle.map_err(|error| describe(core, error))?;
     match starting.recv_timeout(START_DEADLINE) {
         Ok(()) => Ok(CoreJoin { core, handle }),
         Err(mpsc::RecvTimeoutError::Timeout) => {
@@ -160,6 +185,17 @@ where
             Ok(Ok(_)) => ExecutorError::Start { core, reason: "the thread exited during startup".to_owned() },
         }),
     }
+}
+
+/// A core's task waits in the kernel and never yields, so one poll runs it to its end.
+fn run_without_executor<T>(cpu: Option<usize>, task: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    if let Some(id) = cpu
+        && (id >= libc::CPU_SETSIZE as usize || !core_affinity::set_for_current(core_affinity::CoreId { id }))
+    {
+        return Err(io::Error::other(format!("cannot pin a thread to CPU {id}")));
+    }
+    futures::FutureExt::now_or_never(task)
+        .unwrap_or_else(|| Err(io::Error::other("the task needs an executor")))
 }
 
 fn open(spec: CoreSpec, socket: PortSocket) -> io::Result<CoreIo> {

@@ -27,6 +27,17 @@ pub fn enter(_phase: Phase) {}
 #[inline]
 pub fn hit(_place: &str) {}
 
+/// Milliseconds that a test adds to this process's wall clock, from the file named by `FELIX_FAILPOINT_CLOCK`.
+#[inline]
+pub(crate) fn clock_offset_ms() -> i64 {
+    static FILE: std::sync::OnceLock<Option<std::ffi::OsString>> = std::sync::OnceLock::new();
+    if !cfg!(debug_assertions) {
+        return 0;
+    }
+    let file = FILE.get_or_init(|| std::env::var_os("FELIX_FAILPOINT_CLOCK")).as_ref();
+    file.and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).unwrap_or(0)
+}
+
 #[cfg(debug_assertions)]
 mod armed {
     use std::collections::BTreeSet;

@@ -20,7 +20,7 @@ pub use lane::{AsyncReceiver, CoreReceiver, LaneError, LaneSender, lane_from_cor
 
 /// Requests one core may have unanswered at one other core.
 pub const CREDITS_PER_PAIR: u32 = 1_024;
-/// Ring slots per direction: our requests plus the replies we owe.
+/// Ring slots per direction where memory allows: our requests plus the replies we owe.
 pub const MAILBOX_SLOTS: u32 = 2_048;
 const _: () = assert!(MAILBOX_SLOTS >= 2 * CREDITS_PER_PAIR, "a reply must always find a slot");
 

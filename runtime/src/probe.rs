@@ -4,20 +4,30 @@
 //! and one that says how to mend it.
 //! Not here: reading the machine (`facts`), limits of the protocol.
 
+mod cgroup;
 mod facts;
 #[cfg(test)]
 mod tests;
+pub(crate) mod volume;
 
 use std::fmt;
 
 use crate::udp::BufferSizes;
 pub use facts::Facts;
 use facts::list_cpus;
+pub use volume::probe_volume;
 
 /// What an executor registers: its rings, and a little memory.
 pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
 /// Descriptors an executor opens for itself.
 const FILES_PER_EXECUTOR: u64 = 16;
+
+/// Two mappings and one registered buffer for each of an executor's three rings.
+const PAGES_PER_EXECUTOR: u64 = 9;
+/// The larger of the two mappings of a core's log ring.
+const RING_MAPPING_BYTES: u64 = 16 * 1024;
+const RAISE_MEMLOCK: &str = "raise the memlock limit, which all processes of this user share \
+                             (`ulimit -l unlimited`, or LimitMEMLOCK=infinity in the unit)";
 
 /// What the process is going to ask of the machine.
 #[derive(Debug, Clone)]
@@ -31,6 +41,8 @@ pub struct Needs {
     pub udp_buffers: BufferSizes,
     /// Whether IPv6 clients are to be served.
     pub ipv6: bool,
+    /// Whether logs are kept on disk, which takes one io_uring per core.
+    pub logs: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,35 +88,61 @@ fn finding(severity: Severity, what: String, mend: impl Into<String>) -> Option<
     Some(Finding { severity, what, mend: mend.into() })
 }
 
-fn io_uring(facts: &Facts, _needs: &Needs) -> Option<Finding> {
-    let errno = facts.io_uring.err()?;
+fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
+    let errno = facts.io_uring.err().filter(|_| needs.logs)?;
     let mend = match errno {
+        // Podman's default profile returns ENOSYS, Docker's EPERM.
+        libc::ENOSYS | libc::EPERM | libc::EACCES if facts.seccomp => {
+            "a seccomp filter is active and probably blocks it: run the container with \
+             `--security-opt seccomp=docs/deploy/seccomp.json`, and check `sysctl kernel.io_uring_disabled`"
+        }
         libc::ENOSYS => "run on Linux 5.11 or later with io_uring built in",
         libc::EPERM | libc::EACCES => {
-            "allow it: `sysctl kernel.io_uring_disabled=0`, and in a container a seccomp profile that permits io_uring"
+            "set `sysctl kernel.io_uring_disabled=0`, and check SELinux or AppArmor"
         }
-        libc::ENOMEM => {
-            "raise the memlock limit (`ulimit -l unlimited`, or LimitMEMLOCK=infinity in the unit)"
-        }
+        libc::ENOMEM => RAISE_MEMLOCK,
         _ => "see io_uring_setup(2) for this error",
     };
     let error = std::io::Error::from_raw_os_error(errno);
-    finding(Severity::Fatal, format!("io_uring is not available: {error}"), mend)
-}
-
-fn memlock(facts: &Facts, _needs: &Needs) -> Option<Finding> {
-    let limit = facts.memlock_bytes?;
-    if limit >= MEMLOCK_PER_EXECUTOR_BYTES {
-        return None;
-    }
-    // The executor looks at the limit even where the kernel would not.
     finding(
         Severity::Fatal,
-        format!(
-            "the memlock limit is {limit} bytes, an executor refuses less than {MEMLOCK_PER_EXECUTOR_BYTES}"
-        ),
-        "set `ulimit -l unlimited`, or LimitMEMLOCK=infinity in the unit",
+        format!("io_uring is not available, and durable storage needs it: {error}"),
+        mend,
     )
+}
+
+/// Only a warning, because only some kernels charge rings to the limit.
+fn memlock(facts: &Facts, needs: &Needs) -> Option<Finding> {
+    let limit = facts.memlock_bytes.filter(|_| needs.logs && !facts.cap_ipc_lock)?;
+    let ring_bytes = 2 * RING_MAPPING_BYTES.next_multiple_of(facts.page_bytes);
+    // Executors may take the other half.
+    let wanted = 2 * ring_bytes * u64::from(needs.cores);
+    if limit >= wanted {
+        return None;
+    }
+    finding(
+        Severity::Warning,
+        format!(
+            "the memlock limit is {limit} bytes, but io_uring may need {wanted} for {} cores",
+            needs.cores
+        ),
+        format!("set `ulimit -l {}`, or LimitMEMLOCK={wanted} in the unit", wanted / 1_024),
+    )
+}
+
+/// Whether core `index` can have an executor and still leave half the memlock limit to the rings of logs.
+pub(crate) fn executor_fits(index: u16) -> bool {
+    let each = MEMLOCK_PER_EXECUTOR_BYTES.max(PAGES_PER_EXECUTOR * facts::page_bytes());
+    facts::memlock_bytes().is_none_or(|limit| (u64::from(index) + 1) * each <= limit / 2)
+        && facts::try_io_uring().is_ok()
+}
+
+/// Adds the likely cause when the kernel refuses a ring for lack of memory.
+pub(crate) fn explain_ring_error(error: std::io::Error) -> std::io::Error {
+    match error.raw_os_error() {
+        Some(libc::ENOMEM) => std::io::Error::new(error.kind(), format!("{error}; {RAISE_MEMLOCK}")),
+        _ => error,
+    }
 }
 
 fn open_files(facts: &Facts, needs: &Needs) -> Option<Finding> {
@@ -138,7 +176,7 @@ fn udp_send(facts: &Facts, needs: &Needs) -> Option<Finding> {
         }
         Err(errno) => finding(
             Severity::Fatal,
-            format!("no UDP socket can be made: {}", std::io::Error::from_raw_os_error(errno)),
+            format!("cannot create a UDP socket: {}", std::io::Error::from_raw_os_error(errno)),
             "see socket(2) for this error",
         ),
     }
@@ -149,7 +187,7 @@ fn short_buffer(which: &str, sysctl: &str, granted: usize, wanted: usize) -> Fin
     let severity = if granted < wanted / 4 { Severity::Warning } else { Severity::Note };
     Finding {
         severity,
-        what: format!("a UDP {which} buffer of {wanted} bytes was asked for, {granted} granted"),
+        what: format!("requested a UDP {which} buffer of {wanted} bytes but got {granted}"),
         mend: format!("`sysctl {sysctl}={wanted}`, or give CAP_NET_ADMIN"),
     }
 }
@@ -182,10 +220,7 @@ fn cpu_quota(facts: &Facts, needs: &Needs) -> Option<Finding> {
     }
     finding(
         Severity::Warning,
-        format!(
-            "the cgroup grants {quota:.2} processors to {} cores: they will be stopped for milliseconds",
-            needs.cores
-        ),
+        format!("the cgroup grants {quota:.2} processors to {} cores: they will be throttled", needs.cores),
         "raise cpu.max, or run fewer cores",
     )
 }

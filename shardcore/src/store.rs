@@ -15,7 +15,7 @@ use felix_logstore::log::{Log, LogConfig, LogState};
 use felix_logstore::retention::Retention;
 use felix_logstore::segment::size_class;
 use felix_logstore::sidecar::Kind;
-use felix_runtime::clock::Tick;
+use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::file::{BufPool, DiskError, Done, Op, Token, VolumeId};
 use felix_wire::id::{CoreId, Offset};
 use slab::Slab;
@@ -371,11 +371,11 @@ impl Store {
     }
 
     /// Lets retention move the starts of all logs that serve a shard.
-    pub fn retain(&mut self, now_ms: u64) {
+    pub fn retain(&mut self, timeline: &Timeline, now_ms: u64) {
         for at in self.serving.keys() {
             let Some(engine) = self.engines.get_mut(usize::from(at.volume)) else { continue };
             let Some(end) = engine.log(at.log).map(Log::settled_end) else { continue };
-            engine.retain(at.log, now_ms, end);
+            engine.retain_on(timeline, at.log, now_ms, end);
         }
     }
 

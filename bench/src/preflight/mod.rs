@@ -106,6 +106,7 @@ impl Preflight {
             open_files: OPEN_FILES,
             udp_buffers: BufferSizes::default(),
             ipv6: plan.address.is_ipv6(),
+            logs: true,
         };
         let facts = Facts::read(needs.udp_buffers);
         let mut remarks: Vec<Remark> = probe::evaluate(&facts, &needs).into_iter().map(remark).collect();

@@ -4,6 +4,7 @@
 //! only when nobody writes to it any more; one with readers is unlinked, not used again.
 //! Not here: which segments are too old (`retention`).
 
+use felix_runtime::clock::Timeline;
 use felix_runtime::file::{DiskError, DiskPath};
 use felix_wire::id::Offset;
 
@@ -65,8 +66,18 @@ impl Engine {
     /// Moves the start of `log` as its retention says, at `now_ms` since 1970, removing nothing at or above `below`.
     /// True when something goes.
     pub fn retain(&mut self, log: LogId, now_ms: u64, below: Offset) -> bool {
+        self.retain_on(&Timeline::default(), log, now_ms, below)
+    }
+
+    /// Like [`Self::retain`], but corrects timestamps for the clock steps in `timeline`. `now_ms` is steady time.
+    pub fn retain_on(&mut self, timeline: &Timeline, log: LogId, now_ms: u64, below: Offset) -> bool {
         let Some(shard) = self.logs.get(&log) else { return false };
-        let ends: Vec<SegmentEnd> = shard.log.sealed().map(|sealed| sealed.end).collect();
+        let mut ends: Vec<SegmentEnd> = shard.log.sealed().map(|sealed| sealed.end).collect();
+        if let Some(age_ms) = shard.log.config().retention.age_ms {
+            // Twice the longest that a segment stays open under an age limit.
+            let span_ms = (age_ms / 2).max(2_000);
+            timeline.date_segments(ends.iter_mut().rev().map(|end| &mut end.newest_ms), span_ms, now_ms);
+        }
         let active = shard.log.open_bytes();
         let found = retention::new_start(&ends, active, shard.log.config().retention, now_ms, below);
         let Some(start) = found.filter(|start| *start > shard.log.start()) else { return false };

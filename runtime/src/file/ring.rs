@@ -72,7 +72,10 @@ impl<T> Ring<T> {
         // Linux 5.19 and later; without it the core is interrupted for every completion.
         let mut cooperative = IoUring::builder();
         cooperative.setup_coop_taskrun().setup_taskrun_flag();
-        let ring = cooperative.build(wanted).or_else(|_| IoUring::builder().build(wanted))?;
+        let ring = cooperative
+            .build(wanted)
+            .or_else(|_| IoUring::builder().build(wanted))
+            .map_err(crate::probe::explain_ring_error)?;
         Ok(Ring::over(ring, wanted as usize))
     }
 

@@ -11,9 +11,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::{DiskError, OpenFlags, OpenMode};
+use crate::probe::volume::{PROBE_FILE, disable_copy_on_write};
 
-/// Hidden, so that no [`super::DiskPath`] is called so.
-const PROBE: &str = ".felix-probe";
 const PROBE_BYTES: usize = super::BLOCK_BYTES;
 
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +48,7 @@ impl Volume {
 
 /// Makes sure that the probe file is there and not empty. Cores of one process may do so at the same time.
 fn write_probe(root: &Path) -> io::Result<File> {
-    let path = root.join(PROBE);
+    let path = root.join(PROBE_FILE);
     let mut file = fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -79,6 +78,9 @@ pub(super) fn open_by_name(path: &Path, flags: OpenFlags) -> io::Result<(File, u
     }
     let file = options.custom_flags(custom).open(path)?;
     let metadata = file.metadata()?;
+    if metadata.is_file() && metadata.len() == 0 && flags.mode != OpenMode::Read {
+        disable_copy_on_write(&file);
+    }
     if metadata.is_file() || (metadata.is_dir() && flags.mode == OpenMode::Directory) {
         return Ok((file, metadata.len()));
     }

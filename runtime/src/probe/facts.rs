@@ -7,6 +7,7 @@ use std::fs;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
 
+use super::cgroup;
 use crate::udp::{BufferSizes, grantable, host_has_ipv6};
 
 const CAP_IPC_LOCK_BIT: u32 = 14;
@@ -28,6 +29,11 @@ pub struct Facts {
     pub cpus_allowed: Vec<usize>,
     /// Processors' worth of time the control group grants, when it is bounded.
     pub cpu_quota: Option<f64>,
+    /// The smaller of physical memory and the cgroup's limit.
+    pub memory_bytes: Option<u64>,
+    pub page_bytes: u64,
+    /// Whether a seccomp filter restricts this process.
+    pub seccomp: bool,
     pub ipv6: bool,
 }
 
@@ -37,15 +43,19 @@ impl Facts {
         let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let (open_files_soft, open_files_hard) = limit(&limits, "Max open files");
+        let read = |path: &Path| fs::read_to_string(path).ok();
         Facts {
             io_uring: try_io_uring(),
-            memlock_bytes: limit(&limits, "Max locked memory").0,
+            memlock_bytes: memlock_bytes(),
+            page_bytes: page_bytes(),
+            seccomp: field(&status, "Seccomp:").is_some_and(|mode| mode != "0"),
             cap_ipc_lock: has_capability(&status, CAP_IPC_LOCK_BIT),
             open_files_soft,
             open_files_hard,
             udp_granted: grantable(udp_buffers).map_err(|error| error.raw_os_error().unwrap_or(libc::EIO)),
-            cpus_allowed: field(&status, "Cpus_allowed_list:").map(parse_cpus).unwrap_or_default(),
-            cpu_quota: cgroup_quota(),
+            cpus_allowed: usable_cpus(),
+            cpu_quota: cgroup::cpu_quota(&read),
+            memory_bytes: cgroup::memory_bytes(&read),
             ipv6: host_has_ipv6(),
         }
     }
@@ -68,48 +78,28 @@ pub(super) fn has_capability(status: &str, bit: u32) -> bool {
         .is_some_and(|set| set >> bit & 1 == 1)
 }
 
-/// `0-3,8` as numbers; parts that are not understood are left out.
-pub(super) fn parse_cpus(list: &str) -> Vec<usize> {
-    let range = |part: &str| -> Option<std::ops::RangeInclusive<usize>> {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(first.trim().parse().ok()?..=last.trim().parse().ok()?)
-    };
-    list.split(',').filter_map(range).flatten().collect()
+/// The CPUs we may run on. Unlike `Cpus_allowed_list` in `/proc`, this leaves out offline ones.
+fn usable_cpus() -> Vec<usize> {
+    core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|cpu| cpu.id).collect()
 }
 
-/// The inverse of [`parse_cpus`], without joining runs.
+/// A comma-separated list.
 pub(super) fn list_cpus(cpus: &[usize]) -> String {
     cpus.iter().map(usize::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// `cpu.max` of cgroup v2: quota and period in microseconds, or `max`.
-pub(super) fn parse_cpu_max(text: &str) -> Option<f64> {
-    let mut words = text.split_whitespace();
-    let quota: f64 = words.next()?.parse().ok()?;
-    let period: f64 = words.next()?.parse().ok()?;
-    (period > 0.0).then_some(quota / period)
+/// The soft limit on locked memory; None if unlimited or unknown.
+pub(super) fn memlock_bytes() -> Option<u64> {
+    limit(&fs::read_to_string("/proc/self/limits").ok()?, "Max locked memory").0
 }
 
-/// The tightest quota from our group up to the root (v2), or the v1 quota.
-fn cgroup_quota() -> Option<f64> {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let v2 = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    let root = Path::new("/sys/fs/cgroup");
-    let above = root.join(v2);
-    let v2_quota = above
-        .ancestors()
-        .take_while(|dir| dir.starts_with(root))
-        .filter_map(|dir| parse_cpu_max(&fs::read_to_string(dir.join("cpu.max")).ok()?))
-        .reduce(f64::min);
-    v2_quota.or_else(|| {
-        let quota = fs::read_to_string(root.join("cpu/cpu.cfs_quota_us")).ok()?;
-        let period = fs::read_to_string(root.join("cpu/cpu.cfs_period_us")).ok()?;
-        parse_cpu_max(&format!("{quota} {period}")).filter(|quota| *quota > 0.0)
-    })
+pub(super) fn page_bytes() -> u64 {
+    // SAFETY: no pointers are involved.
+    u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4_096)
 }
 
 /// Makes a small ring and closes it again.
-fn try_io_uring() -> Result<(), i32> {
+pub(super) fn try_io_uring() -> Result<(), i32> {
     const ENTRIES: libc::c_long = 4;
     // struct io_uring_params: 120 bytes, all zero for a plain ring.
     let mut params = [0u64; 15];

@@ -1,4 +1,5 @@
-use super::facts::{has_capability, limit, parse_cpu_max, parse_cpus};
+use super::cgroup::parse_cpu_max;
+use super::facts::{has_capability, limit};
 use super::*;
 
 const MIB: u64 = 1024 * 1024;
@@ -14,10 +15,19 @@ fn good() -> (Facts, Needs) {
         udp_granted: Ok(buffers),
         cpus_allowed: vec![0, 1, 2, 3],
         cpu_quota: None,
+        memory_bytes: None,
+        page_bytes: 4_096,
+        seccomp: false,
         ipv6: true,
     };
-    let needs =
-        Needs { cores: 4, cpus: vec![0, 1, 2, 3], open_files: 1024, udp_buffers: buffers, ipv6: true };
+    let needs = Needs {
+        cores: 4,
+        cpus: vec![0, 1, 2, 3],
+        open_files: 1024,
+        udp_buffers: buffers,
+        ipv6: true,
+        logs: true,
+    };
     (facts, needs)
 }
 
@@ -56,10 +66,32 @@ fn a_missing_io_uring_is_fatal_and_the_mend_depends_on_why() {
 }
 
 #[test]
-fn a_memlock_limit_executors_refuse_is_fatal() {
-    let found = only(|facts, _| facts.memlock_bytes = Some(64 * 1024));
-    assert_eq!(found.severity, Severity::Fatal);
-    assert!(found.what.contains("65536"), "{found}");
+fn a_seccomp_filter_is_named_whichever_error_it_returns() {
+    for errno in [libc::ENOSYS, libc::EPERM] {
+        let found = only(|facts, _| (facts.io_uring, facts.seccomp) = (Err(errno), true));
+        assert!(found.mend.contains("seccomp.json") && !found.mend.contains("Linux"), "{found}");
+    }
+}
+
+#[test]
+fn a_broker_without_logs_needs_neither_io_uring_nor_locked_memory() {
+    let (mut facts, mut needs) = good();
+    (facts.io_uring, facts.memlock_bytes, needs.logs) = (Err(libc::EPERM), Some(0), false);
+    assert_eq!(evaluate(&facts, &needs), []);
+}
+
+#[test]
+fn memlock_advice_scales_with_cores_and_page_size() {
+    for (page_bytes, advice) in [(4_096, "`ulimit -l 4096`"), (65_536, "`ulimit -l 16384`")] {
+        let found = only(|facts, needs| {
+            (facts.memlock_bytes, facts.page_bytes) = (Some(MIB), page_bytes);
+            (facts.cpus_allowed, needs.cores) = ((0..64).collect(), 64);
+        });
+        assert!(found.mend.contains(advice), "{found}");
+    }
+    assert!(
+        explain_ring_error(std::io::Error::from_raw_os_error(libc::ENOMEM)).to_string().contains("memlock")
+    );
 }
 
 #[test]
@@ -138,8 +170,6 @@ fn the_kernels_own_words_are_understood() {
     assert_eq!(limit(limits, "Max open files"), (Some(1024), Some(524_288)));
     assert_eq!(limit(limits, "Max locked memory"), (Some(8_388_608), None));
     assert_eq!(limit("", "Max open files"), (None, None));
-    assert_eq!(parse_cpus("0-2,5,8-9\n"), [0, 1, 2, 5, 8, 9]);
-    assert_eq!(parse_cpus("x,1-,4"), [4]);
     assert_eq!(parse_cpu_max("150000 100000\n"), Some(1.5));
     assert_eq!((parse_cpu_max("max 100000"), parse_cpu_max("1 0"), parse_cpu_max("")), (None, None, None));
     let status = "Name:\tx\nCapEff:\t0000000000004000\n";
@@ -151,6 +181,7 @@ fn this_machine_can_be_read() {
     let facts = Facts::read(BufferSizes { recv_bytes: 65_536, send_bytes: 65_536 });
     assert_eq!(facts.io_uring, Ok(()), "the other tests of this crate need it");
     assert!(!facts.cpus_allowed.is_empty() && facts.open_files_soft.is_some());
+    assert!(facts.memory_bytes > Some(16 * MIB));
     let granted = facts.udp_granted.expect("a UDP socket");
     assert!(granted.recv_bytes >= 2_048 && granted.send_bytes >= 2_048, "{granted:?}");
 }

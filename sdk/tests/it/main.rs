@@ -10,6 +10,8 @@ mod cli_cache;
 #[cfg(feature = "cli")]
 mod cli_dev;
 #[cfg(feature = "cli")]
+mod cli_dev_clock;
+#[cfg(feature = "cli")]
 mod cli_dev_commits;
 #[cfg(feature = "cli")]
 mod cli_dev_listing;

@@ -1,8 +1,8 @@
 //! Leases of the shards of a stream to the members of its consumer groups. Sans-io.
 //! Scope: one [`Leases`] per core, over the groups of the streams whose shard 0 the core leads. Nothing of it is durable.
 //! Owns: the groups that have members, and the numbers of leases and memberships.
-//! Invariants: numbers never repeat and only grow, over the life of the process and, with a clock that is not set back
-//! between two of them, over restarts; how many groups, members and bytes there are is bounded; a request is answered once.
+//! Invariants: numbers never repeat and only grow, also across restarts, because they start from
+//! steady time; how many groups, members and bytes there are is bounded; a request is answered once.
 //! Not here: who may join (`session::lease`), what a lease keeps others from doing (`projection::group`).
 
 mod roster;

@@ -149,8 +149,7 @@ impl Settings {
     /// Bounds of the whole broker are divided by the cores and rounded up, so each core can always take one.
     pub fn core_limits(&self, cores: u16, memory_bytes: u64) -> CoreLimits {
         let cores = u64::from(cores.max(1));
-        let planned = if self.memory.0 == 0 { memory_bytes / 4 * 3 } else { self.memory.0 };
-        let share = planned / cores;
+        let share = self.memory_budget(memory_bytes) / cores;
         let rings =
             if self.ring_memory.0 == 0 { share / 100 * self.ring_memory_percent } else { self.ring_memory.0 };
         let pair = (share / 100 * PAIR_MEMORY_PERCENT / cores).clamp(PAIR_BYTES.0, PAIR_BYTES.1);
@@ -197,6 +196,11 @@ impl Settings {
             drain_timeout: self.drain_timeout(),
             ..CoreLimits::default()
         }
+    }
+
+    /// Memory to divide among the cores when the host or cgroup provides `memory_bytes`.
+    pub fn memory_budget(&self, memory_bytes: u64) -> u64 {
+        if self.memory.0 == 0 { memory_bytes / 4 * 3 } else { self.memory.0 }
     }
 }
 

@@ -14,7 +14,6 @@ mod inspect;
 mod links;
 mod log_names;
 mod logs;
-mod memory;
 mod metrics;
 mod ready_file;
 mod repair;

@@ -3,6 +3,9 @@
 //! Invariants: a core that cannot start is an error of the whole start, and those started before it are stopped.
 //! Not here: the loop afterwards (`admin`).
 
+mod clock_file;
+mod sizing;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +13,16 @@ use std::time::Duration;
 use felix_runtime::Clock;
 use felix_runtime::counters::{CounterReader, counters};
 use felix_runtime::executor::CoreJoin;
-use felix_runtime::mailbox::{AsyncReceiver, MAILBOX_SLOTS, lane_from_core, lane_to_core, mesh};
-use felix_runtime::probe::{Facts, Needs, Severity, evaluate};
+use felix_runtime::mailbox::{AsyncReceiver, lane_from_core, lane_to_core, mesh};
+use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume};
 use felix_runtime::udp::{BufferSizes, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::CoreId;
 
+use self::clock_file::ClockFile;
 use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
-use super::memory;
 use super::transport::{TransportKeys, boot_number};
 use crate::snapshot::FromCore;
 use crate::turn::counters::Counter;
@@ -27,6 +30,8 @@ use crate::turn::{CoreArgs, CoreStorage, run_core};
 
 /// Slots of the lane from each core to the admin thread: requests for keys beyond it are made again by the core.
 const FROM_CORE_SLOTS: u32 = 256;
+/// Assumed when the host does not report its memory.
+const UNKNOWN_MEMORY_BYTES: u64 = 1 << 30;
 /// Descriptors beside the executors': sockets, HTTP, watches.
 const OPEN_FILES: u64 = 256;
 
@@ -35,6 +40,7 @@ const OPEN_FILES: u64 = 256;
 pub struct Machine {
     /// One per core; the same processor may come twice where more cores than processors were asked for.
     cpus: Vec<usize>,
+    pin: bool,
     memory_bytes: u64,
 }
 
@@ -51,26 +57,34 @@ impl Machine {
             CoreList::Auto => facts.cpus_allowed.clone(),
         };
         cpus.truncate(CORES_MAX);
+        let memory_bytes = facts.memory_bytes.unwrap_or(UNKNOWN_MEMORY_BYTES);
+        if settings.memory.0 > memory_bytes {
+            tracing::warn!(
+                memory_bytes,
+                "the memory setting exceeds what the host or cgroup provides; lower it"
+            );
+        }
+        let mut pin = settings.pin;
+        let cores = sizing::cores_max(settings, facts.cpu_quota, memory_bytes);
+        if matches!(settings.cores, CoreList::Auto) && cores < cpus.len() {
+            tracing::info!(
+                cores,
+                "the CPU quota or memory limits the number of cores; set `cores` to override"
+            );
+            cpus.truncate(cores);
+            // Otherwise every container on the host would pick the same CPUs.
+            pin = false;
+        }
         let needs = Needs {
             cores: u16::try_from(cpus.len()).unwrap_or(u16::MAX),
-            cpus: if settings.pin { cpus.clone() } else { Vec::new() },
+            cpus: if pin { cpus.clone() } else { Vec::new() },
             open_files: OPEN_FILES,
             udp_buffers: buffers(settings),
             ipv6: settings.quic_bind.is_ipv6(),
+            logs: !settings.storage_dirs().is_empty(),
         };
-        let mut fatal = Vec::new();
-        for finding in evaluate(&facts, &needs) {
-            match finding.severity {
-                Severity::Fatal => fatal.push(finding.to_string()),
-                Severity::Warning => tracing::warn!("{finding}"),
-                Severity::Note => tracing::info!("{finding}"),
-            }
-        }
-        if fatal.is_empty() {
-            Ok(Machine { cpus, memory_bytes: memory::available_bytes() })
-        } else {
-            Err(NodeError::Machine(fatal))
-        }
+        report(evaluate(&facts, &needs))?;
+        Ok(Machine { cpus, pin, memory_bytes })
     }
 
     /// Cores to run, at least one.
@@ -87,6 +101,19 @@ impl Machine {
         tracing::debug!(steering = ?group.steering, dual_stack = group.dual_stack, granted = ?group.granted, "bound");
         Ok(group)
     }
+}
+
+/// Logs the findings, and fails if any is fatal.
+fn report(findings: impl IntoIterator<Item = Finding>) -> Result<(), NodeError> {
+    let mut fatal = Vec::new();
+    for finding in findings {
+        match finding.severity {
+            Severity::Fatal => fatal.push(finding.to_string()),
+            Severity::Warning => tracing::warn!("{finding}"),
+            Severity::Note => tracing::info!("{finding}"),
+        }
+    }
+    if fatal.is_empty() { Ok(()) } else { Err(NodeError::Machine(fatal)) }
 }
 
 fn buffers(settings: &Settings) -> BufferSizes {
@@ -130,7 +157,13 @@ impl Cores<'_> {
     /// # Errors
     /// The first core that does not start.
     pub fn start(self, group: ReusePortGroup) -> Result<StartedCores, NodeError> {
+        report(self.roots.iter().filter_map(|root| probe_volume(root)))?;
+        let data_dir = self.settings.data_dir.as_ref().map(PathBuf::from);
+        let directories = if self.roots.is_empty() { data_dir.as_slice() } else { self.roots };
+        let timeline = ClockFile::start(directories, self.kernel_boot, self.clock)
+            .map_err(NodeError::io("clock thread"))?;
         let cores = self.machine.cores();
+        let slots = sizing::mailbox_slots(cores, self.settings.memory_budget(self.machine.memory_bytes));
         let limits = Arc::new(self.settings.core_limits(cores, self.machine.memory_bytes));
         let boot = boot_number();
         let wakers: Vec<CoreWaker> = (0..cores).map(|_| CoreWaker::new()).collect();
@@ -138,11 +171,11 @@ impl Cores<'_> {
         let mut lanes = Vec::new();
         let mut readers = Vec::new();
         let mut joins = Vec::new();
-        let sockets = group.sockets.into_iter().zip(mesh(&wakers, MAILBOX_SLOTS)).zip(&wakers);
+        let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for (core, ((socket, mailboxes), waker)) in (0..cores).zip(sockets) {
             let (to_core, from_admin) = lane_to_core(LANE_SLOTS, waker);
             let (counters, reader) = counters(Counter::ALL.len());
-            let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.settings.pin);
+            let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.machine.pin);
             lanes.push(to_core);
             readers.push(reader);
             let started = run_core(CoreArgs {
@@ -155,6 +188,7 @@ impl Cores<'_> {
                 tls: Arc::clone(&self.tls),
                 limits: Arc::clone(&limits),
                 clock: self.clock,
+                timeline: timeline.clone(),
                 waker: waker.clone(),
                 mailboxes,
                 from_admin,
@@ -181,11 +215,11 @@ pub async fn join(joins: Vec<CoreJoin<()>>, budget: Duration) {
         for join in joins {
             let core = join.core();
             if let Err(error) = join.join() {
-                tracing::error!(core, %error, "core ended badly");
+                tracing::error!(core, %error, "core failed");
             }
         }
     });
     if tokio::time::timeout(budget, waiting).await.is_err() {
-        tracing::warn!("a core's thread did not end in time");
+        tracing::warn!("a core's thread did not stop in time");
     }
 }

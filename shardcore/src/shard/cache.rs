@@ -554,7 +554,7 @@ impl CacheShard {
                 log.give_up_late(confirm, cx);
             }
         }
-        if self.cache.next_sweep_ms().is_some_and(|at| at <= cx.unix_ms) {
+        if !self.is_replaying() && self.cache.next_sweep_ms().is_some_and(|at| at <= cx.unix_ms) {
             self.cache.sweep(cx.unix_ms);
         }
     }

@@ -80,7 +80,7 @@ impl Core {
         for id in gone {
             self.close_cache(now, id, if is_there(id) { Ending::Moved } else { Ending::Deleted });
         }
-        let start = Offset(self.unix_ms.saturating_mul(OFFSETS_PER_MS));
+        let start = Offset(self.steady_ms.saturating_mul(OFFSETS_PER_MS));
         for (id, generation) in in_memory {
             let open = || CacheShard::in_memory(id, generation, SHARD_BYTES_MIN, start);
             self.caches.entry(id).or_insert_with(open);
@@ -147,7 +147,7 @@ impl Core {
         let mut cx = ShardCx {
             free_bytes: 0,
             store: self.store.as_mut(),
-            unix_ms: self.unix_ms,
+            unix_ms: self.steady_ms,
             now,
             out: &mut self.shard_out,
         };
@@ -227,7 +227,7 @@ impl Core {
         let mut cx = ShardCx {
             free_bytes: 0,
             store: self.store.as_mut(),
-            unix_ms: self.unix_ms,
+            unix_ms: self.steady_ms,
             now,
             out: &mut self.shard_out,
         };
@@ -242,7 +242,7 @@ impl Core {
         let mut cx = ShardCx {
             free_bytes: 0,
             store: self.store.as_mut(),
-            unix_ms: self.unix_ms,
+            unix_ms: self.steady_ms,
             now,
             out: &mut self.shard_out,
         };

@@ -5,6 +5,8 @@
 //! every publish handed on is settled once, also when its connection is gone.
 //! Not here: what a frame means (`session`), what a shard does (`shard`).
 
+mod time;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use felix_logstore::id::ShardKey;
-use felix_runtime::clock::Tick;
+use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::mailbox::Credit;
 use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, StreamId, Transmits, VarInt};
 use felix_wire::id::{CoreId, Generation, ShardIndex};
@@ -172,6 +174,8 @@ pub struct Core {
     drain: Drain,
     unix_s: u64,
     pub(super) unix_ms: u64,
+    pub(super) steady_ms: u64,
+    pub(super) timeline: Timeline,
 }
 
 /// What a core is made of.
@@ -250,6 +254,8 @@ impl Core {
             drain: Drain::No,
             unix_s: 0,
             unix_ms: 0,
+            steady_ms: 0,
+            timeline: Timeline::default(),
         }
     }
 
@@ -316,18 +322,11 @@ impl Core {
         true
     }
 
-    /// It is `unix_ms` milliseconds since 1970. To be called before messages are taken that came while the core slept: what
-    /// they ask for happens now, not at the time of the last turn.
-    pub fn set_time(&mut self, unix_ms: u64) {
-        self.unix_s = unix_ms / 1_000;
-        self.unix_ms = unix_ms;
-    }
-
     /// Runs everything that is due, within the turn's budget. True when there is more to do at once. `unix_ms`:
     /// milliseconds since 1970.
     pub fn turn(&mut self, now: Tick, unix_ms: u64) -> bool {
         self.set_time(unix_ms);
-        self.leases.begin(now, unix_ms);
+        self.leases.begin(now, self.steady_ms);
         self.counters.add(Counter::Turns, 1);
         self.quic.handle_timeouts(now);
         self.handle_events(now);
@@ -437,7 +436,7 @@ impl Core {
             scratch: &mut self.scratch,
             actions: &mut self.actions,
             caches: &mut self.caches,
-            now_ms: self.unix_ms,
+            now_ms: self.steady_ms,
         };
         Some(f(session, &mut cx))
     }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_runtime::clock::{Clock, Tick};
+use felix_runtime::clock::{Clock, Tick, Timeline};
 use felix_runtime::counters::CounterWriter;
 use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, spawn_core};
 use felix_runtime::failpoint::{self, Phase};
@@ -42,6 +42,7 @@ pub struct CoreArgs {
     pub tls: Arc<rustls::ServerConfig>,
     pub limits: Arc<CoreLimits>,
     pub clock: Clock,
+    pub timeline: Timeline,
     pub waker: CoreWaker,
     pub mailboxes: Mailboxes<Mail>,
     pub from_admin: CoreReceiver<ToCore>,
@@ -110,7 +111,9 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
                 Err(why) => links.tell(FromCore::StoreFailed { core, why }),
             }
         }
-        run(Core::new(parts), io, links, disks);
+        let mut core = Core::new(parts);
+        *core.timeline_mut() = args.timeline;
+        run(core, io, links, disks);
     })?)
 }
 
@@ -189,7 +192,8 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
             core.handle_datagram(now, Datagram { remote, local_ip, ecn, data });
         });
         let drained = received.as_ref().map_or(true, |r| r.drained);
-        core.set_time(io.clock().unix_micros() / 1_000);
+        let unix_ms = io.clock().track(core.timeline_mut());
+        core.set_time(unix_ms);
         let goes_on = links.receive(&mut core, &mut disks, now);
         let more = turn(&mut core, &mut io, &mut disks);
         let sent_all = transmit(&mut core, &mut io, &mut batch);
@@ -214,7 +218,8 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
 fn turn(core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>) -> bool {
     let now = io.now();
     let answered = disks.as_mut().is_some_and(|disks| disks.answers(core, now));
-    let more = core.turn(now, io.clock().unix_micros() / 1_000);
+    let unix_ms = io.clock().track(core.timeline_mut());
+    let more = core.turn(now, unix_ms);
     if answered {
         // What became durable is settled, and nobody has been told.
         failpoint::hit("settled");

@@ -512,7 +512,7 @@ impl Core {
         let Some(store) = &mut self.store else { return };
         if now >= self.next_retain {
             self.next_retain = now + store.settings().retain_every;
-            store.retain(self.unix_ms);
+            store.retain(&self.timeline, self.steady_ms);
         }
         if now >= self.next_log_figures {
             self.next_log_figures = now + FIGURES_EVERY;

@@ -28,7 +28,7 @@ const LOG_TAIL_LINES: usize = 6;
 /// Folder of the server programs, when they are not beside this one.
 const BIN_DIR_ENV: &str = "FELIX_BIN_DIR";
 /// Variables that reach the servers; the other ones of ours are for commands, and would change a development server.
-const PASSED_ON: [&str; 2] = ["FELIX_LOG_LEVEL", "FELIX_LOG_FORMAT"];
+const PASSED_ON: [&str; 3] = ["FELIX_LOG_LEVEL", "FELIX_LOG_FORMAT", "FELIX_FAILPOINT_CLOCK"];
 
 /// What a broker needs to be told, for one that only looks at its settings.
 const STAND_INS: [&str; 4] = [

@@ -155,6 +155,11 @@ impl Place {
         self.0.path().join("ready.json")
     }
 
+    /// Holds the milliseconds by which the broker's wall clock is wrong.
+    pub fn clock_file(&self) -> PathBuf {
+        self.0.path().join("clock")
+    }
+
     /// The command of `felix dev` here, on one CPU and free ports.
     pub fn dev(&self, more: &[&str]) -> Command {
         let (data, ready) = (self.data(), self.ready_file());
@@ -185,6 +190,7 @@ impl Place {
         let _ = std::fs::remove_file(self.ready_file());
         let log = std::fs::File::create(self.0.path().join("dev.log")).unwrap();
         let mut command = self.dev(more);
+        command.env("FELIX_FAILPOINT_CLOCK", self.clock_file());
         command.env("FELIX_CONTEXT_DIR", contexts).stdout(Stdio::null()).stderr(log);
         let child = command.spawn().unwrap();
         let mut process = Ended(child);

@@ -169,7 +169,7 @@ impl CacheCore {
         now_ms: u64,
     ) -> Result<Vec<Draft>, BadRecord> {
         let Some(run) = self.compaction.run else { return Ok(Vec::new()) };
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.advance(now_ms);
         let mut copies = Vec::new();
         for batch in batches.iter().filter(|batch| batch.head().kind == BatchKind::Data) {
             for record in batch.records().filter(|record| (run.next..run.end).contains(&record.offset)) {

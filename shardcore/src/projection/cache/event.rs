@@ -39,10 +39,17 @@ impl KeyEvent {
 
     /// Its `cache_event`.
     pub fn frame(&self) -> Bytes {
-        self.frame.get_or_init(|| self.encode()).clone()
+        self.frame.get_or_init(|| self.encode(0)).clone()
     }
 
-    fn encode(&self) -> Bytes {
+    /// Encodes the frame with its expiry in wall time, which is `skew_ms` behind steady time.
+    pub fn prepare_frame(&self, skew_ms: i64) {
+        if skew_ms != 0 && self.expiry != Expiry::NEVER {
+            self.frame.get_or_init(|| self.encode(skew_ms));
+        }
+    }
+
+    fn encode(&self, skew_ms: i64) -> Bytes {
         let room = event_cost(self.key.len(), self.value.as_ref().map_or(0, Bytes::len));
         let mut frame = BytesMut::with_capacity(room - self.value.as_ref().map_or(0, Bytes::len));
         Message::CacheEvent(CacheEvent {
@@ -50,7 +57,7 @@ impl KeyEvent {
             key: String::from_utf8_lossy(&self.key),
             value: self.value.clone(),
             offset: self.at,
-            expires_at_millis: self.expiry.millis(),
+            expires_at_millis: self.expiry.millis().saturating_add_signed(skew_ms.saturating_neg()),
         })
         .encode_frame(&mut frame);
         frame.freeze()

@@ -1,6 +1,5 @@
 //! When a value ends. Scope: values.
-//! Invariants: an expiry is absolute, so it survives a restart; a value that was seen expired is never seen again, because
-//! the time of a machine does not step back ([`Clock`]).
+//! An expiry is an absolute steady time (`felix_runtime::clock::Timeline`), so it survives restarts and clock steps.
 //! Not here: what happens to an expired value (`super`).
 
 /// Milliseconds since 1970 at which a value ends; 0 is never.
@@ -58,8 +57,7 @@ impl Expiry {
     }
 }
 
-/// The time of one cache: what it was told last, or the log's newest record, whichever is later. So a wall clock that is
-/// set back brings nothing back to life.
+/// The latest time that a cache has seen, so that jitter cannot revive an expired value.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clock(u64);
 

@@ -51,6 +51,8 @@ const SWEEP_PER_WRITE: u32 = 4;
 const SWEEP_SLOTS: u32 = 4_096;
 /// From one such time to the next, milliseconds.
 const SWEEP_EVERY_MS: u64 = 100;
+/// How far the steady clocks of two cores may differ.
+const CLOCK_JITTER_MS: u64 = 50;
 
 /// Where the values of a cache are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -317,7 +319,7 @@ impl CacheCore {
 
     /// What is settled of a key. Allocates nothing.
     pub fn get(&mut self, key: &[u8], now_ms: u64) -> Found<'_> {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.advance(now_ms);
         let Some(slot) = self.table.find(key) else { return Found::Absent };
         let Entry { at, version, expiry, held, .. } = *self.table.value(slot);
         if expiry.is_past(now_ms) {
@@ -374,7 +376,7 @@ impl CacheCore {
         if self.keys_full && self.table.find(key.as_ref()).is_none() && !self.claimed.has(key.as_ref()) {
             return Err(WriteRefused::NoRoomForKeys);
         }
-        self.clock.at(now_ms);
+        self.advance(now_ms);
         // Without a condition nobody has to look.
         if condition != Condition::Always
             && let Some(unmet) = self.newest(key.as_ref(), now_ms).unmet(condition)
@@ -428,7 +430,7 @@ impl CacheCore {
     /// When the cache has a log.
     pub fn apply(&mut self, draft: Draft, now_ms: u64) -> Offset {
         assert!(matches!(self.keeping, Keeping::Memory { .. }), "a log gives the offsets of its cache");
-        self.clock.at(now_ms);
+        self.advance(now_ms);
         let at = self.claimed.end();
         self.settle_one(at, draft);
         self.settled_to(Offset(at.0 + 1));
@@ -448,7 +450,7 @@ impl CacheCore {
         if !in_memory || !self.watches.is_empty() || self.check_size(key, len).is_err() {
             return false;
         }
-        self.clock.at(now_ms);
+        self.advance(now_ms);
         let at = self.claimed.end();
         self.store(key, Entry::new(at, at, expiry, len), value);
         self.sweep_slots(SWEEP_PER_WRITE);
@@ -458,7 +460,7 @@ impl CacheCore {
 
     /// Everything below `end` is settled: it can be read, and watches are told.
     pub fn settle(&mut self, end: Offset, now_ms: u64) {
-        self.clock.at(now_ms);
+        self.advance(now_ms);
         while let Some(Pending { at, draft }) = self.claimed.pop_below(end) {
             self.settle_one(at, draft);
         }
@@ -500,8 +502,8 @@ impl CacheCore {
     /// The first record that cannot be read; what is before it was taken.
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         let head = batch.head();
-        self.clock.at(head.timestamp_ms);
         if head.kind == BatchKind::Data {
+            self.advance(head.timestamp_ms);
             let known_end = self.settled_end;
             for record in batch.record_refs().filter(|record| record.offset >= known_end) {
                 let found = CacheRecord::decode(record.payload)
@@ -552,8 +554,21 @@ impl CacheCore {
 
     /// Looks at some keys and forgets those that have expired.
     pub fn sweep(&mut self, now_ms: u64) {
-        self.swept_ms = self.clock.at(now_ms);
+        self.swept_ms = self.advance(now_ms);
         self.sweep_slots(SWEEP_SLOTS);
+    }
+
+    /// Moves the cache's clock to `now_ms` and returns its time.
+    ///
+    /// Steady time never steps back, but a log from an older release or another host may hold future timestamps.
+    /// Staying at such a time would expire every new value, so the cache drops what had expired by then and rewinds.
+    #[inline]
+    fn advance(&mut self, now_ms: u64) -> u64 {
+        if self.clock.last().saturating_sub(now_ms) > CLOCK_JITTER_MS && self.claimed.len() == 0 {
+            self.sweep_slots(u32::MAX);
+            self.clock = Clock::default();
+        }
+        self.clock.at(now_ms)
     }
 
     fn sweep_slots(&mut self, slots: u32) {
@@ -597,7 +612,7 @@ impl CacheCore {
 
     /// The newest claimed or settled state of a key.
     fn newest(&mut self, key: &[u8], now_ms: u64) -> Newest {
-        let now_ms = self.clock.at(now_ms);
+        let now_ms = self.advance(now_ms);
         if let Some(newest) = self.claimed.newest(key, now_ms) {
             return newest;
         }

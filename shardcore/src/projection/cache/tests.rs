@@ -672,3 +672,21 @@ fn a_put_at_once_does_what_a_put_does_that_is_decided_first() {
     let mut logged = CacheCore::new(LOGGED, Offset(0));
     assert!(!logged.put_at_once(b"a", (0, Bytes::new), Expiry::NEVER, 9_000), "its log has to settle it");
 }
+
+#[test]
+fn a_future_timestamp_in_the_log_neither_expires_new_values_nor_revives_old_ones() {
+    let mut cache = Logged::new(1 << 20);
+    cache.put_if(b"old", b"v", Some(5_000), Condition::Always).unwrap();
+    cache.now_ms += 86_400_000;
+    cache.put(b"ahead", b"v");
+    cache.now_ms = 2_000;
+    let mut cache = cache.rebuilt();
+    cache.put_if(b"lock", b"A", Some(30_000), Condition::Absent).unwrap();
+    cache.settle();
+    for mut cache in [cache.rebuilt(), cache] {
+        assert!(cache.put_if(b"lock", b"B", Some(30_000), Condition::Absent).is_err());
+        assert!(cache.get(b"old").is_none() && cache.get(b"ahead").is_some());
+        cache.now_ms += 30_000;
+        assert_eq!(cache.get(b"lock"), None);
+    }
+}
