@@ -12,7 +12,7 @@ use felix_shardcore::sim;
 #[derive(Parser)]
 #[command(about = "Simulates a broker, its clients and a bad network from one seed")]
 struct Args {
-    /// Seeds to run, from..to.
+    /// Seeds to run, from..to. Seeds from 1000000 on add mixed sizes, long pauses, clock steps and many restarts.
     #[arg(long, default_value = "0..1000", value_parser = range)]
     seeds: Range<u64>,
     /// One seed, with its plan and everything that happened near the end.

@@ -22,7 +22,8 @@ use super::credentials::{Credentials, NAMESPACE, TENANT};
 use super::plan::Plan;
 use super::storage::{Phase, Storage};
 use super::storage_plan::End;
-use super::trace::Trace;
+use super::trace::{Trace, kind_of};
+use super::wall::WallClock;
 use crate::snapshot::{
     CoreLimits, FromCore, LogRole, Owner, Resource, Routes, StreamName, StreamRoute, StreamUid, ToCore,
 };
@@ -33,11 +34,6 @@ use crate::turn::counters::{CoreCounters, Counter};
 pub const BOOT: u64 = 0xfe11_0b00_7000_0000;
 /// Seconds since 1970 when the simulation begins.
 pub const UNIX_S: u64 = 1_800_000_000;
-
-/// Milliseconds since 1970 at `now`.
-fn unix_ms(now: Tick) -> u64 {
-    UNIX_S * 1_000 + now.as_micros() / 1_000
-}
 
 /// A core with mail that found no room tries again after this.
 const MAIL_RETRY: Duration = Duration::from_micros(200);
@@ -127,6 +123,7 @@ pub struct Broker {
     pub addr: SocketAddr,
     cores: u16,
     maker: Maker,
+    wall: WallClock,
     /// None while the process is down.
     nodes: Vec<Node>,
     /// Of a durable plan.
@@ -181,6 +178,7 @@ impl Broker {
             addr,
             cores: plan.cores,
             maker,
+            wall: WallClock::new(&plan.clock_errors_ms),
             nodes,
             storage,
             past: vec![0; Counter::ALL.len()],
@@ -344,6 +342,7 @@ impl Broker {
         match storage.phase() {
             Phase::Down { until } if *until <= now => {
                 storage.start();
+                self.wall.restart(now);
                 trace.note(now, "process starts", [self.lives, 0, 0]);
                 let boot = BOOT + (self.lives << 8);
                 let rng = &mut self.rng;
@@ -494,7 +493,8 @@ impl Broker {
         let cores = self.nodes.len();
         let answered = self.answers(now, id, trace);
         let node = &mut self.nodes[id];
-        node.core.set_time(unix_ms(now));
+        let unix_ms = self.wall.track(now, &mut node.core);
+        node.core.set_time(unix_ms);
         let mut any = answered || node.wake.is_some_and(|at| at <= now);
         if node.ending.is_some() {
             return Ok(any);
@@ -576,7 +576,8 @@ impl Broker {
             if count > TURNS_MAX {
                 return Err(format!("core {id} does not come to rest"));
             }
-            more = self.nodes[id].core.turn(now, unix_ms(now));
+            let unix_ms = self.wall.track(now, &mut self.nodes[id].core);
+            more = self.nodes[id].core.turn(now, unix_ms);
             self.ask(now, id, trace);
             if self.nodes[id].ending.is_some_and(|since| since < now) {
                 continue;
@@ -786,14 +787,5 @@ fn route((stream, incarnation): (usize, u64), owners: &[(u16, u64)], log: Option
         mapping: KeyMapping::JumpHash,
         log,
         owners: owners.iter().map(here).collect(),
-    }
-}
-
-fn kind_of(mail: &Mail) -> u64 {
-    match mail {
-        Mail::ToShard(to) => 1_000 + u64::from(to.shard.shard.0),
-        Mail::FromShard(from) => 2_000 + u64::from(from.shard.shard.0),
-        Mail::Stray(datagram) => 3_000 + datagram.data.len() as u64,
-        Mail::List(_) => 4_000,
     }
 }

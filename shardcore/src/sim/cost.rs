@@ -69,6 +69,7 @@ fn plan(batch_max: u32, durable: bool) -> Plan {
         publishes: u32::MAX,
         batch_max,
         payload_max: PAYLOAD_MAX,
+        tiny_ppm: 0,
         acked: 100,
         json: 0,
         depth: 64,
@@ -101,6 +102,7 @@ fn plan(batch_max: u32, durable: bool) -> Plan {
         heal_at: Tick::ZERO + MS * 600_000,
         storage: None,
         asks: None,
+        clock_errors_ms: Vec::new(),
     };
     if durable {
         let sound = DiskFaults::none(Duration::from_micros(100));

@@ -253,6 +253,7 @@ impl World {
             publishes: PROBES,
             batch_max: 1,
             payload_max: 100,
+            tiny_ppm: 0,
             acked: 100,
             json: 0,
             depth: 1,

@@ -19,12 +19,14 @@ mod log_check;
 mod numbered;
 mod plan;
 mod publisher;
+mod rough;
 mod storage;
 mod storage_plan;
 mod subscriber;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod wall;
 mod watcher;
 mod world;
 

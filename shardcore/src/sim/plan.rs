@@ -8,6 +8,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::{Faults, SimRng};
 
 use super::ask_plan::{self, AskPlan, AskerPlan, WatchPlan};
+use super::rough;
 use super::storage_plan::StoragePlan;
 use crate::snapshot::{CoreLimits, SlowSubscriber};
 
@@ -72,6 +73,8 @@ pub struct PublisherPlan {
     pub publishes: u32,
     pub batch_max: u32,
     pub payload_max: usize,
+    /// Records per million that are tiny whatever `payload_max` is.
+    pub tiny_ppm: u32,
     /// Percent of publishes that want an answer, and that are JSON.
     pub acked: u32,
     pub json: u32,
@@ -137,6 +140,8 @@ pub struct Plan {
     pub storage: Option<StoragePlan>,
     /// There are caches, counters and groups, and this is asked of them.
     pub asks: Option<AskPlan>,
+    /// From each tick on, the broker's wall clock is wrong by that much.
+    pub clock_errors_ms: Vec<(Tick, i64)>,
 }
 
 impl Plan {
@@ -164,6 +169,7 @@ impl Plan {
             heal_at,
             storage: None,
             asks: None,
+            clock_errors_ms: Vec::new(),
         };
         let (stalls, deaf, expiry) = (on(rng), on(rng), chance(rng, 25));
         if expiry {
@@ -179,7 +185,7 @@ impl Plan {
 
     /// The plan of a seed.
     pub fn of(seed: u64, kind: Kind) -> Plan {
-        match kind {
+        let mut plan = match kind {
             Kind::Memory => Plan::draw(seed),
             Kind::Durable => Plan::draw_durable(seed),
             Kind::Asks => {
@@ -187,7 +193,11 @@ impl Plan {
                 ask_plan::add(&mut plan);
                 plan
             }
+        };
+        if seed >= rough::FIRST_SEED {
+            rough::add(&mut plan);
         }
+        plan
     }
 
     /// The plan of a seed with durable streams.
@@ -312,6 +322,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
             publishes: 20 << rng.below(5),
             batch_max: if on(rng) { 1 } else { 1 + rng.below(20) as u32 },
             payload_max: [60, 60, 60, 2_000, 20_000][rng.below(5) as usize],
+            tiny_ppm: 0,
             acked: [100, 100, 0, 50][rng.below(4) as usize],
             json: if on(rng) { 0 } else { 20 },
             depth: 1 + rng.below(32) as usize,

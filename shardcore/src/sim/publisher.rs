@@ -208,7 +208,9 @@ impl Publisher {
         for _ in 0..count {
             let seq = around.model.send(around.now, shard, self.lane, acked);
             first.get_or_insert(seq);
-            lens.push(RECORD_HEAD + around.rng.below(self.plan.payload_max as u64) as usize);
+            let tiny = self.plan.tiny_ppm > 0 && around.rng.chance(self.plan.tiny_ppm);
+            let payload_max = if tiny { 8 } else { self.plan.payload_max as u64 };
+            lens.push(RECORD_HEAD + around.rng.below(payload_max) as usize);
         }
         let first = RecordId { lane: self.lane, seq: first.unwrap_or(0) };
         around.trace.note(around.now, "publish", [u64::from(self.lane), u64::from(index), first.seq]);

@@ -90,6 +90,18 @@ fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_
 }
 
 #[test]
+fn irregular_workloads_keep_every_guarantee() {
+    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 8 };
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+        for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
+            if let Err(failure) = check(seed, kind) {
+                fail(&failure, argument(kind));
+            }
+        }
+    }
+}
+
+#[test]
 fn seeds_that_failed_once_do_not_fail_again() {
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
         for seed in regressions(kind) {
@@ -195,6 +207,7 @@ fn stalled_shard(publishers: Vec<PublisherPlan>) -> Plan {
         heal_at,
         storage: None,
         asks: None,
+        clock_errors_ms: Vec::new(),
     }
 }
 
@@ -205,6 +218,7 @@ fn publisher(only: Option<u32>, acked: u32, publishes: u32) -> PublisherPlan {
         publishes,
         batch_max: 1,
         payload_max: 400,
+        tiny_ppm: 0,
         acked,
         json: 0,
         depth: 16,

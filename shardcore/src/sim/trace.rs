@@ -7,6 +7,8 @@ use std::fmt;
 
 use felix_runtime::clock::Tick;
 
+use crate::turn::core::Mail;
+
 /// Lines kept for a failure, unless all are asked for.
 const LAST: usize = 200;
 
@@ -73,5 +75,15 @@ impl Trace {
     /// The newest lines, oldest first.
     pub fn last(&self) -> Vec<String> {
         self.last.iter().map(Line::to_string).collect()
+    }
+}
+
+/// A number that stands for `mail` in a trace.
+pub fn kind_of(mail: &Mail) -> u64 {
+    match mail {
+        Mail::ToShard(to) => 1_000 + u64::from(to.shard.shard.0),
+        Mail::FromShard(from) => 2_000 + u64::from(from.shard.shard.0),
+        Mail::Stray(datagram) => 3_000 + datagram.data.len() as u64,
+        Mail::List(_) => 4_000,
     }
 }
