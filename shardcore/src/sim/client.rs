@@ -116,7 +116,7 @@ pub struct Client {
     pub askers: Vec<Asker>,
     pub watchers: Vec<Watcher>,
     /// Streams of watches that were reset before their hello was read, and of which watch is not known.
-    resets_unread: u32,
+    resets_unread: BTreeMap<ConnKey, usize>,
     pub dead: bool,
     /// The broker is ending or the client is: nothing is begun any more.
     pub closing: bool,
@@ -185,7 +185,7 @@ impl Client {
                 .collect(),
             askers: mine.askers.iter().map(|plan| Asker::new(*plan)).collect(),
             watchers: mine.watchers.iter().map(|plan| Watcher::new(*plan)).collect(),
-            resets_unread: 0,
+            resets_unread: BTreeMap::new(),
             plan: mine,
             dead: false,
             closing: false,
@@ -417,6 +417,7 @@ impl Client {
 
     fn lost(&mut self, conn: ConnKey, around: &mut Surroundings<'_>) {
         around.trace.note(around.now, "connection lost", [self.index as u64, 0, 0]);
+        self.resets_unread.remove(&conn);
         let redial_at = if self.drained { Tick::MAX } else { around.now + REDIAL };
         for link in &mut self.links {
             if matches!(link, Link::Dialing(key) | Link::Up(key) if *key == conn) {
@@ -526,6 +527,7 @@ impl Client {
                     };
                     let id = hello.subscription_id.0;
                     wire.role = Role::Events(Some(id));
+                    self.lose_streamless(key.0, around);
                 }
                 Role::Events(Some(id)) => {
                     if let Some(watcher) = self.watchers.iter_mut().find(|w| w.is_called(id)) {

@@ -1,11 +1,10 @@
 //! Watches whose event stream was reset. Scope: functions of a simulated client.
-//! Invariants: a stream that was reset before its hello was read costs one watch that has no stream, since nobody can say which it
-//! was of; every such watch asks again.
+//! A stream that is reset before its hello was read does not name its watch. The client finds the watch by elimination.
 //! Not here: what a watch does then (`watcher`).
 
 use felix_runtime::quic::ConnKey;
 
-use super::{Client, REDIAL, Role, Surroundings, Wire, WireKey};
+use super::{Client, REDIAL, Role, Surroundings, WireKey};
 
 impl Client {
     /// The watch whose events come on a stream.
@@ -28,17 +27,21 @@ impl Client {
         match known {
             Some(at) => self.watchers[at].lost(around.now + REDIAL, around),
             None => {
-                self.resets_unread += 1;
+                *self.resets_unread.entry(key.0).or_default() += 1;
                 self.lose_streamless(key.0, around);
             }
         }
     }
 
+    /// Restarts the watches of `conn` that have no stream, once there is a reset for each. Until then one may only be late.
     pub(super) fn lose_streamless(&mut self, conn: ConnKey, around: &mut Surroundings<'_>) {
-        for watcher in self.watchers.iter_mut().filter(|watcher| watcher.is_of(conn)) {
-            let comes = |wire: &Wire| wire.role == Role::Events(watcher.id());
-            if self.resets_unread > 0 && watcher.id().is_some() && !self.wires.values().any(comes) {
-                self.resets_unread -= 1;
+        let Some(&resets) = self.resets_unread.get(&conn) else { return };
+        let has_stream = |id| self.wires.values().any(|wire| wire.role == Role::Events(Some(id)));
+        let watchers = self.watchers.iter_mut().filter(|watcher| watcher.is_of(conn));
+        let streamless: Vec<_> = watchers.filter(|watcher| !watcher.id().is_some_and(has_stream)).collect();
+        if streamless.len() <= resets && streamless.iter().all(|watcher| watcher.id().is_some()) {
+            self.resets_unread.remove(&conn);
+            for watcher in streamless {
                 watcher.lost(around.now + REDIAL, around);
             }
         }
