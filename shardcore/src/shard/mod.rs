@@ -89,6 +89,7 @@ pub struct ShardCx<'a> {
     /// The logs of the core, if it has any.
     pub store: Option<&'a mut Store>,
     /// Milliseconds since 1970.
+    /// Steady time for caches, wall time for streams and groups.
     pub unix_ms: u64,
     pub now: Tick,
     pub out: &'a mut Outputs,

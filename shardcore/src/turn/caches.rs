@@ -151,6 +151,7 @@ impl Core {
             now,
             out: &mut self.shard_out,
         };
+        cache.set_clock_skew(self.timeline.skew_ms());
         let done = change(cache, &mut cx);
         if cache.is_watch_ready() {
             cache.tell_watches(&mut cx);

@@ -98,13 +98,14 @@ pub struct Watchers {
     limits: WatchLimits,
     /// No page is read while all queues hold more than this.
     bytes_max: usize,
+    skew_ms: i64,
 }
 
 impl Default for Watchers {
     fn default() -> Watchers {
         let (all, by_token) = (HashMap::default(), HashMap::default());
         let (line, limits, bytes_max) = (VecDeque::new(), QUEUE_LIMITS, usize::MAX);
-        Watchers { all, by_token, line, reads: 0, limits, bytes_max }
+        Watchers { all, by_token, line, reads: 0, skew_ms: 0, limits, bytes_max }
     }
 }
 
@@ -245,6 +246,11 @@ impl CacheShard {
         self.want_page(watch, cx);
     }
 
+    /// Sets steady time minus wall time, so that watches can report expiries in wall time.
+    pub fn set_clock_skew(&mut self, skew_ms: i64) {
+        self.watchers.skew_ms = skew_ms;
+    }
+
     fn send_events(&mut self, watch: WatchId, to: (CoreId, SubToken), cx: &mut ShardCx<'_>) {
         let Some(watcher) = self.watchers.all.get_mut(&watch) else { return };
         let Some(bytes_max) = watcher.wanted else { return };
@@ -254,6 +260,7 @@ impl CacheShard {
             match self.cache.next_event(watch) {
                 Next::Event(event) => {
                     bytes += event.cost();
+                    event.prepare_frame(self.watchers.skew_ms);
                     events.push(event);
                     continue;
                 }
