@@ -44,11 +44,13 @@ pub enum Defect {
     SeekForgotten,
     /// Of a commit only the first change is taken.
     CommitHalf,
+    /// A step of the wall clock counts as elapsed time.
+    ClockStepTrusted,
 }
 
 impl Defect {
     /// All of them.
-    pub const ALL: [Defect; 19] = [
+    pub const ALL: [Defect; 20] = [
         Defect::AckBeforeSync,
         Defect::SpillNotSynced,
         Defect::FailedWriteIgnored,
@@ -68,6 +70,7 @@ impl Defect {
         Defect::ValueNotListed,
         Defect::SeekForgotten,
         Defect::CommitHalf,
+        Defect::ClockStepTrusted,
     ];
 }
 

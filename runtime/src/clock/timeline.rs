@@ -6,6 +6,8 @@
 #[cfg(test)]
 mod tests;
 
+use crate::planted::{self, Defect};
+
 /// Smaller differences between the two clocks are measurement noise.
 const STEP_MIN_MS: u64 = 10;
 /// How late a step may have been noticed.
@@ -65,7 +67,7 @@ impl Timeline {
 
     /// Cancels any step since the last reading.
     pub fn observe(&mut self, now: Reading) {
-        if !self.has_stepped(now) {
+        if !self.has_stepped(now) || planted::is(Defect::ClockStepTrusted) {
             return;
         }
         let from_ms = now.uptime_ms.saturating_add_signed(self.anchor_ms);

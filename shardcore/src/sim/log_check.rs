@@ -111,7 +111,10 @@ fn check_start(
     let Some(age_ms) = age_ms.filter(|_| bytes.is_none()) else { return Ok(()) };
     for (_, record, sent) in model.sent().filter(|(of, _, sent)| *of == shard && sent.at > agreed) {
         let young = facts.now.saturating_since(sent.at).as_millis() < u128::from(age_ms);
-        if young && sent.fate == Fate::Acked && sent.offset.is_some_and(|offset| offset < kept.start) {
+        // Retention may drop the empty offsets that a power loss left in place of unsynced records.
+        let lost = facts.policy != Fsync::OnCommit && facts.losses.iter().any(|loss| *loss > sent.at);
+        if young && !lost && sent.fate == Fate::Acked && sent.offset.is_some_and(|offset| offset < kept.start)
+        {
             return Err(format!("{shard:?}: {record:?} was removed before it was {age_ms} ms old: {sent:?}"));
         }
     }

@@ -70,6 +70,7 @@ fn clock_steps(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
     if let Some(storage) = plan.storage.as_mut().filter(|_| plan.asks.is_none()) {
         // Longer than a run, but shorter than the largest steps.
         storage.retention.age_ms.get_or_insert(200_000);
+        plan.clock_errors_ms.push((plan.heal_at, 300_000));
     }
     for client in &mut plan.clients {
         client.token_life_s = 1_000;

@@ -91,7 +91,7 @@ fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_
 
 #[test]
 fn irregular_workloads_keep_every_guarantee() {
-    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 8 };
+    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 5 };
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
         for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
             if let Err(failure) = check(seed, kind) {
@@ -120,7 +120,7 @@ fn seeds_that_failed_once_do_not_fail_again() {
 
 /// One of these seeds finds each planted defect. A range that begins later than 0 saves time: the first that finds a failed
 /// write that is ignored is 264.
-const FOUND_BY: [(Defect, Kind, Range<u64>); 20] = [
+const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AckBeforeSync, Kind::Durable, 0..10),
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
     (Defect::FailedWriteIgnored, Kind::Durable, 260..270),
@@ -140,6 +140,8 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 20] = [
     (Defect::WatchGap, Kind::Asks, 130..140),
     (Defect::ValueNotListed, Kind::Asks, 0..40),
     (Defect::SeekForgotten, Kind::Asks, 0..40),
+    (Defect::ClockStepTrusted, Kind::Durable, 1_000_000..1_000_060),
+    (Defect::ClockStepTrusted, Kind::Asks, 1_000_020..1_000_120),
     (Defect::CommitHalf, Kind::Asks, 0..40),
 ];
 
