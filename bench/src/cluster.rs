@@ -29,7 +29,7 @@ const END_DEADLINE: Duration = Duration::from_secs(30);
 /// Why there is no cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    #[error("no program `{name}` in {}; build it, or name its folder in {BIN_DIR_ENV}", .looked.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(" or "))]
+    #[error("cannot find `{name}` in {}; install it, or set {BIN_DIR_ENV} to its directory", .looked.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(" or "))]
     NoBinary { name: String, looked: Vec<PathBuf> },
     #[error("{what}: {error}")]
     Io { what: String, error: io::Error },

@@ -12,25 +12,25 @@ use crate::args::seconds;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct SoakArgs {
-    /// Cycles; the last two are compared with the first three.
+    /// Number of cycles; the last two are compared with the first three.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(i64::from(CYCLES_MIN)..=100_000))]
     cycles: u32,
-    /// Seconds of load in each cycle; a few of rest come on top.
+    /// Duration of the load in each cycle, excluding a few seconds of rest.
     #[arg(long, default_value_t = 30.0, value_parser = seconds)]
     seconds: f64,
     /// Broker restarts after the last cycle, with paused readers, an idle producer and clock steps; 0 skips them.
     #[arg(long, default_value_t = 20, value_name = "COUNT")]
     restarts: u32,
-    /// Folder for the broker's files, under 1 GiB; what is made in it is removed [default: that of temporary files].
+    /// Directory for up to 1 GiB of temporary files [default: the system's temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// CPUs of the broker, such as 0,2-3.
     #[arg(long, value_name = "LIST", default_value = "0,1")]
     cores: String,
-    /// Tell of times and rates and judge the other rules alone: for a machine that others use.
+    /// Report the timing rules without judging them, for shared machines.
     #[arg(long)]
     no_times: bool,
-    /// Print one line of JSON with everything that was seen.
+    /// Print all observations as one line of JSON.
     #[arg(long)]
     json: bool,
 }

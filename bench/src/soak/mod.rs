@@ -73,7 +73,9 @@ pub struct SoakPlan {
 /// Why nothing was judged.
 #[derive(Debug, thiserror::Error)]
 pub enum SoakError {
-    #[error("{found} cycles, {CYCLES_MIN} are needed: the last two are compared with the first three")]
+    #[error(
+        "{found} cycles are too few; {CYCLES_MIN} are needed to compare the last two with the first three"
+    )]
     Cycles { found: u32 },
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: io::Error },
@@ -81,11 +83,11 @@ pub enum SoakError {
     Cluster(#[from] ClusterError),
     #[error(transparent)]
     Target(#[from] TargetError),
-    #[error("the broker cannot be looked at: {0}")]
+    #[error("cannot sample the broker: {0}")]
     Look(#[from] io::Error),
     #[error("cycle {cycle}, {phase}: {error}")]
     Phase { cycle: u32, phase: &'static str, error: Box<SoakError> },
-    #[error("it is not over after {0} s")]
+    #[error("timed out after {0} s")]
     Late(u64),
     #[error("a client: {0}")]
     Client(#[from] Error),
@@ -101,7 +103,7 @@ pub enum SoakError {
     Load(#[from] LoadError),
     #[error("a task ended early: {0}")]
     Task(tokio::task::JoinError),
-    #[error("the broker was started again in between: process {before}, now {now}\n{log}")]
+    #[error("the broker restarted unexpectedly: process {before}, now {now}\n{log}")]
     Restarted { before: u32, now: u32, log: String },
 }
 

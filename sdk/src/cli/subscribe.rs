@@ -56,7 +56,7 @@ fn start(text: &str) -> Result<Start, String> {
         "earliest" => Ok(Start::Earliest),
         offset => match offset.parse() {
             Ok(offset) => Ok(Start::Offset(Offset(offset))),
-            Err(_) => Err("it is `latest`, `earliest` or an offset".to_owned()),
+            Err(_) => Err("expected `latest`, `earliest` or an offset".to_owned()),
         },
     }
 }
@@ -67,7 +67,7 @@ impl SubArgs {
     pub async fn run(self, settings: &Settings) -> Outcome {
         if self.show_offsets && self.output != Rendering::Text {
             return Err(Failure::usage(
-                "--show-offsets is for text: json has the offsets, raw has no room for them",
+                "--show-offsets applies only to text output; json always includes offsets",
             ));
         }
         let mut interrupted = interrupt::first()?;

@@ -142,7 +142,7 @@ fn records_of_a_group_are_acked_given_back_and_given_up_and_stay_so_over_a_kille
     assert!(held.status == 0 && held.stderr.contains("held for 300000 ms"), "{held:?}");
     place.run(&["group", "ack", "orders", "g", "0/1/2"]).ok();
     let redriven = place.run(&["group", "dead", "redrive", "orders", "g", "--all"]);
-    assert!(redriven.status == 0 && redriven.stderr.contains("1 to be handed out again"), "{redriven:?}");
+    assert!(redriven.status == 0 && redriven.stderr.contains("1 queued for redelivery"), "{redriven:?}");
     let all = [&poll[..], &["--ack", "--until-empty"]].concat();
     assert_eq!(place.run(&all).ok(), "c\n");
     let info = json(&["group", "describe", "orders", "g"]).json();

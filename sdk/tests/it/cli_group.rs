@@ -158,7 +158,7 @@ async fn dead_letters_are_added_listed_redriven_and_discarded() {
     rig.run(&["group", "dead", "discard", "s", "g", "0/1"]).await.ok();
     rig.run(&["group", "dead", "discard", "s", "g", "0/1"]).await.fails(5, "0/1: refused: not_found");
     let redriven = rig.run(&["group", "dead", "redrive", "s", "g", "--all"]).await;
-    assert!(redriven.stderr.contains("2 to be handed out again"), "{redriven:?}");
+    assert!(redriven.stderr.contains("2 queued for redelivery"), "{redriven:?}");
     assert_eq!(counts(&rig).3, 0);
 }
 
@@ -184,7 +184,7 @@ async fn commits_are_made_once_and_their_state_is_read() {
     rig.run(&["commit", "s", "e", "event", "--expect-offset", "1"]).await.fails(4, "next offset is 2");
     rig.run(&["commit", "s", "e", "event", "--put", "novalue"]).await.fails(2, "KEY=VALUE");
     rig.run(&["commit", "s", "e", "event", "--put", "k=1", "--delete", "k"]).await.fails(2, "named twice");
-    rig.run(&["commit", "s", "e", "--put", "k=-"]).await.fails(2, "read once");
+    rig.run(&["commit", "s", "e", "--put", "k=-"]).await.fails(2, "read only once");
     rig.broker.state.change(|s| {
         s.features = s.features.without(Features::NUMBERED_WRITES);
         s.requests.tricks.push_back(RequestTrick::ApplyAndCut);

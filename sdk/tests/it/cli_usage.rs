@@ -195,7 +195,7 @@ fn inspect_is_the_brokers_with_its_arguments_streams_and_status() {
         let output = felix(folder.path(), &arguments).env("FELIX_BIN_DIR", folder.path()).output().unwrap();
         cli::Done::from(output)
     };
-    inspect(&["log", "/nowhere"]).fails(2, "there is no felix-broker in");
+    inspect(&["log", "/nowhere"]).fails(2, "cannot find felix-broker in");
     let program = folder.path().join("felix-broker");
     std::fs::write(&program, "#!/bin/sh\nfor a in \"$@\"; do echo \"$a\"; done\necho said >&2\nexit 1\n")
         .unwrap();

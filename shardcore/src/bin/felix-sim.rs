@@ -15,22 +15,22 @@ struct Args {
     /// Seeds to run, from..to. Seeds from 1000000 on add mixed sizes, long pauses, clock steps and many restarts.
     #[arg(long, default_value = "0..1000", value_parser = range)]
     seeds: Range<u64>,
-    /// One seed, with its plan and everything that happened near the end.
+    /// Replay one seed and print its plan and final events.
     #[arg(long)]
     replay: Option<u64>,
-    /// The streams are durable, on simulated disks.
+    /// Use durable streams on simulated disks.
     #[arg(long)]
     durable: bool,
-    /// The same, with requests about caches, counters and consumer groups.
+    /// Also use caches, counters and consumer groups.
     #[arg(long)]
     asks: bool,
-    /// With `--replay`: without reads that go wrong.
+    /// With `--replay`, inject no read faults.
     #[arg(long)]
     sound_reads: bool,
     /// A defect to plant, by its name in `felix_runtime::planted`: then seeds should fail.
     #[arg(long, value_parser = defect)]
     plant: Option<Defect>,
-    /// Runs on after a failure and counts.
+    /// Continue after a failure and count the failures.
     #[arg(long)]
     keep_going: bool,
 }

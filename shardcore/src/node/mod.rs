@@ -79,7 +79,7 @@ pub enum NodeError {
     Bind(#[from] BindError),
     #[error(transparent)]
     Core(#[from] CoreStart),
-    #[error("a core ended by itself")]
+    #[error("a core exited unexpectedly")]
     CoreEnded,
     /// The logs cannot be used.
     #[error("durable storage: {0}")]

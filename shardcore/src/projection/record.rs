@@ -19,10 +19,10 @@ pub enum RecordFault {
     #[error("the record is too short")]
     Short,
     /// Written by a later version of this program.
-    #[error("version {0} of the record is not known")]
+    #[error("unsupported record version {0}")]
     Version(u8),
     /// A kind of a later version.
-    #[error("the kind {0} of the record is not known")]
+    #[error("unknown record kind {0}")]
     Kind(u8),
     /// A field says what cannot be.
     #[error("malformed record: {0}")]
@@ -75,7 +75,11 @@ impl<'a> Fields<'a> {
 
     /// Nothing may be left.
     pub fn end(self) -> Result<(), RecordFault> {
-        if self.left.is_empty() { Ok(()) } else { Err(RecordFault::Malformed("bytes behind the record")) }
+        if self.left.is_empty() {
+            Ok(())
+        } else {
+            Err(RecordFault::Malformed("trailing bytes after the record"))
+        }
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], RecordFault> {

@@ -242,7 +242,9 @@ fn close(mut core: Core, mut io: CoreIo, mut disks: Option<Disks>) {
         wait_unserved(&mut io, timeout);
     }
     if !core.is_store_closed() {
-        tracing::error!("the logs were not closed in time; the next start looks at what is there");
+        tracing::error!(
+            "the logs were not closed in time; the next start will recover them as after a crash"
+        );
     }
     if let Some(disks) = disks {
         disks.close();

@@ -261,7 +261,7 @@ impl Core {
                 None => self.with_logged(now, at(log), |shard, cx| shard.log_has_room(cx)),
             },
             Event::Stopped { log, reason, unknown_from } => {
-                tracing::error!(%reason, %unknown_from, key = %self.key_of(at(log)), "a log stopped: its stream takes no writes until the broker is started again");
+                tracing::error!(%reason, %unknown_from, key = %self.key_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
                 match self.served_beside(at(log)) {
                     Some((id, LogRole::Groups)) => self.groups_log_stopped(now, id),
                     Some(served) => self.cache_log_stopped(now, served),
@@ -279,7 +279,7 @@ impl Core {
             }
             Event::ReadFailed { log, read, error } => self.read_failed(now, at(log), read, &error),
             Event::CreateFailed { log, error } => {
-                tracing::error!(%error, "a log could not be made; it is tried again");
+                tracing::error!(%error, "cannot create a log; retrying");
                 self.create_failed(now, at(log));
             }
             Event::Deleted { log, key } => {
@@ -332,7 +332,7 @@ impl Core {
 
     fn disk_trouble(&mut self, volume: u16, what: &str, error: DiskError) {
         let hint = match error {
-            DiskError::Missing => "; was the volume's folder moved away, or its drive unmounted?",
+            DiskError::Missing => "; was the volume's directory moved, or its drive unmounted?",
             _ => "",
         };
         tracing::error!(volume, %error, "disk trouble: {what}{hint}");

@@ -65,7 +65,7 @@ impl Records {
         let (settled, redriven, first) = (known.settled, known.redriven, known.deliveries == 1);
         if settled {
             self.ledger.part(Part::Group).repeated += 1;
-            self.ledger.say(Part::Group, || format!("{place:?} comes again though it is settled"));
+            self.ledger.say(Part::Group, || format!("{place:?} was redelivered after it was settled"));
         }
         if (number % NEVER_DONE == 1 && !redriven) || (number % GIVEN_BACK == 2 && first) {
             Settle::GiveBack

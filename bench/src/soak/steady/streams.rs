@@ -99,9 +99,9 @@ impl Checked {
                 self.writers.entry(writer).or_default().told(number);
             }
             Some((cycle, ..)) if cycle < self.cycle => {}
-            _ => self
-                .ledger
-                .wrong(self.part, || format!("a record of {} bytes of nobody", event.payload.len())),
+            _ => self.ledger.wrong(self.part, || {
+                format!("a record of {} bytes from no known publisher", event.payload.len())
+            }),
         }
     }
 

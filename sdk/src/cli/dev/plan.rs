@@ -82,10 +82,10 @@ pub struct DevArgs {
 }
 
 fn setting(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("it is key=value")?;
+    let (key, value) = text.split_once('=').ok_or("expected key=value")?;
     let key = key.trim().replace('-', "_");
     if OWN_SETTINGS.contains(&key.as_str()) {
-        return Err(format!("`{key}` is decided by `felix dev`"));
+        return Err(format!("`felix dev` sets `{key}` itself"));
     }
     Ok((key, value.to_owned()))
 }
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(passed.broker_settings["spin_us"], "0");
         assert_eq!(plan_of("shutdown_drain_timeout_ms=700").unwrap().drain, Duration::from_millis(700));
         assert!(plan_of("shutdown_drain_timeout_ms=x").is_err());
-        assert!(plan_of("quic_bind=0.0.0.0:1").unwrap_err().contains("decided by"));
+        assert!(plan_of("quic_bind=0.0.0.0:1").unwrap_err().contains("`felix dev` sets"));
         assert!(plan_of("spin_us").is_err());
     }
 

@@ -77,7 +77,7 @@ pub fn find_program(name: &str) -> Outcome<PathBuf> {
         Ok(program)
     } else {
         Err(Failure::other(format!(
-            "there is no {name} in {}: build it, or set {BIN_DIR_ENV}",
+            "cannot find {name} in {}; install it, or set {BIN_DIR_ENV}",
             folder.display()
         )))
     }

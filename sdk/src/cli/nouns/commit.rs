@@ -13,10 +13,8 @@ use crate::cli::output::{Shown, print_line, write_value};
 use crate::state::State;
 
 /// What surprises those who take an entity for a place of its own.
-const SHARED_KEYS: &str = "\
-The entity only chooses the shard: all entities of a shard share its keys, so name the entity in the key where they are \
-to differ (customer-1/balance). The state is made of the stream's records: where retention removes the last commit of a \
-key, its value is gone too.";
+const SHARED_KEYS: &str = "The entity only selects the shard. All entities on a shard share one key space, so include the entity in the \
+ key (customer-1/balance). A value disappears when retention removes the commit that wrote it.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = SHARED_KEYS)]
@@ -86,10 +84,11 @@ impl CommitArgs {
             Ok(())
         };
         for put in &self.put {
-            let (key, value) =
-                put.split_once('=').ok_or_else(|| Failure::usage(format!("--put {put}: it is KEY=VALUE")))?;
+            let (key, value) = put
+                .split_once('=')
+                .ok_or_else(|| Failure::usage(format!("--put {put}: expected KEY=VALUE")))?;
             if value == "-" && self.event.as_deref().is_none_or(|event| event == "-") {
-                return Err(Failure::usage("standard input can be read once"));
+                return Err(Failure::usage("standard input can be read only once"));
             }
             add(key.to_owned(), Some(argument::value(Some(value))?))?;
         }

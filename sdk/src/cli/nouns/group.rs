@@ -136,7 +136,7 @@ fn position(text: &str) -> Result<SeekTo, String> {
         "latest" => Ok(SeekTo::Latest),
         offset => match offset.parse() {
             Ok(offset) => Ok(SeekTo::Offset(Offset(offset))),
-            Err(_) => Err("it is `earliest`, `latest` or an offset".to_owned()),
+            Err(_) => Err("expected `earliest`, `latest` or an offset".to_owned()),
         },
     }
 }

@@ -107,7 +107,7 @@ impl Verb {
                         .map_err(|error| Failure::usage(format!("standard input: {error}")))?,
                 };
                 let text = one_token(&text).map_err(Failure::usage)?;
-                let claims = claims(text).ok_or_else(|| Failure::usage("this is no token"))?;
+                let claims = claims(text).ok_or_else(|| Failure::usage("this is not a token"))?;
                 match context.format {
                     Format::Json => context.format.one(&claims),
                     Format::Table => context.format.one(&readable(&claims, date::now_s())?),

@@ -607,7 +607,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
     assert_eq!(CacheRecord::decode(&[1, 1, 9, 0, 0]), Err(RecordFault::Short));
     assert_eq!(
         CacheRecord::decode(&[1, 2, 1, 0, 7, 7]),
-        Err(RecordFault::Malformed("bytes behind the record"))
+        Err(RecordFault::Malformed("trailing bytes after the record"))
     );
     let mut rng = SimRng::new(3);
     for _ in 0..100_000 {
@@ -636,7 +636,7 @@ fn a_bad_record_of_a_log_is_named_and_what_was_before_it_counts() {
     let mut core = CacheCore::new(LOGGED, Offset(0));
     let bad = BadRecord { offset: Offset(1), fault: RecordFault::Version(7) };
     assert_eq!(core.replay(&log.batches[0]), Err(bad));
-    assert_eq!(bad.to_string(), "record 1: version 7 of the record is not known");
+    assert_eq!(bad.to_string(), "record 1: unsupported record version 7");
     assert!(matches!(core.get(b"k", 0), Found::Here { .. }));
 }
 

@@ -135,7 +135,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         assert_eq!(CommitRecord::decode(&bytes[..cut]), Err(RecordFault::Short), "{cut}");
     }
     let longer = [&bytes[..], b"x"].concat();
-    assert_eq!(CommitRecord::decode(&longer), Err(RecordFault::Malformed("bytes behind the record")));
+    assert_eq!(CommitRecord::decode(&longer), Err(RecordFault::Malformed("trailing bytes after the record")));
     let huge = [1, 1, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
     assert_eq!(CommitRecord::decode(&huge), Err(RecordFault::Short), "a count costs nothing");
     let mut rng = SimRng::new(6);

@@ -80,7 +80,7 @@ impl Verb {
             Verb::Discard(chosen) => chosen.each(context, "discarded", async |group, letter| {
                 Ok(group.discard(letter.shard, letter.offset.into()).await?)
             }),
-            Verb::Redrive(chosen) => chosen.each(context, "to be handed out again", async |group, letter| {
+            Verb::Redrive(chosen) => chosen.each(context, "queued for redelivery", async |group, letter| {
                 Ok(group.redrive(letter.shard, letter.offset.into()).await?)
             }),
         }
