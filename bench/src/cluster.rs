@@ -230,24 +230,38 @@ impl DevBroker {
     }
 }
 
-/// `felix stream ARGS` against what wrote `ready_file`, as a person would.
+/// Runs `felix stream ARGS` against the cluster in `ready_file`. The file may be handwritten, without the fields
+/// that `--dev` requires, so its settings are passed as flags.
 ///
 /// # Errors
-/// The command refuses; its words are in the error.
+/// The file names no control plane, or the command fails; the error includes its output.
 pub fn stream_command(ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
-    noun_command("stream", ready_file, args)
+    let ready = Ready::read(ready_file)?;
+    let (url, token_file) = ready.controlplane_url.zip(ready.controlplane_token_file).ok_or_else(|| {
+        let reason = "managing streams needs controlplane_url and controlplane_token_file".to_owned();
+        TargetError::Content { path: ready_file.to_owned(), reason }
+    })?;
+    let mut felix = Command::new(binary("felix")?);
+    felix.args(["--brokers", &ready.broker_addr.to_string(), "--controlplane-url", &url]);
+    felix.args(["--tenant", &ready.tenant, "--namespace", &ready.namespace]);
+    felix.arg("--ca-file").arg(ready.ca_file);
+    felix.arg("--token-file").arg(ready.token_file);
+    felix.arg("--controlplane-token-file").arg(token_file);
+    run_cli(&mut felix, "stream", args)
 }
 
-/// `felix NOUN ARGS`, the same way.
+/// Runs `felix NOUN ARGS` against the `felix dev` that wrote `ready_file`.
 ///
 /// # Errors
-/// As `stream_command`.
+/// The command fails; the error includes its output.
 pub fn noun_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
-    let output = Command::new(binary("felix")?)
+    run_cli(Command::new(binary("felix")?).arg("--dev").arg(ready_file), noun, args)
+}
+
+fn run_cli(felix: &mut Command, noun: &str, args: &[&str]) -> Result<(), ClusterError> {
+    let output = felix
         .arg(noun)
         .args(args)
-        .arg("--dev")
-        .arg(ready_file)
         .output()
         .map_err(|error| ClusterError::Io { what: format!("felix {noun}"), error })?;
     if output.status.success() {
