@@ -1,0 +1,109 @@
+"""Runs the commands of the README and the guides as a reader would, in page order, and checks the manual's links.
+
+Blocks marked `sh` or `python` run; `sh no-run` blocks do not. A line that ends in `# prints: X` must print X.
+The only changes are free ports instead of the documented ones, and that `felix dev` runs in the background.
+"""
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
+
+PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
+DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
+PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
+ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
+
+
+def commands(page):
+    """The runnable blocks of a page, as shell scripts."""
+
+    def checked(line):
+        return f'printed=$({line[1]}); [ "$printed" = {shlex.quote(line[2])} ]'
+
+    return [
+        re.sub(r"^(.*?) +# prints: (.*)$", checked, code, flags=re.M)
+        if language == "sh"
+        else shlex.join([sys.executable, "-c", code])
+        for language, code in re.findall(r"^```(sh|python)\n(.*?)\n```", PAGES[page].read_text(), re.M | re.S)
+    ]
+
+
+def free_ports(documented):
+    """Maps each port to one that is free for TCP and UDP. They are below the range that other tests get for port 0."""
+    found = []
+    for port in range(20_000 + os.getpid() % 1_000 * 10, 32_000):
+        with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+            tcp.bind(("127.0.0.1", port))
+            udp.bind(("127.0.0.1", port))
+            found.append(port)
+        if len(found) == len(documented):
+            break
+    return dict(zip(documented, found, strict=True))
+
+
+@pytest.fixture
+def terminal(tmp_path):
+    """Options for `start`: an empty directory and home, with the binaries on the PATH."""
+    home = tmp_path / "home"
+    home.mkdir()
+    path = f"{BIN_DIR.resolve()}:{os.environ['PATH']}"
+    yield {"cwd": home, "env": {"PATH": path, "HOME": str(home), "XDG_CONFIG_HOME": "", "no_proxy": "*"}}
+    shutil.rmtree(home)
+
+
+def run(blocks, ports, terminal):
+    script = ADDRESS.sub(lambda address: f"{address[1]}:{ports[address[2]]}", "\n".join(blocks))
+    log = terminal["cwd"] / "shell.log"
+    shell = start(["bash", "-euxo", "pipefail", "-c", script], log, start_new_session=True, **terminal)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        shell.wait(130)
+    # A script that failed or hung leaves its servers running.
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(shell.pid, signal.SIGKILL)
+    assert shell.wait() == 0, "\n".join(f"== {log.name}\n{log.read_text()[-2000:]}" for log in log.parent.glob("*.log"))
+
+
+def test_the_readme_and_the_guides_run_against_felix_dev(terminal):
+    log = terminal["cwd"] / "dev.log"
+    dev = start([program("felix"), "dev", "--port=0"], log, **terminal)
+    try:
+        ready = ReadyFile(terminal["cwd"] / "felix-data/run/dev.json").wait(dev, log)
+        ReadyFile(terminal["cwd"] / ".config/felix/dev.json").wait(dev, log)
+        blocks = [block for page in DEVELOPMENT for block in commands(page) if block != "felix dev"]
+        run(blocks, {"5000": ready["broker_addr"].rpartition(":")[2]}, terminal)
+    finally:
+        end(dev)
+
+
+def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal):
+    (*setup, stop), benchmark, inspect = map(commands, PRODUCTION)
+    blocks = [*setup, *benchmark, stop, *inspect]
+    run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
+    (result,) = terminal["cwd"].glob("felix-bench-runs/*/result.json")
+    assert json.loads(result.read_text())["cells"][0]["trials"]
+
+
+def test_every_page_with_commands_is_run():
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION}
+
+
+def test_every_link_has_a_target():
+    for page in PAGES.values():
+        for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
+            target = page.parent / name if name else page
+            assert target.exists(), f"{page.name} links to {name}"
+            if anchor:
+                headings = re.findall(r"^#+ (.*)", target.read_text().lower(), re.M)
+                anchors = [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
+                assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
