@@ -20,7 +20,7 @@ pub use volume::probe_volume;
 /// What an executor registers: its rings, and a little memory.
 pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
 /// Descriptors an executor opens for itself.
-const FILES_PER_EXECUTOR: u64 = 16;
+pub const FILES_PER_EXECUTOR: u64 = 16;
 
 /// Two mappings and one registered buffer for each of an executor's three rings.
 const PAGES_PER_EXECUTOR: u64 = 9;

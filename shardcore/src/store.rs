@@ -147,7 +147,7 @@ pub struct Store {
     asked: bool,
     closed: usize,
     /// What the last operation of each volume said that failed.
-    troubles: Vec<Option<DiskError>>,
+    troubles: Vec<Option<(DiskError, Tick)>>,
 }
 
 impl Store {
@@ -299,20 +299,25 @@ impl Store {
         self.serving.remove(&at);
     }
 
-    /// An operation of a volume failed.
-    pub fn note_trouble(&mut self, volume: u16, error: DiskError) {
-        if let Some(last) = self.troubles.get_mut(usize::from(volume)) {
-            *last = Some(error);
+    /// Records a disk error. Returns whether to log it: a repeated error is logged once every ten seconds.
+    pub fn note_trouble(&mut self, now: Tick, volume: u16, error: DiskError) -> bool {
+        let Some(last) = self.troubles.get_mut(usize::from(volume)) else { return true };
+        let new = last.is_none_or(|(before, at)| before != error || now >= at + Duration::from_secs(10));
+        if new {
+            *last = Some((error, now));
         }
+        new
     }
 
     /// What keeps a log of the volume from growing.
     pub fn why_no_space(&self, volume: u16) -> NotWritten {
         let volume = usize::from(volume);
-        if self.engines.get(volume).is_none_or(|engine| !engine.has_space()) {
+        let Some(engine) = self.engines.get(volume).filter(|engine| !engine.is_full()) else {
             return NotWritten::NoSpace;
-        }
-        match self.troubles.get(volume).copied().flatten() {
+        };
+        match self.troubles.get(volume).copied().flatten().map(|(error, _)| error) {
+            Some(DiskError::TooManyFiles) => NotWritten::NoFile,
+            _ if !engine.has_space() => NotWritten::NoSpace,
             Some(DiskError::Missing | DiskError::NoVolume) => NotWritten::VolumeGone,
             Some(DiskError::NoSpace) => NotWritten::NoSpace,
             _ => NotWritten::NoFile,
@@ -370,11 +375,13 @@ impl Store {
         Some(page)
     }
 
-    /// Lets retention move the starts of all logs that serve a shard.
-    pub fn retain(&mut self, timeline: &Timeline, now_ms: u64) {
+    /// Lets retention move the starts of the `selected` logs that serve a shard.
+    pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, selected: impl Fn(&Log) -> bool) {
         for at in self.serving.keys() {
             let Some(engine) = self.engines.get_mut(usize::from(at.volume)) else { continue };
-            let Some(end) = engine.log(at.log).map(Log::settled_end) else { continue };
+            let Some(end) = engine.log(at.log).filter(|log| selected(log)).map(Log::settled_end) else {
+                continue;
+            };
             engine.retain_on(timeline, at.log, now_ms, end);
         }
     }

@@ -1,5 +1,7 @@
 //! Durable streams of a real broker when files are damaged, streams are deleted and made again, or the volume is full.
 
+mod resources;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;

@@ -223,7 +223,7 @@ fn fails(shell: &str, args: &[&str]) -> (Option<i32>, String) {
         if let Some(status) = child.try_wait().unwrap() {
             break status.code();
         }
-        if said().contains("reading the control plane fails") || Instant::now() > end {
+        if said().contains("cannot reach the control plane") || Instant::now() > end {
             child.kill().unwrap();
             child.wait().unwrap();
             break None;
@@ -234,18 +234,21 @@ fn fails(shell: &str, args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn too_little_locked_memory_is_said_in_one_line_with_its_remedy() {
-    let (code, said) = fails("ulimit -l 64 && exec \"$@\"", &[]);
-    assert_eq!(code, Some(1), "{said}");
-    let lines: Vec<&str> = said.lines().filter(|l| l.contains("memlock")).collect();
-    assert!(!lines.is_empty() && lines.iter().all(|l| l.contains("ulimit -l")), "{said}");
-    assert!(!said.contains("panicked"), "{said}");
+fn a_broker_runs_with_little_locked_memory() {
+    let (code, said) = fails("ulimit -l 256 && exec \"$@\"", &[]);
+    assert_eq!(code, None, "{said}");
+    assert!(said.contains("recovered") && !said.contains("panicked"), "{said}");
 }
 
 #[test]
 fn too_few_open_files_are_said_in_one_line_with_their_remedy() {
     let (_, said) = fails("ulimit -S -n 64 && exec \"$@\"", &[]);
-    assert!(said.lines().any(|l| l.contains("open files limit is 64") && l.contains("ulimit -n")), "{said}");
+    assert!(!said.contains("open files limit"), "the broker raises its soft limit: {said}");
+    let (_, said) = fails("ulimit -n 64 && exec \"$@\"", &[]);
+    assert!(
+        said.lines().any(|l| l.contains("open files limit is 64") && l.contains("LimitNOFILE")),
+        "{said}"
+    );
     assert!(!said.contains("panicked"), "{said}");
     let (code, said) = fails("ulimit -n 16 && exec \"$@\"", &[]);
     assert!(code.is_some_and(|c| c != 0), "{said}");

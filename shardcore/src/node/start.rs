@@ -4,6 +4,7 @@
 //! Not here: the loop afterwards (`admin`).
 
 mod clock_file;
+mod descriptors;
 mod sizing;
 
 use std::path::PathBuf;
@@ -32,8 +33,6 @@ use crate::turn::{CoreArgs, CoreStorage, run_core};
 const FROM_CORE_SLOTS: u32 = 256;
 /// Assumed when the host does not report its memory.
 const UNKNOWN_MEMORY_BYTES: u64 = 1 << 30;
-/// Descriptors beside the executors': sockets, HTTP, watches.
-const OPEN_FILES: u64 = 256;
 
 /// What the machine offers, measured against the settings.
 #[derive(Debug)]
@@ -42,6 +41,7 @@ pub struct Machine {
     cpus: Vec<usize>,
     pin: bool,
     memory_bytes: u64,
+    descriptor_limit: u64,
 }
 
 impl Machine {
@@ -50,6 +50,7 @@ impl Machine {
     /// # Errors
     /// `Machine` with everything that keeps the broker from starting.
     pub fn look(settings: &Settings) -> Result<Machine, NodeError> {
+        let descriptor_limit = felix_runtime::file::raise_descriptor_limit();
         let facts = Facts::read(buffers(settings));
         let mut cpus = match &settings.cores {
             CoreList::Cpus(cpus) => cpus.clone(),
@@ -78,13 +79,13 @@ impl Machine {
         let needs = Needs {
             cores: u16::try_from(cpus.len()).unwrap_or(u16::MAX),
             cpus: if pin { cpus.clone() } else { Vec::new() },
-            open_files: OPEN_FILES,
+            open_files: descriptors::needed(cpus.len(), settings.storage_dirs().len()),
             udp_buffers: buffers(settings),
             ipv6: settings.quic_bind.is_ipv6(),
             logs: !settings.storage_dirs().is_empty(),
         };
         report(evaluate(&facts, &needs))?;
-        Ok(Machine { cpus, pin, memory_bytes })
+        Ok(Machine { cpus, pin, memory_bytes, descriptor_limit })
     }
 
     /// Cores to run, at least one.
@@ -146,6 +147,11 @@ impl Cores<'_> {
         (!self.roots.is_empty()).then(|| CoreStorage {
             settings: self.settings.store_settings(),
             files: self.settings.files_settings(),
+            segment_descriptors: descriptors::for_segments(
+                self.machine.descriptor_limit,
+                self.machine.cpus.len(),
+                self.roots.len(),
+            ),
             roots: self.roots.to_vec(),
             boot: self.kernel_boot,
             entropy: rand::random(),

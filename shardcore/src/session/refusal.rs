@@ -200,7 +200,10 @@ impl Refusal {
             NotWritten::VolumeGone => {
                 (ErrorCode::Storage, "the storage folder of the log is gone from its place")
             }
-            NotWritten::NoFile => (ErrorCode::Storage, "no further file of the log can be made"),
+            NotWritten::NoFile => (
+                ErrorCode::Storage,
+                "cannot create a new log segment; see the broker's log, and check its `ulimit -n`",
+            ),
             NotWritten::Stopped => {
                 (ErrorCode::Storage, "the log of the shard has failed and takes no writes")
             }
@@ -266,7 +269,8 @@ impl Refusal {
     /// As [`Refusal::unreadable`], with the range that is damaged and how to go on.
     pub fn damaged(from: Offset, next: Offset) -> Refusal {
         let message = format!(
-            "the records from offset {from} up to {next} are damaged and cannot be read; those from offset {next} on can"
+            "the records from offset {from} up to {next} are damaged and cannot be read; those from offset {next} on can; \
+             `felix-broker repair log` turns the damage into a gap"
         );
         Refusal { message: Cow::Owned(message), ..Refusal::unreadable() }
     }

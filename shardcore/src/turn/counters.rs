@@ -125,7 +125,7 @@ counters! {
     LogDiskBytes Gauge "log_disk_bytes" "File bytes of the segments of open logs.";
     LogsOpen Gauge "log_open" "Logs open on this core.";
     LogFreeBytes Gauge "log_disk_free_bytes" "Bytes free on the fullest volume.";
-    LogWritable Gauge "log_writable" "1 while no volume is too full for writes.";
+    LogWritable Gauge "log_writable" "1 while every volume has space and can create log files.";
     MailDepth Gauge "mailbox_depth" "Messages waiting for room in a mailbox.";
 }
 

@@ -30,6 +30,8 @@ const DROP_BYTES: usize = 1 << 20;
 pub struct CoreStorage {
     pub settings: StoreSettings,
     pub files: FilesSettings,
+    /// Descriptors this core may use for the files of its logs.
+    pub segment_descriptors: usize,
     /// The volumes, in the same order on every core.
     pub roots: Vec<PathBuf>,
     /// The kernel's boot id.
@@ -61,6 +63,7 @@ impl Disks {
     ) -> Result<(Disks, Option<RecoveryOutcome>), String> {
         let files = Files::new(io, storage.files);
         let mut files = files.map_err(|error| format!("no ring for the disks: {error}"))?;
+        files.limit_descriptors(felix_logstore::names::SHARDS, storage.segment_descriptors);
         for root in &storage.roots {
             let opened = files.open_volume(root);
             opened.map_err(|error| format!("{}: {error}", root.display()))?;

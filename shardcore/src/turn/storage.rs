@@ -279,7 +279,7 @@ impl Core {
             }
             Event::ReadFailed { log, read, error } => self.read_failed(now, at(log), read, &error),
             Event::CreateFailed { log, error } => {
-                tracing::error!(%error, "cannot create a log; retrying");
+                self.disk_trouble(now, volume, "cannot create a log; retrying", error);
                 self.create_failed(now, at(log));
             }
             Event::Deleted { log, key } => {
@@ -299,7 +299,7 @@ impl Core {
                 let oldest_s = oldest.as_secs();
                 tracing::error!(volume, kind, count, oldest_s, "the disk does not answer");
             }
-            Event::DiskTrouble { what, error } => self.disk_trouble(volume, what, error),
+            Event::DiskTrouble { what, error } => self.disk_trouble(now, volume, what, error),
             Event::Created { .. } | Event::Closed => {}
             Event::Cut { .. } | Event::CutFailed { .. } => {}
         }
@@ -330,14 +330,14 @@ impl Core {
         }
     }
 
-    fn disk_trouble(&mut self, volume: u16, what: &str, error: DiskError) {
+    fn disk_trouble(&mut self, now: Tick, volume: u16, what: &str, error: DiskError) {
         let hint = match error {
             DiskError::Missing => "; was the volume's directory moved, or its drive unmounted?",
+            DiskError::TooManyFiles => "; raise `ulimit -n`, or LimitNOFILE under systemd",
             _ => "",
         };
-        tracing::error!(volume, %error, "disk trouble: {what}{hint}");
-        if let Some(store) = &mut self.store {
-            store.note_trouble(volume, error);
+        if self.store.as_mut().is_none_or(|store| store.note_trouble(now, volume, error)) {
+            tracing::error!(volume, %error, "disk trouble: {what}{hint}");
         }
     }
 
@@ -512,7 +512,12 @@ impl Core {
         let Some(store) = &mut self.store else { return };
         if now >= self.next_retain {
             self.next_retain = now + store.settings().retain_every;
-            store.retain(&self.timeline, self.steady_ms);
+            store.retain(&self.timeline, self.steady_ms, |_| true);
+        } else if now >= self.next_log_figures {
+            // A busy log can outgrow its size limit many times over between two retention checks.
+            store.retain(&self.timeline, self.steady_ms, |log| {
+                log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit)
+            });
         }
         if now >= self.next_log_figures {
             self.next_log_figures = now + FIGURES_EVERY;
@@ -555,7 +560,7 @@ impl Core {
             let (counts, gauges) = (engine.counts(), engine.gauges());
             let (segments, disk_bytes) = engine.disk_use();
             free = free.min(counts.free_bytes);
-            writable &= engine.has_space();
+            writable &= engine.is_writable();
             let figures = [
                 counts.rounds,
                 counts.round_bytes,

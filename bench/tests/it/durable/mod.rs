@@ -11,12 +11,12 @@ pub mod writing;
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::{Child, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use felix_sdk::Client;
 use felix_wire::control::{Retention, StreamCreate};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tempfile::TempDir;
 
 use crate::support::plane::{Plane, call, stream_row};
@@ -45,6 +45,8 @@ pub const SMALL_FILES: [&str; 7] = [
 /// See the module.
 pub struct Stage {
     pub plane: Plane,
+    /// The hard limit on open files for brokers started from now on.
+    pub descriptor_limit: Option<u32>,
     folder: TempDir,
     args: Vec<String>,
     port: u16,
@@ -63,7 +65,7 @@ impl Stage {
         for (flag, name) in [("--tls-cert", "leaf.pem"), ("--tls-key", "leaf.key")] {
             args.push(format!("{flag}={}", folder.path().join(name).display()));
         }
-        Stage { plane, folder, args, port: 0 }
+        Stage { plane, descriptor_limit: None, folder, args, port: 0 }
     }
 
     /// Starts the broker and waits until it serves; `failpoint` is what ends it, as `FELIX_FAILPOINT` says. The kernel may
@@ -89,6 +91,11 @@ impl Stage {
         let bind = format!("--quic-bind=127.0.0.1:{}", self.port);
         let args: Vec<&str> = self.args.iter().map(String::as_str).chain([bind.as_str()]).collect();
         let mut command = broker_command(&self.folder, &self.plane.url, &self.plane.node_token(NODE), &args);
+        if let Some(limit) = self.descriptor_limit {
+            let broker = std::mem::replace(&mut command, Command::new("/bin/sh"));
+            command.env_clear().args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"]);
+            command.arg(broker.get_program()).args(broker.get_args());
+        }
         if let Some(failpoint) = failpoint {
             command.env("FELIX_FAILPOINT", failpoint);
         }
@@ -225,6 +232,12 @@ impl Running {
     pub fn terminate(&self) {
         let pid = Pid::from_raw(self.child.id().cast_signed()).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
+    }
+
+    /// Changes its limits on open files while it runs.
+    pub fn set_descriptor_limit(&self, soft: u64, hard: u64) {
+        let limit = Rlimit { current: Some(soft), maximum: Some(hard) };
+        prlimit(Pid::from_raw(self.child.id().cast_signed()), Resource::Nofile, limit).unwrap();
     }
 
     /// How it ended, if it has.

@@ -1,0 +1,135 @@
+//! A real broker with more files than descriptors, and with more data than its size limit.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use felix_sdk::{BatchLimits, Bytes, Client, Start};
+
+use super::{LOOK, plain, publish_in, read};
+use crate::durable::ledger::{key_bytes, shard_of};
+use crate::durable::{DEADLINE, SMALL_FILES, Stage};
+
+/// The hard descriptor limit, and a number of shards or segments that needs more than that.
+fn scale() -> (u32, u32) {
+    if std::env::var_os("FELIX_TEST_LONG").is_some() { (1_024, 4_096) } else { (384, 256) }
+}
+
+/// One key for each shard.
+fn keys(shards: u32) -> Vec<Bytes> {
+    let mut keys = BTreeMap::new();
+    for key in 0.. {
+        keys.insert(shard_of(key, shards), key_bytes(key));
+        if keys.len() == shards as usize {
+            break;
+        }
+    }
+    keys.into_values().collect()
+}
+
+async fn publish_to_each(client: &Client, keys: &[Bytes], offset: u64) {
+    let publisher = client.publisher("wide").open().await.unwrap();
+    let mut receipts = Vec::new();
+    for key in keys {
+        receipts.push(publisher.send(key.clone(), key.clone()).await.unwrap());
+    }
+    for receipt in receipts {
+        assert_eq!(receipt.await.unwrap().offset.unwrap().get(), offset);
+    }
+}
+
+async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + DEADLINE;
+    while !holds() {
+        assert!(Instant::now() < end, "{what}");
+        tokio::time::sleep(10 * LOOK).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_shards_than_descriptors_are_written_recovered_and_read() {
+    let (limit, shards) = scale();
+    let mut stage = Stage::set(&SMALL_FILES);
+    stage.descriptor_limit = Some(limit);
+    stage.stream("wide", shards);
+    let keys = keys(shards);
+    for run in 0..2 {
+        let mut broker = stage.start_well();
+        publish_to_each(&stage.client().await, &keys, run).await;
+        if run == 0 { broker.kill() } else { broker.stop() }
+    }
+    let mut broker = stage.start_well();
+    let client = stage.client().await;
+    let mut events = client.subscribe("wide").from(Start::Earliest).open().await.unwrap();
+    let mut counts = vec![0; keys.len()];
+    for _ in 0..2 * shards {
+        let event = tokio::time::timeout(DEADLINE, events.next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(event.payload, keys[event.shard as usize]);
+        counts[event.shard as usize] += 1;
+    }
+    assert!(counts.iter().all(|count| *count == 2));
+    drop((events, client));
+    broker.stop();
+    stage.assert_no_complaint();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_with_more_segments_than_descriptors_is_written_recovered_and_read() {
+    let (limit, segments) = scale();
+    let mut stage = Stage::set(&["--fsync=on_commit", "--segment-bytes=1MiB", "--commit-slot-bytes=1MiB"]);
+    stage.descriptor_limit = Some(limit);
+    stage.stream("long", 1);
+    let mut broker = stage.start_well();
+    // The small record stays in the commit file, which keeps its segment open. Each large one fills a segment.
+    let mut sent = vec![Bytes::from("small")];
+    sent.extend(std::iter::repeat_n(Bytes::from(vec![7; 520 << 10]), segments as usize));
+    let publisher = plain(&stage.client().await, "long").await;
+    for record in &sent {
+        publisher.send(record.clone(), None).await.unwrap().await.unwrap();
+    }
+    broker.kill();
+    let mut broker = stage.start_well();
+    assert!(read(&stage.client().await, "long", sent.len()).await.unwrap() == sent);
+    broker.stop();
+    stage.assert_no_complaint();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_out_of_descriptors_is_logged_once_shown_in_the_gauge_and_passes() {
+    let mut stage = Stage::set(&[&SMALL_FILES[..], &["--cores=0"]].concat());
+    stage.descriptor_limit = Some(512);
+    stage.stream("wide", 32);
+    stage.stream("first", 1);
+    let broker = stage.start_well();
+    let (client, keys) = (stage.client().await, keys(32));
+    plain(&client, "first").await.send("ready", None).await.unwrap().await.unwrap();
+    let publisher = plain(&client, "wide").await;
+    eventually("all logs exist", || stage.log_folders().len() == 33).await;
+    broker.set_descriptor_limit(8, 512);
+    for key in &keys {
+        let refused = publisher.send("lost", key.clone()).await.unwrap().await.unwrap_err().to_string();
+        assert!(refused.contains("ulimit -n"), "{refused}");
+    }
+    // The metrics endpoint needs a descriptor too. The gauge stays down for a few seconds.
+    broker.set_descriptor_limit(512, 512);
+    eventually("the gauge falls", || broker.metric("felix_log_writable") == 0.0).await;
+    let log = stage.log();
+    let errors: Vec<&str> = log.lines().filter(|line| line.contains("no file descriptor left")).collect();
+    assert!((1..=6).contains(&errors.len()) && errors[0].contains("LimitNOFILE"), "{log}");
+    eventually("the gauge recovers", || broker.metric("felix_log_writable") == 1.0).await;
+    publish_to_each(&client, &keys, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_size_limit_is_enforced_without_waiting_for_the_retention_check() {
+    let hour = format!("--retention-check-ms={}", Duration::from_secs(3_600).as_millis());
+    let mut stage = Stage::set(&["--commit-slot-bytes=1MiB", &hour]);
+    stage.stream_of_bytes("kept", 1, 1 << 20);
+    let broker = stage.start_well();
+    let records = std::iter::repeat_n(Bytes::from(vec![7; 100_000]), 100);
+    publish_in(&stage.client().await, "kept", BatchLimits::one_send_per_frame(), records).await;
+    eventually("the log shrinks", || {
+        broker.metric("felix_log_segments_retired_bytes_total") > 7e6
+            && broker.metric("felix_log_disk_bytes") < 3e6
+    })
+    .await;
+}
