@@ -12,7 +12,7 @@ const LINES_MAX: usize = 800;
 /// Crates and what each may depend on, of ours. Development dependencies may point up and are not looked at.
 const EDGES: &[(&str, &[&str])] = &[
     ("wire", &[]),
-    ("runtime", &[]),
+    ("runtime", &["wire"]),
     ("logstore", &["wire", "runtime"]),
     ("replica", &["wire", "runtime"]),
     ("shardcore", &["wire", "runtime", "logstore", "replica"]),

@@ -96,6 +96,9 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private, clients only: a stream may go unread whatever the sizes of its QUIC frames, so the broker need not
+        /// split them.
+        BACKLOG_SAFE = (0, 0x0001_0000);
         /// Private: `cores` and `core` in `auth_ok`, `core` in `shard_owners_view` entries.
         CORE_HINTS = (0, 0x0100_0000);
         /// Private: events of in-memory streams carry offsets, `subscribed` carries `boot`, `stream_shards_view`

@@ -17,6 +17,8 @@ pub mod id;
 #[doc(hidden)]
 pub mod input;
 pub mod limits;
+#[cfg(feature = "quic")]
+pub mod quic;
 pub mod routing;
 
 pub use error_code::{ErrorCode, ErrorDetail, RetryClass};

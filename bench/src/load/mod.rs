@@ -33,6 +33,7 @@ pub use history::{HistoryPlan, HistoryReport, read_history};
 const CLIENT_FLAGS: Flags = Flags(0x1fff);
 /// Feature bits the generator acts on.
 const CLIENT_FEATURES: Features = Features::ERROR_CODES
+    .union(Features::BACKLOG_SAFE)
     .union(Features::UNSUPPORTED)
     .union(Features::PUBLISH_PIPELINE)
     .union(Features::STREAM_PUBLISH_WINDOW)

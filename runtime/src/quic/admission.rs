@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::{hkdf, hmac};
 use bytes::Bytes;
+use felix_wire::quic::{Backlog, CloseAwareCubic};
 use foldhash::fast::RandomState;
 use quinn_proto::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig};
 use quinn_proto::{
@@ -198,7 +199,8 @@ impl Quic {
         let mut server = ServerConfig::new(crypto, Arc::new(token_key));
         server.transport_config(Arc::clone(&self.transport));
         server.time_source(self.wall.clone());
-        self.endpoint.set_server_config(Some(Arc::new(server)));
+        self.endpoint.set_server_config(Some(Arc::new(server.clone())));
+        self.server = Some(server);
         Ok(())
     }
 
@@ -234,7 +236,10 @@ impl Quic {
             self.queue_answer(meta);
             return;
         }
-        let crowded = self.admission.handshaking >= self.settings.retry_above_handshakes;
+        // A first packet's address may be forged, so the upper half of each limit is reserved for proven addresses.
+        let crowded = self.admission.handshaking >= self.settings.retry_above_handshakes
+            || self.admission.held >= self.settings.max_connections / 2
+            || self.settings.max_connections_per_ip.is_some_and(|max| of_ip >= max / 2);
         if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
             match self.endpoint.retry(incoming, &mut self.scratch) {
                 Ok(meta) => {
@@ -245,9 +250,14 @@ impl Quic {
             }
             return;
         }
-        match self.endpoint.accept(incoming, at, &mut self.scratch, None) {
+        let backlog = Arc::new(Backlog::default());
+        let config = self.server.clone().map(|mut config| {
+            config.crypto = backlog.server(config.crypto);
+            Arc::new(config)
+        });
+        match self.endpoint.accept(incoming, at, &mut self.scratch, config) {
             Ok((handle, inner)) => {
-                self.insert(handle, inner);
+                self.insert(handle, inner, backlog);
             }
             Err(error) => {
                 self.admission.refused.failed += 1;
@@ -280,13 +290,14 @@ impl Quic {
         };
         let first: ConnectionId = self.first_cids.first_destination(core);
         let crypto = QuicClientConfig::try_from(tls).map_err(|_| ConnectError::NoInitialSuite)?;
-        let mut config = ClientConfig::new(Arc::new(crypto));
+        let backlog = Arc::new(Backlog::default());
+        let mut config = ClientConfig::new(backlog.client(Arc::new(crypto)));
         config.transport_config(Arc::clone(&self.transport));
         config.token_store(Arc::new(NoneTokenStore));
         config.initial_dst_cid_provider(Arc::new(move || first));
         let at = self.instant(now);
         let (handle, inner) = self.endpoint.connect(at, config, remote, server_name)?;
-        Ok(self.insert(handle, inner))
+        Ok(self.insert(handle, inner, backlog))
     }
 
     /// Ends a connection: `Closed` (reason `Local`) follows, the peer is told `code` and `reason` (cut to fit one
@@ -294,6 +305,7 @@ impl Quic {
     pub fn close(&mut self, now: Tick, key: ConnKey, code: VarInt, reason: Bytes) {
         let at = self.instant(now);
         if let Some(conn) = self.open_conn_mut(key) {
+            CloseAwareCubic::prepare_close(conn.inner.congestion_state().clone_box());
             conn.inner.close(at, code, reason);
             self.touch(key.slot);
             self.close_locally(key);

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use felix_wire::quic::Backlog;
 use foldhash::fast::RandomState;
 use quinn_proto::{
-    Connection, ConnectionHandle, DatagramEvent, EcnCodepoint, Endpoint, Event, StreamEvent, StreamId,
-    TransportConfig,
+    Connection, ConnectionHandle, DatagramEvent, EcnCodepoint, Endpoint, Event, ServerConfig, StreamEvent,
+    StreamId, TransportConfig,
 };
 
 use super::admission::{Admission, Wall};
@@ -46,6 +47,18 @@ pub(super) struct Conn {
     drained: bool,
     /// Streams announced as readable and not read to their end since.
     pub(super) readable: Set<StreamId>,
+    pub(super) backlog: Arc<Backlog>,
+}
+
+impl Conn {
+    /// Records that `stream` has nothing left to read.
+    pub(super) fn read_dry(&mut self, stream: StreamId) {
+        self.readable.remove(&stream);
+        // A touched connection may hold data that was not announced yet.
+        if self.readable.is_empty() && !self.touched {
+            self.backlog.drained();
+        }
+    }
 }
 
 /// How far a connection is.
@@ -69,6 +82,8 @@ pub struct Quic {
     pub(super) endpoint: Endpoint,
     pub(super) settings: QuicSettings,
     pub(super) transport: Arc<TransportConfig>,
+    /// The template for accepted connections; `None` on a machine that only connects.
+    pub(super) server: Option<ServerConfig>,
     pub(super) zero: Instant,
     pub(super) wall: Arc<Wall>,
     pub(super) first_cids: CidSource,
@@ -98,6 +113,7 @@ impl Quic {
             endpoint,
             settings,
             transport,
+            server: None,
             zero,
             wall,
             first_cids,
@@ -326,7 +342,12 @@ impl Quic {
     }
 
     /// Puts a new connection into the slot of its handle.
-    pub(super) fn insert(&mut self, handle: ConnectionHandle, inner: Connection) -> ConnKey {
+    pub(super) fn insert(
+        &mut self,
+        handle: ConnectionHandle,
+        inner: Connection,
+        backlog: Arc<Backlog>,
+    ) -> ConnKey {
         let slot = conn_slot(handle);
         if handle.0 >= self.slots.len() {
             self.slots.resize_with(handle.0 + 1, || None);
@@ -345,6 +366,7 @@ impl Quic {
             phase: Phase::Handshake,
             drained: false,
             readable: Set::default(),
+            backlog,
         }));
         self.touch(slot);
         key

@@ -4,8 +4,10 @@
 //! packet fits both its length field (14 bits) and the initial congestion window.
 //! Not here: certificates (tls), socket buffers (udp).
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use felix_wire::quic::CloseAwareCubic;
 use quinn_proto::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use thiserror::Error;
 
@@ -54,7 +56,8 @@ pub struct QuicSettings {
     pub max_connections: usize,
     /// Of those, how many from one IP address.
     pub max_connections_per_ip: Option<usize>,
-    /// With this many handshakes unfinished, newcomers must first prove their address (a Retry).
+    /// With this many handshakes unfinished, newcomers must first prove their address (a Retry). They also must
+    /// once half of either connection limit is used.
     pub retry_above_handshakes: usize,
     /// Stateless reset key, the same on all cores and across restarts.
     pub reset_key: [u8; KEY_BYTES],
@@ -125,6 +128,7 @@ impl QuicSettings {
         discovery.upper_bound(self.mtu_upper_bound);
         let mut transport = TransportConfig::default();
         transport
+            .congestion_controller_factory(Arc::new(CloseAwareCubic))
             .initial_mtu(self.initial_mtu)
             .mtu_discovery_config(Some(discovery))
             .stream_receive_window(clamp(self.stream_window))

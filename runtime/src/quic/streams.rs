@@ -59,7 +59,7 @@ impl Quic {
         let mut chunks_left = max_chunks;
         let mut receiver = conn.inner.recv_stream(stream);
         let Ok(mut chunks) = receiver.read(true) else {
-            conn.readable.remove(&stream);
+            conn.read_dry(stream);
             return Some(ReadOutcome::Gone);
         };
         let end = loop {
@@ -79,7 +79,7 @@ impl Quic {
         };
         let credit_due = chunks.finalize().should_transmit();
         if end.is_some() {
-            conn.readable.remove(&stream);
+            conn.read_dry(stream);
         }
         if credit_due {
             self.mark_dirty(key.slot);
@@ -149,7 +149,7 @@ impl Quic {
     pub fn stop_sending(&mut self, key: ConnKey, stream: StreamId, code: VarInt) -> bool {
         let Some(conn) = self.open_conn_mut(key) else { return false };
         let done = conn.may_receive(stream) && conn.inner.recv_stream(stream).stop(code).is_ok();
-        conn.readable.remove(&stream);
+        conn.read_dry(stream);
         if done {
             self.mark_dirty(key.slot);
         }
@@ -165,6 +165,14 @@ impl Quic {
     /// Opens a stream both sides write to; see `open_uni`. The peer learns of it with the first byte or the end.
     pub fn open_bi(&mut self, key: ConnKey) -> Option<StreamId> {
         self.open_conn_mut(key)?.inner.streams().open(Dir::Bi)
+    }
+
+    /// Frames outgoing data so that a peer running plain quinn can leave a stream unread; see
+    /// [`felix_wire::quic::Backlog`].
+    pub fn protect_peer(&mut self, key: ConnKey) {
+        if let Some(conn) = self.open_conn_mut(key) {
+            conn.backlog.protect_peer();
+        }
     }
 
     /// Sets the credit of a whole connection, in unread bytes over all its streams. Raising it tells the peer at

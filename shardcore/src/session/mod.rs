@@ -8,6 +8,7 @@ pub mod acks;
 pub mod answers;
 mod auth;
 pub mod cache;
+mod events;
 mod frames;
 mod group;
 mod inspect;

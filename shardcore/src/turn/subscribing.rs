@@ -272,10 +272,12 @@ impl Core {
             start_offset: offsets.then_some(start),
             live_offset: offsets.then_some(live),
             queue_capacity,
-            // Offsets of a log are good for ever.
+            // Offsets of a log survive restarts.
             boot: (offsets && !logged).then_some(boot ^ (shard.stream.0 << 32) ^ generation.0),
         };
-        self.with_session(now, conn, |s, cx| s.answer(answer_on, &Message::Subscribed(answer), cx));
+        let incarnation = self.routes.route(shard.stream).filter(|_| logged).map(|route| route.incarnation.0);
+        let answer = Message::Subscribed(answer);
+        self.with_session(now, conn, |s, cx| s.start_events(answer_on, &answer, incarnation, cx));
         let mut hello = BytesMut::new();
         Message::EventStreamHello(EventStreamHello { subscription_id: id }).encode_frame(&mut hello);
         let cursor = Subscription::new(start, end, kind, hello.freeze());

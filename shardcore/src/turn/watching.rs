@@ -224,6 +224,11 @@ impl Core {
     fn watch_started(&mut self, now: Tick, token: SubToken, started: Started) {
         let Some(watcher) = self.watches.get_mut(token) else { return };
         let (conn, answer_on) = (watcher.conn, watcher.answer_on);
+        let incarnation = self.routes.route(watcher.shard.stream).map(|route| {
+            // An in-memory cache also starts over with each broker process and each owner.
+            let restarts = if route.is_durable() { 0 } else { self.boot ^ (watcher.owner.1.0 << 32) };
+            route.incarnation.0 ^ restarts
+        });
         let Some(stream) = self.quic.open_uni(conn) else {
             let refusal = Refusal::limit("the client allows no more event streams");
             return self.refuse_watch(now, token, |s, cx, on| s.answer_refusal(on, &refusal, cx));
@@ -235,7 +240,8 @@ impl Core {
             resnapshot: started.resnapshot,
             retained_count: started.counted.then_some(started.values),
         };
-        self.with_session(now, conn, |s, cx| s.answer(answer_on, &Message::CacheWatchStarted(answer), cx));
+        let answer = Message::CacheWatchStarted(answer);
+        self.with_session(now, conn, |s, cx| s.start_events(answer_on, &answer, incarnation, cx));
         let hello = encode(&Message::EventStreamHello(EventStreamHello { subscription_id: id }));
         if let Some(watcher) = self.watches.get_mut(token) {
             watcher.live = Some(LiveWatch { id, stream, delivery: Delivery::new(hello, started) });

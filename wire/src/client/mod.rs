@@ -13,6 +13,7 @@ pub mod commit;
 pub mod counter;
 pub mod events;
 pub mod group;
+mod incarnation;
 pub mod inspect;
 mod json;
 pub mod key_request;

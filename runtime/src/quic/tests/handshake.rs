@@ -201,3 +201,24 @@ fn one_seed_gives_one_history_of_sizes_and_times() {
     assert_eq!(first, history(21));
     assert_ne!(first, history(22));
 }
+
+#[test]
+fn handshakes_from_unproven_addresses_cannot_use_up_a_connection_limit() {
+    let per_core = QuicSettings { max_connections: 8, ..settings() };
+    let per_address = QuicSettings { max_connections_per_ip: Some(8), ..settings() };
+    for server in [per_core, per_address] {
+        let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+        // Another machine sends first packets under the client's IP address and never sees a reply.
+        let other = QuicSettings { seed: Some([9; 32]), ..settings() };
+        let other = Quic::new(other, None, pair.server.quic.zero).unwrap();
+        let mut other = Node::new(other, SocketAddr::new(pair.client.addr.ip(), 9));
+        let now = pair.now();
+        for _ in 0..20 {
+            other.quic.connect(now, pair.identity.client(&[]), pair.server.addr, "localhost", None).unwrap();
+        }
+        other.pass(now, &mut pair.net, |_, _| {});
+        pair.run_for(10 * MS);
+        assert_eq!(pair.server.quic.held_count(), 4);
+        pair.connected();
+    }
+}

@@ -188,3 +188,17 @@ fn a_restarted_server_resets_the_connections_it_forgot() {
     pair.client.quic.write(ours, stream, &mut pattern(1, 10_000));
     assert_eq!(pair.wait(SECOND, |pair| pair.client.closed()), (ours, CloseReason::Reset));
 }
+
+#[test]
+fn a_close_reaches_the_peer_when_the_congestion_window_is_full() {
+    let mut pair = Pair::new();
+    let (ours, _) = pair.connected();
+    pair.run_for(SECOND);
+    let stream = pair.client.quic.open_bi(ours).unwrap();
+    pair.client.quic.write(ours, stream, &mut pattern(1, 200_000));
+    pair.settle();
+    let (now, code) = (pair.now(), VarInt::from_u32(7));
+    pair.client.quic.close(now, ours, code, Bytes::new());
+    let (_, reason) = pair.wait(60 * SECOND, |pair| pair.server.closed());
+    assert_eq!(reason, CloseReason::Peer { code, reason: Bytes::new() });
+}
