@@ -1,8 +1,6 @@
 //! Sets, follows and counts keys of a cache.
 //!
-//! `FELIX_DEV_FILE=<ready file of felix dev> cargo run -p felix-sdk --example cache -- <cache>`
-
-mod dev;
+//! With `felix dev` running: `cargo run -p felix-sdk --example cache -- <cache>`
 
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use felix_sdk::Condition;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let name = std::env::args().nth(1).unwrap_or_else(|| "example".to_owned());
-    let client = dev::connect().await?;
+    let client = felix_sdk::Client::from_env().await?;
     let cache = client.cache(name.as_str())?;
     cache.put("greeting", "hello", Duration::from_secs(60)).await?;
     let found = cache.get("greeting").await?;

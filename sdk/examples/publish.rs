@@ -1,15 +1,13 @@
 //! Publishes ten records to a stream and prints where each was stored.
 //!
-//! `FELIX_DEV_FILE=<ready file of felix dev> cargo run -p felix-sdk --example publish -- <stream>`
-
-mod dev;
+//! With `felix dev` running: `cargo run -p felix-sdk --example publish -- <stream>`
 
 use felix_sdk::Bytes;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let stream = std::env::args().nth(1).unwrap_or_else(|| "example".to_owned());
-    let client = dev::connect().await?;
+    let client = felix_sdk::Client::from_env().await?;
     let publisher = client.publisher(stream).open().await?;
     let mut receipts = Vec::new();
     for number in 0..10 {

@@ -1,15 +1,13 @@
 //! Prints every record of a stream, from the oldest one held, until it is interrupted.
 //!
-//! `FELIX_DEV_FILE=<ready file of felix dev> cargo run -p felix-sdk --example subscribe -- <stream>`
-
-mod dev;
+//! With `felix dev` running: `cargo run -p felix-sdk --example subscribe -- <stream>`
 
 use felix_sdk::{Start, SubscribeError};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let stream = std::env::args().nth(1).unwrap_or_else(|| "example".to_owned());
-    let client = dev::connect().await?;
+    let client = felix_sdk::Client::from_env().await?;
     let mut events = client.subscribe(stream).from(Start::Earliest).open().await?;
     while let Some(event) = events.next().await {
         match event {

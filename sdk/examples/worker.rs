@@ -1,8 +1,6 @@
 //! Works on the records of a durable stream until its standard input ends; each record goes to one worker of the group.
 //!
-//! `FELIX_DEV_FILE=<ready file of felix dev> cargo run -p felix-sdk --example worker -- <stream> <group>`
-
-mod dev;
+//! With `felix dev` running: `cargo run -p felix-sdk --example worker -- <stream> <group>`
 
 use std::time::Duration;
 
@@ -20,7 +18,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let stream = arguments.next().unwrap_or_else(|| "orders".to_owned());
     let group = arguments.next().unwrap_or_else(|| "workers".to_owned());
-    let client = dev::connect().await?;
+    let client = felix_sdk::Client::from_env().await?;
     // Until Ctrl-D, or the end of a pipe.
     let stop = async { drop(tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await) };
     let report = client.group(stream, &group)?.worker().concurrency(8).run(handle, stop).await?;

@@ -22,7 +22,7 @@ use crate::limits::CONNECTIONS_PER_CORE;
 /// One broker.
 pub(crate) struct Broker {
     address: HostPort,
-    server_name: Arc<str>,
+    server_name: Option<Arc<str>>,
     identity: Arc<Identity>,
     any_core: LinkSlot,
     cores: Mutex<HashMap<u8, Arc<LinkSlot>>>,
@@ -31,8 +31,8 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// A broker whose certificate must be for `server_name`. Connects to nothing yet.
-    pub(crate) fn new(address: HostPort, server_name: Arc<str>, identity: Arc<Identity>) -> Self {
+    /// A broker whose certificate must be for `server_name`, by default its host. Connects to nothing yet.
+    pub(crate) fn new(address: HostPort, server_name: Option<Arc<str>>, identity: Arc<Identity>) -> Self {
         Self {
             address,
             server_name,
@@ -101,7 +101,7 @@ impl Broker {
     }
 
     async fn connect(&self, core: Option<u8>) -> Result<Link, Error> {
-        Link::connect(self.identity.clone(), &self.address, &self.server_name, core).await
+        Link::connect(self.identity.clone(), &self.address, self.server_name.as_deref(), core).await
     }
 
     fn lock_cores(&self) -> std::sync::MutexGuard<'_, HashMap<u8, Arc<LinkSlot>>> {

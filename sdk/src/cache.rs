@@ -20,6 +20,7 @@ use felix_wire::limits::KEY_LEN_MAX;
 
 use crate::cache::watch::{WatchBuilder, Watched};
 use crate::client::Client;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
@@ -57,6 +58,8 @@ pub struct Conditional {
 pub struct Cache {
     place: Arc<Place>,
 }
+
+debug_fields!(Cache { place });
 
 impl Client {
     /// A cache of the tenant, named as streams are: `"cache"` in the client's namespace, `"namespace/cache"`, or a pair.

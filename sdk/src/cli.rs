@@ -22,6 +22,7 @@ mod nouns;
 mod output;
 mod private_file;
 mod publish;
+mod retries;
 mod settings;
 mod subscribe;
 mod tied;
@@ -111,6 +112,7 @@ pub fn run() -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
     let line = front::parse(&words).unwrap_or_else(|error| error.exit());
     let json = line.fails_in_json();
+    retries::set_json(json);
     match line.command.run(line.target) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(json),

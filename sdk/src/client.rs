@@ -4,6 +4,7 @@
 //! Not here: connections (`broker`, `connection`), publishing, subscribing.
 
 mod builder;
+pub(crate) mod env;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -39,6 +40,16 @@ const RENEWAL_PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let namespace = &self.shared.namespace;
+        f.debug_struct("Client")
+            .field("tenant", &self.tenant())
+            .field("namespace", namespace)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -95,7 +106,7 @@ impl Client {
 pub(crate) struct Shared {
     pub(crate) identity: Arc<Identity>,
     namespace: Option<Arc<str>>,
-    server_name: Arc<str>,
+    server_name: Option<Arc<str>>,
     brokers: Mutex<Brokers>,
     closed: AtomicBool,
 }
@@ -119,7 +130,7 @@ impl Shared {
     pub(crate) fn new(
         identity: Identity,
         namespace: Option<Arc<str>>,
-        server_name: Arc<str>,
+        server_name: Option<Arc<str>>,
         seeds: Vec<HostPort>,
     ) -> Arc<Self> {
         let identity = Arc::new(identity);
@@ -264,7 +275,7 @@ impl Shared {
             return known;
         }
         // Learned by name: the certificate must be for that name (client-protocol 1.3).
-        let server_name = address.dns_name().map_or_else(|| self.server_name.clone(), Arc::from);
+        let server_name = self.server_name.clone().filter(|_| address.dns_name().is_none());
         let broker = Arc::new(Broker::new(address.clone(), server_name, self.identity.clone()));
         self.lock().known.push(Known { broker: broker.clone(), avoid_until: None });
         Some(broker)

@@ -20,6 +20,7 @@ use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
 use felix_wire::id::CoreId;
+use felix_wire::quic::{Backlog, CloseAwareCubic};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 
 use crate::address::HostPort;
@@ -28,8 +29,9 @@ use crate::limits::{
     CONNECTION_WINDOW_BYTES, EVENT_STREAMS_PER_CONNECTION, LANES_PER_CONNECTION, STREAM_WINDOW_BYTES,
 };
 use crate::request::Pools;
+use crate::retry::{OnRetry, Retry};
 use crate::tls::Transport;
-use crate::token::Tokens;
+use crate::token::{Tokens, explain_refusal};
 
 use events::EventRouter;
 pub(crate) use stream::{AuthedStream, FrameRecv};
@@ -42,6 +44,7 @@ fn client_features() -> Features {
     Features::KNOWN
         .without(Features::ACK_ON_COMMIT)
         .without(Features::GROUP_PUBLISHER)
+        .union(Features::BACKLOG_SAFE)
         .union(Features::CORE_HINTS)
         .union(Features::POSITIONS)
         .union(Features::ORDERED_ANSWERS)
@@ -84,6 +87,16 @@ pub(crate) struct Identity {
     pub(crate) tokens: Tokens,
     pub(crate) transport: Transport,
     pub(crate) deadlines: Deadlines,
+    pub(crate) on_retry: Option<OnRetry>,
+}
+
+impl Identity {
+    /// Reports a failed attempt that will be retried.
+    pub(crate) fn retrying(&self, operation: &'static str, error: Error, elapsed: Duration) {
+        if let Some(on_retry) = &self.on_retry {
+            on_retry(&Retry { operation, error, elapsed });
+        }
+    }
 }
 
 /// What a broker said in `auth_ok`.
@@ -137,6 +150,7 @@ pub(crate) enum Use {
 /// One live connection. Dropping the last reference closes it.
 pub(crate) struct Link {
     connection: Connection,
+    backlog: Arc<Backlog>,
     identity: Arc<Identity>,
     granted: Granted,
     pools: Pools,
@@ -157,15 +171,17 @@ impl Link {
     pub(crate) async fn connect(
         identity: Arc<Identity>,
         broker: &HostPort,
-        server_name: &str,
+        server_name: Option<&str>,
         core: Option<u8>,
     ) -> Result<Self, Error> {
-        let config = identity.transport.client_config(core);
+        let backlog = Arc::new(Backlog::default());
+        let config = identity.transport.client_config(core, &backlog);
         let connection = dial::dial(broker, server_name, config, identity.deadlines.connect).await?;
         let router = EventRouter::default();
-        tokio::spawn(router.clone().run(connection.clone()));
+        tokio::spawn(router.clone().run(connection.clone(), backlog.clone()));
         let mut link = Self {
             connection,
+            backlog,
             identity,
             granted: Granted::SILENT,
             pools: Pools::new(&Granted::SILENT),
@@ -207,6 +223,7 @@ impl Link {
 
     /// Tells both sides that nothing more will come over this connection.
     pub(crate) fn close(&self) {
+        CloseAwareCubic::prepare_close(self.connection.congestion_state());
         self.connection.close(VarInt::from_u32(0), b"");
     }
 
@@ -280,8 +297,8 @@ impl Link {
         (send, recv): (SendStream, RecvStream),
         token: &str,
     ) -> Result<AuthedStream, Error> {
-        let mut stream =
-            AuthedStream { send, recv: FrameRecv::new(recv), granted: Granted::SILENT, _seat: None };
+        let recv = FrameRecv::new(recv, self.backlog.clone());
+        let mut stream = AuthedStream { send, recv, granted: Granted::SILENT, _seat: None };
         let (lo, hi) = client_features().words(true);
         let auth = Auth {
             tenant_id: Cow::Borrowed(&self.identity.tenant),
@@ -304,7 +321,7 @@ impl Link {
             },
             Message::Ok => Granted::SILENT,
             Message::Error(error) => {
-                let refusal = refusal_of(&error);
+                let refusal = explain_refusal(refusal_of(&error), token);
                 let about_us = refusal.code.is_none() || refusal.is_about_identity();
                 return Err(if about_us { Error::Auth(refusal) } else { Error::Refused(refusal) });
             }

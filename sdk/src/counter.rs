@@ -10,6 +10,7 @@ use felix_wire::id::RequestId;
 
 use crate::cache::{check_key, names};
 use crate::client::Client;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::{Ask, Numbers, Place, Repeat, RequestError, Written};
@@ -20,6 +21,8 @@ pub struct Counters {
     pub(crate) place: Arc<Place>,
     numbers: Arc<Numbers>,
 }
+
+debug_fields!(Counters { place });
 
 impl Client {
     /// The counters beside the cache of that name; their keys have nothing to do with the cache's. Nothing is asked yet.

@@ -33,6 +33,7 @@ use felix_wire::id::{LeaseId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
 
 use crate::client::Client;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::group::deliveries::DeliveriesBuilder;
 use crate::group::status::Pinned;
@@ -139,6 +140,8 @@ pub struct Group {
     unsettled: Arc<Unsettled>,
     pinned: Arc<Mutex<Option<Pinned>>>,
 }
+
+debug_fields!(Group { place, name, member });
 
 /// See [`Group::nack_backoff`].
 #[derive(Debug, Clone, Copy)]

@@ -5,7 +5,7 @@
 //! use felix_sdk::{Client, Start};
 //!
 //! let client = Client::builder()
-//!     .broker("localhost:7000")
+//!     .broker("localhost:5000")
 //!     .ca_file("ca.pem")
 //!     .tenant("t1")
 //!     .namespace("default")
@@ -36,6 +36,8 @@
 //! decided by machines without I/O (`publish::lane`, `subscribe::cursor`, `request::plan`, `request::pipe`,
 //! `cache::watch::cursor`, `group::roster`, `group::holdings`, `token`); the tasks around them only carry.
 
+#![warn(missing_debug_implementations)]
+
 mod address;
 mod backoff;
 mod broker;
@@ -45,6 +47,7 @@ pub mod cli;
 mod client;
 mod connection;
 mod counter;
+mod debug;
 mod error;
 mod group;
 pub mod limits;
@@ -52,6 +55,7 @@ mod log;
 mod name;
 mod publish;
 mod request;
+mod retry;
 mod state;
 mod subscribe;
 mod tls;
@@ -79,6 +83,7 @@ pub use log::{Log, LogRecord, Page, PageLimits, Target};
 pub use name::StreamName;
 pub use publish::{AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt};
 pub use request::{ConditionError, ReadError, RequestError};
+pub use retry::Retry;
 pub use state::{CommitBuilder, Committed, State, StateEntry};
 pub use subscribe::{
     Event, Gap, Item, Notice, Position, Positions, ShardProgress, Shards, Start, SubscribeBuilder,

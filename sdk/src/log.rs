@@ -17,6 +17,7 @@ use felix_wire::id::{Offset, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
 
 use crate::client::Client;
+use crate::debug::debug_fields;
 use crate::error::{CursorReason, Error};
 use crate::group::time;
 use crate::name::StreamName;
@@ -29,6 +30,8 @@ use crate::state::{check, checked_shard};
 pub struct Log {
     place: Arc<Place>,
 }
+
+debug_fields!(Log { place });
 
 /// What a page is to hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -26,6 +26,7 @@ use tokio::sync::{Semaphore, TryAcquireError, oneshot};
 use tokio::time::Instant;
 
 use crate::client::Shared;
+use crate::debug::debug_fields;
 use crate::error::{Error, PublishError, TryPublishError};
 use crate::limits;
 use crate::name::StreamName;
@@ -110,6 +111,8 @@ pub struct PublisherBuilder {
     stream: StreamName,
     options: Options,
 }
+
+debug_fields!(PublisherBuilder { stream });
 
 impl PublisherBuilder {
     pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
@@ -201,6 +204,8 @@ pub struct Publisher {
     budget: Arc<Semaphore>,
     _handle: Arc<CloseOnDrop>,
 }
+
+debug_fields!(Publisher { core });
 
 impl Publisher {
     /// Sends one record to the shard of `key` (shard 0 without one). Waits for room in the byte budget.

@@ -12,6 +12,7 @@ use felix_wire::id::{Offset, RequestId, ShardIndex};
 use felix_wire::limits::KEY_LEN_MAX;
 
 use crate::client::Client;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::{Ask, ConditionError, Numbers, Place, Repeat, RequestError, Written};
@@ -22,6 +23,8 @@ pub struct State {
     place: Arc<Place>,
     numbers: Arc<Numbers>,
 }
+
+debug_fields!(State { place });
 
 /// A value of keyed state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,6 +131,8 @@ pub struct CommitBuilder {
     expected: Option<Offset>,
     shard: Option<u32>,
 }
+
+debug_fields!(CommitBuilder { state, expected, shard });
 
 impl CommitBuilder {
     /// Sets a key. Changes apply in the order in which they are added.

@@ -22,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::client::Shared;
+use crate::debug::debug_fields;
 use crate::error::{Error, SubscribeError};
 use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
 use crate::name::StreamName;
@@ -97,9 +98,12 @@ pub struct SubscribeBuilder {
     shared: Arc<Shared>,
     stream: StreamName,
     start: Start,
+    incarnation: Option<u64>,
     shards: Shards,
     buffer_bytes: u32,
 }
+
+debug_fields!(SubscribeBuilder { stream, start, shards });
 
 impl SubscribeBuilder {
     pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
@@ -107,6 +111,7 @@ impl SubscribeBuilder {
             shared,
             stream,
             start: Start::default(),
+            incarnation: None,
             shards: Shards::default(),
             buffer_bytes: SUBSCRIPTION_BUFFER_BYTES,
         }
@@ -115,6 +120,13 @@ impl SubscribeBuilder {
     /// Where to begin; [`Start::Latest`] by default.
     pub fn from(mut self, start: Start) -> Self {
         self.start = start;
+        self
+    }
+
+    /// Ties the start position to the [`Subscription::incarnation`] it was saved from. If the stream was recreated since,
+    /// `open` fails with [`SubscribeError::StreamDeleted`], or with [`SubscribeError::Cursor`] if the offset is out of range.
+    pub fn incarnation(mut self, incarnation: Option<u64>) -> Self {
+        self.incarnation = incarnation;
         self
     }
 
@@ -158,7 +170,8 @@ impl SubscribeBuilder {
         for shard in wanted {
             let outlet =
                 Outlet { queue: queue.clone(), budget: budget.clone(), budget_bytes: self.buffer_bytes };
-            let cursor = cursor_for(shard, &self.start);
+            let mut cursor = cursor_for(shard, &self.start);
+            cursor.enter(self.incarnation);
             let owner = route.owner(shard).cloned();
             let reader = Reader::new(self.shared.clone(), name.clone(), shard, cursor, outlet);
             let gate = gate.clone();
@@ -177,11 +190,12 @@ impl SubscribeBuilder {
                 .insert(reader.shard(), ShardProgress::new(reader.shard(), start, live, reader.position()));
             opened.push((reader, source));
         }
+        let incarnation = opened.iter().find_map(|(_, source)| source.incarnation());
         let mut readers = JoinSet::new();
         for (reader, source) in opened {
             readers.spawn(reader.run(source));
         }
-        Ok(Subscription { rx, readers, current: None, progress })
+        Ok(Subscription { rx, readers, current: None, progress, incarnation })
     }
 }
 
@@ -237,7 +251,10 @@ pub struct Subscription {
     readers: JoinSet<()>,
     current: Option<Current>,
     progress: BTreeMap<u32, ShardProgress>,
+    incarnation: Option<u64>,
 }
+
+debug_fields!(Subscription { progress });
 
 impl Subscription {
     /// The next event or error; `None` when every shard has ended. Can be cancelled without losing an item.
@@ -254,6 +271,13 @@ impl Subscription {
     pub fn positions(&self) -> Positions {
         let known = self.progress.iter().filter_map(|(shard, progress)| Some((*shard, progress.next?)));
         Positions(known.collect())
+    }
+
+    /// Distinguishes a durable stream from earlier and later streams of the same name. Save it with
+    /// [`Subscription::positions`] and pass it to [`SubscribeBuilder::incarnation`]. `None` for older brokers and for
+    /// in-memory streams, whose positions carry [`Position::boot`] instead.
+    pub fn incarnation(&self) -> Option<u64> {
+        self.incarnation
     }
 
     /// How far each shard that is read has come, in shard order, by the items handed out so far.

@@ -3,18 +3,24 @@
 //! Invariants: the broker's certificate is always verified; TLS 1.3 only; `felix/1` is always offered.
 //! Not here: dialling (`connection::dial`).
 
+mod verifier;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use felix_wire::quic::{Backlog, CloseAwareCubic};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, ConnectionId, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use rustls::RootCertStore;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use crate::error::Error;
 use crate::limits;
+use verifier::AddressOrLocalhost;
 
 /// The client protocol's ALPN id (client-protocol 1.2).
 const ALPN: &[u8] = b"felix/1";
@@ -33,7 +39,27 @@ pub(crate) enum Trust {
     Pem(Vec<u8>),
 }
 
-/// Makes one `quinn::ClientConfig` per core.
+impl Trust {
+    fn verifier(&self, provider: Arc<CryptoProvider>) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+        let roots = match self {
+            Self::System => {
+                let verifier = rustls_platform_verifier::Verifier::new(provider)
+                    .map_err(|e| Error::config(format!("the system's trust store: {e}")))?;
+                return Ok(Arc::new(verifier));
+            }
+            Self::File(path) => {
+                let pem = felix_wire::input::read_pem(path)
+                    .map_err(|e| Error::config(format!("CA file {}: {e}", path.display())))?;
+                roots(&pem)?
+            }
+            Self::Pem(pem) => roots(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem))?,
+        };
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        Ok(verifier.map_err(|e| Error::config(format!("CA certificates: {e}")))?)
+    }
+}
+
+/// Makes one `quinn::ClientConfig` per connection.
 #[derive(Clone)]
 pub(crate) struct Transport {
     crypto: Arc<QuicClientConfig>,
@@ -46,24 +72,16 @@ impl Transport {
     ///
     /// # Errors
     /// [`Error::Config`] when the anchors cannot be read or hold no certificate.
-    pub(crate) fn new(trust: &Trust) -> Result<Self, Error> {
+    pub(crate) fn new(trust: &Trust, name_is_configured: bool) -> Result<Self, Error> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|e| Error::config(format!("TLS 1.3 is not available: {e}")))?;
-        let mut tls = match trust {
-            Trust::System => {
-                let verifier = rustls_platform_verifier::Verifier::new(provider.clone())
-                    .map_err(|e| Error::config(format!("the system's trust store: {e}")))?;
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
-            }
-            Trust::File(path) => {
-                let pem = std::fs::read(path)
-                    .map_err(|e| Error::config(format!("CA file {}: {e}", path.display())))?;
-                builder.with_root_certificates(roots(&pem)?).with_no_client_auth()
-            }
-            Trust::Pem(pem) => builder.with_root_certificates(roots(pem)?).with_no_client_auth(),
-        };
+        let mut verifier = trust.verifier(provider.clone())?;
+        if !name_is_configured {
+            verifier = Arc::new(AddressOrLocalhost(verifier));
+        }
+        let mut tls = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let crypto =
             QuicClientConfig::try_from(tls).map_err(|e| Error::config(format!("QUIC over TLS: {e}")))?;
@@ -73,8 +91,8 @@ impl Transport {
     /// The configuration for a connection to `core` of a broker, or to whichever core it lands on.
     ///
     /// Byte 0 of the first destination connection id names the core, the rest is random (RFC 9000 7.2).
-    pub(crate) fn client_config(&self, core: Option<u8>) -> ClientConfig {
-        let mut config = ClientConfig::new(self.crypto.clone());
+    pub(crate) fn client_config(&self, core: Option<u8>, backlog: &Arc<Backlog>) -> ClientConfig {
+        let mut config = ClientConfig::new(backlog.client(self.crypto.clone()));
         config.transport_config(self.settings.clone());
         if let Some(core) = core {
             let provider = self.provider.clone();
@@ -113,6 +131,7 @@ fn transport_settings() -> Result<TransportConfig, Error> {
     mtu.upper_bound(limits::MTU_UPPER_BOUND);
     let mut transport = TransportConfig::default();
     transport
+        .congestion_controller_factory(Arc::new(CloseAwareCubic))
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(limits::KEEP_ALIVE))
         .initial_mtu(limits::MTU_INITIAL)
@@ -140,8 +159,11 @@ mod tests {
 
     #[test]
     fn anchors_without_a_certificate_are_refused() {
-        assert!(matches!(Transport::new(&Trust::Pem(b"nothing here".to_vec())), Err(Error::Config { .. })));
+        assert!(matches!(
+            Transport::new(&Trust::Pem(b"nothing here".to_vec()), false),
+            Err(Error::Config { .. })
+        ));
         let missing = Trust::File(PathBuf::from("/nonexistent/ca.pem"));
-        assert!(matches!(Transport::new(&missing), Err(Error::Config { .. })));
+        assert!(matches!(Transport::new(&missing, false), Err(Error::Config { .. })));
     }
 }

@@ -13,9 +13,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use felix_wire::error_code::{ErrorCode, RetryClass};
 
-use crate::error::Error;
-use crate::limits::{TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAUSE};
+use crate::error::{Error, Refusal};
+use crate::limits::{IDENTITY_PATIENCE, TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAUSE};
 
 /// What a token provider answers.
 pub type TokenResult = Result<String, Box<dyn std::error::Error + Send + Sync>>;
@@ -40,7 +41,7 @@ impl TokenSource {
             Self::File(path) => {
                 let path = path.clone();
                 let shown = path.display().to_string();
-                let read = tokio::task::spawn_blocking(move || std::fs::read_to_string(path));
+                let read = tokio::task::spawn_blocking(move || felix_wire::input::read_token(path));
                 match read.await {
                     Ok(Ok(text)) => {
                         one_token(&text).map(str::to_owned).map_err(|why| format!("{shown}: {why}"))
@@ -127,6 +128,19 @@ impl Tokens {
         Ok((&*token != refused).then_some(token))
     }
 
+    /// The error to report if the token in use has expired.
+    pub(crate) async fn expired(&self) -> Option<Error> {
+        self.cell.lock().await.held().and_then(|token| expiry_refusal(token)).map(Error::Auth)
+    }
+
+    /// How long a running subscription or watch waits for a token that the broker accepts.
+    pub(crate) fn patience(&self) -> Duration {
+        match &self.source {
+            TokenSource::Fixed(token) if expiry_refusal(token).is_some() => Duration::ZERO,
+            _ => IDENTITY_PATIENCE,
+        }
+    }
+
     /// How long until the token should be replaced; `None` while that is not known.
     pub(crate) async fn time_to_renewal(&self) -> Option<Duration> {
         let cell = self.cell.lock().await;
@@ -135,6 +149,26 @@ impl Tokens {
             _ => cell.renewal_in(unix_millis()),
         }
     }
+}
+
+/// Names the cause when a broker rejected an expired `token`. Brokers give no reason to unauthenticated clients.
+pub(crate) fn explain_refusal(refusal: Refusal, token: &str) -> Refusal {
+    match expiry_refusal(token).filter(|expired| expired.code == refusal.code) {
+        Some(expired) => Refusal { message: expired.message, ..refusal },
+        None => refusal,
+    }
+}
+
+/// The refusal that `token` gets if it has expired.
+pub(crate) fn expiry_refusal(token: &str) -> Option<Refusal> {
+    let seconds = unix_millis().checked_sub(expiry_ms(token)?)? / 1_000;
+    Some(Refusal {
+        code: Some(ErrorCode::Unauthenticated),
+        retry: RetryClass::Fatal,
+        message: format!("the token expired {seconds} s ago; supply a new token"),
+        reason: None,
+        retry_after: None,
+    })
 }
 
 /// Milliseconds since 1970: tokens carry wall-clock times.

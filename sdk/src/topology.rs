@@ -284,6 +284,7 @@ pub(crate) async fn known_route(
         if started.elapsed() >= patience {
             return Err(error);
         }
+        shared.identity.retrying("shard lookup", error, started.elapsed());
         tokio::time::sleep(backoff.next_delay(jitter_seed())).await;
     }
 }

@@ -12,6 +12,7 @@ use felix_wire::id::{RequestId, ShardIndex};
 
 use super::Cache;
 use crate::counter::Counters;
+use crate::debug::debug_fields;
 use crate::request::{Ask, Place, Repeat, RequestError};
 
 /// A key that has a value.
@@ -37,6 +38,8 @@ pub struct KeyListing<T> {
     pages: Pages,
     told: fn(Listed) -> T,
 }
+
+debug_fields!(KeyListing<T> {  });
 
 impl Cache {
     /// The keys that have a value and begin with `prefix`, which may be empty. Nothing is asked yet.

@@ -18,6 +18,7 @@ use felix_wire::id::Offset;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
+use crate::debug::debug_fields;
 use crate::error::{CursorReason, Error};
 use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
 use crate::request::{Place, RequestError};
@@ -174,6 +175,8 @@ pub struct WatchBuilder {
     buffer_bytes: u32,
 }
 
+debug_fields!(WatchBuilder { place, start, shard });
+
 impl WatchBuilder {
     pub(crate) fn new(place: Arc<Place>, watched: Watched) -> Self {
         let start = WatchStart::default();
@@ -267,6 +270,8 @@ pub struct Watch {
     /// Ended with the watch.
     readers: JoinSet<()>,
 }
+
+debug_fields!(Watch { readers });
 
 impl Watch {
     /// The next change or error; `None` when every shard has ended. Can be cancelled without losing an item.

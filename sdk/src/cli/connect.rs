@@ -7,9 +7,11 @@ use tokio::net::UdpSocket;
 
 use super::claims::explain;
 use super::failure::{Failure, Kind, Outcome, silent};
+use super::retries;
 use super::settings::{Secret, Settings};
 use crate::client::Client;
 use crate::error::Error;
+use crate::token::expiry_refusal;
 
 /// How long nobody has a port before it is taken for nobody's: a broker that is started again is away for less.
 const REFUSED_FOR: Duration = Duration::from_secs(3);
@@ -51,14 +53,16 @@ pub async fn connect_to(settings: &Settings, brokers: &[String]) -> Outcome<Clie
         builder = builder.server_name(name);
     }
     let connected = tokio::select! {
-        connected = builder.connect() => connected,
+        connected = builder.on_retry(retries::printer()).connect() => connected,
         () = nobody_listens(brokers) => {
             let all = brokers.join(",");
             return Err(Failure::new(Kind::Unreachable, silent(&all, &format!("nothing listens at {all}"))));
         }
     };
     match connected {
-        Err(error @ Error::Auth(_)) => Err(explain(error.into(), &token)),
+        Err(Error::Auth(_)) if expiry_refusal(&token).is_some() => {
+            Err(explain(Failure::new(Kind::Refused, "authentication refused; supply a new token"), &token))
+        }
         connected => Ok(connected?),
     }
 }

@@ -10,11 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::failure::{Failure, Kind, NO_CLUSTER, Outcome};
 use super::private_file;
-
-/// Folder of saved contexts.
-pub const CONTEXT_DIR_ENV: &str = "FELIX_CONTEXT_DIR";
-/// The context used when none is named: the one `felix dev` saves.
-pub const DEFAULT_CONTEXT: &str = "dev";
+pub(super) use crate::client::env::{DEFAULT_CONTEXT, context_path};
 
 /// Folder beside the saved context: one file for each `felix dev`, since the context is of the last one only.
 const RUNNING: &str = "running";
@@ -94,15 +90,6 @@ impl DevFile {
     }
 }
 
-/// Where the context of that name is saved; `None` when no folder for it is known. `variable` reads the environment.
-pub fn context_path(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
-    let set = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let folder = set(CONTEXT_DIR_ENV)
-        .or_else(|| set("XDG_CONFIG_HOME").map(|folder| folder.join("felix")))
-        .or_else(|| set("HOME").map(|home| home.join(".config/felix")))?;
-    Some(folder.join(format!("{name}.json")))
-}
-
 /// Where the `felix dev` over that data folder tells what it runs, beside the `context` that the last one saves. Makes the
 /// folder, and takes away what those left behind that were killed.
 ///
@@ -166,6 +153,7 @@ fn files_in(folder: &Path) -> Vec<(PathBuf, std::time::SystemTime)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::env::CONTEXT_DIR_ENV;
 
     #[test]
     fn contexts_are_found_in_the_first_folder_that_is_named() {

@@ -172,8 +172,9 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let said = error.to_string();
         let message = match &error {
+            Error::Unreachable { message, .. } if message.contains("--server-name") => said,
             Error::Unreachable { message, .. } if message.contains("certificate") => {
-                format!("{said}; --ca-file names the certificates that the cluster is trusted by")
+                format!("{said}; pass the cluster's CA certificate with --ca-file")
             }
             Error::Unreachable { broker, .. } => silent(broker, &said),
             _ => said,

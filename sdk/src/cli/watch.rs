@@ -179,7 +179,7 @@ fn note(notice: &WatchNotice) {
             remark(&format!("shard {shard}: {values} current value(s) first"));
         }
         WatchNotice::Away { shard, error } => {
-            remark(&format!("shard {shard}: the broker is away ({error}), looking for it"));
+            remark(&format!("shard {shard}: {}", super::retries::interruption(error)));
         }
         WatchNotice::Back { shard, away } => {
             remark(&format!("shard {shard}: the broker is back after {:.1} s", away.as_secs_f64()));

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use crate::address::HostPort;
 use crate::client::{Client, Shared, keep_identity_fresh};
 use crate::connection::{Deadlines, Identity};
+use crate::debug::debug_fields;
 use crate::error::Error;
+use crate::retry::{OnRetry, Retry};
 use crate::tls::{Transport, Trust};
 use crate::token::{TokenResult, TokenSource, Tokens};
-
-/// The name a certificate must have unless another is given (client-protocol 1.3).
-const DEFAULT_SERVER_NAME: &str = "localhost";
 
 /// Settings of a client. At least a broker, a tenant and a token are needed.
 #[must_use = "a builder does nothing until `connect`"]
@@ -27,7 +26,10 @@ pub struct ClientBuilder {
     namespace: Option<String>,
     token: Option<TokenSource>,
     deadlines: Deadlines,
+    on_retry: Option<OnRetry>,
 }
+
+debug_fields!(ClientBuilder { brokers, server_name, tenant, namespace, deadlines });
 
 impl ClientBuilder {
     /// Adds a broker, `host:port`; the first that answers is used, the others when it fails.
@@ -48,8 +50,9 @@ impl ClientBuilder {
         self
     }
 
-    /// The name the broker's certificate must have, `localhost` by default. A broker learned by its DNS name is
-    /// held to that name.
+    /// The name the broker's certificate must be valid for. The default is the dialled host; a broker dialled by IP
+    /// address may also present a certificate for `localhost`. A broker that the cluster advertises by DNS name is always
+    /// verified against that name.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.server_name = Some(name.into());
         self
@@ -95,19 +98,32 @@ impl ClientBuilder {
         self
     }
 
+    /// Calls `callback` for each failed attempt that the client retries, such as a publish to a full volume. Without it
+    /// the cause is reported only when the retries end. The callback runs on the client's tasks and must not block.
+    pub fn on_retry(mut self, callback: impl Fn(&Retry) + Send + Sync + 'static) -> Self {
+        self.on_retry = Some(Arc::new(callback));
+        self
+    }
+
     /// Connects to the first broker that answers and accepts the identity. Needs a tokio runtime with I/O and time.
     ///
     /// # Errors
     /// [`Error::Config`] for settings that cannot work, else what the last broker or the token source said.
     pub async fn connect(self) -> Result<Client, Error> {
+        let missing = |setting: &str, variable: &str| {
+            Error::config(format!(
+                "no {setting} is configured; call `{setting}`, or set {variable} for `from_env`"
+            ))
+        };
         if self.brokers.is_empty() {
-            return Err(Error::config("no broker is configured"));
+            return Err(missing("broker", "FELIX_BROKERS"));
         }
         let seeds = self.brokers.iter().map(|text| HostPort::parse(text)).collect::<Result<Vec<_>, _>>()?;
-        let tenant = self.tenant.ok_or_else(|| Error::config("no tenant is configured"))?;
-        let token = self.token.ok_or_else(|| Error::config("no token is configured"))?;
+        let tenant = self.tenant.ok_or_else(|| missing("tenant", "FELIX_AUTH_TENANT"))?;
+        let token = self.token.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
         let trust = self.trust.unwrap_or(Trust::System);
-        let transport = tokio::task::spawn_blocking(move || Transport::new(&trust))
+        let name_is_configured = self.server_name.is_some();
+        let transport = tokio::task::spawn_blocking(move || Transport::new(&trust, name_is_configured))
             .await
             .map_err(|e| Error::config(e.to_string()))??;
         let identity = Identity {
@@ -115,8 +131,9 @@ impl ClientBuilder {
             tokens: Tokens::new(token),
             transport,
             deadlines: self.deadlines,
+            on_retry: self.on_retry,
         };
-        let server_name = self.server_name.as_deref().unwrap_or(DEFAULT_SERVER_NAME).into();
+        let server_name = self.server_name.map(Into::into);
         let shared = Shared::new(identity, self.namespace.map(Into::into), server_name, seeds);
         shared.entry().await?;
         tokio::spawn(keep_identity_fresh(Arc::downgrade(&shared)));

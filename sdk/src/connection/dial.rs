@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use quinn::{ClientConfig, Connection, Endpoint};
+use rustls_pki_types::ServerName;
 use socket2::SockRef;
 use tokio::task::JoinSet;
 
@@ -16,21 +17,23 @@ use crate::address::HostPort;
 use crate::error::Error;
 use crate::limits::{DIAL_AGAIN, DIAL_STAGGER, UDP_BUFFER_BYTES};
 
-/// Dials `broker` under the certificate name `server_name`, both address families staggered. The connection has a socket
-/// of its own, which goes with it.
+const WRONG_NAME_ADVICE: &str = "to expect another name, pass --server-name (`server_name` in the SDK)";
+
+/// Dials `broker`, staggering the address families. Its certificate must be for `server_name`, by default the dialled
+/// host. The connection owns its socket.
 ///
 /// # Errors
 /// [`Error::Unreachable`] with what the last address said, within `timeout` at the latest.
 pub(crate) async fn dial(
     broker: &HostPort,
-    server_name: &str,
+    server_name: Option<&str>,
     config: ClientConfig,
     timeout: Duration,
 ) -> Result<Connection, Error> {
     let unreachable = |message: String| Error::Unreachable { broker: broker.to_string(), message };
     let race = async {
         let addresses = broker.resolve().await?;
-        race(addresses, server_name, config).await.map_err(unreachable)
+        race(addresses, expected_name(broker, server_name), config).await.map_err(unreachable)
     };
     match tokio::time::timeout(timeout, race).await {
         Ok(outcome) => outcome,
@@ -38,9 +41,15 @@ pub(crate) async fn dial(
     }
 }
 
+/// The name to verify, or `None` to verify the dialled IP address.
+fn expected_name<'a>(broker: &'a HostPort, configured: Option<&'a str>) -> Option<&'a str> {
+    // A host such as `fe80::1%eth0` is an address, although it does not parse as one.
+    configured.or(broker.dns_name().filter(|host| ServerName::try_from(*host).is_ok()))
+}
+
 async fn race(
     addresses: Vec<SocketAddr>,
-    server_name: &str,
+    server_name: Option<&str>,
     config: ClientConfig,
 ) -> Result<Connection, String> {
     let ordered = interleave(addresses);
@@ -51,7 +60,17 @@ async fn race(
         if all_tried && attempts.is_empty() {
             break;
         }
-        attempts.spawn(handshake(*address, server_name.to_owned(), config.clone()));
+        if all_tried && last.contains("certificate") {
+            // Redialling cannot help, and a silent second address must not turn this error into a timeout.
+            while let Ok(Some(attempt)) = tokio::time::timeout(DIAL_AGAIN, attempts.join_next()).await {
+                if let Ok(Ok(connection)) = attempt {
+                    return Ok(connection);
+                }
+            }
+            break;
+        }
+        let name = server_name.map_or_else(|| address.ip().to_string(), str::to_owned);
+        attempts.spawn(handshake(*address, name, config.clone()));
         let more = round + 1 < ordered.len();
         let stagger = if more { DIAL_STAGGER } else { DIAL_AGAIN };
         match tokio::time::timeout(stagger, attempts.join_next()).await {
@@ -76,7 +95,12 @@ async fn handshake(
     let endpoint = bind(local).map_err(|e| format!("{address}: {e}"))?;
     let connecting =
         endpoint.connect_with(config, address, &server_name).map_err(|e| format!("{address}: {e}"))?;
-    connecting.await.map_err(|e| format!("{address}: {e}"))
+    connecting.await.map_err(|error| {
+        let message = format!("{address}: {error}");
+        // quinn passes on only the text of a TLS error.
+        let wrong_name = ["not valid for name", "NotValidForName"].iter().any(|text| message.contains(text));
+        if wrong_name { format!("{message}; {WRONG_NAME_ADVICE}") } else { message }
+    })
 }
 
 /// A socket of our own, with room for a burst: a default one loses datagrams as soon as events come at full speed.
@@ -108,6 +132,14 @@ fn interleave(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_dialled_host_is_verified_unless_a_name_is_configured() {
+        let named = HostPort::parse("broker.test:5000").unwrap();
+        assert_eq!(expected_name(&named, None), Some("broker.test"));
+        assert_eq!(expected_name(&named, Some("other")), Some("other"));
+        assert_eq!(expected_name(&HostPort::parse("[::1]:5000").unwrap(), None), None);
+    }
 
     #[test]
     fn families_take_turns_and_no_address_is_lost() {

@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use felix_wire::client::Message;
 use felix_wire::id::SubscriptionId;
-use quinn::{Connection, RecvStream};
+use felix_wire::quic::Backlog;
+use quinn::Connection;
 use tokio::sync::oneshot;
 
 use crate::connection::stream::FrameRecv;
@@ -36,12 +37,13 @@ pub(crate) struct EventRouter {
 
 impl EventRouter {
     /// Takes event streams until the connection is lost. Runs as its own task.
-    pub(crate) async fn run(self, connection: Connection) {
+    pub(crate) async fn run(self, connection: Connection, backlog: Arc<Backlog>) {
         while let Ok(recv) = connection.accept_uni().await {
             let router = self.clone();
+            let stream = FrameRecv::for_events(recv, backlog.clone());
             tokio::spawn(async move {
                 // A stream without a proper hello is dropped, which stops it (client-protocol 7).
-                if let Some((id, stream)) = read_hello(recv).await {
+                if let Some((id, stream)) = read_hello(stream).await {
                     router.arrived(id, stream);
                 }
             });
@@ -119,8 +121,7 @@ impl Drop for Forget<'_> {
     }
 }
 
-async fn read_hello(recv: RecvStream) -> Option<(SubscriptionId, FrameRecv)> {
-    let mut stream = FrameRecv::new(recv);
+async fn read_hello(mut stream: FrameRecv) -> Option<(SubscriptionId, FrameRecv)> {
     let frame = tokio::time::timeout(REQUEST_TIMEOUT, stream.next()).await.ok()?.ok()??;
     match Message::decode(&frame.payload) {
         Ok(Message::EventStreamHello(hello)) if frame.flags == 0 => Some((hello.subscription_id, stream)),

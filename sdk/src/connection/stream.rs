@@ -4,12 +4,17 @@
 //! nobody knows ends the stream for us (client-protocol 2).
 //! Not here: what the frames mean.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::Message;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
-use quinn::{RecvStream, SendStream};
+use felix_wire::quic::{Backlog, Busy};
+use quinn::{ReadError, RecvStream, SendStream};
 
 use crate::connection::{Granted, Seat};
 use crate::error::Error;
@@ -24,13 +29,23 @@ pub(crate) struct FrameRecv {
     reader: FrameReader,
     /// Where one read puts what has arrived.
     chunks: Box<[Bytes; READ_CHUNKS]>,
+    backlog: Arc<Backlog>,
+    /// Data arrives unrequested, so it can pile up whenever the reader is not waiting for it.
+    carries_events: bool,
+    busy: Option<Busy>,
 }
 
 impl FrameRecv {
-    pub(crate) fn new(recv: RecvStream) -> Self {
+    pub(crate) fn new(recv: RecvStream, backlog: Arc<Backlog>) -> Self {
         let mut reader = FrameReader::new(FRAME_PAYLOAD_MAX);
         reader.trust(TRUSTED_BYTES);
-        Self { recv, reader, chunks: Box::new(std::array::from_fn(|_| Bytes::new())) }
+        let chunks = Box::new(std::array::from_fn(|_| Bytes::new()));
+        Self { recv, reader, chunks, backlog, carries_events: false, busy: None }
+    }
+
+    /// The event stream of a subscription or watch.
+    pub(crate) fn for_events(recv: RecvStream, backlog: Arc<Backlog>) -> Self {
+        Self { carries_events: true, busy: Some(backlog.busy()), ..Self::new(recv, backlog) }
     }
 
     /// The broker said that it may answer with binary messages.
@@ -47,7 +62,7 @@ impl FrameRecv {
             if let Some(frame) = self.buffered()? {
                 return Ok(Some(frame));
             }
-            match self.recv.read_chunks(&mut *self.chunks).await {
+            match self.read_chunks().await {
                 Ok(Some(count)) => {
                     for chunk in self.chunks.iter_mut().take(count) {
                         self.reader.push(std::mem::take(chunk));
@@ -60,6 +75,21 @@ impl FrameRecv {
                 Err(e) => return Err(Error::lost_by(e)),
             }
         }
+    }
+
+    async fn read_chunks(&mut self) -> Result<Option<usize>, ReadError> {
+        let mut read = pin!(self.recv.read_chunks(&mut *self.chunks));
+        poll_fn(|cx| {
+            let polled = read.as_mut().poll(cx);
+            if polled.is_pending() {
+                self.busy = None;
+                self.backlog.drained();
+            } else if self.carries_events {
+                self.busy.get_or_insert_with(|| self.backlog.busy());
+            }
+            polled
+        })
+        .await
     }
 
     /// A frame that has arrived whole already.

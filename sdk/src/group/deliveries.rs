@@ -16,6 +16,7 @@ use felix_wire::limits::{GROUP_POLL_RECORDS_MAX, GROUP_TERM_MS_MAX, GROUP_TERM_M
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::debug::debug_fields;
 use crate::group::buffer::Buffer;
 use crate::group::keeper::Keeper;
 use crate::group::poller::Poller;
@@ -47,6 +48,8 @@ pub struct DeliveriesBuilder {
     term: Option<Duration>,
     taker: Taker,
 }
+
+debug_fields!(DeliveriesBuilder { group, prefetch });
 
 impl DeliveriesBuilder {
     pub(crate) fn new(group: Group) -> Self {
@@ -196,6 +199,8 @@ pub struct Deliveries {
     /// Of one with leases.
     leaving: Option<watch::Sender<bool>>,
 }
+
+debug_fields!(Deliveries {});
 
 impl Deliveries {
     fn new(

@@ -12,6 +12,7 @@ use felix_wire::id::{RequestId, ShardIndex};
 
 use super::GroupInfo;
 use crate::client::Client;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::{Ask, Place, Repeat, RequestError};
@@ -33,6 +34,8 @@ pub struct GroupListing {
     /// None until the first request.
     shards: Option<Vec<Shard>>,
 }
+
+debug_fields!(GroupListing { place });
 
 /// How far a shard was read.
 struct Shard {

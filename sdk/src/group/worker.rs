@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
+use crate::debug::debug_fields;
 use crate::group::deliveries::{Deliveries, PollError};
 use crate::group::prefetch::Held;
 use crate::group::roster::Roster;
@@ -69,6 +70,8 @@ pub struct WorkerBuilder {
     leased: bool,
     term: Option<Duration>,
 }
+
+debug_fields!(WorkerBuilder { group, concurrency });
 
 impl WorkerBuilder {
     pub(crate) fn new(group: Group) -> Self {

@@ -26,7 +26,7 @@ use crate::publish::answer::{Answered, read_answer};
 use crate::publish::encode::Encoder;
 use crate::publish::inbox::{Inbox, Look};
 use crate::publish::item::Item;
-use crate::publish::lane::{Lane, LaneRules, StreamGrant};
+use crate::publish::lane::{Answer, Lane, LaneRules, StreamGrant};
 use crate::publish::table::Core;
 use crate::publish::{AckMode, Idempotence, Options};
 use crate::topology::{ShardOwner, StreamShards};
@@ -194,8 +194,15 @@ impl Driver {
         let now = Instant::now();
         self.lane.cannot_send_or_wait(now, &error, jitter_seed());
         self.core.count_lost(self.lane.take_lost());
+        self.report_retry(error);
         if self.lane.has_waiting() {
             self.look_again().await;
+        }
+    }
+
+    fn report_retry(&self, error: Error) {
+        if let Some(since) = self.lane.retrying_since() {
+            self.core.shared().identity.retrying("publish", error, since.elapsed());
         }
     }
 
@@ -218,6 +225,7 @@ impl Driver {
                 Some(Look::Failed(error)) => {
                     self.lane.cannot_send_or_wait(now, &error, jitter_seed());
                     self.core.count_lost(self.lane.take_lost());
+                    self.report_retry(error);
                     return self.pause().await;
                 }
                 Some(Look::Gone(error)) => {
@@ -388,8 +396,12 @@ impl Driver {
         let Answered { request, answer, forwarded, leader } = read_answer(frame, self.shard)?;
         let now = Instant::now();
         self.leader = leader.or(self.leader.take());
+        let refusal = if let Answer::Refused(refusal) = &answer { Some(refusal.clone()) } else { None };
         let answered = self.lane.answered(request, answer, now, jitter_seed);
         answered.map_err(|broken| Error::protocol(broken.to_string()))?;
+        if let Some(refusal) = refusal {
+            self.report_retry(Error::Refused(refusal));
+        }
         if forwarded && now.duration_since(self.looked_at) >= OWNER_PAUSE {
             // Another broker owns the shard: go there once the flights have ended.
             self.lane.request_relook();

@@ -15,6 +15,7 @@ use felix_wire::routing::shard_for;
 
 use crate::client::Shared;
 use crate::connection::{Link, Seat, Use};
+use crate::debug::debug_fields;
 use crate::error::{Error, PublishError};
 use crate::name::StreamName;
 use crate::publish::Options;
@@ -46,6 +47,8 @@ pub(crate) struct Core {
     /// Somebody found the byte budget used up and does not wait.
     full: AtomicBool,
 }
+
+debug_fields!(Core { name });
 
 /// While it lives, nothing lingers.
 pub(crate) struct Hurry(Arc<Core>);

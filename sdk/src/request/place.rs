@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::backoff::jitter_seed;
 use crate::client::Shared;
 use crate::connection::{Link, Use};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::error::RequestError;
@@ -60,6 +61,8 @@ pub(crate) struct Place {
     route: Mutex<Option<Seen>>,
     looking: tokio::sync::Mutex<()>,
 }
+
+debug_fields!(Place { name });
 
 #[derive(Clone)]
 struct Seen {
@@ -121,12 +124,18 @@ impl Place {
         read: Read<T>,
     ) -> Result<Outcome<T>, RequestError> {
         let deadlines = self.shared.identity.deadlines;
-        let mut plan = Plan::new(ask.repeat, Instant::now(), &deadlines);
+        let started = Instant::now();
+        let mut plan = Plan::new(ask.repeat, started, &deadlines);
         let mut named: Option<ShardOwner> = None;
         loop {
             let owner = named.take().or_else(|| self.owner(ask.shard));
             let outcome = self.attempt(owner, ask, &message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
+            let cause = match &outcome {
+                Ok(Said::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
+                Err(Failed::NoAnswer(none)) => Some(none.error.clone()),
+                _ => None,
+            };
             let next = match outcome {
                 Ok(Said::Elsewhere(owner)) => plan.elsewhere(owner, now, random),
                 Ok(Said::Refused(refusal)) => plan.refused(refusal, now, random),
@@ -143,6 +152,9 @@ impl Place {
                     named = Some(owner);
                 }
                 Next::Again { after, look } => {
+                    if let Some(error) = cause {
+                        self.shared.identity.retrying(ask.what, error, now - started);
+                    }
                     tokio::time::sleep(after).await;
                     if look {
                         self.look_again(now).await;

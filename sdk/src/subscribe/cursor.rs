@@ -18,6 +18,8 @@ pub(crate) struct Cursor {
     next: Option<Offset>,
     /// Set for a stream in memory: which life of it the offsets belong to.
     boot: Option<u64>,
+    /// Set for a durable stream, unless the broker is too old to report it.
+    incarnation: Option<u64>,
     /// Was answered `subscribed` before: what comes after is a continuation.
     resumed: bool,
     /// No batch has come since the last answer: a jump now cannot be read again.
@@ -53,7 +55,7 @@ pub(crate) enum Take {
 
 impl Cursor {
     pub(crate) fn new(shard: u32, start: StartPosition) -> Self {
-        Self { shard, start, next: None, boot: None, resumed: false, fresh: true }
+        Self { shard, start, next: None, boot: None, incarnation: None, resumed: false, fresh: true }
     }
 
     /// Continues at a position taken from an earlier subscription.
@@ -72,6 +74,12 @@ impl Cursor {
     /// Where the next event to hand on is, when that is known.
     pub(crate) fn position(&self) -> Option<Position> {
         self.next.map(|next| Position { next, boot: self.boot })
+    }
+
+    /// Records the stream's incarnation. Returns false if the position belongs to another one.
+    pub(crate) fn enter(&mut self, incarnation: Option<u64>) -> bool {
+        let before = std::mem::replace(&mut self.incarnation, incarnation);
+        before.zip(incarnation).is_none_or(|(before, now)| before == now)
     }
 
     /// The broker has registered the subscription.

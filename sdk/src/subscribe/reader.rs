@@ -24,7 +24,7 @@ use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Shared;
 use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
-use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
 use crate::name::StreamName;
 use crate::request::owner_of;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
@@ -45,6 +45,7 @@ struct Gone;
 pub(crate) struct Source {
     id: SubscriptionId,
     recv: FrameRecv,
+    incarnation: Option<u64>,
     start: Option<Offset>,
     live: Option<Offset>,
     /// The connection lives as long as its stream is read.
@@ -53,6 +54,10 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    pub(crate) fn incarnation(&self) -> Option<u64> {
+        self.incarnation
+    }
+
     /// Start and end of the shard, as the broker's answer has them.
     pub(crate) fn offsets(&self) -> (Option<Offset>, Option<Offset>) {
         (self.start, self.live)
@@ -133,7 +138,6 @@ impl Reader {
     /// Reads until the shard ends or the application drops the subscription.
     pub(crate) async fn run(mut self, mut source: Source) {
         let known = self.shared.identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
-        let patience = Patience { any: None, identity: IDENTITY_PATIENCE, not_found: known };
         loop {
             let (owner, away) = match self.read(&mut source).await {
                 End::Gone => return,
@@ -153,6 +157,8 @@ impl Reader {
                 Some(named) => Some(named),
                 None => self.find_owner().await,
             };
+            let identity = self.shared.identity.tokens.patience();
+            let patience = Patience { any: None, identity, not_found: known };
             source = match self.join(owner, patience).await {
                 Ok(source) => source,
                 Err(error) => return drop(self.tell(error).await),
@@ -175,6 +181,9 @@ impl Reader {
         loop {
             let asked = self.cursor.request();
             let error = match self.ask(owner.take(), asked).await {
+                Ok(Reply::Subscribed(_, source)) if !self.cursor.enter(source.incarnation) => {
+                    return Err(SubscribeError::StreamDeleted { shard: self.shard });
+                }
                 Ok(Reply::Subscribed(answer, source)) => match self.cursor.subscribed(&answer) {
                     Joined::Read { gap } => {
                         self.tell_gap(gap).await;
@@ -201,6 +210,7 @@ impl Reader {
                 return Err(self.failed(error));
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
+            self.shared.identity.retrying("subscribe", error, started.elapsed());
             tokio::time::sleep(self.backoff.next_delay(jitter_seed()).max(wait)).await;
             owner = self.find_owner().await;
         }
@@ -266,7 +276,8 @@ impl Reader {
                 let id = answer.subscription_id;
                 let recv = link.router().claim(id).await?;
                 let (start, live) = (answer.start_offset, answer.live_offset);
-                let source = Source { id, recv, start, live, _link: link.clone(), _seat: seat };
+                let incarnation = Message::incarnation(&frame.payload);
+                let source = Source { id, recv, incarnation, start, live, _link: link.clone(), _seat: seat };
                 Ok(Reply::Subscribed(answer, source))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
@@ -321,6 +332,12 @@ impl Reader {
             }
             Message::ShardMoved(moved) => {
                 self.cursor.resume_from(moved.resume_from);
+                // Brokers also end the streams of an expired token with this message.
+                if moved.node_id.is_none()
+                    && let Some(error) = self.shared.identity.tokens.expired().await
+                {
+                    return Err(End::Lost(error));
+                }
                 self.notify(Notice::Moved { shard: self.shard }).await;
                 let owner = moved.node_id.map(|node_id| {
                     let leader = NotLeader { node_id, addr: moved.addr, generation: moved.generation };

@@ -145,3 +145,11 @@ async fn sub_from_a_place_that_is_gone_or_not_there_yet_says_what_is_there() {
     ended(rig.felix(&["sub", "s", "--from", "3"])).await.fails(4, "the oldest held is 4");
     ended(rig.felix(&["sub", "s", "--from", "11"])).await.fails(4, "the next record gets 10");
 }
+
+#[tokio::test]
+async fn the_first_refusal_of_a_retried_publish_is_printed_once() {
+    let rig = Rig::start(1).await;
+    rig.broker.state.change(|s| s.refuse_next.extend(vec![felix_sdk::ErrorCode::Overloaded; 3]));
+    let done = rig.publish(&[], "a\n").await;
+    assert_eq!((done.status, done.stderr.matches("felix: publish: refused: ").count()), (0, 1), "{done:?}");
+}

@@ -136,3 +136,15 @@ async fn watch_as_json_has_an_object_a_line() {
     rig.run(&["cache", "watch", "c", "k", "--from", "9"]).await.fails(4, "in the future");
     rig.run(&["cache", "watch", "c", "--prefix", "", "--shard", "1"]).await.fails(5, "no shard 1");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_refusal_of_a_retried_request_is_printed_unless_a_script_expects_json() {
+    let rig = Rig::start(1).await;
+    for (format, lines) in [("table", 1), ("json", 0)] {
+        rig.broker
+            .state
+            .change(|s| s.requests.tricks.push_back(RequestTrick::Refuse(ErrorCode::Overloaded, None)));
+        let done = rig.run(&["cache", "put", "c", "k", "v", "--output", format]).await;
+        assert_eq!((done.status, done.stderr.matches("; retrying").count()), (0, lines), "{done:?}");
+    }
+}

@@ -195,3 +195,80 @@ async fn owners_are_told_with_their_cores() {
     assert_eq!(cores, [Some(0), Some(1), Some(0)]);
     assert!(client.topology().await.unwrap().is_empty());
 }
+
+#[tokio::test]
+async fn the_certificate_must_match_the_dialled_host() {
+    for (certificate, host, configured, accepted) in [
+        ("localhost", "localhost", None, true),
+        ("broker.test", "localhost", Some("broker.test"), true),
+        ("127.0.0.1", "127.0.0.1", None, true),
+        ("localhost", "127.0.0.1", None, true),
+        ("127.0.0.2", "127.0.0.1", None, false),
+        ("localhost", "127.0.0.1", Some("127.0.0.1"), false),
+        ("127.0.0.1", "localhost", None, false),
+    ] {
+        let broker = FakeBroker::start_named(certificate);
+        let mut builder = Client::builder().ca_pem(broker.ca_pem()).tenant(fake::TENANT).token(TOKEN);
+        if let Some(name) = configured {
+            builder = builder.server_name(name);
+        }
+        let outcome = builder.broker(format!("{host}:{}", broker.addr.port())).connect().await;
+        assert_eq!(outcome.is_ok(), accepted, "{certificate} at {host}: {outcome:?}");
+        if let Err(error) = outcome {
+            assert!(error.to_string().contains("--server-name"), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_localhost_certificate_from_another_authority_is_refused() {
+    let (broker, other) = (FakeBroker::start_named("localhost"), FakeBroker::start_named("localhost"));
+    let error = broker.client().ca_pem(other.ca_pem()).connect().await.unwrap_err();
+    assert!(error.to_string().contains("invalid peer certificate"), "{error}");
+}
+
+#[tokio::test]
+async fn a_broker_learned_by_address_may_have_a_certificate_for_it_or_for_localhost() {
+    for name in ["127.0.0.1", "localhost"] {
+        let seed = FakeBroker::start_named(name);
+        let owner = seed.sibling(1);
+        seed.state.change(|s| s.owner = Some(("owner".to_owned(), owner.addr.to_string())));
+        let publisher = seed.connect().await.publisher("s").open().await.unwrap();
+        publisher.send("x", None).await.unwrap().await.unwrap();
+        assert_eq!(owner.state.lock().record_count(), 1, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn close_reaches_the_broker_when_the_congestion_window_is_full() {
+    let broker = FakeBroker::start(1).await;
+    let client = broker.connect().await;
+    let publisher = client.publisher("s").open().await.unwrap();
+    publisher.send("x", None).await.unwrap().await.unwrap();
+    drop(publisher.send(vec![0; 1 << 20], None).await.unwrap());
+    tokio::task::yield_now().await;
+    client.close().await;
+    let reason = broker.state.when("the close", |s| s.last_close.clone()).await;
+    assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{reason}");
+}
+
+#[tokio::test]
+async fn an_expired_token_is_named_as_the_cause() {
+    let broker = FakeBroker::start(1).await;
+    let token = token_for(0, 0);
+    broker.state.change(|s| s.tokens.insert(token.clone()));
+    let client = broker.client().token(&token).connect().await.unwrap();
+    let publisher = client.publisher("s").open().await.unwrap();
+    let mut events = client.subscribe("s").open().await.unwrap();
+    assert!(!format!("{client:?} {publisher:?} {events:?}").contains(&token));
+    broker.state.change(|s| {
+        s.tokens.clear();
+        s.ending = Some((s.next_id + 1, fake::Ending::Moved));
+    });
+    for kind in ["Away", "Failed"] {
+        let item = format!("{:?}", tokio::time::timeout(DEADLINE, events.next_item()).await);
+        assert!(item.contains(kind) && item.contains("the token expired"), "{item}");
+    }
+    let error = publisher.send("x", None).await.unwrap().await.unwrap_err();
+    assert!(error.to_string().contains("the token expired"), "{error}");
+}

@@ -16,6 +16,8 @@ mod cli_dev_commits;
 #[cfg(feature = "cli")]
 mod cli_dev_listing;
 #[cfg(feature = "cli")]
+mod cli_dev_readers;
+#[cfg(feature = "cli")]
 mod cli_dev_shards;
 #[cfg(feature = "cli")]
 mod cli_dev_watch;

@@ -251,7 +251,6 @@ async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
 async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
     let cases = [
         (RefusalReason::SequenceGap { expected: Sequence(0) }, ProducerEnd::SequenceGap { expected: 0 }),
-        (RefusalReason::UnknownProducer, ProducerEnd::UnknownProducer),
         (RefusalReason::SequenceExpired, ProducerEnd::SequenceExpired),
         (RefusalReason::SequenceReused, ProducerEnd::SequenceReused),
     ];
@@ -269,6 +268,19 @@ async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
         assert_eq!(offset(again.send("1", None).await.unwrap()).await, 1);
         assert_log(&broker, 0..2);
     }
+}
+
+#[tokio::test]
+async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept() {
+    let broker = durable(1).await;
+    let publisher = one_by_one(&broker.connect().await).open().await.unwrap();
+    for first in [0, 100, 200] {
+        for receipt in send(&publisher, first..first + 100).await {
+            outcome(receipt).await.unwrap();
+        }
+        broker.state.change(|s| s.producers.forget());
+    }
+    assert_log(&broker, 0..300);
 }
 
 #[tokio::test]

@@ -27,6 +27,8 @@ pub(crate) struct Cursor {
     start: WatchStart,
     /// The first change that was not handed on; `None` while nothing can be gone on from.
     next: Option<Offset>,
+    /// The incarnation of the cache that `next` belongs to.
+    incarnation: Option<u64>,
     phase: Phase,
     /// Was answered before: what comes after is a continuation.
     resumed: bool,
@@ -70,11 +72,23 @@ impl Cursor {
             WatchStart::Offset(offset) => Some(offset),
             WatchStart::Live | WatchStart::Current => None,
         };
-        Self { start, next, phase: Phase::Changes, resumed: false }
+        Self { start, next, incarnation: None, phase: Phase::Changes, resumed: false }
     }
 
     pub(crate) fn wanted(&self) -> Wanted {
         Wanted { from: self.next, current: self.next.is_none() && self.start != WatchStart::Live }
+    }
+
+    /// Records the cache's incarnation. Returns false if it changed: the watch must be requested again, and then starts
+    /// with the current values.
+    pub(crate) fn enter(&mut self, incarnation: Option<u64>) -> bool {
+        let before = std::mem::replace(&mut self.incarnation, incarnation);
+        let same = before.zip(incarnation).is_none_or(|(before, now)| before == now);
+        if !same {
+            self.next = None;
+            self.start = WatchStart::Current;
+        }
+        same
     }
 
     /// The broker has registered the watch that was asked for.

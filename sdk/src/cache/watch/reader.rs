@@ -23,7 +23,7 @@ use super::{Change, Parcel, WatchError, WatchItem, WatchNotice, Watched};
 use crate::backoff::{Backoff, jitter_seed};
 use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error};
-use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
 use crate::request::{Place, owner_of};
 use crate::topology::ShardOwner;
 
@@ -40,6 +40,7 @@ struct Gone;
 /// A registered watch and its event stream.
 pub(crate) struct Source {
     recv: FrameRecv,
+    incarnation: Option<u64>,
     /// The connection lives as long as its stream is read.
     _link: Arc<Link>,
     _seat: Seat,
@@ -111,7 +112,6 @@ impl Reader {
     /// Reads until the shard ends or the application drops the watch.
     pub(crate) async fn run(mut self, mut source: Source) {
         let known = self.place.shared().identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
-        let patience = Patience { any: None, identity: IDENTITY_PATIENCE, not_found: known };
         loop {
             let (owner, away) = match self.read(&mut source).await {
                 End::Gone => return,
@@ -127,6 +127,8 @@ impl Reader {
                 tokio::time::sleep(self.backoff.next_delay(jitter_seed())).await;
                 self.place.look_again(at).await;
             }
+            let identity = self.place.shared().identity.tokens.patience();
+            let patience = Patience { any: None, identity, not_found: known };
             source = match self.join(owner, patience).await {
                 Ok(source) => source,
                 Err(error) => return drop(self.tell(error).await),
@@ -149,6 +151,9 @@ impl Reader {
             let asked = owner.take().or_else(|| self.place.owner(self.shard));
             let error = match self.ask(asked, wanted).await {
                 Ok(Reply::Started(answer, source)) => {
+                    if !self.cursor.enter(source.incarnation) {
+                        continue;
+                    }
                     let begun = self.cursor.started(&answer);
                     if begun.anew {
                         drop(self.tell(WatchError::BeginsAnew { shard: self.shard }).await);
@@ -169,6 +174,7 @@ impl Reader {
                 return Err(self.failed(error));
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
+            self.place.shared().identity.retrying("cache_watch", error, started.elapsed());
             let failed = Instant::now();
             tokio::time::sleep(self.backoff.next_delay(jitter_seed()).max(wait)).await;
             self.place.look_again(failed).await;
@@ -216,7 +222,8 @@ impl Reader {
                     return Err(Error::protocol("a watch without the number of its current values"));
                 }
                 let recv = link.router().claim(answer.subscription_id).await?;
-                Ok(Reply::Started(answer, Source { recv, _link: link.clone(), _seat: seat }))
+                let incarnation = Message::incarnation(&frame.payload);
+                Ok(Reply::Started(answer, Source { recv, incarnation, _link: link.clone(), _seat: seat }))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
             Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
@@ -283,6 +290,12 @@ impl Reader {
             Message::ShardMoved(moved) => {
                 if let Some(offset) = moved.resume_from {
                     self.cursor.resume_from(offset);
+                }
+                // Brokers also end the streams of an expired token with this message.
+                if moved.node_id.is_none()
+                    && let Some(error) = self.place.shared().identity.tokens.expired().await
+                {
+                    return Err(End::Lost(error));
                 }
                 self.notify(WatchNotice::Moved { shard: self.shard }).await;
                 let owner = moved.node_id.map(|node_id| {

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use crate::cli::output::remark;
+use crate::cli::retries::interruption;
 use crate::subscribe::{Gap, Notice};
 
 /// See the module.
@@ -31,7 +32,7 @@ impl Remarks {
             Notice::Away { shard, error } => {
                 let first = self.away.is_empty();
                 self.away.insert(*shard);
-                first.then(|| format!("the broker is away ({error}), looking for it"))
+                first.then(|| interruption(error))
             }
             Notice::Back { shard, away, .. } => {
                 self.away.remove(shard);

@@ -27,6 +27,13 @@ impl Lane {
         let numbering = self.numbers.numbering().zip(expected);
         let follows =
             numbering.is_some_and(|(numbering, expected)| numbering.follows_from_ours(expected, oldest));
+        // Shards forget idle producers. With no frame in doubt a new producer cannot create a duplicate. A refused first
+        // frame would be refused under any producer.
+        let forgotten =
+            reason == ProducerEnd::UnknownProducer && !follows && batch.number > Some(Sequence(0));
+        if forgotten && !batch.maybe_written && self.ended.is_none() {
+            self.numbers_after.get_or_insert(Numbers::Wanted);
+        }
         // A producer that is left anyway is not asked.
         if (follows || self.numbers_after.is_some()) && self.ended.is_none() {
             return self.returned.push((request, batch));
@@ -37,6 +44,16 @@ impl Lane {
             settle_ended(again, reason);
         }
         self.fail_waiting(&PublishError::ProducerEnded { reason, outcome_unknown: false }, |_| true);
+    }
+
+    /// When the oldest send that is waiting for a retry was accepted.
+    pub(crate) fn retrying_since(&self) -> Option<Instant> {
+        self.resume_at?;
+        let returned = self.returned.first().map(|(_, batch)| batch);
+        match returned.or(self.numbers.numbering().and_then(Numbering::first_again)) {
+            Some(batch) => batch.items.accepted(),
+            None => self.waiting.front().map(|item| item.accepted),
+        }
     }
 
     /// The lowest number on its way or back from it.

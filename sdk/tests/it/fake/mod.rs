@@ -29,6 +29,7 @@ pub use caches::Caches;
 pub use producers::Producers;
 pub use requests::Requests;
 
+const LOOPBACK_NAMES: &[&str] = &["localhost", "127.0.0.1", "::1"];
 pub const TENANT: &str = "t1";
 pub const TOKEN: &str = "good-token";
 /// How long a test waits for something that must happen.
@@ -139,6 +140,7 @@ pub struct State {
     pub event_bytes_written: usize,
     pub event_streams: usize,
     pub open_connections: usize,
+    pub last_close: Option<quinn::ConnectionError>,
     pub next_id: u64,
     pub caches: Caches,
     pub requests: Requests,
@@ -193,6 +195,7 @@ impl State {
             event_bytes_written: 0,
             event_streams: 0,
             open_connections: 0,
+            last_close: None,
             next_id: 1,
             caches: Caches::new(shards),
             requests: Requests::default(),
@@ -264,13 +267,19 @@ impl FakeBroker {
     }
 
     pub async fn start_at(ip: IpAddr, shards: u32) -> Self {
-        let (ca_pem, config) = certificates();
+        let (ca_pem, config) = certificates(LOOPBACK_NAMES);
         Self::with_certificates(ip, shards, ca_pem, config)
+    }
+
+    /// A broker whose certificate is valid only for `name`.
+    pub fn start_named(name: &str) -> Self {
+        let (ca_pem, config) = certificates(&[name]);
+        Self::with_certificates(Ipv4Addr::LOCALHOST.into(), 1, ca_pem, config)
     }
 
     /// One whose connections may have only so many streams of the client.
     pub async fn start_with_streams(shards: u32, streams: u32) -> Self {
-        let (ca_pem, mut config) = certificates();
+        let (ca_pem, mut config) = certificates(LOOPBACK_NAMES);
         let mut transport = TransportConfig::default();
         transport.max_concurrent_bidi_streams(VarInt::from_u32(streams));
         config.transport_config(Arc::new(transport));
@@ -353,14 +362,14 @@ impl Drop for FakeBroker {
     }
 }
 
-fn certificates() -> (String, ServerConfig) {
+fn certificates(names: &[&str]) -> (String, ServerConfig) {
     let ca_key = KeyPair::generate().expect("a key");
     let mut ca = CertificateParams::new(Vec::<String>::new()).expect("no names");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca_pem = ca.self_signed(&ca_key).expect("self-signed").pem();
     let issuer = Issuer::new(ca, ca_key);
     let key = KeyPair::generate().expect("a key");
-    let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
+    let names = names.iter().map(ToString::to_string).collect::<Vec<_>>();
     let leaf = CertificateParams::new(names).expect("names").signed_by(&key, &issuer).expect("signed");
     let chain = vec![CertificateDer::from(leaf.der().to_vec())];
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));

@@ -40,7 +40,10 @@ pub async fn accept(endpoint: Endpoint, state: Shared) {
                 let stream = async move { drop(session.stream(send, recv).await) };
                 tokio::spawn(FORM.scope(Cell::default(), stream));
             }
-            state.change(|s| s.open_connections -= 1);
+            state.change(|s| {
+                s.open_connections -= 1;
+                s.last_close = connection.close_reason();
+            });
         });
     }
 }

@@ -1,0 +1,61 @@
+"""A reader that pauses while records of mixed sizes trickle in keeps its connection and loses nothing."""
+
+import random
+import subprocess
+
+import felix
+import pytest
+
+from conftest import ALL_RIGHTS
+from processes import NAMESPACE, TENANT, program
+from test_publish import payloads
+from test_watches import RIGHTS
+
+SCOPE = (TENANT, NAMESPACE)
+
+
+def mixed_records(count):
+    sizes = random.Random(1).choices([1000, 20], weights=[4, 6], k=count)
+    return [(b"%d" % number).ljust(size) for number, size in enumerate(sizes)]
+
+
+@pytest.fixture(scope="module")
+def own_broker(make_broker):
+    return make_broker(cores=1, settings={"fsync": "none"})
+
+
+def new_client(broker):
+    token = broker.plane.mint(ALL_RIGHTS + RIGHTS)
+    return felix.Client(broker.addr, tenant_id=TENANT, token=token, ca_file=broker.ca_file)
+
+
+def test_a_subscriber_paused_in_the_history_keeps_its_connection(own_broker):
+    # More history than the client's own queues hold.
+    stream = own_broker.create_stream("paused", durable=True)
+    writer, reader = new_client(own_broker), new_client(own_broker)
+    history, live = [b"old"] * 70_000, mixed_records(2500)
+    environment = {
+        "FELIX_BROKERS": own_broker.addr,
+        "FELIX_CA_FILE": own_broker.ca_file,
+        "FELIX_AUTH_TENANT": TENANT,
+        "FELIX_NAMESPACE": NAMESPACE,
+        "FELIX_AUTH_TOKEN": own_broker.plane.mint(ALL_RIGHTS),
+    }
+    subprocess.run([program("felix"), "pub", stream], input=b"\n".join(history), env=environment, check=True)
+    ended = own_broker.metric("subscriber_disconnect_total")
+    subscription = reader.subscribe(*SCOPE, stream, start="earliest")
+    for record in live:
+        writer.publish(*SCOPE, stream, record)
+    assert own_broker.metric("subscriber_disconnect_total") == ended
+    expected = history + live
+    assert payloads(subscription, len(expected)) == expected
+
+
+def test_a_paused_watch_gets_every_change(own_broker):
+    cache = own_broker.create_cache("paused")
+    writer, reader = new_client(own_broker), new_client(own_broker)
+    watch = reader.watch_cache(*SCOPE, cache, felix.CacheWatchFilter.key("k"))
+    values = [value[:700] for value in mixed_records(3500)]
+    for value in values:
+        writer.cache_put(*SCOPE, cache, "k", value)
+    assert [watch.recv(20).value for _ in values] == values

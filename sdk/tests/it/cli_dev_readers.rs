@@ -1,0 +1,105 @@
+//! Subscribers, watches and publishers that pause or idle, against the real servers of `felix dev`.
+
+use std::time::Duration;
+
+use felix_sdk::{Client, ClientBuilder, Item, Start, SubscribeError, WatchError, WatchItem};
+
+use crate::cli::{DEADLINE, Dev, Place, wait_for};
+
+fn builder(dev: &Dev<'_>) -> ClientBuilder {
+    let file = dev.file();
+    let field = |name: &str| file[name].as_str().unwrap();
+    Client::builder()
+        .broker(field("broker_addr"))
+        .ca_file(field("ca_file"))
+        .token_file(field("token_file"))
+        .tenant(field("tenant"))
+        .namespace(field("namespace"))
+}
+
+async fn soon<T>(next: impl Future<Output = Option<T>>) -> T {
+    tokio::time::timeout(DEADLINE, next).await.expect("an item in time").expect("an item")
+}
+
+#[tokio::test]
+async fn a_paused_subscriber_and_watch_get_every_record_of_mixed_sizes() {
+    let place = Place::new();
+    let dev = place.start(&["--memory"]);
+    place.run(&["stream", "create", "s", "--shards", "1"]).ok();
+    place.run(&["cache", "create", "c"]).ok();
+    let connect = async || builder(&dev).connect().await.unwrap();
+    let (writer, subscriber, watcher) = (connect().await, connect().await, connect().await);
+    let mut events = subscriber.subscribe("s").buffer_bytes(1).open().await.unwrap();
+    let mut changes = watcher.cache("c").unwrap().watch("k").buffer_bytes(1).open().await.unwrap();
+    let (publisher, cache) = (writer.publisher("s").open().await.unwrap(), writer.cache("c").unwrap());
+    let records: Vec<_> = (0..2_400).map(|n| vec![n as u8; if n % 3 == 0 { 900 } else { 20 }]).collect();
+    for record in &records {
+        publisher.send(record.clone(), None).await.unwrap().await.unwrap();
+        cache.put("k", record.clone(), None).await.unwrap();
+    }
+    for record in &records {
+        let item = soon(events.next_item()).await;
+        assert!(matches!(&item, Item::Event(event) if event.payload == *record), "{item:?}");
+        let item = soon(changes.next_item()).await;
+        assert!(
+            matches!(&item, WatchItem::Change(change) if change.value.as_deref() == Some(record)),
+            "{item:?}"
+        );
+    }
+}
+
+// The runtime has one thread, so blocking calls suspend the client.
+#[tokio::test]
+async fn readers_that_were_disconnected_notice_a_recreated_stream_or_cache() {
+    let place = Place::new();
+    let dev = place.start(&[]);
+    let create = |keys: &[&str]| {
+        place.run(&["stream", "create", "s", "--durable", "--shards", "1"]).ok();
+        place.run(&["cache", "create", "c"]).ok();
+        place.run_with_input(&["pub", "s"], keys.join("\n").as_bytes()).ok();
+        for key in keys {
+            place.run(&["cache", "put", "c", key, "value"]).ok();
+        }
+    };
+    create(&["old"]);
+    let client = builder(&dev).connect().await.unwrap();
+    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    assert_eq!(soon(events.next()).await.unwrap().payload, "old");
+    let mut changes = client.cache("c").unwrap().watch_prefix("").open().await.unwrap();
+
+    let killed = dev.pid("broker");
+    crate::cli::signal(killed, "KILL");
+    place.run(&["stream", "rm", "s", "--yes"]).ok();
+    place.run(&["cache", "rm", "c", "--yes"]).ok();
+    wait_for("a new broker", || (dev.pid("broker") != killed).then_some(()));
+    create(&["a", "b"]);
+
+    let deleted = SubscribeError::StreamDeleted { shard: 0 };
+    assert_eq!(soon(events.next()).await, Err(deleted.clone()));
+    let resumed = client.subscribe("s").from(Start::Positions(events.positions()));
+    assert_eq!(resumed.incarnation(events.incarnation()).open().await.unwrap_err(), deleted);
+
+    assert_eq!(soon(changes.next()).await, Err(WatchError::BeginsAnew { shard: 0 }));
+    let mut keys = [soon(changes.next()).await.unwrap().key, soon(changes.next()).await.unwrap().key];
+    keys.sort();
+    assert_eq!(keys, ["a", "b"]);
+}
+
+#[tokio::test]
+async fn an_idle_publisher_outlives_the_retention_of_its_records() {
+    let place = Place::new();
+    let dev = place.start(&["--set", "retention_check_ms=100"]);
+    place.run(&["stream", "create", "s", "--durable", "--shards", "1", "--retention-age", "1s"]).ok();
+    let client = builder(&dev).connect().await.unwrap();
+    let publisher = client.publisher("s").open().await.unwrap();
+    publisher.send("a", None).await.unwrap().await.unwrap();
+    let removed = async {
+        while client.subscribe("s").from(Start::Offset(felix_sdk::Offset(0))).open().await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Some(())
+    };
+    soon(removed).await;
+    let stored = publisher.send("b", None).await.unwrap().await.unwrap();
+    assert_eq!(stored.offset, Some(felix_sdk::Offset(1)));
+}
