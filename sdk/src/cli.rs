@@ -11,7 +11,6 @@ mod connect;
 mod date;
 mod dev;
 mod dev_file;
-mod duration;
 mod failure;
 mod front;
 mod inspect;
@@ -47,7 +46,7 @@ use self::subscribe::Rendering;
 struct Line {
     #[command(flatten)]
     target: TargetArgs,
-    /// How to show the result, as behind the command
+    /// Output format; also accepted after the command
     #[arg(short, long, value_enum, value_name = "FORMAT")]
     output: Option<AnyFormat>,
     #[command(subcommand)]
@@ -63,43 +62,43 @@ enum Command {
     Dev(dev::DevArgs),
     /// Publish standard input or files
     Pub(publish::PubArgs),
-    /// Print records as they come
+    /// Subscribe to a stream and print its records
     Sub(subscribe::SubArgs),
-    /// Look at the files of a stopped broker (0 sound, 1 damage found, 2 no report)
+    /// Check a stopped broker's files (exit status 0 intact, 1 damaged, 2 unreadable)
     Inspect(inspect::InspectArgs),
-    /// Tenants of the cluster
+    /// Manage tenants
     #[command(subcommand)]
     Tenant(tenant::Verb),
-    /// Namespaces of the tenant
+    /// Manage namespaces
     #[command(subcommand)]
     Namespace(namespace::Verb),
-    /// Streams of the namespace
+    /// Manage streams
     #[command(subcommand)]
     Stream(stream::Verb),
-    /// Caches of the namespace, their keys and values
+    /// Manage caches, and read and write their keys
     #[command(subcommand)]
     Cache(cache::Verb),
-    /// Counters beside a cache
+    /// Read and update the counters of a cache
     #[command(subcommand)]
     Counter(counter::Verb),
-    /// Consumer groups of a stream
+    /// Consume a stream as a queue, and manage consumer groups
     #[command(subcommand)]
     Group(group::Verb),
-    /// Commit an event with changes of keyed state, all or nothing
+    /// Atomically append an event and update keyed state
     Commit(commit::CommitArgs),
-    /// Keyed state that commits have made
+    /// Read the keyed state written by commits
     #[command(subcommand)]
     State(commit::StateVerb),
-    /// Shards and who serves them
+    /// Show which broker serves each shard
     #[command(subcommand)]
     Shard(shard::Verb),
-    /// Brokers of the cluster
+    /// Manage brokers
     #[command(subcommand)]
     Node(node::Verb),
     /// Back up and recover the catalog
     #[command(subcommand)]
     Cluster(cluster::Verb),
-    /// Tokens
+    /// Create and inspect tokens
     #[command(subcommand)]
     Token(token::Verb),
     #[command(name = tied::COMMAND, hide = true)]

@@ -77,6 +77,11 @@ mod tests {
     }
 
     #[test]
+    fn every_argument_has_help() {
+        assert_eq!(felix_wire::input::command::lint(&Line::command()), [""; 0]);
+    }
+
+    #[test]
     fn a_format_is_the_same_in_front_of_a_command_and_behind_it() {
         let json = (Format::Json, true);
         for text in [

@@ -23,32 +23,33 @@ use crate::cache::watch::{Change, Watch, WatchError, WatchItem, WatchNotice, Wat
 /// How a change is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Rendering {
-    /// A line each, with tabs between its parts
+    /// One line per item, with tab-separated fields
     #[default]
     Text,
-    /// An object a line
+    /// One JSON object per line
     Json,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct WatchArgs {
+    /// Cache name
     cache: String,
-    /// Text, or @FILE
+    /// Key, as text or @FILE
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
     key: Option<String>,
-    /// Every key that begins so; `--prefix ''` is every key
+    /// Watch every key with this prefix; `--prefix ''` watches all keys
     #[arg(long)]
     prefix: Option<String>,
     /// Only keys of this shard
     #[arg(long, conflicts_with = "key")]
     shard: Option<u32>,
-    /// Where to begin: live, current (the values there are, then changes), or an offset
+    /// Where to start: live, current (existing values, then changes) or an offset
     #[arg(long, default_value = "live", value_parser = start)]
     from: WatchStart,
-    /// End after so many lines
+    /// Stop after this many changes
     #[arg(long, value_name = "LINES")]
     count: Option<u64>,
-    /// How a change is written
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     pub output: Rendering,
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use felix_wire::id::Offset;
+use felix_wire::input;
 use serde::Serialize;
 
 use self::losses::{Losses, Lost};
@@ -20,7 +21,7 @@ use self::poll::PollArgs;
 use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, remark};
 use crate::cli::connect::connect;
 use crate::cli::named::Named;
-use crate::cli::{duration, on_runtime};
+use crate::cli::on_runtime;
 use crate::group::lease::GroupMember;
 use crate::group::{Claim, Group, GroupPosition, SeekTo};
 
@@ -31,6 +32,7 @@ pub enum Verb {
     /// Numbers are sums over the shards on which a group is. LAG: records that are not finished. IN FLIGHT: claimed by a consumer now. OWED:
     /// were handed out before and not finished, and come first. DEAD: dead letters.
     Ls {
+        /// Stream name
         stream: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -66,13 +68,13 @@ pub enum Verb {
         #[arg(required = true)]
         claims: Vec<ClaimArg>,
         /// They are handed out again after this time, for example 30s
-        #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+        #[arg(long, value_name = "TIME", value_parser = input::duration)]
         delay: Option<Duration>,
         /// Delay redelivery by this time after the first attempt, doubling with each further attempt
-        #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with = "delay")]
+        #[arg(long, value_name = "TIME", value_parser = input::positive_duration, conflicts_with = "delay")]
         backoff: Option<Duration>,
         /// Longest delay of --backoff
-        #[arg(long, value_name = "TIME", value_parser = duration::parse, requires = "backoff", default_value = "12h")]
+        #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "backoff", default_value = "12h")]
         backoff_max: Duration,
     },
     /// Hold the claim of a record longer
@@ -82,7 +84,7 @@ pub enum Verb {
         /// The record as `felix group poll` shows it: shard/offset/attempts
         claim: ClaimArg,
         /// From now on, for example 5m
-        #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+        #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
         by: Duration,
     },
     /// Move the group; claims that stand are void
@@ -114,7 +116,7 @@ pub enum Verb {
     Delete {
         #[command(flatten)]
         group: GroupArgs,
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
     },
@@ -126,7 +128,9 @@ pub enum Verb {
 /// The group that is meant.
 #[derive(Clone, Debug, Args)]
 pub struct GroupArgs {
+    /// Stream name
     stream: String,
+    /// Consumer group name
     group: String,
 }
 

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use felix_wire::error_code::ErrorCode;
+use felix_wire::input;
 use serde::Serialize;
 
 use super::losses::Losses;
 use super::{ClaimArg, GroupArgs};
 use crate::cli::connect::connect;
-use crate::cli::duration;
 use crate::cli::failure::{Failure, Outcome, output_failed};
 use crate::cli::interrupt::{self, Interrupt};
 use crate::cli::named::Named;
@@ -58,9 +58,9 @@ pub struct PollArgs {
     #[arg(long, value_name = "RECORDS", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     max: u32,
     /// How long a poll waits for records, for example 5s or 250ms
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = input::positive_duration)]
     wait: Duration,
-    /// End after so many records
+    /// Stop after this many records
     #[arg(long, value_name = "RECORDS", requires = "ack")]
     count: Option<u64>,
     /// End when no shard has had a record for the time to wait
@@ -71,12 +71,12 @@ pub struct PollArgs {
     #[arg(long, value_name = "NAME")]
     member: Option<String>,
     /// How long the member keeps its shards when it is not heard of, for example 10s
-    #[arg(long, value_name = "TIME", value_parser = duration::parse, requires = "member", requires = "ack")]
+    #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "member", requires = "ack")]
     term: Option<Duration>,
     /// How long claims hold, for example 5m; the broker's default without it
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
     visibility: Option<Duration>,
-    /// How a record is written
+    /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
     output: Rendering,
 }
