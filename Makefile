@@ -28,12 +28,12 @@ test:
 test-long:
 	FELIX_TEST_LONG=1 $(MAKE) test
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
-	$(MAKE) soak SOAK_SECONDS=60
+	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
 	.ci/install-test
 
 # Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
-SOAK_SECONDS ?= 15
+SOAK ?= --seconds 5 --restarts 8
 soak:
 	dir=$$(mktemp -d) && trap 'rm -rf "$$dir"' EXIT && chmod 1777 "$$dir" && \
 	install $(addprefix target/ci/felix,-bench -broker -ctrl) target/ci/felix "$$dir" && cd "$$dir" && \
-	HOME="$$dir" "$(CURDIR)/.ci/unprivileged" ./felix-bench soak --cycles 5 --seconds $(SOAK_SECONDS) --no-times --dir "$$dir"
+	HOME="$$dir" "$(CURDIR)/.ci/unprivileged" ./felix-bench soak --cycles 5 $(SOAK) --no-times --dir "$$dir"
