@@ -27,7 +27,7 @@ impl HostPort {
         Ok(Self { host: host.into(), port })
     }
 
-    /// The host when it is a name and not an address: what its certificate must be for (client-protocol 1.3).
+    /// The host when it is a name and not an address: what its certificate must be for.
     pub(crate) fn dns_name(&self) -> Option<&str> {
         self.host.parse::<IpAddr>().is_err().then_some(&*self.host)
     }

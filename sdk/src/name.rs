@@ -1,6 +1,6 @@
 //! Names of streams as callers give them. Scope: none, a value.
 //! Owns: the short forms `stream` and `namespace/stream`.
-//! Invariants: neither part holds a `/`, which no name may (control-plane-api 1.1).
+//! Invariants: neither part holds a `/`, which no name may.
 //! Not here: whether the stream exists.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Error codes and retry classes of coded refusals (client-protocol 8).
+//! Error codes and retry classes of coded refusals.
 //! Owns: number and name of each code, its default retry class, and how unknown ones are kept.
 //! Not here: the messages that carry them (`client::reply`, `client::publish_ack`).
 

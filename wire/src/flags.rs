@@ -1,4 +1,4 @@
-//! Flag bits of a frame header: they choose the binary layout and its modifiers (client-protocol 3).
+//! Flag bits of a frame header: they choose the binary layout and its modifiers.
 //! Owns: the bits and their names. Not here: which peer may be sent which bit (the session negotiates that).
 
 use std::fmt;

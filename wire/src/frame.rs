@@ -1,4 +1,4 @@
-//! The frame envelope: magic, version, flags, length (client-protocol 2), and reassembly of frames from stream chunks.
+//! The frame envelope: magic, version, flags, length, and reassembly of frames from stream chunks.
 //! Scope: one `FrameReader` per receiving stream direction. No I/O: bytes are pushed in, frames are taken out.
 //! Invariants: a header is judged before a byte of its payload is kept; memory held for a payload never exceeds
 //! max(64 KiB or what the reader was told to trust, twice what arrived) nor the payload's own length; after a fatal error
@@ -19,7 +19,7 @@ pub const MAGIC: [u8; 4] = *b"FLX1";
 pub const VERSION: u16 = 1;
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 12;
-/// ALPN id of the client protocol (client-protocol 1.2).
+/// ALPN id of the client protocol.
 pub const ALPN: &[u8] = b"felix/1";
 
 /// Why bytes are not what the protocol allows.
@@ -274,7 +274,7 @@ impl FrameReader {
     }
 
     /// True when a header was read and its payload has not all come: an end of stream here is an error, an end
-    /// anywhere else is quiet (client-protocol 2). Meaningful once `next` answered `Ok(None)`.
+    /// anywhere else is quiet. Meaningful once `next` answered `Ok(None)`.
     #[must_use]
     pub fn is_mid_frame(&self) -> bool {
         matches!(self.state, State::Payload { .. } | State::Discard { .. })

@@ -66,7 +66,7 @@ number_id! {
     MembershipId(u64);
 }
 
-/// Name of a broker process: 1 to 253 characters of `a-z`, `0-9`, `-`, `.`, `_` (control-plane-api 1).
+/// Name of a broker process: 1 to 253 characters of `a-z`, `0-9`, `-`, `.`, `_`.
 /// Cloning shares the text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]

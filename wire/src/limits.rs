@@ -2,11 +2,11 @@
 //! Owns: the numbers. The decoders enforce those that protect memory; the session enforces the rest, because only
 //! it can answer with a coded error.
 
-/// Largest payload of one frame, bytes. The 0.6.2 client reads no more (client-protocol 2).
+/// Largest payload of one frame, bytes. The 0.6.2 client reads no more.
 pub const FRAME_PAYLOAD_MAX: u32 = 16 * 1024 * 1024;
 
 /// Largest payload on a stream that has not authenticated, bytes: an `auth` needs a few KiB, and a stranger
-/// must not be able to make us hold more (client-protocol 2).
+/// must not be able to make us hold more.
 pub const PRE_AUTH_PAYLOAD_MAX: u32 = 64 * 1024;
 
 /// What a reader allocates for a frame before the bytes have arrived, at most. Above it, memory follows what
@@ -38,7 +38,7 @@ pub const RECORD_LEN_MAX: usize = FRAME_PAYLOAD_MAX as usize - EVENT_HEAD_MAX - 
 pub const JSON_RECORD_LEN_MAX: usize = (FRAME_PAYLOAD_MAX as usize - 1_024) / 4 * 3;
 
 /// Records of one live event frame. The client queues 256 events and drops what does not fit, so four frames
-/// fit (client-protocol 11.4).
+/// fit.
 pub const LIVE_FRAME_RECORDS_MAX: u32 = 64;
 
 /// Bytes of records in one live event frame; one larger record goes alone. Keeps a subscriber's first byte
@@ -58,16 +58,16 @@ pub const PUBLISHER_LEN_MAX: usize = u8::MAX as usize;
 /// parser that recurses must not be driven down by a stranger.
 pub const JSON_DEPTH_MAX: usize = 32;
 
-/// Records of one `group_poll` answer (client-protocol 14).
+/// Records of one `group_poll` answer.
 pub const GROUP_POLL_RECORDS_MAX: u32 = 1_000;
 
-/// Payload bytes of one `group_poll` or `stream_read` answer (client-protocol 14, 16).
+/// Payload bytes of one `group_poll` or `stream_read` answer.
 pub const READ_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Groups of one `group_list_page`: with the longest names it is less than 64 KiB.
 pub const GROUP_LIST_MAX: usize = 100;
 
-/// `consumer` of `group_poll`, bytes, at least 1 (client-protocol 14).
+/// `consumer` of `group_poll`, bytes, at least 1.
 pub const CONSUMER_LEN_MAX: usize = 128;
 
 /// Terms of a member of a consumer group, milliseconds: the shortest, the longest, and the one of a member that names none.

@@ -1,4 +1,4 @@
-//! From a routing key to the shard of its stream or cache (client-protocol 9). Pure; client and broker must agree
+//! From a routing key to the shard of its stream or cache. Pure; client and broker must agree
 //! on every bit.
 //! Not here: which node or core owns the shard.
 

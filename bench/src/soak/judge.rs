@@ -14,7 +14,7 @@ pub const REFERENCE: usize = 3;
 pub const CYCLES_MIN: u32 = REFERENCE as u32 + 2;
 /// How much more than the most of the first cycles a later one may take.
 pub const GROWTH_MAX: f64 = 0.01;
-/// Memory that is no growth, bytes: see "Soak" in docs/performance.md.
+/// Memory that is no growth, bytes: the allocator returns memory late and in pieces.
 pub const SLACK_BYTES: u64 = 8 << 20;
 /// What overload may leave of the goodput.
 pub const GOODPUT_MIN: f64 = 0.8;

@@ -1,5 +1,5 @@
 //! Requests to the control plane over HTTP, blocking. Scope: per command.
-//! Owns: addresses, the bearer token, paging, and what an answer means for the exit status (control-plane-api 1.2, 13.2).
+//! Owns: addresses, the bearer token, paging, and what an answer means for the exit status.
 //! Invariants: a write that may have happened is never reported as refused; `busy` alone is tried again.
 //! Not here: the documents (`felix_wire::control`).
 
@@ -17,13 +17,13 @@ use super::claims::explain;
 use super::failure::{Failure, Kind, Outcome, silent};
 use super::settings::{Secret, Settings};
 
-/// Connecting to the API (control-plane-api 13.1).
+/// Connecting to the API.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// One request from its start to the end of its answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// An answer larger than this is not one.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
-/// Waits before a request that was answered `busy` is sent again (control-plane-api 1.2).
+/// Waits before a request that was answered `busy` is sent again.
 const BUSY_PAUSES: [Duration; 3] =
     [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1)];
 /// Entries of one page.
@@ -255,7 +255,7 @@ fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]
     let kind = match (status, code) {
         (404, _) => Kind::NotFound,
         (409, _) => Kind::Conflict,
-        // The write may have happened (control-plane-api 1.2).
+        // The write may have happened.
         (503, "unavailable") | (500, _) if *method != Method::GET => Kind::OutcomeUnknown,
         // Without a code the error is a gateway's, which may have forwarded the request.
         (500.., "") | (502 | 504, _) if *method != Method::GET => Kind::OutcomeUnknown,
@@ -298,7 +298,7 @@ fn document<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
     })
 }
 
-/// `/` and each segment, percent-encoded (control-plane-api 1.1).
+/// `/` and each segment, percent-encoded.
 fn path(segments: &[&str]) -> String {
     segments.iter().flat_map(|segment| ["/".to_owned(), encode(segment)]).collect()
 }

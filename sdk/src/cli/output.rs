@@ -91,7 +91,7 @@ pub fn remark(text: &str) {
 /// Asks before something is destroyed; `yes` is the flag that answers beforehand.
 ///
 /// # Errors
-/// `Usage` when there is nobody to ask (control-plane-api 13.2), `Other` when the answer is no.
+/// `Usage` when there is nobody to ask, `Other` when the answer is no.
 pub fn confirm(what: &str, yes: bool) -> Outcome {
     if yes {
         return Ok(());

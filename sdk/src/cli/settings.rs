@@ -1,4 +1,4 @@
-//! Where the servers are and who we are: flag over environment over saved context, per setting (control-plane-api 13.1).
+//! Where the servers are and who we are: flag over environment over saved context, per setting.
 //! Scope: per process, once at start.
 //! Owns: the names of the flags and variables, and the precedence.
 //! Invariants: `--dev F` counts as flags; a token text and a token file are one setting, so the nearer of them wins; who gives
@@ -14,7 +14,7 @@ use super::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context};
 use super::failure::{Failure, Kind, NO_CLUSTER, Outcome};
 use crate::token::one_token;
 
-/// Namespace when none is named (control-plane-api 13.1).
+/// Namespace when none is named.
 pub const DEFAULT_NAMESPACE: &str = "default";
 const DEFAULT_BROKER_PORT: u16 = 5_000;
 

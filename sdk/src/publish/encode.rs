@@ -20,7 +20,7 @@ use crate::publish::item::Item;
 use crate::publish::lane::NewFrame;
 use crate::topology::StreamShards;
 
-/// Where the length is in a frame header (client-protocol 2).
+/// Where the length is in a frame header.
 const LENGTH_AT: usize = 8;
 
 /// See the module.

@@ -1,4 +1,4 @@
-//! First frame of a stream and its success (client-protocol 4.1), with the private members of `CORE_HINTS`.
+//! First frame of a stream and its success, with the private members of `CORE_HINTS`.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Cache requests, answers and watches (client-protocol 12, 13).
+//! Cache requests, answers and watches.
 
 use std::borrow::Cow;
 

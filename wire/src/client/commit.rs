@@ -1,4 +1,4 @@
-//! Atomic commits and keyed state (client-protocol 15).
+//! Atomic commits and keyed state.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Counter requests and their answer (client-protocol 12).
+//! Counter requests and their answer.
 
 use std::borrow::Cow;
 

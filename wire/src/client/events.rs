@@ -1,4 +1,4 @@
-//! Event frames of a subscription's stream (client-protocol 11.4), shared and single form.
+//! Event frames of a subscription's stream, shared and single form.
 //! Owns: both directions of the layout. A broker writes only the head; the record run follows unchanged.
 //! Invariants: a decoded batch holds exactly its count of whole events.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]

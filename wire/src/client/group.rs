@@ -1,4 +1,4 @@
-//! Consumer groups (client-protocol 14). One shard of one stream per request.
+//! Consumer groups. One shard of one stream per request.
 
 pub mod status;
 

@@ -1,4 +1,4 @@
-//! What operators ask a broker about its shards and subscriptions (client-protocol 16, 21).
+//! What operators ask a broker about its shards and subscriptions.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! How members of JSON messages are spelled (client-protocol 5.1, 5.2).
+//! How members of JSON messages are spelled.
 //! Owns: base64 members, borrowed optional text, defaults, and putting `type` in front of the members.
 //! Invariants: base64 is decoded straight to where it stays; absent and null read alike except where a member
 //! must be present.

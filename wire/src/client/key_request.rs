@@ -11,7 +11,7 @@ use super::cache::{CacheCondition, CacheDelete, CacheDeleteIf, CacheGet, CachePu
 use super::counter::{CounterAdd, CounterGet};
 use crate::id::{ProducerId, RequestId, Sequence};
 
-/// A request about a key (client-protocol 12).
+/// A request about a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyRequest<'a> {
     pub tenant: &'a str,

@@ -1,4 +1,4 @@
-//! JSON publishes, their answers, and the declaration of a width (client-protocol 10).
+//! JSON publishes, their answers, and the declaration of a width.
 //! Payloads of a batch are decoded straight into one record run.
 //! Not here: the binary forms (`publish_frame`, `publish_ack`).
 

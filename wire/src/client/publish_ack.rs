@@ -1,4 +1,4 @@
-//! Binary answers to acked binary publishes (client-protocol 10.3).
+//! Binary answers to acked binary publishes.
 //! Owns: both directions of the layout with all its modifiers.
 //! Not here: which modifier a client understands (the session leaves out what it does not).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]

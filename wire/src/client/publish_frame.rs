@@ -1,4 +1,4 @@
-//! Binary publish frames (client-protocol 10.2): plain, keyed, acked, idempotent.
+//! Binary publish frames: plain, keyed, acked, idempotent.
 //! Owns: both directions of the layout. The record run is validated in one walk and shared, never copied.
 //! Not here: the answer (`publish_ack`), JSON publishes (`publish`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -129,7 +129,7 @@ impl<'a> BinaryPublish<'a> {
             .map_err(|error| PublishDecodeError { request_id, error })
     }
 
-    /// Like `decode` for a stream on which nothing can be answered (client-protocol 7.4).
+    /// Like `decode` for a stream on which nothing can be answered.
     ///
     /// # Errors
     /// As `decode`; `Malformed` for an acked publish. The request id is always absent.

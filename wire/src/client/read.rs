@@ -1,4 +1,4 @@
-//! Reading a log without a subscription (client-protocol 16).
+//! Reading a log without a subscription.
 
 use std::borrow::Cow;
 

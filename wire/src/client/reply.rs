@@ -1,4 +1,4 @@
-//! Answers that belong to no family: errors, redirects, unknown requests (client-protocol 8, 17.3).
+//! Answers that belong to no family: errors, redirects, unknown requests.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Subscriptions: request, answers, and the last frame of an event stream (client-protocol 11).
+//! Subscriptions: request, answers, and the last frame of an event stream.
 //! Not here: the binary event frames (`events`).
 
 use std::borrow::Cow;

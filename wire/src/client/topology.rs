@@ -1,4 +1,4 @@
-//! Questions about brokers, widths and owners (client-protocol 17).
+//! Questions about brokers, widths and owners.
 
 use std::borrow::Cow;
 

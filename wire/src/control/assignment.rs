@@ -1,4 +1,4 @@
-//! Who serves a shard (control-plane-api 7).
+//! Who serves a shard.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Tenants, namespaces, streams, caches and their changes (control-plane-api 4 and 5).
+//! Tenants, namespaces, streams, caches and their changes.
 
 use serde::{Deserialize, Serialize};
 

@@ -12,7 +12,7 @@ pub struct Grants {
 
 impl Grants {
     /// Compiles the permissions of a verified token. An unknown action, an object that does not parse and an object in
-    /// another tenant than the token's are errors: such a token is refused whole (control-plane-api 2.1, 3.2).
+    /// another tenant than the token's are errors: such a token is refused whole.
     pub fn from_claims(claims: &Claims) -> Result<Grants, PermissionError> {
         let mut permissions = Vec::with_capacity(claims.perms.len());
         for text in &claims.perms {

@@ -1,4 +1,4 @@
-//! Names of resources and nodes (control-plane-api 1.1). Checked where something is created, never on look-up.
+//! Names of resources and nodes. Checked where something is created, never on look-up.
 
 /// Longest tenant, namespace, stream or cache name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;

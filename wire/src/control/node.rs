@@ -1,4 +1,4 @@
-//! Brokers as the control plane sees them (control-plane-api 6).
+//! Brokers as the control plane sees them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Envelopes of answers: pages, feeds, errors, and the system documents (control-plane-api 1.2, 1.3, 5, 11).
+//! Envelopes of answers: pages, feeds, errors, and the system documents.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub struct Snapshot<T> {
 /// Changes with a sequence at or after the one asked for, ascending; go on with `next_seq`.
 ///
 /// A consumer at `since` must take a new snapshot when the first `seq` is greater than `since`, when the page is empty
-/// and `next_seq` is greater than `since`, or when `next_seq` is smaller than `since` (control-plane-api 5).
+/// and `next_seq` is greater than `since`, or when `next_seq` is smaller than `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes<T> {
     pub items: Vec<T>,

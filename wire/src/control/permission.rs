@@ -1,4 +1,4 @@
-//! The permission language: `action:object`, allow rules only (control-plane-api 3.1-3.3).
+//! The permission language: `action:object`, allow rules only.
 //! Matching is byte-wise and case-sensitive; a `*` stands for one whole trailing segment, or for the rest of a cache key.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Token claims, key sets, and the documents that hand tokens out (control-plane-api 2).
+//! Token claims, key sets, and the documents that hand tokens out.
 
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ use flatbuffers::FlatBufferBuilder;
 use super::{HEAD_ROOM, RECORD_HEAD_LEN, begin_frame, encode, fb};
 use crate::id::{Offset, RequestId};
 
-/// A record of a page (client-protocol 14); see `GroupRecord`.
+/// A record of a page; see `GroupRecord`.
 #[derive(Debug, Clone, Copy)]
 pub struct PageRecord<'a> {
     pub offset: Offset,
