@@ -198,7 +198,7 @@ fn cpus(facts: &Facts, needs: &Needs) -> Option<Finding> {
     if !missing.is_empty() && !facts.cpus_allowed.is_empty() {
         return finding(
             Severity::Fatal,
-            format!("cores are to run on processors {}, which this process may not use", list_cpus(&missing)),
+            format!("`cores` includes CPUs {}, which this process may not use", list_cpus(&missing)),
             format!("choose from {}, or widen the cpuset", list_cpus(&facts.cpus_allowed)),
         );
     }

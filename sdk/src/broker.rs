@@ -150,7 +150,8 @@ impl LinkSlot {
         }
         let links = self.live().len();
         if links >= CONNECTIONS_PER_CORE {
-            let message = format!("{links} connections have as many publish or event streams as they may");
+            let message =
+                format!("all {links} connections have reached their limit of publish or event streams");
             return Err(Error::NoStream { message });
         }
         if let Some(not_before) = attempts.not_before {

@@ -26,12 +26,12 @@ use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
 use crate::request::{Ask, Place, Repeat, RequestError};
 
-/// A value and which write it is of.
+/// A cache value with its version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The value.
     pub value: Bytes,
-    /// Changes with every write of the key; `None` when the broker does not tell.
+    /// Changes with every write to the key; `None` if the broker does not report versions.
     pub version: Option<u64>,
 }
 
@@ -44,16 +44,16 @@ pub enum Condition {
     Version(u64),
 }
 
-/// What came of a conditional write.
+/// The result of a conditional write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Conditional {
     /// The condition held and the change was made.
     pub applied: bool,
-    /// The version of the value now, when there is one.
+    /// The current version, if the key has a value.
     pub version: Option<u64>,
 }
 
-/// One cache. Clones share everything.
+/// A handle to a cache. Clones share their state.
 #[derive(Clone)]
 pub struct Cache {
     place: Arc<Place>,
@@ -62,11 +62,11 @@ pub struct Cache {
 debug_fields!(Cache { place });
 
 impl Client {
-    /// A cache of the tenant, named as streams are: `"cache"` in the client's namespace, `"namespace/cache"`, or a pair.
-    /// Nothing is asked yet.
+    /// Returns a handle to a cache without contacting the broker. The name is `"cache"` in the client's namespace,
+    /// `"namespace/cache"`, or a pair.
     ///
     /// # Errors
-    /// [`Error::Config`] when the name has no namespace and the client no default.
+    /// [`Error::Config`] if neither the name nor the client has a namespace.
     pub fn cache(&self, name: impl Into<StreamName>) -> Result<Cache, Error> {
         let place = Place::new(self.shared.clone(), name.into(), ShardKind::Cache)?;
         Ok(Cache { place })
@@ -74,11 +74,11 @@ impl Client {
 }
 
 impl Cache {
-    /// The value of a key that has one and is not expired, as of what is settled: a put of the same key that has no answer yet
-    /// may or may not be seen.
+    /// Returns a key's value, or `None` if it is absent or expired. A put that is still in flight may or may not be
+    /// visible.
     ///
     /// # Errors
-    /// As [`RequestError`] says; a key over 65,535 bytes is `Invalid`.
+    /// See [`RequestError`]. A key over 65,535 bytes is `Invalid`.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, RequestError> {
         let ask = self.ask("cache_get", Features::NONE, key, Repeat::Read).await?;
         let message = |id| {
@@ -99,11 +99,11 @@ impl Cache {
             .await
     }
 
-    /// Sets a key. Its value ends after `ttl`, which is counted from now at the broker in milliseconds, rounded up; none
-    /// never ends. Zero is over at once.
+    /// Sets a key. The `ttl` starts when the broker receives the put and is rounded up to milliseconds. `None` never
+    /// expires, and zero expires at once.
     ///
     /// # Errors
-    /// As [`RequestError`] says; a key over 65,535 bytes and a time over 64 bits of milliseconds are `Invalid`.
+    /// See [`RequestError`]. A key over 65,535 bytes, or a TTL that overflows 64 bits of milliseconds, is `Invalid`.
     pub async fn put(
         &self,
         key: &str,
@@ -125,10 +125,10 @@ impl Cache {
             .await
     }
 
-    /// Sets a key when `condition` holds.
+    /// Sets a key if `condition` holds.
     ///
     /// # Errors
-    /// As [`Cache::put`]. A condition that does not hold is an answer.
+    /// As [`Cache::put`]. A failed condition is not an error; check [`Conditional::applied`].
     pub async fn put_if(
         &self,
         key: &str,
@@ -159,7 +159,7 @@ impl Cache {
         self.place.answer(ask, message, conditional).await
     }
 
-    /// Removes a key and answers the value it had.
+    /// Removes a key and returns its previous value.
     ///
     /// # Errors
     /// As [`Cache::get`].
@@ -190,20 +190,20 @@ impl Cache {
         self.place.answer(ask, message, conditional).await
     }
 
-    /// Following one key.
+    /// Builds a watch on one key.
     pub fn watch(&self, key: impl Into<String>) -> WatchBuilder {
         WatchBuilder::new(self.place.clone(), Watched::Key(key.into()))
     }
 
-    /// Following every key that begins with `prefix`; the empty prefix is every key.
+    /// Builds a watch on every key that starts with `prefix`, which may be empty.
     pub fn watch_prefix(&self, prefix: impl Into<String>) -> WatchBuilder {
         WatchBuilder::new(self.place.clone(), Watched::Prefix(prefix.into()))
     }
 
-    /// How many shards the cache has.
+    /// Returns the cache's shard count.
     ///
     /// # Errors
-    /// `not_found` for a cache that is not known, else what asking said.
+    /// See [`RequestError`]. The code is `not_found` if the cache does not exist.
     pub async fn shard_count(&self) -> Result<u32, RequestError> {
         self.place.shard_count().await
     }
@@ -267,7 +267,7 @@ fn conditional(answer: &Message<'_>) -> Option<(Option<felix_wire::id::RequestId
 fn ttl_ms(ttl: Option<Duration>) -> Result<Option<u64>, RequestError> {
     let Some(ttl) = ttl else { return Ok(None) };
     let millis = u64::try_from(ttl.as_nanos().div_ceil(1_000_000));
-    millis.map(Some).map_err(|_| RequestError::invalid("the time to live is longer than can be said"))
+    millis.map(Some).map_err(|_| RequestError::invalid("the TTL is too long"))
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ use self::output::Format;
 use self::settings::{Settings, TargetArgs};
 use self::subscribe::Rendering;
 
-/// Streams over QUIC: run a broker, publish, subscribe, manage.
+/// Run Felix locally, and use and manage its streams, queues, caches and counters.
 #[derive(Debug, Parser)]
 #[command(name = "felix", version, max_term_width = 110, after_help = EXIT_STATUSES)]
 struct Line {

@@ -35,7 +35,7 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// The same while nothing is known about the token's life.
 const RENEWAL_PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
 
-/// A connected client. Clones share everything; connections close when the last clone and everything made from
+/// A connected client. Clones share their state; connections close when the last clone and everything made from
 /// it are gone.
 #[derive(Clone)]
 pub struct Client {
@@ -53,7 +53,7 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Where a client is configured.
+    /// Returns a builder for configuring a client.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
@@ -63,12 +63,12 @@ impl Client {
         &self.shared.identity.tenant
     }
 
-    /// Publishing to `stream`.
+    /// Builds a publisher for `stream`.
     pub fn publisher(&self, stream: impl Into<StreamName>) -> PublisherBuilder {
         PublisherBuilder::new(self.shared.clone(), stream.into())
     }
 
-    /// Subscribing to `stream`.
+    /// Builds a subscription to `stream`.
     pub fn subscribe(&self, stream: impl Into<StreamName>) -> SubscribeBuilder {
         SubscribeBuilder::new(self.shared.clone(), stream.into())
     }
@@ -78,8 +78,8 @@ impl Client {
         self.shared.live_links().len()
     }
 
-    /// Ends all connections, for every clone and everything made from them, and waits until the brokers were told, which
-    /// takes a few milliseconds, and a second at most. What is in flight has an unknown outcome: flush publishers first.
+    /// Closes the connections of every clone and handle, and waits until the brokers are notified, which
+    /// takes a few milliseconds, and a second at most. Writes in flight get an unknown outcome, so flush publishers first.
     pub async fn close(&self) {
         self.shared.closed.store(true, Ordering::Release);
         let links = self.shared.live_links();
@@ -152,7 +152,9 @@ impl Shared {
     pub(crate) fn resolve(&self, name: StreamName) -> Result<StreamName, Error> {
         let shown = name.stream().to_owned();
         name.with_default_namespace(self.namespace.as_ref()).ok_or_else(|| {
-            Error::config(format!("stream {shown:?} has no namespace and the client no default"))
+            Error::config(format!(
+                "stream {shown:?} has no namespace, and the client has no default namespace"
+            ))
         })
     }
 
@@ -255,7 +257,7 @@ impl Shared {
         let shared = Arc::downgrade(self);
         let link = link.clone();
         tokio::spawn(async move {
-            // Only used when the broker in use fails, so an error here changes nothing (client-protocol 17.1).
+            // Only used when the broker in use fails, so an error here changes nothing.
             let Ok(found) = topology::fetch_brokers(&link).await else { return };
             let Some(shared) = shared.upgrade() else { return };
             for address in found.iter().filter_map(|broker| HostPort::parse(&broker.addr).ok()) {
@@ -274,7 +276,7 @@ impl Shared {
         if let Some(known) = self.find(same) {
             return known;
         }
-        // Learned by name: the certificate must be for that name (client-protocol 1.3).
+        // Learned by name: the certificate must be for that name.
         let server_name = self.server_name.clone().filter(|_| address.dns_name().is_none());
         let broker = Arc::new(Broker::new(address.clone(), server_name, self.identity.clone()));
         self.lock().known.push(Known { broker: broker.clone(), avoid_until: None });

@@ -1,7 +1,7 @@
 //! One authenticated QUIC connection to one broker. Scope: per connection.
 //! Owns: the connection, what the broker granted on it, and the meeting place of its event streams.
-//! Invariants: the first frame on every stream is `auth`, and nothing else is written before its answer
-//! (client-protocol 4.1); every wait has a deadline; a refused token is replaced once, on a new stream.
+//! Invariants: the first frame on every stream is `auth`, and nothing else is written before its answer;
+//! every wait has a deadline; a refused token is replaced once, on a new stream.
 //! Not here: which broker to connect to, and when again (`broker`).
 
 mod dial;
@@ -57,16 +57,16 @@ fn client_features() -> Features {
         .union(Features::LISTINGS)
 }
 
-/// How long this client waits for things.
+/// The client's timeouts.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadlines {
-    /// One broker address, handshake and authentication each.
+    /// Timeout for the handshake with one address, and again for authentication.
     pub connect: Duration,
-    /// One answer to one request.
+    /// Timeout for the response to one request.
     pub request: Duration,
-    /// The oldest unanswered publish of a shard; after it the outcome is unknown.
+    /// Timeout for a shard's oldest unacknowledged publish, after which its outcome is unknown.
     pub ack: Duration,
-    /// How long an unknown stream is asked for again: creation reaches brokers with a delay.
+    /// How long `not_found` is retried, because a new stream takes a moment to reach the brokers.
     pub not_found: Duration,
 }
 
@@ -115,7 +115,7 @@ pub(crate) struct Granted {
 }
 
 impl Granted {
-    /// What a broker that answers plain `ok` is taken for (client-protocol 4.1).
+    /// What a broker that answers plain `ok` is taken for.
     const SILENT: Self = Self {
         flags: Flags::UNANNOUNCED,
         features: Features::NONE,
@@ -262,7 +262,8 @@ impl Link {
             self.lanes_max.fetch_min((open - open / 4).saturating_sub(1), Ordering::Relaxed);
         }
         self.opening.fetch_sub(1, Ordering::Relaxed);
-        let message = format!("it allows no more on this connection, and none ended within {waited:?}");
+        let message =
+            format!("the connection is at the broker's stream limit, and no stream ended within {waited:?}");
         opened.map_err(|_| Error::NoStream { message })?.map_err(Error::lost_by)
     }
 
@@ -309,7 +310,7 @@ impl Link {
         };
         stream.write(&Message::Auth(auth)).await?;
         let Some(frame) = stream.recv.next().await? else {
-            return Err(Error::lost("the broker ended the stream instead of answering auth"));
+            return Err(Error::lost("the broker ended the stream without responding to auth"));
         };
         stream.granted = match decode(&frame)? {
             Message::AuthOk(ok) => Granted {
@@ -347,7 +348,7 @@ impl Link {
         };
         let answer = tokio::time::timeout(waited, exchange).await;
         let Some(frame) = answer.map_err(|_| Error::TimedOut { what, waited })?? else {
-            return Err(Error::lost(format!("the broker ended the stream instead of answering {what}")));
+            return Err(Error::lost(format!("the broker ended the stream without responding to {what}")));
         };
         match decode(&frame)? {
             Message::Error(error) => Err(Error::Refused(refusal_of(&error))),
@@ -403,14 +404,14 @@ fn apply_window(connection: &Connection, subscriptions: u32) {
 pub(crate) fn decode(frame: &Frame) -> Result<Message<'_>, Error> {
     Message::decode_frame(frame).map_err(|e| match e {
         DecodeError::UnknownFlags(flags) => {
-            Error::protocol(format!("a binary frame {flags:#06x} instead of an answer"))
+            Error::protocol(format!("expected a response, got a binary frame with flags {flags:#06x}"))
         }
         other => Error::protocol(other.to_string()),
     })
 }
 
 pub(crate) fn unexpected(what: &'static str, message: &Message<'_>) -> Error {
-    Error::protocol(format!("{} in answer to {what}", message.type_name()))
+    Error::protocol(format!("{} in response to {what}", message.type_name()))
 }
 
 /// The parts of a JSON `error`; one without a code may have been applied.

@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::{Ask, Numbers, Place, Repeat, RequestError, Written};
 
-/// The counters beside a cache. Clones share everything.
+/// A handle to a cache's counters. Clones share their state.
 #[derive(Clone)]
 pub struct Counters {
     pub(crate) place: Arc<Place>,
@@ -25,10 +25,11 @@ pub struct Counters {
 debug_fields!(Counters { place });
 
 impl Client {
-    /// The counters beside the cache of that name; their keys have nothing to do with the cache's. Nothing is asked yet.
+    /// Returns a handle to a cache's counters without contacting the broker. Counter keys are separate from the
+    /// cache's keys.
     ///
     /// # Errors
-    /// [`Error::Config`] when the name has no namespace and the client no default.
+    /// [`Error::Config`] if neither the name nor the client has a namespace.
     pub fn counters(&self, cache: impl Into<StreamName>) -> Result<Counters, Error> {
         let place = Place::new(self.shared.clone(), cache.into(), ShardKind::Cache)?;
         Ok(Counters { place, numbers: Arc::default() })
@@ -36,11 +37,11 @@ impl Client {
 }
 
 impl Counters {
-    /// Adds to a counter, which begins with 0, and answers the sum. At a broker that takes numbered adds one whose answer
-    /// is lost is sent again and counts once; elsewhere its outcome is unknown.
+    /// Adds to a counter, which starts at 0, and returns the new sum. If the response is lost, the add is retried and
+    /// counts once; with a broker that lacks idempotent adds, its outcome is unknown.
     ///
     /// # Errors
-    /// As [`RequestError`] says; a sum outside of 64 bits is refused and changes nothing.
+    /// See [`RequestError`]. An add that would overflow 64 bits is refused and changes nothing.
     pub async fn add(&self, key: &str, delta: i64) -> Result<i64, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
@@ -61,15 +62,17 @@ impl Counters {
         };
         match self.numbers.write(&self.place, ask, message, value).await? {
             Written::Answer(Some(sum)) => Ok(sum),
-            Written::Answer(None) => Err(unknown("counter_add was answered without a sum")),
-            Written::OffsetMismatch(_) => Err(unknown("counter_add was answered with an offset")),
+            Written::Answer(None) => Err(unknown("the response to counter_add has no sum")),
+            Written::OffsetMismatch(_) => {
+                Err(unknown("the response to counter_add has an unexpected offset"))
+            }
         }
     }
 
-    /// The sum; `None` when nothing was ever added.
+    /// Returns the sum, or `None` if the counter was never written.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn get(&self, key: &str) -> Result<Option<i64>, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;

@@ -99,7 +99,7 @@ pub enum Error {
         message: String,
     },
     /// The broker does not support this request.
-    #[error("the broker does not serve {what}")]
+    #[error("the broker does not support {what}")]
     NotServed {
         /// The request.
         what: &'static str,
@@ -316,10 +316,10 @@ pub enum TryPublishError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CursorReason {
     /// The record has been removed.
-    #[error("no longer held; the oldest held is")]
+    #[error("no longer available; the oldest offset is")]
     TooOld,
     /// The offset is past the tail.
-    #[error("in the future; the next record gets")]
+    #[error("past the end; the next offset is")]
     InFuture,
 }
 

@@ -1,4 +1,4 @@
-//! The Felix client: publishing to and subscribing to streams over QUIC.
+//! The Felix client: streams, work queues, caches and counters over QUIC.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,18 +23,18 @@
 //! # }
 //! ```
 //!
-//! On a stream that is on disk, publishes are numbered by default ([`Idempotence`]): a publisher sends them again through a
-//! lost connection or a restart of the broker, in order, and the shard stores each once. A subscription goes on by itself
-//! after the last record it handed out; [`Subscription::next_item`] also tells when its broker is away and back.
+//! [`Client::from_env`] connects with the CLI's environment variables, or to a running `felix dev`.
 //!
-//! Caches ([`Client::cache`]) and counters beside them ([`Client::counters`]), consumer groups ([`Client::group`], with
-//! [`Group::worker`] for handlers, to which the broker deals the shards of a stream), commits with keyed state
-//! ([`Client::state`]) and pages of a log ([`Client::log`]) are asked for with single requests. Any number may be on their
-//! way; each says what is known of its outcome ([`RequestError`]), and is sent again only when that cannot apply it twice.
+//! Publishes to durable streams are idempotent by default ([`Idempotence`]): the publisher retries them in order
+//! across a lost connection or a broker restart, and the shard stores each once. Subscriptions resume automatically;
+//! [`Subscription::next_item`] also reports disconnections.
 //!
-//! Everything runs on the tokio runtime of the caller. What the broker is asked, and what its answers mean, is
-//! decided by machines without I/O (`publish::lane`, `subscribe::cursor`, `request::plan`, `request::pipe`,
-//! `cache::watch::cursor`, `group::roster`, `group::holdings`, `token`); the tasks around them only carry.
+//! The client also offers caches ([`Client::cache`]), counters ([`Client::counters`]), consumer groups
+//! ([`Client::group`], [`Group::worker`]), atomic commits ([`Client::state`]) and paged reads ([`Client::log`]).
+//! These requests may run concurrently and are retried only when they cannot be applied twice. A [`RequestError`]
+//! states whether a failed request may have been applied.
+//!
+//! Everything runs on the caller's tokio runtime.
 
 #![warn(missing_debug_implementations)]
 

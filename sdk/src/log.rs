@@ -25,7 +25,7 @@ use crate::publish::Published;
 use crate::request::{Ask, ConditionError, Place, ReadError, Repeat, RequestError, Said};
 use crate::state::{check, checked_shard};
 
-/// A stream, read page by page. Clones share everything.
+/// A handle for paged reads and conditional publishes on a durable stream. Clones share their state.
 #[derive(Clone)]
 pub struct Log {
     place: Arc<Place>,
@@ -33,18 +33,18 @@ pub struct Log {
 
 debug_fields!(Log { place });
 
-/// What a page is to hold.
+/// Limits for one page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PageLimits {
-    /// Up to but without this offset.
+    /// Stop before this offset.
     pub end: Option<Offset>,
-    /// Most records; the broker's bound without it.
+    /// The maximum number of records; `None` uses the broker's limit.
     pub max_records: Option<u32>,
-    /// Most bytes of records; the broker's bound without it.
+    /// The maximum payload bytes; `None` uses the broker's limit.
     pub max_bytes: Option<u64>,
 }
 
-/// Records of a log.
+/// One page of records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
     /// The records, in order.
@@ -74,10 +74,10 @@ pub enum Target {
 }
 
 impl Client {
-    /// A stream as a log. Nothing is asked yet.
+    /// Returns a handle to a stream's log without contacting the broker.
     ///
     /// # Errors
-    /// [`Error::Config`] when the name has no namespace and the client no default.
+    /// [`Error::Config`] if neither the name nor the client has a namespace.
     pub fn log(&self, stream: impl Into<StreamName>) -> Result<Log, Error> {
         Ok(Log { place: Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)? })
     }
@@ -88,18 +88,18 @@ impl Log {
         Self { place }
     }
 
-    /// How many shards the stream has.
+    /// Returns the stream's shard count.
     ///
     /// # Errors
-    /// `not_found` for a stream that is not known, else what asking said.
+    /// See [`RequestError`]. The code is `not_found` if the stream does not exist.
     pub async fn shard_count(&self) -> Result<u32, RequestError> {
         self.place.shard_count().await
     }
 
-    /// Records of one shard from an offset on, as far as they are settled; none at the end.
+    /// Reads a page of one shard, starting at an offset. The page is empty at the end of the shard.
     ///
     /// # Errors
-    /// [`ReadError::Cursor`] for an offset that is not there, else as [`RequestError`] says.
+    /// [`ReadError::Cursor`] for an offset out of range; otherwise see [`RequestError`].
     pub async fn read(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Page, ReadError> {
         let shard = checked_shard(&self.place, shard).await?;
         let ask = Ask::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
@@ -126,10 +126,10 @@ impl Log {
         self.place.answer(ask, message, read).await?.map_err(|error| cursor_error(shard, &error))
     }
 
-    /// The first record of one shard that was appended at or after a time; `None` when there is none yet.
+    /// Finds the shard's first record appended at or after a time, or `None` if there is none yet.
     ///
     /// # Errors
-    /// As [`RequestError`] says.
+    /// See [`RequestError`].
     pub async fn offset_for_time(&self, shard: u32, at: SystemTime) -> Result<Option<Offset>, RequestError> {
         let shard = checked_shard(&self.place, shard).await?;
         let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -154,10 +154,10 @@ impl Log {
         self.place.answer(ask, message, read).await
     }
 
-    /// Publishes records as one batch when the shard's next offset is `expected`. 1 to 65,536 records.
+    /// Publishes 1 to 65,536 records as one batch, if the shard's next offset is `expected`.
     ///
     /// # Errors
-    /// [`ConditionError::OffsetMismatch`] when it is another one, else as [`RequestError`] says.
+    /// [`ConditionError::OffsetMismatch`] if the offset differs; otherwise see [`RequestError`].
     pub async fn publish_if(
         &self,
         target: Target,
@@ -166,7 +166,7 @@ impl Log {
     ) -> Result<Published, ConditionError> {
         if records.is_empty() || records.len() > BATCH_RECORDS_MAX as usize {
             let count = records.len();
-            let message = format!("a batch holds 1 to {BATCH_RECORDS_MAX} records, not {count}");
+            let message = format!("a batch must have 1 to {BATCH_RECORDS_MAX} records, not {count}");
             return Err(RequestError::Invalid { message }.into());
         }
         let (shard, key, named) = match target {
@@ -205,7 +205,7 @@ impl Log {
                 Err(ConditionError::OffsetMismatch { tail })
             }
             other => {
-                let cause = format!("publish_if was answered with the refusal of a number: {other:?}");
+                let cause = format!("unexpected sequence error in response to publish_if: {other:?}");
                 Err(RequestError::OutcomeUnknown { cause, refusal: None }.into())
             }
         }

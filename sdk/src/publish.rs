@@ -33,14 +33,14 @@ use crate::name::StreamName;
 use item::{Item, Payloads};
 use table::{Core, Rejected};
 
-/// Which publishes are answered.
+/// How publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum AckMode {
-    /// None: a receipt is ready at once and [`Publisher::flush`] tells whether all has arrived.
+    /// Fire and forget. Receipts are ready at once, and [`Publisher::flush`] reports whether everything arrived.
     None,
-    /// Every frame, asked for per message.
+    /// Every frame is acknowledged, using the protocol's per-message mode.
     PerMessage,
-    /// Every frame, asked for per batch.
+    /// Every frame is acknowledged, using the protocol's per-batch mode.
     #[default]
     PerBatch,
 }
@@ -48,13 +48,13 @@ pub enum AckMode {
 /// How sends are merged into frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchLimits {
-    /// Most records of one frame, at most 65,536. One send is never split.
+    /// Maximum records per frame, up to 65,536. A single send is never split.
     pub max_records: usize,
-    /// Most bytes of one frame, counted with 4 bytes per record, at most what the protocol allows (16 MiB less names and
-    /// key); a larger send goes alone.
+    /// Maximum bytes per frame, counting 4 extra bytes per record, up to 16 MiB less the names and key. A larger send
+    /// gets its own frame.
     pub max_bytes: usize,
-    /// How long a frame that is not full waits for company. Zero: only what is waiting anyway is merged. A full
-    /// frame never waits, and neither does one that cannot become fuller because the byte budget is used up.
+    /// How long a partial frame waits for more records. Zero merges only sends that are already queued. A frame does
+    /// not wait if it is full or the byte budget is used up.
     pub linger: Duration,
 }
 
@@ -69,21 +69,21 @@ impl Default for BatchLimits {
 }
 
 impl BatchLimits {
-    /// Every send is a frame of its own.
+    /// Limits that give every send its own frame.
     pub fn one_send_per_frame() -> Self {
         Self { max_records: 1, max_bytes: 0, linger: Duration::ZERO }
     }
 }
 
-/// Whether records are published by a numbered producer, which a broker takes once however often they are sent.
+/// Whether publishes carry sequence numbers, so that the broker stores a retried record only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Idempotence {
-    /// On streams that are on disk, when the broker serves producers and publishes are answered; else not.
+    /// Enabled for acknowledged publishes to durable streams, if the broker supports it.
     #[default]
     Auto,
-    /// Always; a broker or stream that cannot is an error.
+    /// Required; publishing fails if the broker or stream does not support it.
     On,
-    /// Never.
+    /// Disabled.
     Off,
 }
 
@@ -104,7 +104,7 @@ impl Options {
     }
 }
 
-/// Options of a publisher.
+/// Options for a publisher.
 #[must_use = "a builder does nothing until `open`"]
 pub struct PublisherBuilder {
     shared: Arc<Shared>,
@@ -128,25 +128,26 @@ impl PublisherBuilder {
         Self { shared, stream, options }
     }
 
-    /// Which publishes are answered; [`AckMode::PerBatch`] by default.
+    /// Sets how publishes are acknowledged; [`AckMode::PerBatch`] by default.
     pub fn ack(mut self, ack: AckMode) -> Self {
         self.options.ack = ack;
         self
     }
 
-    /// Bytes that may be accepted and not settled, 4 MiB by default, at least 1. A larger send waits until it is alone.
+    /// Sets how many bytes may be queued or in flight: at least 1, 4 MiB by default. A larger send waits until
+    /// nothing else is queued.
     pub fn budget_bytes(mut self, bytes: u32) -> Self {
         self.options.budget_bytes = bytes.max(1);
         self
     }
 
-    /// Frames per shard that may be unanswered, at least 1; the broker's own window bounds them too.
+    /// Sets the maximum unacknowledged frames per shard, at least 1. The broker's window also applies.
     pub fn max_in_flight(mut self, frames: usize) -> Self {
         self.options.in_flight_max = frames.max(1);
         self
     }
 
-    /// How sends are merged into frames. Limits above those of the protocol are taken as these.
+    /// Sets how sends are merged into frames. Limits are capped at the protocol's.
     pub fn batch(mut self, batch: BatchLimits) -> Self {
         self.options.batch = BatchLimits {
             max_records: batch.max_records.min(BATCH_RECORDS_MAX as usize),
@@ -156,37 +157,36 @@ impl PublisherBuilder {
         self
     }
 
-    /// How long after acceptance a send that was refused with nothing written is sent again, 5 s by default. While
-    /// later sends of the same shard were taken in between, the order of the repeated one is lost. For publishes that are
-    /// not idempotent.
+    /// Sets how long a non-idempotent send is retried when the broker refuses it with nothing written, 5 s by
+    /// default. A retried send may be stored after later sends to the same shard.
     pub fn retry_refused(mut self, for_at_most: Duration) -> Self {
         self.options.retry_for = for_at_most;
         self
     }
 
-    /// Whether publishes are idempotent; [`Idempotence::Auto`] by default. Such a send is sent again after anything but
-    /// a final answer, also when an earlier copy may have been written: the shard stores it once, and its order is kept.
+    /// Sets whether publishes are idempotent; [`Idempotence::Auto`] by default. An idempotent send is retried even if
+    /// an earlier attempt may have been written, and the shard stores it once, in order.
     pub fn idempotent(mut self, idempotence: Idempotence) -> Self {
         self.options.idempotence = idempotence;
         self
     }
 
-    /// How long after acceptance an idempotent send is tried in all, 60 s by default; the last attempt may take a second
-    /// longer. What may have been written by then has an unknown outcome, and what was sent after it to the same shard
-    /// without an answer too; later sends go on with a new producer.
+    /// Sets how long an idempotent send is retried, 60 s by default; the last attempt may take a second longer. If it
+    /// may have been written by then, its outcome is unknown, as is that of unacknowledged sends after it on the same
+    /// shard. Later sends use a new producer.
     pub fn retry_idempotent(mut self, for_at_most: Duration) -> Self {
         self.options.retry_numbered_for = for_at_most;
         self
     }
 
-    /// Asks for the stream's shards and owners.
+    /// Looks up the stream's shards and opens the publisher.
     ///
     /// # Errors
-    /// [`PublishError::Unavailable`] when no broker can be asked, the stream is not known, or idempotent publishes are
-    /// wanted without answers.
+    /// [`PublishError::Unavailable`] if no broker is reachable, the stream does not exist, or idempotence is required
+    /// with [`AckMode::None`].
     pub async fn open(self) -> Result<Publisher, PublishError> {
         if self.options.idempotence == Idempotence::On && !self.options.acked() {
-            return Err(Error::config("idempotent publishes are always answered").into());
+            return Err(Error::config("idempotent publishes need acknowledgements").into());
         }
         let name = self.shared.resolve(self.stream).map_err(PublishError::Unavailable)?;
         let core = Core::open(self.shared, name, self.options).await?;
@@ -196,8 +196,8 @@ impl PublisherBuilder {
     }
 }
 
-/// Publishes to one stream. Clones share everything. When the last clone is dropped, what was accepted is still
-/// sent while the runtime lives; `close` waits for it.
+/// Publishes to one stream. Clones share their state. After the last clone is dropped, queued records are still sent
+/// while the runtime lives; call `close` to wait for them.
 #[derive(Clone)]
 pub struct Publisher {
     core: Arc<Core>,
@@ -208,10 +208,12 @@ pub struct Publisher {
 debug_fields!(Publisher { core });
 
 impl Publisher {
-    /// Sends one record to the shard of `key` (shard 0 without one). Waits for room in the byte budget.
+    /// Queues one record for the shard of `key`, or shard 0 without a key, waiting for room in the byte budget. Await
+    /// the receipt for the result.
     ///
     /// # Errors
-    /// What can never be sent, and [`PublishError::Closed`]. Everything else is the receipt's.
+    /// Fails if the record or key is too large, or with [`PublishError::Closed`]. The receipt reports all other
+    /// errors.
     pub async fn send(
         &self,
         record: impl Into<Bytes>,
@@ -220,7 +222,7 @@ impl Publisher {
         self.send_payloads(Payloads::One(record.into()), key.into()).await
     }
 
-    /// Sends records as one batch that is taken or refused whole, to the shard of `key`. 1 to 65,536 records.
+    /// Queues 1 to 65,536 records as one atomic batch for the shard of `key`.
     ///
     /// # Errors
     /// As [`Publisher::send`].
@@ -232,10 +234,10 @@ impl Publisher {
         self.send_payloads(Payloads::Many(records), key.into()).await
     }
 
-    /// Sends one record if there is room now.
+    /// Queues one record without waiting.
     ///
     /// # Errors
-    /// [`TryPublishError::Full`] when there is none, else as [`Publisher::send`].
+    /// [`TryPublishError::Full`] if the byte budget is used up; otherwise as [`Publisher::send`].
     pub fn try_publish(
         &self,
         record: impl Into<Bytes>,
@@ -244,7 +246,7 @@ impl Publisher {
         self.try_payloads(Payloads::One(record.into()), key.into())
     }
 
-    /// Sends a batch if there is room now.
+    /// Queues a batch without waiting.
     ///
     /// # Errors
     /// As [`Publisher::try_publish`].
@@ -256,17 +258,16 @@ impl Publisher {
         self.try_payloads(Payloads::Many(records), key.into())
     }
 
-    /// Waits until everything accepted before is settled: answered, or for [`AckMode::None`] confirmed by the
-    /// transport and by the broker's end of each stream.
+    /// Waits until every queued send has a result or, with [`AckMode::None`], has reached the broker.
     ///
     /// # Errors
-    /// [`PublishError::MayBeLost`] when unacknowledged frames may not have arrived since the last flush;
-    /// [`PublishError::Closed`] when the runtime is going away. Refused sends are told by their receipts.
+    /// [`PublishError::MayBeLost`] if fire-and-forget frames may have been lost since the last flush, or
+    /// [`PublishError::Closed`] if the runtime is shutting down. Refused sends are reported only by their receipts.
     pub async fn flush(&self) -> Result<(), PublishError> {
         self.core.flush().await
     }
 
-    /// Flushes, then ends the streams. Sends of other clones fail with [`PublishError::Closed`] from now on.
+    /// Flushes and closes the publisher. Later sends from any clone fail with [`PublishError::Closed`].
     ///
     /// # Errors
     /// As [`Publisher::flush`].
@@ -276,12 +277,12 @@ impl Publisher {
         outcome
     }
 
-    /// The number of shards the publisher routes by now.
+    /// The shard count that the publisher currently uses for routing.
     pub fn shard_count(&self) -> u32 {
         self.core.shard_count()
     }
 
-    /// A producer numbers what is sent, on one shard at least. False until the first send was on its way.
+    /// Whether publishes to at least one shard are idempotent. False until the first send is in flight.
     pub fn is_idempotent(&self) -> bool {
         self.core.is_numbered()
     }
@@ -353,17 +354,17 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Where a send ended up.
+/// Where a send was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Published {
     /// The shard.
     pub shard: u32,
-    /// The offset of the send's first record, when it was written to a log before the answer.
+    /// The offset of the send's first record, if the broker reported it.
     pub offset: Option<Offset>,
 }
 
-/// What became of one accepted send. Dropping it changes nothing about the send. With [`AckMode::None`] it is
-/// ready at once, with shard 0 and no offset, and says only that the send was accepted.
+/// A future for the result of one send. Dropping it does not cancel the send. With [`AckMode::None`] it is ready at
+/// once, with shard 0 and no offset, and means only that the send was queued.
 #[must_use = "the outcome of the send is here"]
 #[derive(Debug)]
 pub struct Receipt {

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::name::StreamName;
 use crate::request::{Ask, ConditionError, Numbers, Place, Repeat, RequestError, Written};
 
-/// The keyed state of a stream. Clones share everything.
+/// A handle to a stream's keyed state. Clones share their state.
 #[derive(Clone)]
 pub struct State {
     place: Arc<Place>,
@@ -33,11 +33,11 @@ pub struct StateEntry {
     pub value: Option<Bytes>,
     /// The offset of the commit that wrote it.
     pub version: Option<Offset>,
-    /// The offset of the last commit that the answer reflects.
+    /// The offset of the last commit reflected in this response.
     pub as_of: Option<Offset>,
 }
 
-/// Where a commit is.
+/// Where a commit was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed {
     /// The shard.
@@ -54,10 +54,10 @@ enum Change {
 }
 
 impl Client {
-    /// The keyed state of a stream, which must be on disk. Nothing is asked yet.
+    /// Returns a handle to a durable stream's keyed state without contacting the broker.
     ///
     /// # Errors
-    /// [`Error::Config`] when the name has no namespace and the client no default.
+    /// [`Error::Config`] if neither the name nor the client has a namespace.
     pub fn state(&self, stream: impl Into<StreamName>) -> Result<State, Error> {
         let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
         Ok(State { place, numbers: Arc::default() })
@@ -65,8 +65,8 @@ impl Client {
 }
 
 impl State {
-    /// A commit of one event and changes of state, all or nothing, on the shard of `entity_key`. That is all the entity does:
-    /// entities of one shard share its keys, and a value goes with the commit that made it when retention takes that.
+    /// Builds an atomic commit of one event and its state changes. `entity_key` only selects the shard: all entities
+    /// on a shard share one key space. A value disappears when retention removes the commit that wrote it.
     pub fn commit(&self, entity_key: impl Into<Bytes>, event: impl Into<Bytes>) -> CommitBuilder {
         CommitBuilder {
             state: self.clone(),
@@ -78,10 +78,10 @@ impl State {
         }
     }
 
-    /// A value, on the shard of `entity_key`.
+    /// Reads a value from the shard of `entity_key`.
     ///
     /// # Errors
-    /// As [`RequestError`] says; keys over 65,535 bytes are `Invalid`.
+    /// See [`RequestError`]. A key over 65,535 bytes is `Invalid`.
     pub async fn get(&self, entity_key: impl Into<Bytes>, key: &str) -> Result<StateEntry, RequestError> {
         let entity_key = entity_key.into();
         check(entity_key.len())?;
@@ -121,7 +121,7 @@ impl State {
     }
 }
 
-/// A commit that is being put together.
+/// Builds an atomic commit.
 #[must_use = "a commit does nothing until `send`"]
 pub struct CommitBuilder {
     state: State,
@@ -147,24 +147,24 @@ impl CommitBuilder {
         self
     }
 
-    /// Only when the shard's next offset is this one.
+    /// Commits only if the shard's next offset is this one.
     pub fn expect_offset(mut self, offset: Offset) -> Self {
         self.expected = Some(offset);
         self
     }
 
-    /// On this shard, whatever the entity's key is.
+    /// Commits to this shard instead of the entity's.
     pub fn shard(mut self, shard: u32) -> Self {
         self.shard = Some(shard);
         self
     }
 
-    /// Commits. At a broker that takes numbered commits one whose answer is lost is sent again and made once; elsewhere its
-    /// outcome is unknown.
+    /// Sends the commit. If the response is lost, the commit is retried and applied once; with a broker that lacks
+    /// idempotent commits, its outcome is unknown.
     ///
     /// # Errors
-    /// [`ConditionError::OffsetMismatch`] when the shard's next offset is another one, else as [`RequestError`] says; keys
-    /// over 65,535 bytes and a shard that is not there are `Invalid`.
+    /// [`ConditionError::OffsetMismatch`] if the shard's next offset is not the expected one; otherwise see
+    /// [`RequestError`]. A key over 65,535 bytes or an unknown shard is `Invalid`.
     pub async fn send(self) -> Result<Committed, ConditionError> {
         check(self.entity_key.len())?;
         for change in &self.changes {
@@ -228,7 +228,7 @@ pub(crate) async fn checked_shard(place: &Place, shard: u32) -> Result<u32, Requ
     let shards = place.shard_count().await?;
     if shard >= shards {
         return Err(RequestError::invalid(format!(
-            "the stream has {shards} shards, there is no shard {shard}"
+            "there is no shard {shard}; the stream has {shards} shards"
         )));
     }
     Ok(shard)

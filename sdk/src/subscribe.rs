@@ -31,27 +31,27 @@ use cursor::Cursor;
 pub use progress::{Item, Notice, ShardProgress};
 use reader::{Outlet, Reader};
 
-/// Where to begin.
+/// Where a subscription starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Start {
-    /// With what is published from now on.
+    /// Only records published from now on.
     #[default]
     Latest,
-    /// With the oldest record held.
+    /// The oldest available record.
     Earliest,
-    /// With this offset, in every shard that is read.
+    /// This offset, in every subscribed shard.
     Offset(Offset),
-    /// Where another subscription was; shards it does not name begin with the oldest record held.
+    /// The saved positions of another subscription. Shards without a position start at the oldest available record.
     Positions(Positions),
 }
 
 /// Which shards to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Shards {
-    /// All, merged.
+    /// All shards, merged.
     #[default]
     All,
-    /// This one.
+    /// A single shard.
     One(u32),
 }
 
@@ -60,11 +60,11 @@ pub enum Shards {
 pub struct Position {
     /// Its offset.
     pub next: Offset,
-    /// For a stream in memory: which life of it the offset belongs to.
+    /// For an in-memory stream, the broker run that the offset belongs to.
     pub boot: Option<u64>,
 }
 
-/// The next record of every shard that has a known one. In-memory streams of brokers that do not number them have none.
+/// The position of each shard, where known. In-memory streams have none if the broker does not report their offsets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Positions(pub BTreeMap<u32, Position>);
 
@@ -73,11 +73,11 @@ pub struct Positions(pub BTreeMap<u32, Position>);
 pub struct Event {
     /// The shard it belongs to.
     pub shard: u32,
-    /// Its offset; `None` on an in-memory stream of a broker that does not number them.
+    /// Its offset; `None` if the broker does not report offsets for this in-memory stream.
     pub offset: Option<Offset>,
-    /// Its bytes. They share memory with the other events of their frame.
+    /// The payload, which shares memory with the other events of its frame.
     pub payload: Bytes,
-    /// Offsets right before it that hold no record. They are no loss.
+    /// The number of unused offsets immediately before this record. They are not lost records.
     pub skipped: u64,
 }
 
@@ -88,11 +88,12 @@ pub struct Gap {
     pub shard: u32,
     /// The first missing offset, when known.
     pub from: Option<Offset>,
-    /// The offset after the last missing one, when known. Without both ends nobody knows whether anything is missing.
+    /// The offset after the last missing record, if known. Unless both ends are known, it is possible that nothing
+    /// was missed.
     pub to: Option<Offset>,
 }
 
-/// Options of a subscription.
+/// Options for a subscription.
 #[must_use = "a builder does nothing until `open`"]
 pub struct SubscribeBuilder {
     shared: Arc<Shared>,
@@ -136,18 +137,18 @@ impl SubscribeBuilder {
         self
     }
 
-    /// Event bytes held for a busy application, 4 MiB by default, at least 1; beyond it the streams are not read. One
-    /// frame is always held, however large.
+    /// Sets how many bytes to buffer before applying backpressure: at least 1, 4 MiB by default. One frame is always
+    /// buffered, however large.
     pub fn buffer_bytes(mut self, bytes: u32) -> Self {
         self.buffer_bytes = bytes.max(1);
         self
     }
 
-    /// Registers with every shard; the subscription exists only if all of them accept.
+    /// Starts the subscription. It succeeds only if every shard accepts it.
     ///
     /// # Errors
     /// [`SubscribeError::UnknownStream`], [`SubscribeError::UnknownShard`], [`SubscribeError::Cursor`] for an offset
-    /// that is not there, else what the brokers said.
+    /// out of range, or the broker's error.
     pub async fn open(self) -> Result<Subscription, SubscribeError> {
         let name = self.shared.resolve(self.stream)?;
         let route = known_route(&self.shared, &name, ShardKind::Stream).await.map_err(|error| {
@@ -243,8 +244,8 @@ struct Current {
     _budget: OwnedSemaphorePermit,
 }
 
-/// Events of a stream as they come. Ends when every shard has ended; an error item names its shard and says whether
-/// that shard goes on. Dropping it unsubscribes at once.
+/// A stream of events, which ends when every shard has ended. Use [`SubscribeError::ends_shard`] to tell whether an
+/// error is final. Dropping it unsubscribes.
 pub struct Subscription {
     rx: mpsc::Receiver<Parcel>,
     /// Ended with the subscription.
@@ -257,17 +258,17 @@ pub struct Subscription {
 debug_fields!(Subscription { progress });
 
 impl Subscription {
-    /// The next event or error; `None` when every shard has ended. Can be cancelled without losing an item.
+    /// Returns the next event or error, or `None` once every shard has ended. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Event, SubscribeError>> {
         poll_fn(|cx| self.poll_result(cx)).await
     }
 
-    /// The same with everything else that happens to the subscription, such as a broker that goes away.
+    /// Like [`Subscription::next`], but also returns notices, such as a lost connection.
     pub async fn next_item(&mut self) -> Option<Item> {
         poll_fn(|cx| self.poll_item(cx)).await
     }
 
-    /// Where to go on after the events handed out so far.
+    /// The positions to resume from after the events returned so far.
     pub fn positions(&self) -> Positions {
         let known = self.progress.iter().filter_map(|(shard, progress)| Some((*shard, progress.next?)));
         Positions(known.collect())
@@ -280,7 +281,7 @@ impl Subscription {
         self.incarnation
     }
 
-    /// How far each shard that is read has come, in shard order, by the items handed out so far.
+    /// Each shard's progress as of the items returned so far, in shard order.
     pub fn progress(&self) -> impl Iterator<Item = &ShardProgress> {
         self.progress.values()
     }

@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::limits;
 use verifier::AddressOrLocalhost;
 
-/// The client protocol's ALPN id (client-protocol 1.2).
+/// The client protocol's ALPN id.
 const ALPN: &[u8] = b"felix/1";
 
 /// Bytes of a chosen first destination connection id; the first one may carry the core.
@@ -119,7 +119,7 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, Error> {
         store.add(certificate).map_err(|e| Error::config(format!("CA certificate: {e}")))?;
     }
     if store.is_empty() {
-        return Err(Error::config("the CA certificates hold no certificate"));
+        return Err(Error::config("the CA data contains no certificate"));
     }
     Ok(store)
 }

@@ -1,4 +1,4 @@
-//! Where tokens come from and how long one is kept (client-protocol 4.2). Scope: one per client.
+//! Where tokens come from and how long one is kept. Scope: one per client.
 //! Owns: the token in use and the time of its next refresh.
 //! Invariants: one provider call at a time, each with a deadline; a token is kept until two thirds of the
 //! time to its `exp` have passed; after a failed refresh an unexpired token is used and the provider is
@@ -18,7 +18,7 @@ use felix_wire::error_code::{ErrorCode, RetryClass};
 use crate::error::{Error, Refusal};
 use crate::limits::{IDENTITY_PATIENCE, TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAUSE};
 
-/// What a token provider answers.
+/// The return type of a token provider.
 pub type TokenResult = Result<String, Box<dyn std::error::Error + Send + Sync>>;
 
 type ProviderFuture = Pin<Box<dyn Future<Output = TokenResult> + Send>>;
@@ -52,7 +52,7 @@ impl TokenSource {
             }
             Self::Provider(ask) => match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, ask()).await {
                 Ok(answer) => answer.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("the provider did not answer within {TOKEN_PROVIDER_TIMEOUT:?}")),
+                Err(_) => Err(format!("the token provider timed out after {TOKEN_PROVIDER_TIMEOUT:?}")),
             },
         };
         fetched.map(Arc::from).map_err(|message| Error::Token { message })
@@ -69,11 +69,11 @@ pub(crate) fn one_token(text: &str) -> Result<&str, &'static str> {
         return Err("the token is empty");
     }
     if token.lines().nth(1).is_some() {
-        return Err("there is more than one line, and a token is one");
+        return Err("the token has more than one line");
     }
     match token.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(token),
-        false => Err("there are characters in it that no token has, such as a space inside"),
+        false => Err("the token contains invalid characters, such as a space"),
     }
 }
 

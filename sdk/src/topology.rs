@@ -1,6 +1,6 @@
 //! Where things are: brokers, the shards of a stream, and who owns each. Scope: per client.
 //! Owns: these requests, the one for a producer, and what their answers mean.
-//! Invariants: a list of owners that does not name every shard once, in order, is ignored (client-protocol 17.2).
+//! Invariants: a list of owners that does not name every shard once, in order, is ignored.
 //! Not here: connecting to an owner (`client`).
 
 use std::borrow::Cow;
@@ -30,16 +30,16 @@ const FIRST_REQUEST: RequestId = RequestId(1);
 /// What a broker that does not tell is taken to have.
 const ONE_SHARD: StreamShards = StreamShards { shards: 1, mapping: KeyMapping::Modulo };
 
-/// How a stream is split.
+/// A stream's shard layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamShards {
-    /// How many shards; 0 is an unknown stream.
+    /// The shard count, or 0 if the stream does not exist.
     pub shards: u32,
-    /// How a key chooses one.
+    /// How keys map to shards.
     pub mapping: KeyMapping,
 }
 
-/// Who serves one shard.
+/// The broker that serves one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardOwner {
     /// The shard.
@@ -48,11 +48,11 @@ pub struct ShardOwner {
     pub node_id: Option<String>,
     /// Where clients reach the owner.
     pub addr: Option<String>,
-    /// The owner's core, when the broker told.
+    /// The owner's core, if the broker reported it.
     pub core: Option<CoreId>,
     /// Ownership epoch.
     pub generation: u64,
-    /// Why nobody serves it now.
+    /// Why the shard is unavailable, if it is.
     pub unavailable: Option<String>,
 }
 
@@ -82,10 +82,10 @@ impl Route {
 }
 
 impl Client {
-    /// The brokers the cluster knows; empty when the broker does not tell.
+    /// Lists the cluster's brokers. The list is empty if the broker does not support this request.
     ///
     /// # Errors
-    /// What connecting or the request said.
+    /// Any connection or request error.
     pub async fn topology(&self) -> Result<Vec<BrokerInfo>, Error> {
         let link = self.shared.entry().await?;
         if !link.granted().features.contains(Features::TOPOLOGY) {
@@ -94,20 +94,20 @@ impl Client {
         fetch_brokers(&link).await
     }
 
-    /// How many shards a stream has and how keys choose one. An unknown stream has 0.
+    /// Returns a stream's shard count and key mapping. The count is 0 if the stream does not exist.
     ///
     /// # Errors
-    /// What connecting or the request said.
+    /// Any connection or request error.
     pub async fn stream_shards(&self, stream: impl Into<StreamName>) -> Result<StreamShards, Error> {
         let name = self.shared.resolve(stream.into())?;
         let link = self.shared.entry().await?;
         fetch_shards(&link, self.tenant(), &name).await.map(|(shards, _)| shards.unwrap_or(ONE_SHARD))
     }
 
-    /// Who serves each shard of a stream, in shard order; empty when unknown.
+    /// Returns the owner of each shard, in shard order, or an empty list for an unknown stream.
     ///
     /// # Errors
-    /// [`Error::NotServed`] when the broker does not tell, else what connecting or the request said.
+    /// [`Error::NotServed`] if the broker does not support this request, or any connection or request error.
     pub async fn shard_owners(&self, stream: impl Into<StreamName>) -> Result<Vec<ShardOwner>, Error> {
         let name = self.shared.resolve(stream.into())?;
         let link = self.shared.entry().await?;
@@ -208,7 +208,7 @@ async fn fetch_shards(
     }
 }
 
-/// The cache's shards; `None` when the broker does not tell. Caches map keys by modulo (client-protocol 9).
+/// The cache's shards; `None` when the broker does not tell. Caches map keys by modulo.
 async fn fetch_cache_shards(
     link: &Link,
     tenant: &str,

@@ -1,4 +1,4 @@
-//! Feature bits: two 32-bit words exchanged in `auth` and `auth_ok` (client-protocol 4.3).
+//! Feature bits: two 32-bit words exchanged in `auth` and `auth_ok`.
 //! Owns: the bits, and the rule that the second word counts only with the marker `EXTENDED` in the first.
 //! Not here: what a broker serves, and to whom (the session decides).
 

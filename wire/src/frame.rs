@@ -134,8 +134,7 @@ pub struct Frame {
 
 impl Frame {
     /// True when a flag bit is not known to the protocol. The body was read and dropped, unless the reader takes binary
-    /// messages and this is one; a broker answers `invalid_request` and goes on, a client gives the stream up
-    /// (client-protocol 2).
+    /// messages and this is one; a broker answers `invalid_request` and goes on, a client gives the stream up.
     #[must_use]
     pub fn unknown_flags(&self) -> bool {
         Flags(self.flags).unknown() != Flags(0)

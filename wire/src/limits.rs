@@ -30,8 +30,8 @@ pub const EVENT_HEAD_MAX: usize = 8 + 8 + 8 + 256 + 4;
 /// Bytes an event frame adds to one record: append time and length.
 pub const EVENT_RECORD_OVERHEAD: usize = 8 + 4;
 
-/// Largest single record, bytes: it must fit alone into one event frame with all its extras
-/// (client-protocol 2), else nobody could ever read it. More is `limit_exceeded`.
+/// Largest single record, bytes: it must fit alone into one event frame with all its extras,
+/// else nobody could ever read it. More is `limit_exceeded`.
 pub const RECORD_LEN_MAX: usize = FRAME_PAYLOAD_MAX as usize - EVENT_HEAD_MAX - EVENT_RECORD_OVERHEAD;
 
 /// Largest record that a JSON response can carry, bytes: its base64 form and the other members must fit one frame.

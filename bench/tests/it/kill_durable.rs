@@ -306,7 +306,7 @@ impl Life {
         let content = loop {
             match read(&self.client, &self.name, &self.writer.ledger, ends).await {
                 // A broker that has just come back removes what was due, perhaps before a slow reader: that begins anew.
-                Err(why) if self.trimmed && why.contains("no longer held") && Instant::now() < end => {}
+                Err(why) if self.trimmed && why.contains("no longer available") && Instant::now() < end => {}
                 read => break read?,
             }
         };

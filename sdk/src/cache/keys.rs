@@ -20,11 +20,11 @@ use crate::request::{Ask, Place, Repeat, RequestError};
 pub struct CacheKey {
     /// The key.
     pub key: String,
-    /// Of its value, as in [`super::Entry`].
+    /// The version of its value, as in [`super::Entry`].
     pub version: u64,
 }
 
-/// A counter that something was added to.
+/// A counter and its sum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CounterSum {
     /// The key.
@@ -33,7 +33,7 @@ pub struct CounterSum {
     pub sum: i64,
 }
 
-/// Keys or counters, shard after shard, in no order.
+/// An unordered listing of keys or counters, fetched shard by shard.
 pub struct KeyListing<T> {
     pages: Pages,
     told: fn(Listed) -> T,
@@ -42,7 +42,7 @@ pub struct KeyListing<T> {
 debug_fields!(KeyListing<T> {  });
 
 impl Cache {
-    /// The keys that have a value and begin with `prefix`, which may be empty. Nothing is asked yet.
+    /// Lists the keys that start with `prefix`, which may be empty. No request is sent until the listing is read.
     pub fn keys(&self, prefix: &str) -> KeyListing<CacheKey> {
         let told = |listed: Listed| CacheKey { key: listed.key, version: listed.version };
         KeyListing { pages: Pages::new(&self.place, false, prefix), told }
@@ -50,7 +50,8 @@ impl Cache {
 }
 
 impl Counters {
-    /// The counters that something was added to whose keys begin with `prefix`, which may be empty. Nothing is asked yet.
+    /// Lists the counters whose keys start with `prefix`, which may be empty. No request is sent until the listing is
+    /// read.
     pub fn list(&self, prefix: &str) -> KeyListing<CounterSum> {
         let told = |listed: Listed| CounterSum { key: listed.key, sum: listed.sum };
         KeyListing { pages: Pages::new(&self.place, true, prefix), told }
@@ -58,11 +59,11 @@ impl Counters {
 }
 
 impl<T> KeyListing<T> {
-    /// The next one; `None` behind the last. One that comes or goes meanwhile may be told or not.
+    /// Returns the next item, or `None` at the end. Keys added or removed meanwhile may or may not appear.
     ///
     /// # Errors
-    /// As [`RequestError`] says. When the shard has begun another life since the page before, as with a restart of its broker,
-    /// code `invalid_request`: then a new listing is needed.
+    /// See [`RequestError`]. The code is `invalid_request` if the shard restarted since the previous page; start a
+    /// new listing.
     pub async fn next(&mut self) -> Result<Option<T>, RequestError> {
         Ok(self.pages.next().await?.map(self.told))
     }

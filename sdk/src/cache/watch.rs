@@ -32,19 +32,19 @@ pub(crate) enum Watched {
     Prefix(String),
 }
 
-/// Where to begin.
+/// Where a watch starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum WatchStart {
-    /// With what changes from now on.
+    /// Only future changes.
     #[default]
     Live,
-    /// With the current values, then what changes.
+    /// The current values, then future changes.
     Current,
-    /// With the change at this offset, in every shard that is watched.
+    /// Changes from this offset, in every watched shard.
     Offset(Offset),
 }
 
-/// A key has another value, or none any more. That a value has expired is not told.
+/// A put or delete of a key. Expiry is not reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// The shard of the key.
@@ -55,117 +55,117 @@ pub struct Change {
     pub value: Option<Bytes>,
     /// The offset of the write in its shard's log, also the value's version.
     pub offset: Offset,
-    /// When the value ends, if it does.
+    /// When the value expires, if it has a TTL.
     pub expires_at: Option<SystemTime>,
-    /// It is no change but the value as it was when the watch began, or began anew.
+    /// Whether this is an existing value, sent because the watch started or restarted, rather than a change.
     pub current: bool,
 }
 
-/// Why a watch, or one shard of it, is not what it should be.
+/// An error from a watch or one of its shards.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The history after the last change that was handed on is gone. The current values follow, then what changes; deletes
-    /// in between are not told. The shard goes on.
-    #[error("shard {shard}: the watch begins anew, with the current values")]
+    /// The history needed to resume is gone. The watch continues with the current values, so deletes in between are
+    /// missed.
+    #[error("shard {shard}: the watch restarted from the current values")]
     BeginsAnew {
         /// The shard.
         shard: u32,
     },
-    /// The requested offset is not there. The shard ends.
+    /// The requested offset is out of range. Delivery from this shard ends.
     #[error("shard {shard}: offset {requested} is {reason} {available}")]
     Cursor {
         /// The shard.
         shard: u32,
         /// Which way it is out of range.
         reason: CursorReason,
-        /// The offset asked for.
+        /// The requested offset.
         requested: u64,
-        /// The oldest offset held, or the tail.
+        /// The oldest available offset, or the tail.
         available: u64,
     },
     /// The broker does not know the cache.
     #[error("unknown cache")]
     UnknownCache,
     /// The cache has no such shard.
-    #[error("the cache has {shards} shards, there is no shard {shard}")]
+    #[error("there is no shard {shard}; the cache has {shards} shards")]
     UnknownShard {
-        /// The shard asked for.
+        /// The requested shard.
         shard: u32,
-        /// How many there are.
+        /// The cache's shard count.
         shards: u32,
     },
-    /// The broker refused or ended it. The shard ends.
+    /// The broker refused or ended the watch. Delivery from this shard ends.
     #[error("shard {shard}: {error}")]
     Failed {
         /// The shard.
         shard: u32,
-        /// What happened.
+        /// The underlying error.
         error: Error,
     },
-    /// It could not be opened.
+    /// The watch could not be opened.
     #[error(transparent)]
     Open(#[from] RequestError),
 }
 
 impl WatchError {
-    /// After this item the shard it names delivers nothing more.
+    /// Whether this error ends delivery from its shard.
     pub fn ends_shard(&self) -> bool {
         !matches!(self, Self::BeginsAnew { .. })
     }
 }
 
-/// What happens to a watch besides changes.
+/// A change in a watch's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WatchNotice {
-    /// So many current values of the shard come before its changes. Zero is told too.
+    /// Announces the shard's current values, even if there are none. They precede its changes.
     Current {
         /// The shard.
         shard: u32,
-        /// How many.
+        /// The number of values.
         values: u64,
     },
-    /// The broker is away; it is looked for.
+    /// The broker is unreachable, and the client is reconnecting.
     Away {
         /// The shard.
         shard: u32,
-        /// What happened.
+        /// The underlying error.
         error: Error,
     },
     /// A broker serves the shard again.
     Back {
         /// The shard.
         shard: u32,
-        /// How long none did.
+        /// How long the interruption lasted.
         away: Duration,
     },
-    /// This watch was too slow for the broker and goes on from this offset.
+    /// The watch fell behind and is resuming.
     Lagged {
         /// The shard.
         shard: u32,
         /// The first change that was not delivered.
         from: Offset,
     },
-    /// The shard is served elsewhere now.
+    /// The shard moved, and the client is following it.
     Moved {
         /// The shard.
         shard: u32,
     },
 }
 
-/// Anything that comes out of a watch.
+/// A change, notice or error from a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
     /// A change or a current value.
     Change(Change),
-    /// Something to know.
+    /// A status change.
     Notice(WatchNotice),
-    /// Something is missing, or a shard ends.
+    /// Changes were missed, or delivery from a shard ended.
     Error(WatchError),
 }
 
-/// Options of a watch.
+/// Options for a watch.
 #[must_use = "a builder does nothing until `open`"]
 pub struct WatchBuilder {
     place: Arc<Place>,
@@ -189,23 +189,23 @@ impl WatchBuilder {
         self
     }
 
-    /// Only this shard; for a prefix, whose keys are on all of them. All are watched and merged by default.
+    /// Limits a prefix watch to one shard. By default all shards are watched and merged.
     pub fn shard(mut self, shard: u32) -> Self {
         self.shard = Some(shard);
         self
     }
 
-    /// Bytes held for a busy application, 4 MiB by default, at least 1; beyond it the streams are not read.
+    /// Sets how many bytes to buffer before applying backpressure: at least 1, 4 MiB by default.
     pub fn buffer_bytes(mut self, bytes: u32) -> Self {
         self.buffer_bytes = bytes.max(1);
         self
     }
 
-    /// Registers with every shard; the watch exists only if all of them accept.
+    /// Starts the watch. It succeeds only if every shard accepts it.
     ///
     /// # Errors
-    /// [`WatchError::UnknownCache`], [`WatchError::UnknownShard`], [`WatchError::Cursor`] for an offset that is not
-    /// there, [`RequestError::Invalid`] for a key watch that names a shard, else what the brokers said.
+    /// [`WatchError::UnknownCache`], [`WatchError::UnknownShard`], [`WatchError::Cursor`] for an offset out of range,
+    /// [`RequestError::Invalid`] for a key watch that names a shard, or the broker's error.
     pub async fn open(self) -> Result<Watch, WatchError> {
         let unknown = |error: RequestError| match error.is_not_found() {
             true => WatchError::UnknownCache,
@@ -214,7 +214,7 @@ impl WatchBuilder {
         let width = self.place.shard_count().await.map_err(unknown)?;
         let shards = match (&self.watched, self.shard) {
             (Watched::Key(_), Some(_)) => {
-                return Err(RequestError::invalid("the shard of a key is not chosen").into());
+                return Err(RequestError::invalid("a key watch cannot choose its shard").into());
             }
             (Watched::Key(key), None) => {
                 crate::cache::check_key(key)?;
@@ -263,8 +263,8 @@ struct Parcel {
     _budget: Option<OwnedSemaphorePermit>,
 }
 
-/// Changes as they come. Ends when every shard has ended; an error item names its shard and says whether that shard goes
-/// on. Dropping it ends the watch at once.
+/// A stream of cache changes, which ends when every shard has ended. Use [`WatchError::ends_shard`] to tell whether
+/// an error is final. Dropping it cancels the watch.
 pub struct Watch {
     rx: mpsc::Receiver<Parcel>,
     /// Ended with the watch.
@@ -274,12 +274,12 @@ pub struct Watch {
 debug_fields!(Watch { readers });
 
 impl Watch {
-    /// The next change or error; `None` when every shard has ended. Can be cancelled without losing an item.
+    /// Returns the next change or error, or `None` once every shard has ended. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<Change, WatchError>> {
         poll_fn(|cx| self.poll_result(cx)).await
     }
 
-    /// The same with everything else that happens to the watch.
+    /// Like [`Watch::next`], but also returns notices.
     pub async fn next_item(&mut self) -> Option<WatchItem> {
         poll_fn(|cx| self.poll_item(cx)).await
     }

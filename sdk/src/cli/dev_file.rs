@@ -58,7 +58,9 @@ impl DevFile {
         let text = felix_wire::input::read_text(path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => Failure::new(
                 Kind::Unreachable,
-                format!("{NO_CLUSTER}: there is no {shown}; `felix dev --ready-file {shown}` starts one"),
+                format!(
+                    "{NO_CLUSTER}: {shown} does not exist; start one with `felix dev --ready-file {shown}`"
+                ),
             ),
             _ => Failure::usage(format!("{shown}: {error}")),
         })?;

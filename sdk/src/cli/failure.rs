@@ -1,4 +1,4 @@
-//! How a command ends: the exit statuses and what each error of the inner modules becomes (control-plane-api 13.2).
+//! How a command ends: the exit statuses and what each error of the inner modules becomes.
 //! Invariants: everything a command can fail with has one status; "outcome unknown" is never folded into "refused".
 //! Not here: printing results (`output`).
 

@@ -42,7 +42,7 @@ pub fn printer() -> impl Fn(&Retry) + Send + Sync {
 pub fn interruption(error: &Error) -> String {
     match error {
         Error::Auth(refusal) => refusal.to_string(),
-        _ => format!("the broker is away ({error}), looking for it"),
+        _ => format!("the broker is unreachable ({error}); reconnecting"),
     }
 }
 

@@ -159,7 +159,7 @@ impl Output {
         let mut all = true;
         for shard in subscription.progress() {
             all &= shard.is_caught_up().ok_or_else(|| {
-                Failure::new(Kind::Refused, "--until-end: the broker does not tell where this stream ends")
+                Failure::new(Kind::Refused, "--until-end: the broker does not report where this stream ends")
             })?;
         }
         Ok(all)

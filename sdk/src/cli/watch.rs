@@ -60,7 +60,7 @@ fn start(text: &str) -> Result<WatchStart, String> {
         "current" => Ok(WatchStart::Current),
         offset => match offset.parse() {
             Ok(offset) => Ok(WatchStart::Offset(Offset(offset))),
-            Err(_) => Err("it is `live`, `current` or an offset".to_owned()),
+            Err(_) => Err("expected `live`, `current` or an offset".to_owned()),
         },
     }
 }
@@ -186,8 +186,8 @@ fn note(notice: &WatchNotice) {
             remark(&format!("shard {shard}: the broker is back after {:.1} s", away.as_secs_f64()));
         }
         WatchNotice::Lagged { shard, from } => {
-            remark(&format!("shard {shard}: too slow for the broker, reading on from offset {from}"));
+            remark(&format!("shard {shard}: fell behind; resuming from offset {from}"));
         }
-        WatchNotice::Moved { shard } => remark(&format!("shard {shard}: served elsewhere now, following")),
+        WatchNotice::Moved { shard } => remark(&format!("shard {shard}: moved; following it")),
     }
 }

@@ -70,19 +70,19 @@ impl ClientBuilder {
         self
     }
 
-    /// A token that is used for ever.
+    /// Uses a fixed token that is never renewed.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(TokenSource::Fixed(token.into().into()));
         self
     }
 
-    /// A token in a file, read again when two thirds of its life have passed and when it was refused.
+    /// Reads the token from a file, and rereads it after two thirds of its lifetime or when it is rejected.
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token = Some(TokenSource::File(path.into()));
         self
     }
 
-    /// A token from `provider`, asked at the same times as a file is read, once at a time, 30 s per call.
+    /// Gets tokens from `provider` on the same schedule as a token file. Calls never overlap and time out after 30 s.
     pub fn token_provider<P, F>(mut self, provider: P) -> Self
     where
         P: Fn() -> F + Send + Sync + 'static,
@@ -92,7 +92,7 @@ impl ClientBuilder {
         self
     }
 
-    /// How long the client waits for things.
+    /// Sets the client's timeouts.
     pub fn deadlines(mut self, deadlines: Deadlines) -> Self {
         self.deadlines = deadlines;
         self
@@ -108,7 +108,7 @@ impl ClientBuilder {
     /// Connects to the first broker that answers and accepts the identity. Needs a tokio runtime with I/O and time.
     ///
     /// # Errors
-    /// [`Error::Config`] for settings that cannot work, else what the last broker or the token source said.
+    /// [`Error::Config`] for invalid settings, or the error from the last broker or the token source.
     pub async fn connect(self) -> Result<Client, Error> {
         let missing = |setting: &str, variable: &str| {
             Error::config(format!(

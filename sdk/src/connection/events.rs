@@ -42,7 +42,7 @@ impl EventRouter {
             let router = self.clone();
             let stream = FrameRecv::for_events(recv, backlog.clone());
             tokio::spawn(async move {
-                // A stream without a proper hello is dropped, which stops it (client-protocol 7).
+                // A stream without a proper hello is dropped, which stops it.
                 if let Some((id, stream)) = read_hello(stream).await {
                     router.arrived(id, stream);
                 }

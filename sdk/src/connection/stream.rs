@@ -1,7 +1,7 @@
 //! Frames over one QUIC stream. Scope: one per stream.
 //! Owns: reassembly of received frames.
 //! Invariants: reading can be cancelled between any two polls without losing bytes; a frame with a flag bit
-//! nobody knows ends the stream for us (client-protocol 2).
+//! nobody knows ends the stream for us.
 //! Not here: what the frames mean.
 
 use std::future::poll_fn;

@@ -1,7 +1,7 @@
 //! Publish frames as bytes for the transport. Scope: one per stream.
 //! Owns: encoded bytes the transport has not taken, and the width declared on the stream.
-//! Invariants: bytes leave in the order they were encoded; a width is declared before the first keyed frame
-//! (client-protocol 10.6); large records are shared, small ones are copied next to each other, since the
+//! Invariants: bytes leave in the order they were encoded; a width is declared before the first keyed frame;
+//! large records are shared, small ones are copied next to each other, since the
 //! transport is slow with many small pieces.
 
 use std::borrow::Cow;

@@ -178,7 +178,7 @@ impl Place {
         match self.ask(ask, message, read).await?.said {
             Said::Answer(answer) => Ok(answer),
             _ => Err(RequestError::OutcomeUnknown {
-                cause: format!("{} was answered with the refusal of a number", ask.what),
+                cause: format!("unexpected sequence error in response to {}", ask.what),
                 refusal: None,
             }),
         }

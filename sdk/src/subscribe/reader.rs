@@ -216,8 +216,7 @@ impl Reader {
         }
     }
 
-    /// One round over the brokers: the owner as far as it is known, then wherever `not_leader` points
-    /// (client-protocol 17.3).
+    /// One round over the brokers: the owner as far as it is known, then wherever `not_leader` points.
     async fn ask(&self, mut owner: Option<ShardOwner>, start: StartPosition) -> Result<Reply, Error> {
         let mut seen: Vec<String> = Vec::new();
         for _hop in 0..=REDIRECT_HOPS_MAX {
@@ -232,7 +231,7 @@ impl Reader {
             seen.push(node);
             owner = Some(next);
         }
-        Err(Error::lost("redirected too often"))
+        Err(Error::lost("too many redirects"))
     }
 
     /// Who serves the shard, as the entry broker sees it; failing that, the entry broker itself is asked.
@@ -264,7 +263,7 @@ impl Reader {
         let waited = self.shared.identity.deadlines.request;
         let exchange = async {
             stream.write(&Message::Subscribe(request)).await?;
-            // The subscription lives as long as its event stream (client-protocol 7).
+            // The subscription lives as long as its event stream.
             drop(stream.send.finish());
             stream.recv.next().await
         };
@@ -321,7 +320,11 @@ impl Reader {
             // Bytes nobody can read are no better the second time, but the next broker may be a different one.
             let batch = EventBatch::decode(frame.flags, &frame.payload).map_err(unreadable)?;
             let ours = batch.subscription_id.is_none_or(|named| named == id);
-            return if ours { Ok(batch) } else { Err(unreadable("events of another subscription")) };
+            return if ours {
+                Ok(batch)
+            } else {
+                Err(unreadable("received events for another subscription"))
+            };
         }
         match decode(frame).map_err(End::Lost)? {
             Message::Event(event) => Ok(json_batch(&[event.payload], event.offset)),

@@ -22,7 +22,7 @@ fn provider(answers: Vec<Result<Arc<str>, &'static str>>) -> (Tokens, Arc<Atomic
 fn a_text_is_a_token_or_says_why_not() {
     assert_eq!(one_token(" a.b-c_d=.e\r\n"), Ok("a.b-c_d=.e"));
     for (text, why) in
-        [("\n", "empty"), ("a\nb", "more than one line"), ("a b", "space"), ("a\u{e9}", "no token has")]
+        [("\n", "empty"), ("a\nb", "more than one line"), ("a b", "space"), ("a\u{e9}", "invalid characters")]
     {
         assert!(one_token(text).unwrap_err().contains(why), "{text:?}");
     }

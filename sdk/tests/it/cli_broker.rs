@@ -101,12 +101,12 @@ async fn sub_tells_when_its_broker_goes_and_comes_back_and_repeats_and_loses_not
     assert!(reading.starts_with("reading `s`"), "{reading}");
     rig.broker.stop().await;
     let (told, away) = line(told).await;
-    assert!(away.starts_with("the broker is away"), "{away}");
+    assert!(away.starts_with("the broker is unreachable"), "{away}");
     rig.put(30..45);
     rig.broker.restart().await;
     let (mut told, back) = line(told).await;
     assert!(back.starts_with("the broker is back after"), "{back}");
-    assert!(back.trim_end().ends_with("every shard goes on where it was"), "{back}");
+    assert!(back.trim_end().ends_with("resuming every shard"), "{back}");
     rig.put(45..60);
     assert_eq!(tokio::time::timeout(cli::DEADLINE, all).await.unwrap().unwrap(), lines(0..60));
     assert_eq!(child.status(), 0);
@@ -134,7 +134,7 @@ async fn sub_ends_with_the_last_record_that_was_there_and_shows_offsets() {
     let from = ended(rig.felix(&["sub", "s", "--from", "38", "--shard", "0", "--until-end"])).await;
     assert_eq!(from.ok(), "38\n39\n");
     rig.broker.state.change(|s| s.numbered = false);
-    ended(rig.felix(&until_end)).await.fails(4, "does not tell where this stream ends");
+    ended(rig.felix(&until_end)).await.fails(4, "does not report where this stream ends");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,8 +142,8 @@ async fn sub_from_a_place_that_is_gone_or_not_there_yet_says_what_is_there() {
     let rig = Rig::start(1).await;
     rig.put(0..10);
     rig.broker.state.change(|s| s.held_from = 4);
-    ended(rig.felix(&["sub", "s", "--from", "3"])).await.fails(4, "the oldest held is 4");
-    ended(rig.felix(&["sub", "s", "--from", "11"])).await.fails(4, "the next record gets 10");
+    ended(rig.felix(&["sub", "s", "--from", "3"])).await.fails(4, "the oldest offset is 4");
+    ended(rig.felix(&["sub", "s", "--from", "11"])).await.fails(4, "the next offset is 10");
 }
 
 #[tokio::test]

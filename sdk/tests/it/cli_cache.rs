@@ -55,7 +55,7 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
     let error: serde_json::Value = serde_json::from_str(&refused.stderr).unwrap();
     assert_eq!(error["error"]["kind"], "refused");
     rig.broker.state.change(|s| s.features = s.features.without(Features::CACHE_DELETE));
-    rig.run(&["cache", "delete", "c", "k"]).await.fails(4, "does not serve cache_delete");
+    rig.run(&["cache", "delete", "c", "k"]).await.fails(4, "does not support cache_delete");
     rig.broker.state.change(|s| s.caches.known = false);
     rig.run(&["cache", "get", "c", "k"]).await.fails(5, "there is no cache `");
     let long = rig.file("long", &vec![b'k'; 65_536]);
@@ -97,7 +97,7 @@ async fn watch_prints_current_values_then_changes_and_goes_on_through_a_restart(
     assert_eq!(deleted, "delete\tk1\n");
     rig.broker.stop().await;
     let (told, away) = line(told).await;
-    assert!(away.starts_with("shard 0: the broker is away"), "{away}");
+    assert!(away.starts_with("shard 0: the broker is unreachable"), "{away}");
     rig.broker
         .state
         .change(|s| (s.caches.put("k2", "two"), s.caches.put("other", ""), s.caches.put("k3", "")));
@@ -133,7 +133,7 @@ async fn watch_as_json_has_an_object_a_line() {
     let deleted =
         serde_json::json!({ "shard": 0, "offset": 2, "key": "bytes", "deleted": true, "current": false });
     assert_eq!(lines, [put, bytes, deleted]);
-    rig.run(&["cache", "watch", "c", "k", "--from", "9"]).await.fails(4, "in the future");
+    rig.run(&["cache", "watch", "c", "k", "--from", "9"]).await.fails(4, "past the end");
     rig.run(&["cache", "watch", "c", "--prefix", "", "--shard", "1"]).await.fails(5, "no shard 1");
 }
 

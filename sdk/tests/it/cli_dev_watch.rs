@@ -94,7 +94,7 @@ fn changes_are_printed_live_from_an_offset_and_after_the_current_values() {
     let mut from = Watching::begin(&place, &["sessions", "k1", "--from", &(at - 1).to_string()]);
     assert_eq!(from.take(2), [("k1".to_owned(), None), some("k1", "brief")]);
     let future = (at + 1_000).to_string();
-    place.run(&["cache", "watch", "sessions", "k1", "--from", &future]).fails(4, "in the future");
+    place.run(&["cache", "watch", "sessions", "k1", "--from", &future]).fails(4, "past the end");
     for watching in [one, all, current, from] {
         watching.end();
     }

@@ -144,7 +144,7 @@ async fn groups_are_created_moved_shown_and_deleted() {
     assert!(rig.broker.state.lock().groups.shards.is_empty());
     rig.run(&["group", "poll", "s", ""]).await.fails(2, "1 to 255 bytes");
     rig.broker.state.change(|s| s.features = s.features.without(Features::GROUP_ADMIN));
-    rig.run(&["group", "describe", "s", "g"]).await.fails(4, "does not serve group_describe");
+    rig.run(&["group", "describe", "s", "g"]).await.fails(4, "does not support group_describe");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -71,7 +71,8 @@ fn missing_settings_are_status_2_and_name_the_flag() {
     let somewhere = ["--controlplane-url", "http://x", "--tenant", "t"];
     run(nowhere, &[&somewhere[..2], &["sub", "s"]].concat()).fails(2, "--tenant");
     run(nowhere, &[&somewhere[..], &["sub", "s"]].concat()).fails(2, "--brokers");
-    run(nowhere, &["--tenant", "t", "sub", "s", "--show-offsets", "--output", "json"]).fails(2, "json has");
+    run(nowhere, &["--tenant", "t", "sub", "s", "--show-offsets", "--output", "json"])
+        .fails(2, "json always includes");
     run(nowhere, &["--dev", "/dev/null", "stream", "ls"]).fails(2, "/dev/null");
     run(nowhere, &["token", "create", "--permission", "node.view:cluster:*"]).fails(2, "felix dev");
     run(nowhere, &["--controlplane-url", "https://x", "tenant", "ls"]).fails(2, "http://");
@@ -90,9 +91,9 @@ fn a_token_file_that_holds_no_token_is_status_2_with_the_reason() {
         (" \n\n", "the token is empty"),
         ("a.b.c\nd.e.f\n", "more than one line"),
         ("a.b.c\r\nd.e.f", "more than one line"),
-        ("Bearer a.b.c\n", "no token has"),
-        ("a.b\u{7}.c", "no token has"),
-        ("a.b\u{e9}.c", "no token has"),
+        ("Bearer a.b.c\n", "invalid characters"),
+        ("a.b\u{7}.c", "invalid characters"),
+        ("a.b\u{e9}.c", "invalid characters"),
     ] {
         std::fs::write(&file, text).unwrap();
         for arguments in [&lists[..], &reads] {
@@ -174,7 +175,7 @@ fn a_token_is_shown_from_standard_input() {
     assert_eq!(shown["sub"], "me");
     let table = place.run_with_input(&["token", "info"], token.as_bytes()).ok();
     assert!(table.lines().any(|line| line.split_whitespace().eq(["tid", "t"])), "{table}");
-    run_with_input(&place.contexts(), &["token", "info", "-"], b"garbage").fails(2, "no token");
+    run_with_input(&place.contexts(), &["token", "info", "-"], b"garbage").fails(2, "not a token");
 }
 
 #[test]

@@ -92,18 +92,18 @@ impl Refusal {
 
     /// Something of ours went wrong; nothing is known to have happened.
     pub fn internal() -> Refusal {
-        Refusal::new(ErrorCode::Internal, "the request could not be answered")
+        Refusal::new(ErrorCode::Internal, "the request failed")
     }
 
     /// More requests are unanswered than may be; nothing of this one happened.
     pub fn too_many_asks() -> Refusal {
-        let refusal = Refusal::new(ErrorCode::Overloaded, "too many requests are unanswered");
+        let refusal = Refusal::new(ErrorCode::Overloaded, "too many requests in flight; retry later");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
     /// Answers that are not read take too much memory; this one was a read.
     pub fn unread_answers() -> Refusal {
-        let refusal = Refusal::new(ErrorCode::Overloaded, "too many answers have not been read");
+        let refusal = Refusal::new(ErrorCode::Overloaded, "the client has too many unread responses");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
@@ -171,12 +171,12 @@ impl Refusal {
     /// Whatever the key is for, and whether it is written or read.
     pub fn key_too_long() -> Refusal {
         const { assert!(KEY_BYTES_MAX == 65_535) };
-        Refusal::invalid("a key has at most 65535 bytes")
+        Refusal::invalid("a key must be at most 65535 bytes")
     }
 
     /// A request of the protocol that this broker does not serve yet.
     pub fn not_served(request: &str) -> Refusal {
-        let message = Cow::Owned(format!("{request} is not served by this broker"));
+        let message = Cow::Owned(format!("this broker does not support {request}"));
         Refusal { message, ..Refusal::invalid("") }
     }
 
@@ -187,7 +187,7 @@ impl Refusal {
 
     /// Waited for room for too long; nothing was claimed.
     pub fn overloaded(retry_after_ms: u64) -> Refusal {
-        let mut refusal = Refusal::new(ErrorCode::Overloaded, "the shard is not keeping up");
+        let mut refusal = Refusal::new(ErrorCode::Overloaded, "the shard's queue is full; retry later");
         refusal.reason = Some("publish_queue_full");
         refusal.retry_after_ms = Some(retry_after_ms);
         refusal
@@ -198,19 +198,19 @@ impl Refusal {
         let (code, message) = match why {
             NotWritten::NoSpace => (ErrorCode::Storage, "the volume of the log is nearly full"),
             NotWritten::VolumeGone => {
-                (ErrorCode::Storage, "the storage folder of the log is gone from its place")
+                (ErrorCode::Storage, "the log's storage directory is missing; is its drive mounted?")
             }
             NotWritten::NoFile => (
                 ErrorCode::Storage,
                 "cannot create a new log segment; see the broker's log, and check its `ulimit -n`",
             ),
             NotWritten::Stopped => {
-                (ErrorCode::Storage, "the log of the shard has failed and takes no writes")
+                (ErrorCode::Storage, "the shard's log is read-only after a failed write; restart the broker")
             }
-            NotWritten::Unreadable => (ErrorCode::Storage, "what the log says of producers cannot be read"),
+            NotWritten::Unreadable => (ErrorCode::Storage, "cannot read producer state from the log"),
             NotWritten::Damaged { next } => return Refusal::damaged_numbers(next),
             NotWritten::Number(why) => {
-                let mut refusal = Refusal::invalid("the number does not fit what is known of the producer");
+                let mut refusal = Refusal::invalid("the sequence number does not match the producer's state");
                 refusal.number = Some(Box::new(match why {
                     NumberRefusal::Gap { expected } => RefusalReason::SequenceGap { expected },
                     NumberRefusal::Expired => RefusalReason::SequenceExpired,
@@ -220,7 +220,7 @@ impl Refusal {
                 return refusal;
             }
             NotWritten::Deleted => return Refusal::deleted(),
-            NotWritten::TooLarge => return Refusal::limit("the batch is larger than a log can hold at once"),
+            NotWritten::TooLarge => return Refusal::limit("the batch is too large for the log; split it"),
         };
         let mut refusal = Refusal::new(code, message);
         (refusal.retry, refusal.retry_after_ms) = (RetryClass::RetryAfter, Some(1_000));
@@ -231,18 +231,16 @@ impl Refusal {
     pub fn outcome_unknown(why: Doubt) -> Refusal {
         let (code, message) = match why {
             Doubt::LogFailed => {
-                (ErrorCode::Storage, "the log of the shard failed: whether it was written is not known")
+                (ErrorCode::Storage, "the shard's log failed; the outcome of this write is unknown")
             }
             Doubt::Unconfirmed => {
-                let message = "the disk does not answer: whether it was written is not known";
+                let message = "the disk is not responding; the outcome of this write is unknown";
                 let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
                 return Refusal { reason: Some("disk_unanswered"), ..refusal };
             }
-            Doubt::NoSpace => {
-                (ErrorCode::Storage, "the log found no space: whether it will be written is not known")
-            }
+            Doubt::NoSpace => (ErrorCode::Storage, "no disk space; the outcome of this write is unknown"),
             Doubt::Moved => {
-                (ErrorCode::LeadershipLost, "the shard moved: whether it was written is not known")
+                (ErrorCode::LeadershipLost, "the shard moved; the outcome of this write is unknown")
             }
         };
         Refusal::new(code, message)
@@ -256,7 +254,7 @@ impl Refusal {
     /// What was asked for cannot be read from the log: bytes there are damaged, and will be so the next time.
     pub fn unreadable() -> Refusal {
         let retry = RetryClass::Fatal;
-        Refusal { retry, ..Refusal::new(ErrorCode::Storage, "the log cannot be read there") }
+        Refusal { retry, ..Refusal::new(ErrorCode::Storage, "cannot read the log at this offset") }
     }
 
     /// The broker has no log for the shard: `why` is for whoever runs it, and trying again does not help.
@@ -285,7 +283,7 @@ impl Refusal {
 
     /// The memory for unfinished frames is needed for others.
     pub fn no_room() -> Refusal {
-        let refusal = Refusal::new(ErrorCode::Overloaded, "no room for the frame");
+        let refusal = Refusal::new(ErrorCode::Overloaded, "no memory to buffer the frame; retry later");
         Refusal { retry_after_ms: Some(1_000), ..refusal }
     }
 
@@ -321,7 +319,7 @@ impl Refusal {
         match error {
             RouteError::NoSuchShard { .. } => Refusal::invalid("the stream has no such shard"),
             RouteError::StaleWidth => {
-                Refusal::new(ErrorCode::StaleWidth, "routed by a width the stream does not have")
+                Refusal::new(ErrorCode::StaleWidth, "the shard count is out of date; refresh the route")
             }
             RouteError::OtherNode { .. } => Refusal::other_node(),
             RouteError::Unavailable { reason } => Refusal::unavailable(reason),

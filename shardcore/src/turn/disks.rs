@@ -62,7 +62,7 @@ impl Disks {
         io: &mut CoreIo,
     ) -> Result<(Disks, Option<RecoveryOutcome>), String> {
         let files = Files::new(io, storage.files);
-        let mut files = files.map_err(|error| format!("no ring for the disks: {error}"))?;
+        let mut files = files.map_err(|error| format!("cannot create an io_uring: {error}"))?;
         files.limit_descriptors(felix_logstore::names::SHARDS, storage.segment_descriptors);
         for root in &storage.roots {
             let opened = files.open_volume(root);

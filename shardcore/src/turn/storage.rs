@@ -297,7 +297,7 @@ impl Core {
             }
             Event::Unanswered { kind, count, oldest } => {
                 let oldest_s = oldest.as_secs();
-                tracing::error!(volume, kind, count, oldest_s, "the disk does not answer");
+                tracing::error!(volume, kind, count, oldest_s, "the disk is not responding");
             }
             Event::DiskTrouble { what, error } => self.disk_trouble(now, volume, what, error),
             Event::Created { .. } | Event::Closed => {}

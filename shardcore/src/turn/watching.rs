@@ -262,7 +262,7 @@ impl Core {
             }
             WatchNo::Refused(WatchRefused::TooMany) => Refusal::limit("the shard has too many watches"),
             WatchNo::Refused(WatchRefused::TooMuch) => {
-                Refusal::limit("the current values are more than a watch may hold")
+                Refusal::limit("too many current values for one watch; use a longer prefix")
             }
             WatchNo::Broken(why) => Refusal::no_log(why),
         };
@@ -306,7 +306,7 @@ impl Core {
             }
             WatchEnd::Lost(_) => encode(&Refusal::unreadable().to_message(codes)),
             WatchEnd::Unreadable(error) => {
-                tracing::error!(%error, "a record of the log of a cache cannot be told to a watch");
+                tracing::error!(%error, "cannot deliver a cache record to a watch");
                 encode(&Refusal::unreadable().to_message(codes))
             }
             WatchEnd::Shard(Ending::Deleted) => encode(&Refusal::unknown_cache().to_message(codes)),

@@ -1,4 +1,4 @@
-//! What clients and brokers say to each other (client-protocol 21), one file per family.
+//! What clients and brokers say to each other, one file per family.
 //! Owns: the list of JSON messages and how a payload becomes one. Binary layouts are in `publish_frame`,
 //! `publish_ack` and `events`, and `binary` has a second form of some messages; a frame's flags say which of them it is, 0
 //! says JSON.

@@ -29,7 +29,7 @@ const LOOK: Duration = Duration::from_millis(2);
 /// Said by a broker that was started while the kernel, or another program, held the port of the last one.
 const PORT_IN_USE: &str = "is in use by another process";
 /// Said when an operation has taken 5 s.
-const DISK_IS_SLOW: &str = "the disk does not answer";
+const DISK_IS_SLOW: &str = "the disk is not responding";
 
 /// Logs of small files, so that rolls, spills and recycling come often.
 pub const SMALL_FILES: [&str; 7] = [

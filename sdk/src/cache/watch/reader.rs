@@ -181,8 +181,7 @@ impl Reader {
         }
     }
 
-    /// One round over the brokers: the owner as far as it is known, then wherever `not_leader` points
-    /// (client-protocol 17.3).
+    /// One round over the brokers: the owner as far as it is known, then wherever `not_leader` points.
     async fn ask(&self, mut owner: Option<ShardOwner>, wanted: Wanted) -> Result<Reply, Error> {
         let shared = self.place.shared();
         let mut seen: Vec<String> = Vec::new();
@@ -197,7 +196,7 @@ impl Reader {
             seen.push(node);
             owner = Some(next);
         }
-        Err(Error::lost("redirected too often"))
+        Err(Error::lost("too many redirects"))
     }
 
     async fn register(&self, (link, seat): (&Arc<Link>, Seat), wanted: Wanted) -> Result<Reply, Error> {
@@ -209,7 +208,7 @@ impl Reader {
         let waited = self.place.shared().identity.deadlines.request;
         let exchange = async {
             stream.write(&Message::CacheWatch(self.request(wanted).await?)).await?;
-            // The watch lives as long as its event stream (client-protocol 7).
+            // The watch lives as long as its event stream.
             drop(stream.send.finish());
             stream.recv.next().await
         };
@@ -219,7 +218,7 @@ impl Reader {
         match decode(&frame)? {
             Message::CacheWatchStarted(answer) => {
                 if wanted.current && answer.retained_count.is_none() {
-                    return Err(Error::protocol("a watch without the number of its current values"));
+                    return Err(Error::protocol("the watch response lacks the count of current values"));
                 }
                 let recv = link.router().claim(answer.subscription_id).await?;
                 let incarnation = Message::incarnation(&frame.payload);

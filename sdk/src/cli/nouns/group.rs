@@ -27,32 +27,32 @@ use crate::group::{Claim, Group, GroupPosition, SeekTo};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
-    /// List the groups of a stream
+    /// List a stream's groups
     ///
-    /// Numbers are sums over the shards on which a group is. LAG: records that are not finished. IN FLIGHT: claimed by a consumer now. OWED:
-    /// were handed out before and not finished, and come first. DEAD: dead letters.
+    /// Counts are summed over shards. LAG: unsettled records. IN FLIGHT: currently claimed. OWED: waiting for
+    /// redelivery. DEAD: dead letters.
     Ls {
         /// Stream name
         stream: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Give a group its position, where it has none
+    /// Create a group at a starting position; existing positions are unchanged
     Create {
         #[command(flatten)]
         group: GroupArgs,
-        /// Where it begins: earliest, latest or an offset
+        /// Where to start: earliest, latest or an offset
         #[arg(long, default_value = "earliest", value_parser = position)]
         at: SeekTo,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Claim records and print them; with --ack, as a consumer that finishes what it has printed
+    /// Claim and print records; with --ack, keep consuming and acknowledge each one
     ///
-    /// A record whose claim ends unfinished (after 30 seconds, if nothing else is set) is handed out again; after 5 attempts it is
-    /// a dead letter, which `felix group dead` lists, hands out again or discards.
+    /// A record is redelivered when its claim expires (30 seconds by default). After 5 attempts it becomes a dead
+    /// letter; see `felix group dead`.
     Poll(PollArgs),
-    /// Finish records
+    /// Acknowledge records
     Ack {
         #[command(flatten)]
         group: GroupArgs,
@@ -60,14 +60,14 @@ pub enum Verb {
         #[arg(required = true)]
         claims: Vec<ClaimArg>,
     },
-    /// Give records back
+    /// Return records for redelivery
     Nack {
         #[command(flatten)]
         group: GroupArgs,
         /// Records as `felix group poll` shows them: shard/offset or shard/offset/attempts
         #[arg(required = true)]
         claims: Vec<ClaimArg>,
-        /// They are handed out again after this time, for example 30s
+        /// Delay before redelivery, such as 30s
         #[arg(long, value_name = "TIME", value_parser = input::duration)]
         delay: Option<Duration>,
         /// Delay redelivery by this time after the first attempt, doubling with each further attempt
@@ -77,33 +77,33 @@ pub enum Verb {
         #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "backoff", default_value = "12h")]
         backoff_max: Duration,
     },
-    /// Hold the claim of a record longer
+    /// Extend a record's claim
     Extend {
         #[command(flatten)]
         group: GroupArgs,
         /// The record as `felix group poll` shows it: shard/offset/attempts
         claim: ClaimArg,
-        /// From now on, for example 5m
+        /// New duration of the claim, counted from now, such as 5m
         #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
         by: Duration,
     },
-    /// Move the group; claims that stand are void
+    /// Move the group's position and cancel its current claims
     Seek {
         #[command(flatten)]
         group: GroupArgs,
-        /// Where to: earliest, latest or an offset
+        /// New position: earliest, latest or an offset
         #[arg(long, value_parser = position)]
         to: SeekTo,
-        /// Only on this shard; an offset needs one when there are several
+        /// Only this shard; required with an offset if the stream has several
         #[arg(long)]
         shard: Option<u32>,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show how the group is doing on each shard, and to which member it is leased
+    /// Show the group's progress and lease holder on each shard
     ///
-    /// COMMITTED: everything below is finished. LAG: records up to the TAIL that are not. IN FLIGHT: claimed by a consumer now. OWED: were
-    /// handed out before and not finished, and come first. DEAD: dead letters.
+    /// COMMITTED: every record below it is settled. LAG: unsettled records up to the TAIL. IN FLIGHT: currently
+    /// claimed. OWED: waiting for redelivery. DEAD: dead letters.
     #[command(visible_alias = "info")]
     Describe {
         #[command(flatten)]
@@ -120,7 +120,7 @@ pub enum Verb {
         #[arg(long)]
         yes: bool,
     },
-    /// Records that were given up
+    /// List, add, redrive or discard dead letters
     #[command(subcommand)]
     Dead(dead::Verb),
 }

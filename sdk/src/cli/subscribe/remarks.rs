@@ -37,14 +37,14 @@ impl Remarks {
             Notice::Back { shard, away, .. } => {
                 self.away.remove(shard);
                 let seconds = away.as_secs_f64();
-                self.away.is_empty().then(|| {
-                    format!("the broker is back after {seconds:.1} s, every shard goes on where it was")
-                })
+                self.away
+                    .is_empty()
+                    .then(|| format!("the broker is back after {seconds:.1} s; resuming every shard"))
             }
             Notice::Lagged { shard, from } => {
-                Some(format!("shard {shard}: too slow for the broker, reading on from offset {from}"))
+                Some(format!("shard {shard}: fell behind; resuming from offset {from}"))
             }
-            Notice::Moved { shard } => Some(format!("shard {shard}: served elsewhere now, following")),
+            Notice::Moved { shard } => Some(format!("shard {shard}: moved; following it")),
         }
     }
 
@@ -55,7 +55,7 @@ impl Remarks {
                 let last = to.get() - 1;
                 format!("shard {}: records {from} to {last} are missing", gap.shard)
             }
-            _ => format!("shard {}: the broker was lost; records may be missing", gap.shard),
+            _ => format!("shard {}: the connection was lost; records may be missing", gap.shard),
         }
     }
 }
@@ -81,11 +81,11 @@ mod tests {
     #[test]
     fn a_broker_with_many_shards_goes_once_and_comes_back_once() {
         let mut remarks = Remarks::default();
-        let gone = "the broker is away (connection lost: reset), looking for it";
+        let gone = "the broker is unreachable (connection lost: reset); reconnecting";
         assert_eq!(remarks.line(&away(0)).as_deref(), Some(gone));
         assert_eq!(remarks.line(&away(1)), None);
         assert_eq!(remarks.line(&back(0)), None);
-        let again = "the broker is back after 2.3 s, every shard goes on where it was";
+        let again = "the broker is back after 2.3 s; resuming every shard";
         assert_eq!(remarks.line(&back(1)).as_deref(), Some(again));
         assert!(remarks.line(&away(1)).is_some());
         assert!(remarks.line(&Notice::Lagged { shard: 2, from: Offset(4) }).unwrap().contains("offset 4"));

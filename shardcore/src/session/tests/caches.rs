@@ -316,7 +316,7 @@ fn a_key_that_is_too_long_is_refused_alike_whatever_is_asked() {
         let frame = pair.next(stream).expect("an answer");
         let Ok(Message::Error(error)) = Message::decode(&frame.payload) else { panic!("{frame:?}") };
         assert_eq!(error.code, Some(ErrorCode::InvalidRequest));
-        assert_eq!(error.message, "a key has at most 65535 bytes");
+        assert_eq!(error.message, "a key must be at most 65535 bytes");
     }
 }
 

@@ -40,7 +40,7 @@ enum Rendering {
     /// shard/offset/attempts, a tab, and its bytes; only its bytes with --ack
     #[default]
     Text,
-    /// An object a line: shard, offset, attempts, and payload or payload_base64
+    /// One JSON object per line: shard, offset, attempts, and payload or payload_base64
     Json,
 }
 
@@ -51,10 +51,10 @@ pub struct PollArgs {
     /// Only this shard
     #[arg(long)]
     shard: Option<u32>,
-    /// Finish each record once it is written, and go on until --count, --until-empty or Ctrl-C
+    /// Acknowledge each record after printing it, and continue until --count, --until-empty or Ctrl-C
     #[arg(long)]
     ack: bool,
-    /// Most records of one poll
+    /// Maximum records per poll
     #[arg(long, value_name = "RECORDS", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     max: u32,
     /// How long a poll waits for records, for example 5s or 250ms
@@ -63,17 +63,17 @@ pub struct PollArgs {
     /// Stop after this many records
     #[arg(long, value_name = "RECORDS", requires = "ack")]
     count: Option<u64>,
-    /// End when no shard has had a record for the time to wait
+    /// Stop once no shard has delivered a record for the --wait time
     #[arg(long, requires = "ack")]
     until_empty: bool,
-    /// Name of this member; what one of the same name held elsewhere comes first. With --ack the broker deals the shards
-    /// among the members of the group, unless --shard or --until-empty is given
+    /// Member name; takes over the claims of an earlier member with that name. With --ack the broker assigns shards
+    /// among the members, unless --shard or --until-empty is given
     #[arg(long, value_name = "NAME")]
     member: Option<String>,
-    /// How long the member keeps its shards when it is not heard of, for example 10s
+    /// How long the member keeps its shards without a heartbeat, such as 10s
     #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "member", requires = "ack")]
     term: Option<Duration>,
-    /// How long claims hold, for example 5m; the broker's default without it
+    /// How long claims last, such as 5m [default: the broker's setting]
     #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
     visibility: Option<Duration>,
     /// Output format
