@@ -15,7 +15,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-const KILLS: u32 = 200;
 const WRITERS: u32 = 4;
 const NAMES: u32 = 5;
 const LIFE_MS: std::ops::RangeInclusive<u64> = 1..=160;
@@ -170,7 +169,8 @@ fn two_hundred_kills_during_writes_lose_nothing_acknowledged() {
     let mut models: Vec<Model> = (0..WRITERS).map(|_| Model::default()).collect();
     let mut generations = BTreeMap::new();
     let in_doubt = AtomicU64::new(0);
-    for life in 0..KILLS {
+    let kills: u32 = if std::env::var_os("FELIX_TEST_LONG").is_some() { 200 } else { 40 };
+    for life in 0..kills {
         let running = Arc::new(program);
         let stop = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> = (0..WRITERS)
@@ -200,7 +200,7 @@ fn two_hundred_kills_during_writes_lose_nothing_acknowledged() {
     }
     let acknowledged: u64 = models.iter().map(|model| model.acknowledged).sum();
     let in_doubt = in_doubt.into_inner();
-    eprintln!("{acknowledged} writes acknowledged, {in_doubt} in doubt at {KILLS} kills");
-    assert!(in_doubt > u64::from(KILLS), "the kills did not fall into writes");
-    assert!(acknowledged > u64::from(KILLS) * 5, "hardly anything was written between the kills");
+    eprintln!("{acknowledged} writes acknowledged, {in_doubt} in doubt at {kills} kills");
+    assert!(in_doubt > u64::from(kills), "the kills did not fall into writes");
+    assert!(acknowledged > u64::from(kills) * 5, "hardly anything was written between the kills");
 }
