@@ -209,7 +209,10 @@ impl Prefetch {
         self.extending = false;
         stale.sort_unstable();
         let before = self.waiting.len();
-        self.waiting.retain(|(held, _)| stale.binary_search(&held.delivery.claim).is_err());
+        // A restarted broker may have granted an identical claim since. That one is valid and must be released.
+        self.waiting.retain(|(held, age)| {
+            matches!(age, Age::Claimed(_)) || stale.binary_search(&held.delivery.claim).is_err()
+        });
         if self.waiting.len() < before {
             self.release_waiting();
         }
@@ -248,5 +251,30 @@ impl Prefetch {
 
     pub(super) fn released(&mut self) {
         self.releasing -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    #[test]
+    fn a_claim_granted_again_during_a_failed_extension_is_released() {
+        let claim = Claim { shard: 0, offset: Offset(7), attempts: 1, lease: None };
+        let poll = |prefetch: &mut Prefetch| {
+            let delivery = Delivery { claim, payload: "job".into(), skipped: 0, appended_at: None };
+            let place = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+            prefetch.push(Ticket::default(), 0, vec![Held { delivery, place }], None, Instant::now());
+        };
+        let mut prefetch = Prefetch::new(Taker::Managed);
+        poll(&mut prefetch);
+        let extending = prefetch.due(Duration::ZERO, Instant::now());
+        poll(&mut prefetch);
+        prefetch.extended(extending);
+        assert_eq!(prefetch.take_releases(), [claim]);
     }
 }
