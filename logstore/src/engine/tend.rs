@@ -144,6 +144,8 @@ impl Engine {
         match result {
             Ok(()) => {
                 shard.made = true;
+                // Recovery can notice a missing directory only once a mark names the log.
+                self.notes.push_back(Note { mark: shard.log.mark(MarkKind::State), then: NoteThen::Nothing });
                 self.due.insert(log);
                 self.unmarked.insert(log);
                 self.events.push_back(Event::Created { log });

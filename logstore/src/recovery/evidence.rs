@@ -143,10 +143,7 @@ impl Evidence {
     fn add_listed(&mut self, group: &[(usize, &SlotRead)]) {
         let used = group.iter().filter(|(_, slot)| !slot.rounds.is_empty());
         let Some((_, slot)) = used.max_by_key(|(_, slot)| slot.head.map(|head| head.number)) else { return };
-        // A new log can have pieces before its first mark.
-        let pieces = slot.rounds.iter().flat_map(|round| &round.round.pieces);
-        let mut last: BTreeMap<ShardKey, MarkKind> =
-            pieces.map(|piece| (piece.key, MarkKind::State)).collect();
+        let mut last: BTreeMap<ShardKey, MarkKind> = BTreeMap::new();
         for mark in slot.rounds.iter().flat_map(|round| &round.round.marks) {
             last.insert(mark.key, mark.kind);
         }
