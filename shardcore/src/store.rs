@@ -25,8 +25,8 @@ use crate::shard::mail::{NotWritten, SubToken};
 use crate::snapshot::{LogRole, ShardId};
 
 /// Ends every message about a damaged or refused log.
-pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log` on its storage_dir for details, or \
-    `felix-broker repair log` to keep what is readable";
+pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \
+    default `log` in data_dir) for details, or `felix-broker repair log DIR` to keep what is readable";
 
 /// Tokens of one engine; a process never asks that many operations.
 const TOKENS_PER_VOLUME: u64 = 1 << 56;

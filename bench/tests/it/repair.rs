@@ -100,6 +100,13 @@ fn a_restored_stream_and_cache_are_served_after_a_repair_and_the_group_misses_no
         felix(dir, "sub s --from earliest --until-end").unwrap(),
         lines(0..1_000) + &lines(2_000..2_005)
     );
+    for reader in ["sub s --from earliest --until-end", "group poll s late --ack --until-empty"] {
+        let mut command = Command::new(binary("felix").unwrap());
+        let output =
+            command.current_dir(dir).args(reader.split(' ')).arg("--dev=ready.json").output().unwrap();
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        assert!(warnings.contains("hold no records"), "{reader}: {warnings}");
+    }
 }
 
 #[test]

@@ -155,7 +155,7 @@ fn check_assignments(program: &Program, token: &str, generations: &mut BTreeMap<
 }
 
 #[test]
-fn two_hundred_kills_during_writes_lose_nothing_acknowledged() {
+fn kills_during_writes_lose_nothing_acknowledged() {
     let seed = std::env::var("SEED").ok().and_then(|s| s.parse().ok()).unwrap_or_else(rand::random::<u64>);
     eprintln!("SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);

@@ -129,7 +129,7 @@ fn short_udp_buffers_name_the_sysctl() {
 fn a_processor_outside_the_cpuset_is_fatal_and_named() {
     let found = only(|facts, _| facts.cpus_allowed = vec![0, 1, 2, 7]);
     assert_eq!(found.severity, Severity::Fatal);
-    assert!(found.what.contains("processors 3,") && found.mend.contains("0,1,2,7"), "{found}");
+    assert!(found.what.contains("CPUs 3,") && found.mend.contains("0,1,2,7"), "{found}");
 }
 
 #[test]

@@ -88,6 +88,16 @@ pub fn remark(text: &str) {
     let _ = writeln!(io::stderr(), "{}", lines.join("\n"));
 }
 
+/// Warns that the `skipped` offsets before `offset` hold no records.
+pub fn warn_of_skipped(shard: u32, offset: u64, skipped: u64) {
+    if skipped > 0 {
+        remark(&format!(
+            "warning: shard {shard}: the {skipped} offset(s) before {offset} hold no records; a power loss or a log \
+             repair may have removed some"
+        ));
+    }
+}
+
 /// Asks before something is destroyed; `yes` is the flag that answers beforehand.
 ///
 /// # Errors

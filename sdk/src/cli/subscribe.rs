@@ -18,7 +18,7 @@ use super::connect::connect;
 use super::failure::{Failure, Kind, Outcome, output_failed};
 use super::interrupt;
 use super::named::Named;
-use super::output::{output_closed, remark};
+use super::output::{output_closed, remark, warn_of_skipped};
 use super::settings::Settings;
 use crate::error::SubscribeError;
 use crate::subscribe::{Event, Item, Shards, Start, Subscription};
@@ -172,6 +172,9 @@ impl Output {
         };
         if self.until_end && event.offset.is_some_and(ends) {
             return Ok(());
+        }
+        if let Some(offset) = event.offset {
+            warn_of_skipped(event.shard, offset.get(), event.skipped);
         }
         let written = self.rendering.write(&mut self.writer, event, self.offsets);
         written.map_err(|error| output_failed(&error))?;

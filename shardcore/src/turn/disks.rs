@@ -149,6 +149,13 @@ fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> Rec
             took_ms = took.as_millis(),
             "recovered"
         );
+        if !found.refused.is_empty() {
+            let root = root.display();
+            tracing::error!(
+                "some logs were refused; stop the broker, list their streams with `felix-broker inspect log {root}` \
+                 and keep what is readable with `felix-broker repair log {root}`"
+            );
+        }
         // `found.lock` stays open with the files of this core.
         volumes.push(RecoveredVolume::from(found));
     }

@@ -141,7 +141,8 @@ impl ControlPlane {
         let message = format!(
             "the logs of this broker belong to {owner}, but the control plane at {} runs cluster {cluster}. \
              Nothing was deleted. Check --controlplane-url and the control plane's data directory, or restore its \
-             backup. If the catalog is lost, start with `--adopt-cluster {cluster}`, then run `felix cluster adopt`",
+             backup. If the catalog is lost, bootstrap the tenants again and issue new tokens, start with \
+             `--adopt-cluster {cluster}`, then run `felix cluster adopt`",
             self.base
         );
         ApiError::Rejected(Rejection::ClusterMismatch, message)

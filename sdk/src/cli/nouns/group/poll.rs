@@ -17,7 +17,7 @@ use crate::cli::connect::connect;
 use crate::cli::failure::{Failure, Outcome, output_failed};
 use crate::cli::interrupt::{self, Interrupt};
 use crate::cli::named::Named;
-use crate::cli::output::{Payload, output_closed, remark};
+use crate::cli::output::{Payload, output_closed, remark, warn_of_skipped};
 use crate::cli::settings::Settings;
 use crate::error::Error;
 use crate::group::deliveries::{Deliveries, PollError};
@@ -93,6 +93,7 @@ struct Document<'a> {
 impl Rendering {
     fn write(self, out: &mut impl Write, delivery: &Delivery, claims: bool) -> io::Result<()> {
         let (claim, payload) = (delivery.claim, &delivery.payload);
+        warn_of_skipped(claim.shard, claim.offset.get(), delivery.skipped);
         match self {
             Rendering::Text => {
                 if claims {
