@@ -5,9 +5,10 @@ CARGO ?= cargo
 BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
 ALL := --workspace --all-features
+NEXTEST := $(CARGO) nextest run --cargo-profile ci $(ALL) --profile quick
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 3 --dist loadfile bench/tests/python
 
-.PHONY: demo build test test-long soak
+.PHONY: demo build test test-slow test-long soak
 
 demo:
 ifeq ($(BIN),target/release)
@@ -22,11 +23,19 @@ build:
 # Building the tests also builds the binaries and examples that they start.
 test:
 	.ci/tools
-	$(CARGO) nextest run --cargo-profile ci $(ALL)
-	$(PYTEST)
+	$(NEXTEST)
+	$(PYTEST) -k 'not ($(SLOW_PYTHON))'
+
+# The tests that `make test` leaves out for their running time.
+SLOW_PYTHON := million or test_restarts
+FELIX_KILLS ?= 30
+test-slow:
+	.ci/tools
+	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default()'
+	$(PYTEST) -k '$(SLOW_PYTHON)'
 
 test-long:
-	FELIX_TEST_LONG=1 $(MAKE) test
+	FELIX_TEST_LONG=1 $(MAKE) test test-slow FELIX_KILLS=100
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
 	.ci/install-test
