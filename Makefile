@@ -6,7 +6,7 @@ BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
 ALL := --workspace --all-features
 NEXTEST := $(CARGO) nextest run --cargo-profile ci $(ALL) --profile quick
-PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 3 --dist loadfile bench/tests/python
+PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo build test test-slow test-long soak
 
@@ -27,7 +27,7 @@ test:
 	$(PYTEST) -k 'not ($(SLOW_PYTHON))'
 
 # The tests that `make test` leaves out for their running time.
-SLOW_PYTHON := million or test_restarts
+SLOW_PYTHON := million or test_restarts or after_each_kill
 FELIX_KILLS ?= 30
 test-slow:
 	.ci/tools

@@ -68,6 +68,7 @@ impl Group {
     }
 
     /// Whether the broker in use deals shards to members.
+    #[cfg(feature = "cli")]
     pub(crate) async fn is_leased_by_brokers(&self) -> Result<bool, RequestError> {
         Ok(self.place.features().await?.contains(Features::GROUP_LEASES))
     }

@@ -66,7 +66,7 @@ impl Source {
 
 /// What a broker says to `subscribe`.
 enum Reply {
-    Subscribed(Subscribed, Source),
+    Subscribed(Subscribed, Box<Source>),
     Cursor(SubscribeCursorError),
     Elsewhere(ShardOwner),
 }
@@ -187,7 +187,7 @@ impl Reader {
                 Ok(Reply::Subscribed(answer, source)) => match self.cursor.subscribed(&answer) {
                     Joined::Read { gap } => {
                         self.tell_gap(gap).await;
-                        return Ok(source);
+                        return Ok(*source);
                     }
                     Joined::Again { gap } => {
                         self.tell_gap(Some(gap)).await;
@@ -277,7 +277,7 @@ impl Reader {
                 let (start, live) = (answer.start_offset, answer.live_offset);
                 let incarnation = Message::incarnation(&frame.payload);
                 let source = Source { id, recv, incarnation, start, live, _link: link.clone(), _seat: seat };
-                Ok(Reply::Subscribed(answer, source))
+                Ok(Reply::Subscribed(answer, Box::new(source)))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
             Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),

@@ -143,7 +143,7 @@ mod tests {
 
     const ACK: &[u8] = &[0x03, 9, 0, 1, 2, 0, 1, 5, 0, 0];
 
-    fn split(mut packet: Vec<u8>) -> Option<Vec<u8>> {
+    fn split_packet(mut packet: Vec<u8>) -> Option<Vec<u8>> {
         let frame = StreamFrame::filling(&packet)?;
         packet.extend([0xee; GROWTH]);
         frame.split(&mut packet);
@@ -155,7 +155,7 @@ mod tests {
         let data: Vec<u8> = (0..200).collect();
         let second = [0, 0, 0, 0, 0x0d, 7, 0xc0, 0, 0, 0, 0, 0, 0, 50];
         let expected = [&[0x0a, 7, 0x40, 50], &data[..50], &second, &data[50..]].concat();
-        assert_eq!(split([&[0x09, 7], &data[..]].concat()), Some(expected));
+        assert_eq!(split_packet([&[0x09, 7], &data[..]].concat()), Some(expected));
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
         let first = [0x0e, 0x41, 0, 10, 0x40, 50];
         let second = [0, 0, 0, 0x0e, 0x41, 0, 0xc0, 0, 0, 0, 0, 0, 0, 60, 0x40, 150];
         assert_eq!(
-            split(packet),
+            split_packet(packet),
             Some([ACK, small, &first, &data[..50], &second, &data[50..], small].concat())
         );
     }
@@ -174,13 +174,13 @@ mod tests {
     #[test]
     fn truncated_packets_are_left_alone_and_no_header_byte_causes_a_panic() {
         let packet = [ACK, &[0x0e, 0x80, 0, 0, 1, 10, 0xc0, 0, 0, 0, 0, 0, 0, 200], &[1; 200]].concat();
-        assert!(split(packet.clone()).is_some());
-        assert!((0..packet.len()).all(|end| split(packet[..end].to_vec()).is_none()));
+        assert!(split_packet(packet.clone()).is_some());
+        assert!((0..packet.len()).all(|end| split_packet(packet[..end].to_vec()).is_none()));
         for at in 0..24 {
             for byte in 0..=255 {
                 let mut changed = packet.clone();
                 changed[at] = byte;
-                assert!(split(changed).is_none_or(|split| StreamFrame::filling(&split).is_none()));
+                assert!(split_packet(changed).is_none_or(|split| StreamFrame::filling(&split).is_none()));
             }
         }
     }
