@@ -58,6 +58,14 @@ impl<'a> Named<'a> {
             outcome = request => outcome,
             () = self.is_nowhere(client) => return Err(self.absent()),
         };
+        self.explain(client, outcome).await
+    }
+
+    /// Names the stream or cache if its absence caused the failure.
+    ///
+    /// # Errors
+    /// If `outcome` is an error.
+    pub async fn explain<T>(self, client: &Client, outcome: Outcome<T>) -> Outcome<T> {
         match outcome {
             // It may also be a key, a record or a shard.
             Err(failure) if failure.kind == Kind::NotFound && self.is_unknown(client).await => {

@@ -120,6 +120,7 @@ impl PollArgs {
     /// What the brokers said; `Other` when the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
         let client = connect(settings).await?;
+        let named = Named::stream(&self.group.stream, settings);
         let outcome = async {
             let mut group = client.group(self.group.stream.as_str(), &self.group.group)?;
             if let Some(member) = &self.member {
@@ -128,9 +129,14 @@ impl PollArgs {
             if let Some(visibility) = self.visibility {
                 group = group.visibility(visibility);
             }
-            if self.ack { self.consume(&group).await } else { self.once(&group).await }
+            if !self.ack {
+                return named.ask(&client, self.once(&group)).await;
+            }
+            // Only the first lookup fails fast. A running consumer waits for its stream to be recreated.
+            named.ask(&client, async { Ok(group.shard_count().await?) }).await?;
+            named.explain(&client, self.consume(&group).await).await
         };
-        let outcome = Named::stream(&self.group.stream, settings).ask(&client, outcome).await;
+        let outcome = outcome.await;
         client.close().await;
         outcome
     }
