@@ -10,7 +10,7 @@ use felix_runtime::planted::{Defect, plant};
 use felix_shardcore::sim;
 
 #[derive(Parser)]
-#[command(about = "Simulates a broker, its clients and a bad network from one seed")]
+#[command(about = "Simulates brokers, their clients and a bad network from one seed")]
 struct Args {
     /// Seeds to run, from..to. Seeds from 1000000 on add mixed sizes, long pauses, clock steps and many restarts.
     #[arg(long, default_value = "0..1000", value_parser = range)]
@@ -24,6 +24,9 @@ struct Args {
     /// Also use caches, counters and consumer groups.
     #[arg(long)]
     asks: bool,
+    /// Independent brokers on one network. They run the plans of consecutive seeds.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    brokers: u8,
     /// With `--replay`, inject no read faults.
     #[arg(long)]
     sound_reads: bool,
@@ -55,16 +58,18 @@ fn main() -> ExitCode {
         (false, false) => sim::Kind::Memory,
     };
     if let Some(seed) = args.replay {
-        let plan = sim::Plan::of(seed, kind);
-        let plan = if args.sound_reads { plan.with_sound_reads() } else { plan };
-        println!("{plan:#?}");
-        return match sim::World::new(plan).keeping_all().run() {
+        let mut plans = sim::Plan::several(seed, kind, args.brokers);
+        if args.sound_reads {
+            plans = plans.into_iter().map(sim::Plan::with_sound_reads).collect();
+        }
+        plans.iter().for_each(|plan| println!("{plan:#?}"));
+        return match sim::World::with_plans(plans).keeping_all().run() {
             Ok(report) => {
                 println!("{report:#?}");
                 ExitCode::SUCCESS
             }
             Err(failure) => {
-                show(&failure, kind);
+                show(&failure, kind, args.brokers);
                 ExitCode::FAILURE
             }
         };
@@ -72,10 +77,10 @@ fn main() -> ExitCode {
     let (started, count) = (Instant::now(), args.seeds.end.saturating_sub(args.seeds.start));
     let mut failed = 0;
     for seed in args.seeds {
-        if let Err(failure) = sim::check(seed, kind) {
+        if let Err(failure) = sim::check(seed, kind, args.brokers) {
             failed += 1;
             if !args.keep_going {
-                show(&failure, kind);
+                show(&failure, kind, args.brokers);
                 return ExitCode::FAILURE;
             }
             println!("{failure}");
@@ -85,15 +90,10 @@ fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn show(failure: &sim::Failure, kind: sim::Kind) {
+fn show(failure: &sim::Failure, kind: sim::Kind, brokers: u8) {
     for line in &failure.last {
         println!("{line}");
     }
     println!("{failure}");
-    let kind = match kind {
-        sim::Kind::Memory => "",
-        sim::Kind::Durable => " --durable",
-        sim::Kind::Asks => " --asks",
-    };
-    println!("replay: felix-sim --replay {}{kind}", failure.seed);
+    println!("replay: felix-sim --replay {}{} --brokers {brokers}", failure.seed, kind.flag());
 }

@@ -12,7 +12,8 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 use felix_wire::routing::{KeyMapping, shard_for};
 
-use super::plan::{Happening, Plan};
+use super::catalog::Entry;
+use super::plan::{Happening, Plan, on};
 use super::storage_plan::{End, StorageHappening, StoragePlan};
 
 const MS: Duration = Duration::from_millis(1);
@@ -249,10 +250,6 @@ pub fn shard_of(key: u32, shards: u32) -> u32 {
     shard_for(Some(format!("k{key}").as_bytes()), shards, KeyMapping::JumpHash).0
 }
 
-fn on(rng: &mut SimRng) -> bool {
-    rng.chance(500_000)
-}
-
 /// Fewer clients, shards and records, and none of what ends a stream or a token.
 fn shrink(plan: &mut Plan) {
     plan.shards.iter_mut().for_each(|shards| *shards = (*shards).min(SHARDS_MAX));
@@ -365,14 +362,14 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &AskPlan) -> Vec<AskerPlan> {
 
 /// Streams that look at everything when all is over: at the caches that are not `gone`, the state of all shards, and all
 /// groups.
-pub fn last_askers(asks: &AskPlan, gone: &[bool], shards: &[(usize, u32)], now: Tick) -> Vec<AskerPlan> {
+pub fn last_askers(asks: &AskPlan, caches: &[Entry], shards: &[(usize, u32)], now: Tick) -> Vec<AskerPlan> {
     let asker = |errand, requests| {
         let (begins, depth, pace, last) = (now, 1, MS * 10, true);
         AskerPlan { errand, begins, requests, depth, pace, last }
     };
     let (keys, reads_all) = (asks.keys, true);
     let mut all = Vec::new();
-    for (cache, shards) in asks.caches.iter().copied().enumerate().filter(|(cache, _)| !gone[*cache]) {
+    for (cache, shards) in asks.caches.iter().copied().enumerate().filter(|(cache, _)| !caches[*cache].gone) {
         let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_all };
         all.push(asker(ErrandPlan::Cache(reads), keys));
         let sums = CounterPlan { cache, shards, keys, numbered: false, reads_all };

@@ -3,12 +3,13 @@
 //! does (one `auth` per stream, awaited; FIN behind `subscribe`; events read only once the answer is there), or as ours does.
 //! Not here: what is published (`publisher`), what subscriptions do (`subscriber`), what is right (`check`).
 
+mod state;
 mod streamless;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use felix_runtime::clock::Tick;
@@ -22,14 +23,16 @@ use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 
+pub use self::state::State;
 use super::asks::Asker;
-use super::broker::UNIX_S;
+use super::broker::{Machine, UNIX_S};
+use super::catalog::Catalog;
 use super::check::Model;
 use super::credentials::{Credentials, TENANT};
-use super::durable::Excuses;
 use super::history::Histories;
 use super::plan::{ClientPlan, Plan};
 use super::publisher::Publisher;
+use super::scenario::Excuses;
 use super::subscriber::Subscriber;
 use super::trace::Trace;
 use super::watcher::Watcher;
@@ -141,27 +144,16 @@ pub struct Surroundings<'a> {
     pub model: &'a mut Model,
     pub histories: &'a mut Histories,
     pub trace: &'a mut Trace,
-    pub shards: &'a [u32],
-    /// Streams that were deleted, now or before.
-    pub deleted: &'a [bool],
+    pub catalog: &'a Catalog,
     /// Not every core has the newest routes.
     pub moving: bool,
-    /// Generations now, by stream and shard.
-    pub generations: &'a [Vec<u64>],
-    /// Lives of the streams' names now, and which are deleted now.
-    pub lives: &'a [u64],
-    pub gone: &'a [bool],
-    /// The same of caches.
-    pub caches_deleted: &'a [bool],
-    pub caches_gone: &'a [bool],
-    pub cache_lives: &'a [u64],
     /// What has happened that explains refusals and losses.
     pub excuses: &'a Excuses,
 }
 
 impl Client {
     /// A client that has not dialed yet.
-    pub fn new(index: usize, plan: &Plan, zero: Instant, broker: SocketAddr, rng: &mut SimRng) -> Client {
+    pub fn new(index: usize, plan: &Plan, broker: Machine, rng: &mut SimRng) -> Client {
         let settings = QuicSettings {
             keep_alive: Some(Duration::from_secs(2)),
             idle_timeout: Duration::from_secs(10),
@@ -174,7 +166,7 @@ impl Client {
         let links = if mine.ours { usize::from(plan.cores) } else { 1 };
         Client {
             index,
-            addr: SocketAddr::from(([10, 0, 1, 1], 40_000 + index as u16)),
+            addr: SocketAddr::from(([10, broker.index, 1, 1], 40_000 + index as u16)),
             links: vec![Link::Down { redial_at: Tick::ZERO }; links],
             wires: BTreeMap::new(),
             publishers: mine.publishers.iter().map(|p| Publisher::new(p.clone())).collect(),
@@ -191,8 +183,8 @@ impl Client {
             closing: false,
             drained: false,
             probes: false,
-            quic: Quic::new(settings, None, zero).expect("settings of a client"),
-            broker,
+            quic: Quic::new(settings, None, broker.zero).expect("settings of a client"),
+            broker: broker.addr(),
             readable: BTreeSet::new(),
             batch: Transmits::new(16),
             token: (0, Arc::from("")),
@@ -220,9 +212,9 @@ impl Client {
         });
         let renew = self.renew_at.filter(|_| !self.closing);
         let publishers = self.publishers.iter().filter_map(|p| p.next(now));
-        let subscribers = self.subscribers.iter().filter_map(|s| s.next(now));
+        let subscribers = self.subscribers.iter().filter_map(|s| s.state.next(now, s.plan.stalled.1));
         let askers = self.askers.iter().filter_map(|asker| asker.next(now));
-        let watchers = self.watchers.iter().filter_map(|watcher| watcher.next(now));
+        let watchers = self.watchers.iter().filter_map(|w| w.state.next(now, w.plan.stalled.1));
         let timers = redial.chain(renew).chain(publishers).chain(subscribers).chain(askers).chain(watchers);
         timers.chain(self.quic.next_timeout()).min()
     }
@@ -432,13 +424,13 @@ impl Client {
         for publisher in self.publishers.iter_mut().filter(|p| p.wire.is_some_and(|w| w.0 == conn)) {
             publisher.lost(around.model);
         }
-        for subscriber in self.subscribers.iter_mut().filter(|s| s.is_of(conn)) {
+        for subscriber in self.subscribers.iter_mut().filter(|s| s.state.is_of(conn)) {
             subscriber.lost(around.now + REDIAL, around.model);
         }
         for asker in self.askers.iter_mut().filter(|asker| asker.wire.is_some_and(|w| w.0 == conn)) {
             asker.lost(around);
         }
-        for watcher in self.watchers.iter_mut().filter(|watcher| watcher.is_of(conn)) {
+        for watcher in self.watchers.iter_mut().filter(|watcher| watcher.state.is_of(conn)) {
             watcher.lost(around.now + REDIAL, around);
         }
     }
@@ -483,8 +475,8 @@ impl Client {
         match wire.role {
             Role::Publish(p) => !wire.ready || self.publishers[p].reads(now),
             Role::Events(Some(id)) => {
-                self.subscribers.iter().any(|s| s.is_called(id) && s.reads(now))
-                    || self.watchers.iter().any(|w| w.is_called(id) && w.reads(now))
+                self.subscribers.iter().any(|s| s.state.is_called(id) && s.reads(now))
+                    || self.watchers.iter().any(|w| w.state.is_called(id) && w.reads(now))
             }
             Role::Ask(_) | Role::Watch(_) | Role::Requests(_) | Role::Renew | Role::Events(None) => true,
         }
@@ -493,8 +485,8 @@ impl Client {
     fn frames(&mut self, key: WireKey, around: &mut Surroundings<'_>) -> Result<(), String> {
         while let Some(wire) = self.wires.get_mut(&key) {
             let called = |id| {
-                self.subscribers.iter().any(|s| s.is_called(id))
-                    || self.watchers.iter().any(|w| w.is_called(id))
+                self.subscribers.iter().any(|s| s.state.is_called(id))
+                    || self.watchers.iter().any(|w| w.state.is_called(id))
             };
             if matches!(wire.role, Role::Events(Some(id)) if !called(id)) {
                 return Ok(()); // until the answer is there
@@ -512,11 +504,11 @@ impl Client {
                 Role::Requests(at) => self.askers[at].answer(&frame, around)?,
                 Role::Ask(s) => {
                     self.subscribers[s].answer(&frame, around)?;
-                    self.early_events(self.subscribers[s].id(), around)?;
+                    self.early_events(self.subscribers[s].state.id(), around)?;
                 }
                 Role::Watch(at) => {
                     self.watchers[at].answer(&frame, around)?;
-                    self.early_events(self.watchers[at].id(), around)?;
+                    self.early_events(self.watchers[at].state.id(), around)?;
                     self.lose_streamless(key.0, around);
                 }
                 Role::Renew => return Err("an answer nobody asked for".to_owned()),
@@ -530,9 +522,11 @@ impl Client {
                     self.lose_streamless(key.0, around);
                 }
                 Role::Events(Some(id)) => {
-                    if let Some(watcher) = self.watchers.iter_mut().find(|w| w.is_called(id)) {
+                    if let Some(watcher) = self.watchers.iter_mut().find(|w| w.state.is_called(id)) {
                         watcher.event(&frame, around)?;
-                    } else if let Some(subscriber) = self.subscribers.iter_mut().find(|s| s.is_called(id)) {
+                    } else if let Some(subscriber) =
+                        self.subscribers.iter_mut().find(|s| s.state.is_called(id))
+                    {
                         subscriber.event(&frame, around)?;
                     }
                 }
@@ -628,13 +622,17 @@ impl Client {
             Role::Publish(p) => self.publishers[p].finished(wire.done),
             Role::Requests(at) if self.askers[at].wire != Some(key) => Ok(()),
             Role::Requests(at) => self.askers[at].finished(wire.done),
-            Role::Ask(s) if self.subscribers[s].is_asking(key) => Err("no answer to a subscribe".to_owned()),
-            Role::Watch(at) if self.watchers[at].is_asking(key) => Err("no answer to a watch".to_owned()),
+            Role::Ask(s) if self.subscribers[s].state.is_asking(key) => {
+                Err("no answer to a subscribe".to_owned())
+            }
+            Role::Watch(at) if self.watchers[at].state.is_asking(key) => {
+                Err("no answer to a watch".to_owned())
+            }
             Role::Events(_) if watcher.is_some() => {
                 watcher.map_or(Ok(()), |at| self.watchers[at].finished(around))
             }
             Role::Ask(_) | Role::Watch(_) | Role::Renew | Role::Events(None) => Ok(()),
-            Role::Events(Some(id)) => match self.subscribers.iter_mut().find(|s| s.is_called(id)) {
+            Role::Events(Some(id)) => match self.subscribers.iter_mut().find(|s| s.state.is_called(id)) {
                 Some(_) => Err("an event stream ends without a last frame".to_owned()),
                 None => Ok(()),
             },
@@ -656,17 +654,17 @@ impl Client {
             }
         }
         for at in 0..self.subscribers.len() {
-            if self.subscribers[at].wants_stream(around.now)
+            if self.subscribers[at].state.wants_stream(around.now)
                 && let Some(key) = self.open(Role::Ask(at), around)
             {
-                self.subscribers[at].asking(key);
+                self.subscribers[at].state.asking(key);
             }
         }
         for at in 0..self.watchers.len() {
-            if self.watchers[at].wants_stream(around.now)
+            if self.watchers[at].state.wants_stream(around.now)
                 && let Some(key) = self.open(Role::Watch(at), around)
             {
-                self.watchers[at].asking(key);
+                self.watchers[at].state.asking(key);
             }
         }
         for at in 0..self.publishers.len() {
@@ -682,7 +680,7 @@ impl Client {
             }
             while let Some(key) = self.publishers[at].wants_publish(around).filter(|key| self.has_room(*key))
             {
-                let shards = around.shards[self.publishers[at].plan.stream];
+                let shards = around.catalog.streams[self.publishers[at].plan.stream].shards.len() as u32;
                 let frame = self.publishers[at].request(shards, around);
                 if let Some(out) = self.out(key) {
                     out.extend_from_slice(&frame);

@@ -15,13 +15,12 @@ use std::time::Duration;
 use felix_logstore::id::Fsync;
 use felix_logstore::retention::Retention;
 use felix_runtime::clock::Tick;
-use felix_runtime::sim::{DiskFaults, Faults};
+use felix_runtime::sim::DiskFaults;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 use super::plan::{ClientPlan, Plan, PublisherPlan};
 use super::storage_plan::StoragePlan;
 use super::world::World;
-use crate::snapshot::CoreLimits;
 use crate::turn::counters::Counter;
 
 #[global_allocator]
@@ -63,47 +62,10 @@ pub(crate) fn held_bytes() -> usize {
 
 /// One core, one stream of one shard, one publisher that never waits for anything but its window.
 fn plan(batch_max: u32, durable: bool) -> Plan {
-    let publisher = PublisherPlan {
-        stream: 0,
-        only: Some(0),
-        publishes: u32::MAX,
-        batch_max,
-        payload_max: PAYLOAD_MAX,
-        tiny_ppm: 0,
-        acked: 100,
-        json: 0,
-        depth: 64,
-        pace: Duration::ZERO,
-        reads_from: Tick::ZERO,
-        numbered: false,
-    };
-    let client = ClientPlan {
-        ours: true,
-        publishers: vec![publisher],
-        subscribers: Vec::new(),
-        askers: Vec::new(),
-        watchers: Vec::new(),
-        token_life_s: 1_000,
-        renews: false,
-    };
-    let mut plan = Plan {
-        seed: 1,
-        cores: 1,
-        limits: CoreLimits::default(),
-        send_window: 1 << 20,
-        faults: Faults::none(Duration::from_micros(200)),
-        stray_ppm: 0,
-        mail_delay: Duration::from_micros(5),
-        mail_slots: 2_048,
-        keys_delay: Duration::ZERO,
-        shards: vec![1],
-        clients: vec![client],
-        happenings: Vec::new(),
-        heal_at: Tick::ZERO + MS * 600_000,
-        storage: None,
-        asks: None,
-        clock_errors_ms: Vec::new(),
-    };
+    let plain = PublisherPlan::plain(u32::MAX);
+    let publisher = PublisherPlan { only: Some(0), batch_max, payload_max: PAYLOAD_MAX, depth: 64, ..plain };
+    let client = ClientPlan { ours: true, publishers: vec![publisher], ..ClientPlan::idle() };
+    let mut plan = Plan::plain(vec![client], Tick::ZERO + MS * 600_000);
     if durable {
         let sound = DiskFaults::none(Duration::from_micros(100));
         plan.storage = Some(StoragePlan {
@@ -137,12 +99,12 @@ struct Cost {
 fn warm(batch_max: u32, durable: bool, publishes: u64) -> (World, Tick) {
     let mut world = World::new(plan(batch_max, durable));
     let mut at = Tick::ZERO;
-    while world.broker.count(Counter::PublishesWritten) < publishes {
+    while world.scenarios[0].broker.count(Counter::PublishesWritten) < publishes {
         at += MS * 10;
         assert!(
             at < Tick::ZERO + MS * 20_000,
             "it does not come to publishing: {:?}",
-            world.shared.trace.last()
+            world.scenarios[0].shared.trace.last()
         );
         world.until(at).unwrap();
     }
@@ -153,7 +115,8 @@ fn warm(batch_max: u32, durable: bool, publishes: u64) -> (World, Tick) {
 #[inline(never)]
 fn measured(world: &mut World, end: Tick) -> (u64, u64) {
     let count = |world: &World| {
-        (world.broker.count(Counter::PublishesWritten), world.broker.count(Counter::PublishRecords))
+        let broker = &world.scenarios[0].broker;
+        (broker.count(Counter::PublishesWritten), broker.count(Counter::PublishRecords))
     };
     let (publishes, records) = count(world);
     world.until(end).unwrap();

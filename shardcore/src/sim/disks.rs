@@ -1,4 +1,4 @@
-//! The simulated volumes of one broker, shared by its cores. Scope: one per simulation; they outlive the broker's process.
+//! The simulated volumes of one broker, shared by its cores. Scope: one per broker; they outlive the broker's process.
 //! Owns: the machine's disks, whose operation is under which of their tokens, answers nobody has taken yet.
 //! Invariants: an answer goes to the core that asked, under the token it chose; after a crash nobody is answered.
 //! Not here: what is asked, when a crash is.

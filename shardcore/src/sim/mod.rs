@@ -1,4 +1,4 @@
-//! The deterministic simulator: cores of one broker, clients and the network in one thread and in virtual time.
+//! The deterministic simulator: brokers, clients and the network in one thread and in virtual time.
 //! Scope: a run is one `u64` seed, which decides everything; the same seed has the same history, down to sizes and times.
 //! The machines are those of the broker; the driver around them (`broker`) stands in for `turn::run`, the admin thread and
 //! the mailboxes, and the clients speak real frames over the real QUIC machine.
@@ -7,19 +7,20 @@
 mod ask_plan;
 mod asks;
 mod broker;
+mod catalog;
 mod check;
 mod client;
 #[cfg(test)]
 pub(crate) mod cost;
 pub(crate) mod credentials;
 mod disks;
-mod durable;
 mod history;
 mod log_check;
 mod numbered;
 mod plan;
 mod publisher;
 mod rough;
+mod scenario;
 mod storage;
 mod storage_plan;
 mod subscriber;
@@ -60,14 +61,15 @@ pub fn run_with_sound_reads(seed: u64) -> Result<Report, Box<Failure>> {
     World::new(Plan::of(seed, Kind::Durable).with_sound_reads()).run().map_err(Box::new)
 }
 
-/// Runs one seed, and for every 50th looks whether a second run is the same.
+/// Runs one seed with that many brokers. Every 50th seed runs twice to check determinism.
 ///
 /// # Errors
 /// As `run`, or that the runs differ.
-pub fn check(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
-    let report = run(seed, kind)?;
+pub fn check(seed: u64, kind: Kind, brokers: u8) -> Result<Report, Box<Failure>> {
+    let run = || World::with_plans(Plan::several(seed, kind, brokers)).run();
+    let report = run()?;
     if seed.is_multiple_of(50) {
-        let again = run(seed, kind)?;
+        let again = run()?;
         if (again.hash, again.happened) != (report.hash, report.happened) {
             let what = format!("two runs differ: {} and {} things happened", report.happened, again.happened);
             let failure = Failure { seed, at: felix_runtime::clock::Tick::ZERO, what, last: Vec::new() };

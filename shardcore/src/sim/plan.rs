@@ -1,4 +1,4 @@
-//! What one seed does: the shape of the broker, its limits, the clients, the faults and when. Scope: one per simulation.
+//! What one seed does: the shape of the broker, its limits, the clients, the faults and when. Scope: one per broker.
 //! Invariants: everything is drawn from the seed; each seed leaves out about half of the features, so that the rest is met
 //! alone as well as together. After `heal_at` nothing is made worse any more.
 
@@ -63,6 +63,17 @@ pub enum Kind {
     Asks,
 }
 
+impl Kind {
+    /// The `felix-sim` flag that selects it, with a leading space.
+    pub fn flag(self) -> &'static str {
+        match self {
+            Kind::Memory => "",
+            Kind::Durable => " --durable",
+            Kind::Asks => " --asks",
+        }
+    }
+}
+
 /// One publishing stream.
 #[derive(Clone, Debug)]
 pub struct PublisherPlan {
@@ -88,6 +99,26 @@ pub struct PublisherPlan {
     pub numbered: bool,
 }
 
+impl PublisherPlan {
+    /// Small, single, acked records to stream 0, one at a time.
+    pub fn plain(publishes: u32) -> PublisherPlan {
+        PublisherPlan {
+            stream: 0,
+            only: None,
+            publishes,
+            batch_max: 1,
+            payload_max: 100,
+            tiny_ppm: 0,
+            acked: 100,
+            json: 0,
+            depth: 1,
+            pace: Duration::ZERO,
+            reads_from: Tick::ZERO,
+            numbered: false,
+        }
+    }
+}
+
 /// One subscription.
 #[derive(Clone, Copy, Debug)]
 pub struct SubscriberPlan {
@@ -102,7 +133,7 @@ pub struct SubscriberPlan {
 }
 
 /// One client process.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClientPlan {
     /// Like our SDK: positions, and a connection to each core. Else like the Python client: one connection.
     pub ours: bool,
@@ -115,6 +146,13 @@ pub struct ClientPlan {
     /// Life of its tokens, and whether it fetches new ones in time.
     pub token_life_s: u64,
     pub renews: bool,
+}
+
+impl ClientPlan {
+    /// A client with no work, whose token outlasts the run.
+    pub fn idle() -> ClientPlan {
+        ClientPlan { token_life_s: 1_000, ..ClientPlan::default() }
+    }
 }
 
 /// See the module.
@@ -145,6 +183,28 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// One core, one in-memory shard and no faults.
+    pub(super) fn plain(clients: Vec<ClientPlan>, heal_at: Tick) -> Plan {
+        Plan {
+            seed: 1,
+            cores: 1,
+            limits: CoreLimits::default(),
+            send_window: 1 << 20,
+            faults: Faults::none(Duration::from_micros(200)),
+            stray_ppm: 0,
+            mail_delay: Duration::from_micros(5),
+            mail_slots: 2_048,
+            keys_delay: Duration::ZERO,
+            shards: vec![1],
+            clients,
+            happenings: Vec::new(),
+            heal_at,
+            storage: None,
+            asks: None,
+            clock_errors_ms: Vec::new(),
+        }
+    }
+
     /// The plan of a seed with streams in memory.
     pub fn draw(seed: u64) -> Plan {
         let mut rng = SimRng::new(seed ^ 0x9a4_fe11);
@@ -164,12 +224,7 @@ impl Plan {
             mail_slots: if on(rng) { 2 + rng.below(8) as usize } else { 2_048 },
             keys_delay: if on(rng) { MS * rng.below(600) as u32 } else { Duration::ZERO },
             shards,
-            clients: Vec::new(),
-            happenings: Vec::new(),
-            heal_at,
-            storage: None,
-            asks: None,
-            clock_errors_ms: Vec::new(),
+            ..Plan::plain(Vec::new(), heal_at)
         };
         let (stalls, deaf, expiry) = (on(rng), on(rng), chance(rng, 25));
         if expiry {
@@ -198,6 +253,11 @@ impl Plan {
             rough::add(&mut plan);
         }
         plan
+    }
+
+    /// The plans of a world with several brokers: those of consecutive seeds.
+    pub fn several(seed: u64, kind: Kind, brokers: u8) -> Vec<Plan> {
+        (0..brokers).map(|index| Plan::of(seed.wrapping_add(u64::from(index)), kind)).collect()
     }
 
     /// The plan of a seed with durable streams.
@@ -239,15 +299,15 @@ impl Plan {
     }
 }
 
-fn on(rng: &mut SimRng) -> bool {
+pub fn on(rng: &mut SimRng) -> bool {
     rng.chance(500_000)
 }
 
-fn chance(rng: &mut SimRng, percent: u32) -> bool {
+pub fn chance(rng: &mut SimRng, percent: u32) -> bool {
     rng.chance(percent * 10_000)
 }
 
-fn before(rng: &mut SimRng, at: Tick) -> Tick {
+pub fn before(rng: &mut SimRng, at: Tick) -> Tick {
     Tick(rng.below(at.as_nanos()))
 }
 

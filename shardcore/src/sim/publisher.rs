@@ -18,7 +18,7 @@ use felix_wire::frame::Frame;
 use felix_wire::id::{ProducerId, RequestId, Sequence, ShardIndex};
 use felix_wire::routing::{KeyMapping, shard_for};
 
-use super::broker::stream_name;
+use super::catalog::stream_name;
 use super::check::{Fate, Model, RecordId, ShardKey};
 use super::client::Surroundings;
 use super::credentials::{NAMESPACE, TENANT};
@@ -334,7 +334,7 @@ impl Publisher {
             ErrorCode::Overloaded | ErrorCode::ShardUnavailable => !unknown,
             ErrorCode::Storage | ErrorCode::LeadershipLost if unknown => excuses.unsettled,
             ErrorCode::Storage => excuses.refused,
-            ErrorCode::NotFound => around.deleted[due.shard.0] && !unknown,
+            ErrorCode::NotFound => around.catalog.streams[due.shard.0].was_deleted() && !unknown,
             ErrorCode::Unauthenticated => {
                 self.token_is_over();
                 !unknown
@@ -373,7 +373,7 @@ impl Publisher {
         let Some((numbered, _)) = self.numbered.as_mut().zip(due.sequence) else {
             return Err(format!("lane {}: {due:?} has no number and {reason:?} is its answer", self.lane));
         };
-        let lost = excuses.lossy || around.deleted[due.shard.0];
+        let lost = excuses.lossy || around.catalog.streams[due.shard.0].was_deleted();
         let excused = match reason {
             RefusalReason::SequenceGap { expected } if numbered.is_open(due.shard, *expected) => {
                 return Ok(Fate::Refused);

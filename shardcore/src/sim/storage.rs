@@ -1,8 +1,8 @@
 //! The durable side of one simulated broker: its disks, the recovery at each start, the book of its logs, and how far the
-//! process is from serving them. Scope: one per durable simulation; it outlives the broker's processes.
+//! process is from serving them. Scope: one per durable broker; it outlives the broker's processes.
 //! Owns: the disks, the machine's boot id. Invariants: recovery, engines and the book are those of the broker; only the
 //! carrying of operations and orders is done here.
-//! Not here: the cores (`broker`), when a process ends (`world`).
+//! Not here: the cores (`broker`), when a process ends (`scenario`).
 
 use std::path::PathBuf;
 use std::time::Duration;

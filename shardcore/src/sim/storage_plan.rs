@@ -10,7 +10,7 @@ use felix_logstore::retention::Retention;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::{DiskFaults, SimRng};
 
-use super::plan::{Happening, Plan};
+use super::plan::{Happening, Plan, before, chance, on};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -145,18 +145,6 @@ impl StoragePlan {
     pub fn has(&self, pick: impl Fn(&StorageHappening) -> bool) -> bool {
         self.happenings.iter().any(|(_, what)| pick(what))
     }
-}
-
-fn on(rng: &mut SimRng) -> bool {
-    rng.chance(500_000)
-}
-
-fn chance(rng: &mut SimRng, percent: u32) -> bool {
-    rng.chance(percent * 10_000)
-}
-
-fn before(rng: &mut SimRng, at: Tick) -> Tick {
-    Tick(rng.below(at.as_nanos()))
 }
 
 fn retention(rng: &mut SimRng) -> Retention {

@@ -6,46 +6,29 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use felix_runtime::clock::Tick;
-use felix_runtime::quic::{ConnKey, StreamId};
+use felix_runtime::quic::ConnKey;
 use felix_wire::client::{EventBatch, Message, ShardMoved, StartPosition, Subscribe, Subscribed};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ShardIndex};
 
-use super::broker::{generation_of, stream_name};
+use super::broker::generation_of;
+use super::catalog::stream_name;
 use super::check::{Kept, Model, Position, ShardKey};
-use super::client::Surroundings;
+use super::client::{State, Surroundings};
 use super::credentials::{NAMESPACE, TENANT};
 use super::plan::SubscriberPlan;
 use super::publisher::read_record;
 
 const RETRY: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Idle {
-        until: Tick,
-    },
-    /// On its way on this stream, until the answer. `generation`: of the shard when it asked; of a durable one the life of
-    /// its stream, 0 when that is not sure.
-    Asking {
-        on: (ConnKey, StreamId),
-        generation: u64,
-    },
-    Live {
-        id: u64,
-        conn: ConnKey,
-    },
-    Over,
-}
-
 /// See the module.
 #[derive(Debug)]
 pub struct Subscriber {
-    plan: SubscriberPlan,
+    pub plan: SubscriberPlan,
     /// Its client is told offsets.
     positions: bool,
-    state: State,
+    pub state: State,
     start: StartPosition,
     reader: Option<usize>,
     /// Of the life it reads; unknown to a client without positions when the shard moved while it asked.
@@ -79,67 +62,18 @@ impl Subscriber {
         (self.plan.stream, self.plan.shard)
     }
 
-    /// The number the broker gave it.
-    pub fn id(&self) -> Option<u64> {
-        if let State::Live { id, .. } = self.state { Some(id) } else { None }
-    }
-
-    /// Whether it is the one with that number.
-    pub fn is_called(&self, id: u64) -> bool {
-        self.id() == Some(id)
-    }
-
-    /// Whether it waits for an answer on that stream.
-    pub fn is_asking(&self, key: (ConnKey, StreamId)) -> bool {
-        matches!(self.state, State::Asking { on, .. } if on == key)
-    }
-
-    /// Whether it depends on that connection.
-    pub fn is_of(&self, key: ConnKey) -> bool {
-        match self.state {
-            State::Asking { on, .. } => on.0 == key,
-            State::Live { conn, .. } => conn == key,
-            State::Idle { .. } | State::Over => false,
-        }
-    }
-
-    /// Whether it is neither live nor over.
-    pub fn is_pending(&self) -> bool {
-        !matches!(self.state, State::Live { .. } | State::Over)
-    }
-
     /// Whether it reads its events.
     pub fn reads(&self, now: Tick) -> bool {
         let (from, to) = self.plan.stalled;
         !(from..to).contains(&now)
     }
 
-    /// The next moment at which it does something by itself.
-    pub fn next(&self, now: Tick) -> Option<Tick> {
-        let begins = if let State::Idle { until } = self.state { Some(until) } else { None };
-        let stalled = Some(self.plan.stalled.1).filter(|at| *at < Tick::MAX);
-        begins.into_iter().chain(stalled).filter(|at| *at > now).min()
-    }
-
-    /// Whether it wants a stream to ask on.
-    pub fn wants_stream(&self, now: Tick) -> bool {
-        matches!(self.state, State::Idle { until } if until <= now)
-    }
-
-    /// It has one.
-    pub fn asking(&mut self, on: (ConnKey, StreamId)) {
-        self.state = State::Asking { on, generation: 0 };
-    }
-
     /// The stream authenticated: the request.
     pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
-        let generation = match around.excuses.durable {
-            // Not every core knows of the newest life yet.
-            true if around.moving => 0,
-            _ => self.life(around),
-        };
+        // While routes change, some cores may not know the newest incarnation.
+        let epoch = (!around.excuses.durable || !around.moving).then(|| self.life(around));
         if let State::Asking { on, .. } = self.state {
-            self.state = State::Asking { on, generation };
+            self.state = State::Asking { on, epoch };
         }
         let message = Subscribe {
             tenant_id: TENANT.into(),
@@ -156,8 +90,8 @@ impl Subscriber {
     /// The life of its shard's offsets now.
     fn life(&self, around: &Surroundings<'_>) -> u64 {
         match around.excuses.durable {
-            true => around.lives[self.plan.stream],
-            false => around.generations[self.plan.stream][self.plan.shard as usize],
+            true => around.catalog.streams[self.plan.stream].incarnation,
+            false => around.catalog.streams[self.plan.stream].shards[self.plan.shard as usize].generation,
         }
     }
 
@@ -175,7 +109,7 @@ impl Subscriber {
     /// # Errors
     /// It is none, or none that this request can have.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let State::Asking { on, generation } = self.state else {
+        let State::Asking { on, epoch } = self.state else {
             return Err("a second answer to a subscribe".to_owned());
         };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
@@ -187,12 +121,13 @@ impl Subscriber {
                 }
                 let known = match answer.boot {
                     Some(boot) => Some(generation_of(boot, self.plan.stream)),
-                    None => (now == generation).then_some(now),
+                    None => (epoch == Some(now)).then_some(now),
                 };
                 self.begin(&answer, on.0, known, around);
             }
             Message::SubscribeCursorError(error) if matches!(self.start, StartPosition::Offset(_)) => {
-                let explained = around.excuses.retention || around.deleted[self.plan.stream];
+                let explained =
+                    around.excuses.retention || around.catalog.streams[self.plan.stream].was_deleted();
                 if around.excuses.durable && !explained {
                     return Err(format!("{:?}: {error:?} to one that goes on", self.shard()));
                 }
@@ -208,7 +143,9 @@ impl Subscriber {
                     ErrorCode::NotFound if self.may_come_back(around) => {
                         State::Idle { until: around.now + RETRY }
                     }
-                    ErrorCode::NotFound if around.deleted[self.plan.stream] => State::Over,
+                    ErrorCode::NotFound if around.catalog.streams[self.plan.stream].was_deleted() => {
+                        State::Over
+                    }
                     ErrorCode::Unauthenticated => State::Over,
                     other => return Err(format!("subscribe was refused with {other}")),
                 };
@@ -220,8 +157,8 @@ impl Subscriber {
 
     /// Its stream was deleted, and is there again or may be.
     fn may_come_back(&self, around: &Surroundings<'_>) -> bool {
-        let gone = around.gone[self.plan.stream] && around.now >= around.heal_at;
-        around.excuses.durable && around.deleted[self.plan.stream] && !gone
+        let gone = around.catalog.streams[self.plan.stream].gone && around.now >= around.heal_at;
+        around.excuses.durable && around.catalog.streams[self.plan.stream].was_deleted() && !gone
     }
 
     fn begin(
@@ -282,11 +219,11 @@ impl Subscriber {
         around.trace.note(
             around.now,
             "last frame",
-            [self.id().unwrap_or(0), message.type_name().len() as u64, 0],
+            [self.state.id().unwrap_or(0), message.type_name().len() as u64, 0],
         );
         match message {
             Message::ShardMoved(moved) => self.moved(&moved, around),
-            Message::StreamDeleted(_) if around.deleted[self.plan.stream] => {
+            Message::StreamDeleted(_) if around.catalog.streams[self.plan.stream].was_deleted() => {
                 self.broken(around.model);
                 self.state = match self.may_come_back(around) {
                     true => State::Idle { until: around.now + RETRY },

@@ -8,6 +8,7 @@ use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::Faults;
 
 use super::plan::{ClientPlan, PublisherPlan, SubscriberPlan};
+use super::storage_plan::{End, StorageHappening};
 use super::*;
 use crate::snapshot::{CoreLimits, SlowSubscriber};
 
@@ -39,27 +40,18 @@ fn fail(failure: &Failure, kind: &str) -> ! {
     panic!("{failure}; replay it with felix-sim --replay {}{kind}", failure.seed);
 }
 
-/// How felix-sim is told of a kind.
-fn argument(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Memory => "",
-        Kind::Durable => " --durable",
-        Kind::Asks => " --asks",
-    }
-}
-
 /// Runs seeds, and sees that each kind of thing happens in some when there are `enough`.
 fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
     let started = Instant::now();
     let mut met = std::collections::BTreeMap::new();
     for seed in 0..seeds {
-        match check(seed, kind) {
+        match check(seed, kind, 1) {
             Ok(report) => {
                 for (what, count) in report.met {
                     *met.entry(what).or_insert(0) += count;
                 }
             }
-            Err(failure) => fail(&failure, argument(kind)),
+            Err(failure) => fail(&failure, kind.flag()),
         }
     }
     println!("{seeds} seeds in {:?}: {met:?}", started.elapsed());
@@ -94,8 +86,8 @@ fn irregular_workloads_keep_every_guarantee() {
     let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 5 };
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
         for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
-            if let Err(failure) = check(seed, kind) {
-                fail(&failure, argument(kind));
+            if let Err(failure) = check(seed, kind, 1) {
+                fail(&failure, kind.flag());
             }
         }
     }
@@ -106,7 +98,7 @@ fn seeds_that_failed_once_do_not_fail_again() {
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
         for seed in regressions(kind) {
             if let Err(failure) = run(seed, kind) {
-                fail(&failure, argument(kind));
+                fail(&failure, kind.flag());
             }
         }
     }
@@ -174,15 +166,8 @@ fn stalled_shard(publishers: Vec<PublisherPlan>) -> Plan {
     };
     let heal_at = Tick::ZERO + MS * 6_000;
     let never = (Tick::MAX, Tick::MAX);
-    let client = |publishers, subscribers| ClientPlan {
-        ours: false,
-        publishers,
-        subscribers,
-        askers: Vec::new(),
-        watchers: Vec::new(),
-        token_life_s: 1_000,
-        renews: false,
-    };
+    let client = |publishers, subscribers| ClientPlan { publishers, subscribers, ..ClientPlan::idle() };
+    let subscribers = vec![subscriber(0, (Tick::ZERO, heal_at)), subscriber(1, never)];
     let limits = CoreLimits {
         slow_subscriber: SlowSubscriber::Block,
         ring_bytes_max: 4_000,
@@ -191,42 +176,25 @@ fn stalled_shard(publishers: Vec<PublisherPlan>) -> Plan {
         ..CoreLimits::default()
     };
     Plan {
-        seed: 1,
         cores: 2,
         limits,
         send_window: 16 << 10,
         faults: Faults::none(MS * 5),
-        stray_ppm: 0,
         mail_delay: MS,
         mail_slots: 64,
-        keys_delay: Duration::ZERO,
         shards: vec![2],
-        clients: vec![
-            client(publishers, Vec::new()),
-            client(Vec::new(), vec![subscriber(0, (Tick::ZERO, heal_at)), subscriber(1, never)]),
-        ],
-        happenings: Vec::new(),
-        heal_at,
-        storage: None,
-        asks: None,
-        clock_errors_ms: Vec::new(),
+        ..Plan::plain(vec![client(publishers, Vec::new()), client(Vec::new(), subscribers)], heal_at)
     }
 }
 
 fn publisher(only: Option<u32>, acked: u32, publishes: u32) -> PublisherPlan {
     PublisherPlan {
-        stream: 0,
         only,
-        publishes,
-        batch_max: 1,
-        payload_max: 400,
-        tiny_ppm: 0,
         acked,
-        json: 0,
+        payload_max: 400,
         depth: 16,
-        pace: Duration::from_micros(100),
-        reads_from: Tick::ZERO,
-        numbered: false,
+        pace: MS / 10,
+        ..PublisherPlan::plain(publishes)
     }
 }
 
@@ -236,7 +204,7 @@ fn one_stalled_shard_does_not_hold_up_the_other_streams_of_its_connection() {
         let plan = stalled_shard(vec![publisher(Some(0), acked, 4_000), publisher(Some(1), 100, 400)]);
         let mut world = World::new(plan);
         world.until(Tick::ZERO + MS * 5_000).unwrap();
-        let client = &world.clients()[0];
+        let client = &world.scenarios[0].clients[0];
         assert_ne!(client.publishers[0].open().0, 0, "the shard that nobody reads is not stalled");
         assert_eq!(client.publishers[1].open(), (0, 0), "acked {acked}: the other shard's stream waits");
         if let Err(failure) = world.run() {
@@ -253,7 +221,8 @@ fn a_stream_whose_publishes_are_parked_is_read_on_for_other_shards() {
     let mut world = World::new(stalled_shard(vec![mixed]));
     world.until(Tick::ZERO + MS * 5_000).unwrap();
     let records = |shard| {
-        let (_, reader) = world.model().readers().find(|(_, r)| r.shard == (0, shard)).unwrap();
+        let (_, reader) =
+            world.scenarios[0].shared.model.readers().find(|(_, r)| r.shard == (0, shard)).unwrap();
         reader.records
     };
     assert!(records(1) > 80 && records(0) == 0, "{} and {}", records(1), records(0));
@@ -273,12 +242,47 @@ fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
     plan.limits.parked_bytes_per_stream = 8 << 10;
     let mut world = World::new(plan);
     world.until(Tick::ZERO + MS * 5_000).unwrap();
-    let client = &world.clients()[0];
+    let client = &world.scenarios[0].clients[0];
     for stalled in &client.publishers[..6] {
         assert_ne!(stalled.open().0, 0, "the shard that nobody reads is not stalled");
     }
     assert_eq!(client.publishers[6].open(), (0, 0), "the other shard's stream waits");
     if let Err(failure) = world.run() {
         fail(&failure, "");
+    }
+}
+
+#[test]
+fn brokers_that_share_a_network_keep_every_guarantee() {
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+        for seed in [0, 3, 6] {
+            if let Err(failure) = check(seed, kind, 3) {
+                fail(&failure, &format!("{} --brokers 3", kind.flag()));
+            }
+        }
+    }
+}
+
+#[test]
+fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
+    let at = |ms| Tick::ZERO + MS * ms;
+    for seed in [0, 2, 4, 6] {
+        let mut plans = Plan::several(seed, Kind::Asks, 2);
+        let kill = (at(3_000), StorageHappening::Restart { how: End::Kill, down: MS * 2_000 });
+        for (plan, happenings) in plans.iter_mut().zip([vec![kill], Vec::new()]) {
+            let publishers = vec![PublisherPlan { pace: MS * 100, ..PublisherPlan::plain(1_000) }];
+            plan.clients.push(ClientPlan { publishers, ..ClientPlan::idle() });
+            plan.storage.as_mut().unwrap().happenings = happenings;
+            plan.heal_at = at(20_000);
+        }
+        let mut world = World::with_plans(plans);
+        let [killed, still_down, recovered] = [3_900, 4_900, 19_000].map(|ms| {
+            world.until(at(ms)).unwrap();
+            assert_eq!([0, 1].map(|index| world.scenarios[index].broker.is_up()), [ms > 5_000, true]);
+            [0, 1].map(|index| world.scenarios[index].shared.model.acked)
+        });
+        assert!(killed[0] > 0 && recovered[0] > still_down[0], "seed {seed}: {killed:?}, {recovered:?}");
+        assert!(still_down[1] > killed[1], "seed {seed}: the survivor acked nothing during the outage");
+        world.run().unwrap();
     }
 }

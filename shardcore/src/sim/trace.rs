@@ -1,4 +1,4 @@
-//! What happened, as one number and as the last lines before a failure. Scope: one per simulation.
+//! What happened, as one number and as the last lines before a failure. Scope: one per broker.
 //! Invariants: the hash follows from times, kinds, ids and sizes only, never from what TLS made up, so that one seed has
 //! one hash.
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use felix_runtime::clock::Tick;
-use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::client::{CacheEvent, CacheWatch, CacheWatchStarted, Message};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
@@ -15,35 +14,18 @@ use felix_wire::id::{Offset, ShardIndex};
 
 use super::ask_plan::WatchPlan;
 use super::asks::cache::put_of;
-use super::broker::cache_name;
-use super::client::Surroundings;
+use super::catalog::cache_name;
+use super::client::{State, Surroundings};
 use super::credentials::{NAMESPACE, TENANT};
 use super::history::watch::{Change, Values};
 
 const RETRY: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Idle {
-        until: Tick,
-    },
-    /// On its way on this stream, until the answer; the life of the cache when it asked, none when that is not sure.
-    Asking {
-        on: (ConnKey, StreamId),
-        life: Option<u64>,
-    },
-    Live {
-        id: u64,
-        conn: ConnKey,
-    },
-    Over,
-}
-
 /// See the module.
 #[derive(Debug)]
 pub struct Watcher {
-    plan: WatchPlan,
-    state: State,
+    pub plan: WatchPlan,
+    pub state: State,
     /// Where it goes on; else it begins as planned.
     from: Option<u64>,
     run: Option<usize>,
@@ -57,67 +39,22 @@ impl Watcher {
         Watcher { state: State::Idle { until: plan.begins }, plan, from: None, run: None, life: None }
     }
 
-    /// The number the broker gave it.
-    pub fn id(&self) -> Option<u64> {
-        if let State::Live { id, .. } = self.state { Some(id) } else { None }
-    }
-
-    /// Whether it is the one with that number.
-    pub fn is_called(&self, id: u64) -> bool {
-        self.id() == Some(id)
-    }
-
-    /// Whether it waits for an answer on that stream.
-    pub fn is_asking(&self, key: (ConnKey, StreamId)) -> bool {
-        matches!(self.state, State::Asking { on, .. } if on == key)
-    }
-
-    /// Whether it depends on that connection.
-    pub fn is_of(&self, key: ConnKey) -> bool {
-        match self.state {
-            State::Asking { on, .. } => on.0 == key,
-            State::Live { conn, .. } => conn == key,
-            State::Idle { .. } | State::Over => false,
-        }
-    }
-
-    /// Whether it is neither live nor over.
-    pub fn is_pending(&self) -> bool {
-        !matches!(self.state, State::Live { .. } | State::Over)
-    }
-
     /// Whether it reads its events.
     pub fn reads(&self, now: Tick) -> bool {
         let (from, to) = self.plan.stalled;
         !(from..to).contains(&now)
     }
 
-    /// The next moment at which it does something by itself.
-    pub fn next(&self, now: Tick) -> Option<Tick> {
-        let begins = if let State::Idle { until } = self.state { Some(until) } else { None };
-        let stalled = Some(self.plan.stalled.1).filter(|at| *at < Tick::MAX);
-        begins.into_iter().chain(stalled).filter(|at| *at > now).min()
-    }
-
-    /// Whether it wants a stream to ask on.
-    pub fn wants_stream(&self, now: Tick) -> bool {
-        matches!(self.state, State::Idle { until } if until <= now)
-    }
-
-    /// It has one.
-    pub fn asking(&mut self, on: (ConnKey, StreamId)) {
-        self.state = State::Asking { on, life: None };
-    }
-
     /// The life of its cache, when every core knows of it.
     fn life(&self, around: &Surroundings<'_>) -> Option<u64> {
-        (!around.moving && !around.caches_gone[self.plan.cache]).then(|| around.cache_lives[self.plan.cache])
+        (!around.moving && !around.catalog.caches[self.plan.cache].gone)
+            .then(|| around.catalog.caches[self.plan.cache].incarnation)
     }
 
     /// The stream authenticated: the request.
     pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         if let State::Asking { on, .. } = self.state {
-            self.state = State::Asking { on, life: self.life(around) };
+            self.state = State::Asking { on, epoch: self.life(around) };
         }
         let WatchPlan { cache, shard, key, retained, history, .. } = self.plan;
         let from = self.from.or((history && !retained).then_some(0));
@@ -140,7 +77,7 @@ impl Watcher {
     /// # Errors
     /// It is none, or none that this request can have.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let State::Asking { on, life } = self.state else {
+        let State::Asking { on, epoch: life } = self.state else {
             return Err("a second answer to a watch".to_owned());
         };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
@@ -152,14 +89,14 @@ impl Watcher {
             }
             // In another life of the cache there is not so much.
             Message::SubscribeCursorError(_)
-                if self.from.is_some() && around.caches_deleted[self.plan.cache] =>
+                if self.from.is_some() && around.catalog.caches[self.plan.cache].was_deleted() =>
             {
                 self.begin_anew(around.now);
             }
             Message::Error(error) => {
                 let code = error.code.ok_or("a refusal without a code")?;
                 let excuses = around.excuses;
-                let deleted = around.caches_deleted[self.plan.cache];
+                let deleted = around.catalog.caches[self.plan.cache].was_deleted();
                 match code {
                     ErrorCode::ShardUnavailable => self.state = State::Idle { until: around.now + RETRY },
                     ErrorCode::Storage if excuses.unreadable || excuses.refused => {
@@ -224,7 +161,7 @@ impl Watcher {
                 lagged.resume_from
             }
             Message::Error(error) => {
-                let deleted = around.caches_deleted[self.plan.cache];
+                let deleted = around.catalog.caches[self.plan.cache].was_deleted();
                 match error.code {
                     Some(ErrorCode::NotFound) if deleted => self.cache_gone(around),
                     Some(ErrorCode::Storage) if around.excuses.unreadable => {
@@ -236,7 +173,7 @@ impl Watcher {
             }
             other => return Err(format!("{} on the stream of a watch", other.type_name())),
         };
-        around.trace.note(around.now, "watch ends", [self.id().unwrap_or(0), ends_at.0, 0]);
+        around.trace.note(around.now, "watch ends", [self.state.id().unwrap_or(0), ends_at.0, 0]);
         if !around.histories.watches.ended_at(run, ends_at.0)? {
             self.run = None;
         }
@@ -287,7 +224,7 @@ impl Watcher {
     fn cache_gone(&mut self, around: &mut Surroundings<'_>) {
         self.lost(around.now, around);
         self.begin_anew(around.now + RETRY);
-        if around.caches_gone[self.plan.cache] && around.now >= around.heal_at {
+        if around.catalog.caches[self.plan.cache].gone && around.now >= around.heal_at {
             self.state = State::Over;
         }
     }

@@ -12,7 +12,7 @@ use felix_wire::id::RequestId;
 
 use super::{Refused, Ticket};
 use crate::sim::ask_plan::CachePlan;
-use crate::sim::broker::cache_name;
+use crate::sim::catalog::cache_name;
 use crate::sim::client::Surroundings;
 use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::register::{KeyAsk, KeyTold, Outcome};

@@ -9,7 +9,7 @@ use felix_wire::id::{RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
 use crate::sim::ask_plan::CommitPlan;
-use crate::sim::broker::stream_name;
+use crate::sim::catalog::stream_name;
 use crate::sim::check::{Fate, RecordId, ShardKey};
 use crate::sim::client::Surroundings;
 use crate::sim::credentials::{NAMESPACE, TENANT};

@@ -13,7 +13,7 @@ use felix_wire::id::{ProducerId, RequestId, Sequence};
 
 use super::{Refused, Ticket};
 use crate::sim::ask_plan::{CounterPlan, shard_of};
-use crate::sim::broker::cache_name;
+use crate::sim::catalog::cache_name;
 use crate::sim::client::Surroundings;
 use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::register::{Outcome, SumAsk, SumTold};
@@ -167,7 +167,9 @@ impl CounterErrand {
                 around.histories.sum_done((self.plan.cache, key), op, told);
             }
             // Its producers are not those of the life before.
-            (Ticket::Sum(key, op), Message::PublishRefused(_)) if around.caches_deleted[self.plan.cache] => {
+            (Ticket::Sum(key, op), Message::PublishRefused(_))
+                if around.catalog.caches[self.plan.cache].was_deleted() =>
+            {
                 self.forget(key, op);
             }
             (Ticket::Sum(..), Message::PublishRefused(refused)) => {

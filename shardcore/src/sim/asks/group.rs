@@ -14,7 +14,7 @@ use felix_wire::id::{Offset, RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
 use crate::sim::ask_plan::GroupPlan;
-use crate::sim::broker::stream_name;
+use crate::sim::catalog::stream_name;
 use crate::sim::client::Surroundings;
 use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::GroupOf;

@@ -262,8 +262,9 @@ impl Asker {
         around: &mut Surroundings<'_>,
     ) -> Result<(), String> {
         let excuses = around.excuses;
-        let gone =
-            self.cache().is_some_and(|cache| around.caches_gone[cache] && around.now >= around.heal_at);
+        let gone = self
+            .cache()
+            .is_some_and(|cache| around.catalog.caches[cache].gone && around.now >= around.heal_at);
         let gone = gone && code == ErrorCode::NotFound;
         let unknown = retry == RetryClass::OutcomeUnknown;
         let of_group = matches!(self.errand, Errand::Group(_));
@@ -277,7 +278,9 @@ impl Asker {
             }
             ErrorCode::Storage => excuses.refused || excuses.unreadable,
             ErrorCode::StaleClaim => of_group && !unknown,
-            ErrorCode::NotFound => !unknown && self.cache().is_some_and(|cache| around.caches_deleted[cache]),
+            ErrorCode::NotFound => {
+                !unknown && self.cache().is_some_and(|cache| around.catalog.caches[cache].was_deleted())
+            }
             ErrorCode::InvalidRequest => adds && !unknown,
             _ => false,
         };
@@ -285,21 +288,24 @@ impl Asker {
             return Err("nothing explains that".to_owned());
         }
         self.next_at = self.next_at.max(around.now + RETRY);
-        let refused = Refused { code, unknown };
-        match &mut self.errand {
-            Errand::Cache(cache) => cache.refused(due.ticket, &refused, around),
-            Errand::Counter(counter) => counter.refused(due.ticket, &refused, around),
-            Errand::Group(group) => group.refused(due.ticket, &refused, around),
-            Errand::Commit(commit) => commit.refused(due.ticket, &refused, around),
-        }
-        if self.plan.last && !matches!(self.errand, Errand::Group(_)) {
-            // Everything is asked until it is told.
-            self.left += 1;
-        }
+        self.fail(due.ticket, &Refused { code, unknown }, around);
         if gone {
             self.left = 0;
         }
         Ok(())
+    }
+
+    fn fail(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
+        match &mut self.errand {
+            Errand::Cache(cache) => cache.refused(ticket, refused, around),
+            Errand::Counter(counter) => counter.refused(ticket, refused, around),
+            Errand::Group(group) => group.refused(ticket, refused, around),
+            Errand::Commit(commit) => commit.refused(ticket, refused, around),
+        }
+        if self.plan.last && !matches!(self.errand, Errand::Group(_)) {
+            // The final reads are retried until they succeed.
+            self.left += 1;
+        }
     }
 
     /// The cache that it asks about.
@@ -314,16 +320,7 @@ impl Asker {
     /// Its stream or connection is gone: of what was not answered nobody knows anything.
     pub fn lost(&mut self, around: &mut Surroundings<'_>) {
         for due in std::mem::take(&mut self.due) {
-            let refused = Refused { code: ErrorCode::Unacknowledged, unknown: true };
-            match &mut self.errand {
-                Errand::Cache(cache) => cache.refused(due.ticket, &refused, around),
-                Errand::Counter(counter) => counter.refused(due.ticket, &refused, around),
-                Errand::Group(group) => group.refused(due.ticket, &refused, around),
-                Errand::Commit(commit) => commit.refused(due.ticket, &refused, around),
-            }
-            if self.plan.last && !matches!(self.errand, Errand::Group(_)) {
-                self.left += 1;
-            }
+            self.fail(due.ticket, &Refused { code: ErrorCode::Unacknowledged, unknown: true }, around);
         }
         (self.wire, self.is_ready, self.stuck) = (None, false, None);
         self.retry_at = around.now + RETRY;

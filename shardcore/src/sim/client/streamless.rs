@@ -10,7 +10,7 @@ impl Client {
     /// The watch whose events come on a stream.
     pub(super) fn watcher_of(&self, key: WireKey) -> Option<usize> {
         let Role::Events(Some(id)) = self.wires.get(&key)?.role else { return None };
-        self.watchers.iter().position(|watcher| watcher.is_called(id))
+        self.watchers.iter().position(|watcher| watcher.state.is_called(id))
     }
 
     /// Whether a stream is that of a watch, or may be.
@@ -37,9 +37,10 @@ impl Client {
     pub(super) fn lose_streamless(&mut self, conn: ConnKey, around: &mut Surroundings<'_>) {
         let Some(&resets) = self.resets_unread.get(&conn) else { return };
         let has_stream = |id| self.wires.values().any(|wire| wire.role == Role::Events(Some(id)));
-        let watchers = self.watchers.iter_mut().filter(|watcher| watcher.is_of(conn));
-        let streamless: Vec<_> = watchers.filter(|watcher| !watcher.id().is_some_and(has_stream)).collect();
-        if streamless.len() <= resets && streamless.iter().all(|watcher| watcher.id().is_some()) {
+        let watchers = self.watchers.iter_mut().filter(|watcher| watcher.state.is_of(conn));
+        let streamless: Vec<_> =
+            watchers.filter(|watcher| !watcher.state.id().is_some_and(has_stream)).collect();
+        if streamless.len() <= resets && streamless.iter().all(|watcher| watcher.state.id().is_some()) {
             self.resets_unread.remove(&conn);
             for watcher in streamless {
                 watcher.lost(around.now + REDIAL, around);

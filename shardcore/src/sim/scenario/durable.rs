@@ -1,5 +1,4 @@
-//! What a world with durable streams does beside one in memory: processes that end and start, streams that come back, disks
-//! that fail and heal, and a look at every log when all is over. Scope: functions of a world.
+//! The durable part of a scenario: restarts, recreated streams, disk faults, and the final probes of every log.
 //! Invariants: after healing nothing is made worse; a log that has failed is served again by another process; then every
 //! shard takes writes, and every log is read from its beginning.
 //! Not here: what is drawn (`storage_plan`), what a log must hold (`log_check`).
@@ -8,24 +7,23 @@ use std::time::Duration;
 
 use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
-use felix_runtime::sim::Faults;
 
-use super::ask_plan::{AskerPlan, last_askers};
-use super::client::Client;
-use super::log_check::{self, Facts, Life};
-use super::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
-use super::storage_plan::{End, ReadFaults, StorageHappening};
-use super::world::{COOL_DOWN, DEADLINE, LOOK, World};
+use super::Scenario;
+use crate::sim::ask_plan::last_askers;
+use crate::sim::catalog::Change;
+use crate::sim::client::Client;
+use crate::sim::log_check::{self, Facts, Life};
+use crate::sim::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
+use crate::sim::storage_plan::{End, ReadFaults, StorageHappening};
+use crate::snapshot::Resource;
 use crate::turn::counters::Counter;
 
 /// Processes that may be needed after healing because a log had failed.
 const RESTARTS_MAX: u32 = 4;
 /// Publishes to every shard when all is over.
 const PROBES: u32 = 2;
-/// So long after faults have healed, or a process has started, shards may refuse writes.
-const HEALING: Duration = Duration::from_secs(2);
-/// A process that was told to end is gone after this, and the next one is up.
-const DOWN: Duration = Duration::from_millis(5);
+/// Downtime of a restart after healing.
+pub const DOWN: Duration = Duration::from_millis(5);
 
 /// What has happened that explains refusals and losses.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,7 +44,7 @@ pub struct Excuses {
     pub retention: bool,
 }
 
-/// Of a world with durable streams.
+/// Progress through a storage plan.
 #[derive(Debug, Default)]
 pub struct Durable {
     next: usize,
@@ -57,6 +55,13 @@ pub struct Durable {
     /// Restarts because a log had failed.
     pub mended: u32,
     pub restarts: u64,
+    before_probes: Option<Replies>,
+}
+
+#[derive(Debug)]
+struct Replies {
+    acked: u64,
+    refused: u64,
 }
 
 impl Durable {
@@ -76,7 +81,7 @@ impl Excuses {
     }
 }
 
-impl World {
+impl Scenario {
     /// When the next thing of the storage plan happens.
     pub(super) fn next_storage(&self) -> Option<Tick> {
         let storage = self.plan.storage.as_ref()?;
@@ -95,24 +100,21 @@ impl World {
 
     fn happen_to_storage(&mut self, what: StorageHappening) {
         let (now, shared) = (self.now, &mut self.shared);
+        let Some(storage) = &mut self.broker.storage else { return };
         match what {
             StorageHappening::Restart { how, down } => self.restart(how, down),
             StorageHappening::Delete { stream } => self.delete(stream),
             StorageHappening::Create { stream } => {
-                if self.broker.create(now, stream) {
-                    let number = self.broker.incarnation(stream);
+                if self.broker.change(now, Resource::Stream, stream, Change::Recreate) {
+                    let number = self.broker.catalog.streams[stream].incarnation;
                     shared.trace.note(now, "create", [stream as u64, number, 0]);
-                    shared.gone[stream] = false;
-                    shared.lives[stream] = number;
                     self.durable.lives[stream].push(Life { number, created: now, agreed: None });
                 }
             }
             StorageHappening::Size { bytes } => {
                 shared.trace.note(now, "volume size", [bytes, 0, 0]);
                 shared.excuses.refused = true;
-                if let Some(storage) = self.broker.storage_mut() {
-                    storage.resize(bytes);
-                }
+                storage.resize(bytes);
             }
             StorageHappening::Faults(faults) => {
                 let errors = faults.write_error_ppm + faults.sync_error_ppm + faults.other_error_ppm;
@@ -120,9 +122,7 @@ impl World {
                 shared.excuses.refused |= errors > 0;
                 shared.excuses.unreadable |= faults.other_error_ppm > 0;
                 shared.excuses.unsettled |= errors > 0;
-                if let Some(storage) = self.broker.storage_mut() {
-                    storage.set_faults(faults);
-                }
+                storage.set_faults(faults);
             }
             StorageHappening::Reads(reads) => {
                 let of = [reads.error_ppm, reads.short_ppm, reads.flip_ppm].map(u64::from);
@@ -130,9 +130,7 @@ impl World {
                 let wrong = reads.error_ppm + reads.flip_ppm > 0;
                 shared.excuses.unreadable |= wrong;
                 shared.excuses.refused |= wrong;
-                if let Some(storage) = self.broker.storage_mut() {
-                    storage.set_reads(reads);
-                }
+                storage.set_reads(reads);
             }
         }
     }
@@ -160,115 +158,56 @@ impl World {
         }
     }
 
-    /// Runs a plan with durable streams to its end.
-    pub(super) fn run_durable(&mut self) -> Result<(), String> {
-        self.until(self.plan.heal_at)?;
-        self.net.set_faults(Faults::none(Duration::from_millis(1)));
-        if let Some(storage) = self.broker.storage_mut() {
-            storage.heal();
-        }
-        self.shared.trace.note(self.now, "healed", [0; 3]);
-        self.until(self.now + HEALING)?;
-        self.come_to_rest()?;
-        if let Some(how) = self.plan.storage.as_ref().and_then(|storage| storage.last) {
-            self.restart(how, DOWN);
-            self.until(self.now + DOWN + HEALING)?;
-            self.come_to_rest()?;
-        }
-        self.write_to_all()?;
-        self.ask_all()?;
-        self.read_all()?;
-        self.look_at_logs()?;
-        self.shared.histories.check(&self.shared.model)?;
-        let now = self.now;
-        for client in &mut self.clients {
-            client.close(now);
-        }
-        self.until(self.now + COOL_DOWN)?;
-        let held = self.broker.held(true);
-        if !held.is_empty() {
-            return Err(format!("an idle broker holds {held:?}"));
-        }
-        Ok(())
+    /// Performs the plan's final restart, if it has one.
+    pub fn restart_last(&mut self) -> bool {
+        let last = self.plan.storage.as_ref().and_then(|storage| storage.last);
+        last.inspect(|how| self.restart(*how, DOWN)).is_some()
     }
 
-    /// Waits until nothing is to be done any more, three looks in a row.
-    fn come_to_rest(&mut self) -> Result<(), String> {
-        let deadline = self.now + DEADLINE;
-        let mut quiet = 0;
-        while quiet < 3 {
-            let stuck = self.shared.excuses.unreadable && self.clients.iter().any(Client::is_stuck);
-            if self.broker.has_stopped_log() || stuck {
-                self.durable.mended += 1;
-                if self.durable.mended > RESTARTS_MAX {
-                    return Err("a log fails on a sound disk".to_owned());
-                }
-                self.clients.iter_mut().for_each(Client::unstick);
-                self.restart(End::Kill, DOWN);
+    /// Restarts a broker whose log has failed, as an operator would.
+    pub fn restart_if_stuck(&mut self) -> Result<(), String> {
+        let stuck = self.shared.excuses.unreadable && self.clients.iter().any(Client::is_stuck);
+        if self.broker.has_stopped_log() || stuck {
+            self.durable.mended += 1;
+            if self.durable.mended > RESTARTS_MAX {
+                return Err("a log fails on a sound disk".to_owned());
             }
-            match self.unfinished() {
-                Some(why) if self.now >= deadline => {
-                    return Err(format!("not done after {DEADLINE:?}: {why}"));
-                }
-                Some(_) => quiet = 0,
-                None => quiet += 1,
-            }
-            self.until(self.now + LOOK)?;
+            self.clients.iter_mut().for_each(Client::unstick);
+            self.restart(End::Kill, DOWN);
         }
         Ok(())
     }
 
     /// The shards of the streams that are there.
     fn there(&self) -> Vec<(usize, u32)> {
-        self.plan.all_shards().filter(|(stream, _)| !self.shared.gone[*stream]).collect()
+        self.plan.all_shards().filter(|(stream, _)| !self.broker.catalog.streams[*stream].gone).collect()
     }
 
-    fn probe(
-        &mut self,
-        publishers: Vec<PublisherPlan>,
-        subscribers: Vec<SubscriberPlan>,
-        askers: Vec<AskerPlan>,
-    ) {
-        let plan = ClientPlan {
-            ours: true,
-            publishers,
-            subscribers,
-            askers,
-            watchers: Vec::new(),
-            token_life_s: 1_000,
-            renews: true,
-        };
-        self.plan.clients.push(plan);
+    fn probe(&mut self, plan: ClientPlan) {
+        self.plan.clients.push(ClientPlan { ours: true, renews: true, ..plan });
         let index = self.clients.len();
-        let mut client = Client::new(index, &self.plan, self.zero, self.broker.addr, &mut self.shared.rng);
+        let mut client = Client::new(index, &self.plan, self.broker.machine, &mut self.shared.rng);
         client.probes = true;
         self.clients.push(client);
     }
 
-    /// Every shard takes writes.
-    fn write_to_all(&mut self) -> Result<(), String> {
-        let publisher = |(stream, shard)| PublisherPlan {
-            stream,
-            only: Some(shard),
-            publishes: PROBES,
-            batch_max: 1,
-            payload_max: 100,
-            tiny_ppm: 0,
-            acked: 100,
-            json: 0,
-            depth: 1,
-            pace: Duration::ZERO,
-            reads_from: Tick::ZERO,
-            numbered: false,
-        };
-        let shards = self.there();
-        let publishers = shards.iter().copied().map(publisher).collect();
-        let before = (self.shared.model.acked, self.shared.model.refused);
-        self.probe(publishers, Vec::new(), Vec::new());
-        self.come_to_rest()?;
-        let acked = self.shared.model.acked - before.0;
-        let refused = self.shared.model.refused - before.1;
-        let owed = u64::from(PROBES) * shards.len() as u64;
+    /// Starts a client that publishes to every shard.
+    pub fn write_to_all(&mut self) -> bool {
+        let publisher =
+            |(stream, shard)| PublisherPlan { stream, only: Some(shard), ..PublisherPlan::plain(PROBES) };
+        let publishers = self.there().into_iter().map(publisher).collect();
+        self.durable.before_probes =
+            Some(Replies { acked: self.shared.model.acked, refused: self.shared.model.refused });
+        self.probe(ClientPlan { publishers, ..ClientPlan::idle() });
+        true
+    }
+
+    /// If `write_to_all` has just run, checks that all its publishes were acked.
+    pub fn check_probe_writes(&mut self) -> Result<(), String> {
+        let Some(before) = self.durable.before_probes.take() else { return Ok(()) };
+        let acked = self.shared.model.acked - before.acked;
+        let refused = self.shared.model.refused - before.refused;
+        let owed = u64::from(PROBES) * self.there().len() as u64;
         if (acked, refused) != (owed, 0) {
             return Err(format!(
                 "of {owed} publishes to healed shards {acked} were acked, {refused} refused"
@@ -277,16 +216,16 @@ impl World {
         Ok(())
     }
 
-    /// Every key and counter is read, and every group finishes what there is.
-    fn ask_all(&mut self) -> Result<(), String> {
-        let Some(asks) = &self.plan.asks else { return Ok(()) };
-        let askers = last_askers(asks, &self.shared.caches_gone, &self.there(), self.now);
-        self.probe(Vec::new(), Vec::new(), askers);
-        self.come_to_rest()
+    /// Starts a client that reads every key and counter and drains every group.
+    pub fn request_all(&mut self) -> bool {
+        let Some(asks) = &self.plan.asks else { return false };
+        let askers = last_askers(asks, &self.broker.catalog.caches, &self.there(), self.now);
+        self.probe(ClientPlan { askers, ..ClientPlan::idle() });
+        true
     }
 
-    /// Every log is read from its beginning.
-    fn read_all(&mut self) -> Result<(), String> {
+    /// Starts a client that reads every log from its beginning.
+    pub fn read_all(&mut self) -> bool {
         let subscriber = |(stream, shard)| SubscriberPlan {
             stream,
             shard,
@@ -296,8 +235,8 @@ impl World {
             keeps: true,
         };
         let subscribers = self.there().into_iter().map(subscriber).collect();
-        self.probe(Vec::new(), subscribers, Vec::new());
-        self.come_to_rest()
+        self.probe(ClientPlan { subscribers, ..ClientPlan::idle() });
+        true
     }
 
     /// Whether a run with such a plan can meet it at all.
@@ -327,7 +266,7 @@ impl World {
             ("power lost", ends(End::Power)),
             ("restarts", self.durable.restarts),
             ("acks before the sync", u64::from(storage.policy != Fsync::OnCommit)),
-            ("stream came back", self.shared.lives.iter().map(|life| life - 1).sum()),
+            ("stream came back", self.broker.catalog.streams.iter().map(|s| s.incarnation - 1).sum()),
             ("disk too small", u64::from(storage.has(|what| matches!(what, StorageHappening::Size { .. })))),
             ("reads failed", reads(|reads| reads.error_ppm > 0)),
             ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
@@ -340,7 +279,7 @@ impl World {
         met.into_iter().chain(asked).collect()
     }
 
-    fn look_at_logs(&self) -> Result<(), String> {
+    pub(super) fn check_logs(&self) -> Result<(), String> {
         let model = &self.shared.model;
         if let Some((id, reader)) = model.readers().find(|(_, reader)| reader.gaps > 0) {
             let (gap, shard) = (reader.gap_at, reader.shard);

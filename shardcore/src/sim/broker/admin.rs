@@ -1,0 +1,118 @@
+//! Stands in for the admin thread: sends routes, keys and log orders to the cores, and handles their reports.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+use felix_wire::id::ShardIndex;
+
+use super::Broker;
+use super::cores::Delayed;
+use crate::sim::catalog::Change;
+use crate::sim::credentials::{Credentials, TENANT};
+use crate::snapshot::{FromCore, LogRole, Owner, Resource, Routes, StreamRoute, ToCore};
+
+impl Broker {
+    /// Changes the catalog and sends new routes. Returns false if the change does not apply.
+    pub fn change(&mut self, now: Tick, resource: Resource, index: usize, change: Change) -> bool {
+        let changed = self.catalog.apply(resource, index, change, &mut self.rng);
+        if changed {
+            self.send_routes(now);
+        }
+        changed
+    }
+
+    pub(super) fn send_keys(&mut self, now: Tick) {
+        let (version, filled) = (self.version, self.plan.keys_delay.is_zero());
+        self.broadcast(now, |_| ToCore::Keys(Credentials::get().keys(version, now, filled)));
+    }
+
+    pub(super) fn handle_reports(&mut self, now: Tick, id: usize) -> Result<(), String> {
+        while let Some(message) = self.threads[id].core.poll_admin() {
+            match message {
+                FromCore::NeedKeys { .. } => {
+                    self.version += 1;
+                    let at = now + self.plan.keys_delay;
+                    let keys = Credentials::get().keys(self.version, at, true);
+                    self.threads[id].admin.push_back(Delayed { at, message: ToCore::Keys(keys) });
+                }
+                FromCore::Drained { .. } => self.threads[id].drained = true,
+                FromCore::Ready { .. } | FromCore::Tenants(_) => {}
+                FromCore::StoreFailed { why, .. } | FromCore::Recovered(Err(why)) => return Err(why),
+                // Recovery is driven by `storage`; space reports need no action.
+                FromCore::Recovered(Ok(_)) | FromCore::Space { .. } => {}
+                FromCore::LogReleased { key, volume, source } => {
+                    if let Some(storage) = &mut self.storage {
+                        storage.book.released(key, volume, source, &mut storage.orders);
+                    }
+                    self.send_orders(now);
+                }
+                FromCore::LogDeleted { key } => {
+                    if let Some(storage) = &mut self.storage {
+                        storage.book.deleted(key);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn send_orders(&mut self, now: Tick) {
+        let Some(storage) = &mut self.storage else { return };
+        for (core, order) in std::mem::take(&mut storage.orders.0) {
+            self.send(now, usize::from(core.0), ToCore::Logs([order].into()));
+        }
+    }
+
+    pub fn send_routes(&mut self, now: Tick) {
+        self.version += 1;
+        self.routes_version = self.version;
+        let routes = self.catalog.routes().map(|mut route| {
+            self.hide_refused(&mut route);
+            Arc::new(route)
+        });
+        let routes = Arc::new(Routes::new(self.version, routes, [Arc::from(TENANT)]));
+        if let Some(storage) = &mut self.storage {
+            if !storage.is_up() {
+                return;
+            }
+            storage.book.follow(&routes, &mut storage.orders);
+            for route in &self.catalog.tombstones {
+                let last = (route.incarnation, route.shards());
+                storage.book.ended(route.resource, &route.name, last, &mut storage.orders);
+            }
+            self.send_orders(now);
+        }
+        self.broadcast(now, |_| ToCore::Routes(Arc::clone(&routes)));
+    }
+
+    /// Shards whose logs cannot be opened are served by nobody.
+    fn hide_refused(&self, route: &mut StreamRoute) {
+        let Some(storage) = &self.storage else { return };
+        let refused = |shard: u32| {
+            let roles = LogRole::of(route.resource).iter().filter(|role| role.is_vital());
+            let mut keys = roles.map(|role| route.log_key(*role, ShardIndex(shard)));
+            keys.any(|key| storage.book.obstacle(key).is_some())
+        };
+        let refused: Vec<bool> = (0..route.shards()).map(refused).collect();
+        for (owner, refused) in route.owners.iter_mut().zip(refused) {
+            if refused {
+                *owner = Owner::Nobody { reason: "not_ready" };
+            }
+        }
+    }
+
+    /// Each core receives its message after its own delay.
+    pub(super) fn broadcast(&mut self, now: Tick, mut message: impl FnMut(usize) -> ToCore) {
+        for id in 0..self.threads.len() {
+            self.send(now, id, message(id));
+        }
+    }
+
+    fn send(&mut self, now: Tick, id: usize, message: ToCore) {
+        let Some(thread) = self.threads.get_mut(id) else { return };
+        // Clients start only after the cores have their first routes and keys.
+        let late = if now == Tick::ZERO { Duration::ZERO } else { self.rng.duration(self.plan.mail_delay) };
+        thread.admin.push_back(Delayed { at: now + late, message });
+    }
+}

@@ -1,0 +1,361 @@
+//! One plan in progress: a broker, its clients, the faults injected into both, and the checks of what clients saw.
+//! Not here: time and the network (`world`), disk faults and restarts (`durable`), the models (`check`, `history`).
+
+mod durable;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+use felix_runtime::sim::{Delivery, Faults, SimNet, SimRng};
+
+use self::durable::Durable;
+pub use self::durable::{DOWN, Excuses};
+use super::broker::{Broker, Machine};
+use super::catalog::{Catalog, Change};
+use super::check::Model;
+use super::client::{Client, Surroundings};
+use super::history::Histories;
+use super::plan::{Happening, Plan};
+use super::trace::Trace;
+use super::world::Report;
+use crate::snapshot::{Resource, SlowSubscriber};
+use crate::turn::counters::Counter;
+
+/// State that a scenario's clients share.
+pub struct Shared {
+    pub rng: SimRng,
+    pub model: Model,
+    pub trace: Trace,
+    histories: Histories,
+    heal_at: Tick,
+    excuses: Excuses,
+}
+
+impl Shared {
+    /// What a client needs for a step. `probes`: the client starts after healing.
+    fn around<'a>(
+        &'a mut self,
+        now: Tick,
+        catalog: &'a Catalog,
+        moving: bool,
+        probes: bool,
+    ) -> Surroundings<'a> {
+        Surroundings {
+            now,
+            heal_at: if probes { Tick::MAX } else { self.heal_at },
+            rng: &mut self.rng,
+            model: &mut self.model,
+            histories: &mut self.histories,
+            trace: &mut self.trace,
+            catalog,
+            moving,
+            excuses: &self.excuses,
+        }
+    }
+}
+
+pub struct Scenario {
+    pub plan: Plan,
+    /// Set by the world.
+    pub now: Tick,
+    pub broker: Broker,
+    pub clients: Vec<Client>,
+    pub shared: Shared,
+    durable: Durable,
+    next_happening: usize,
+    draining: bool,
+}
+
+impl Scenario {
+    pub fn new(plan: Plan, machine: Machine) -> Scenario {
+        let mut rng = SimRng::new(plan.seed);
+        let broker = Broker::new(&plan, machine, rng.fork());
+        let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
+        let caches = plan.asks.as_ref().map_or(Vec::new(), |asks| asks.caches.clone());
+        let shared = Shared {
+            rng,
+            model: Model::new(plan.storage.is_some()),
+            histories: Histories::new(&caches, plan.asks.as_ref().map_or(0, |asks| asks.keys)),
+            trace: Trace::default(),
+            heal_at: plan.heal_at,
+            excuses: Excuses::new(&plan),
+        };
+        let (now, durable) = (Tick::ZERO, Durable::new(&plan));
+        Scenario { plan, now, broker, clients, shared, durable, next_happening: 0, draining: false }
+    }
+
+    pub fn has_address(&self, addr: SocketAddr) -> bool {
+        addr == self.broker.machine.addr() || self.clients.iter().any(|client| client.addr == addr)
+    }
+
+    pub fn receive(&mut self, delivery: Delivery) {
+        match self.clients.iter_mut().find(|client| client.addr == delivery.to) {
+            Some(client) => client.receive(self.now, delivery),
+            None => self.broker.receive(delivery),
+        }
+    }
+
+    /// When it must next run if no datagram arrives.
+    pub fn next(&mut self) -> Option<Tick> {
+        let happening = self.plan.happenings.get(self.next_happening).map(|(at, _)| *at);
+        let clients = self.clients.iter_mut().filter_map(|c| c.next(self.now)).min();
+        [happening, clients, self.broker.next(), self.next_storage()].into_iter().flatten().min()
+    }
+
+    /// Applies the planned events that are due.
+    pub fn inject_faults(&mut self, net: &mut SimNet) {
+        net.set_faults(self.plan.faults);
+        while let Some(&(at, what)) = self.plan.happenings.get(self.next_happening)
+            && at <= self.now
+        {
+            self.next_happening += 1;
+            self.happen(what, net);
+        }
+        self.happen_storage();
+    }
+
+    /// Ends all network and disk faults.
+    pub fn heal(&mut self) {
+        self.plan.faults = Faults::none(Duration::from_millis(1));
+        if let Some(storage) = &mut self.broker.storage {
+            storage.heal();
+        }
+        self.shared.trace.note(self.now, "healed", [0; 3]);
+    }
+
+    /// Runs the broker, then its clients. The datagrams they send suffer this plan's network faults.
+    pub fn step(&mut self, net: &mut SimNet) -> Result<(), String> {
+        net.set_faults(self.plan.faults);
+        #[cfg(test)]
+        let ran = super::cost::counted(|| self.broker.run(self.now, net, &mut self.shared.trace));
+        #[cfg(not(test))]
+        let ran = self.broker.run(self.now, net, &mut self.shared.trace);
+        ran?;
+        let moving = !self.broker.agrees();
+        let (rules, excuses) = (&mut self.shared.histories.rules, &self.shared.excuses);
+        rules.attempts_max = self.plan.limits.groups.attempts_max;
+        (rules.lossy, rules.unsteady, rules.unreadable) =
+            (excuses.lossy, excuses.refused, excuses.unreadable);
+        if moving {
+            // Claims are gone with their core, or with the process.
+            self.shared.histories.void_claims(self.now);
+        } else {
+            self.shared.model.agreed(self.now);
+            self.shared.histories.agreed(self.now);
+            self.lives_agreed();
+        }
+        for client in &mut self.clients {
+            let mut around = self.shared.around(self.now, &self.broker.catalog, moving, client.probes);
+            client.step(net, &mut around)?;
+        }
+        Ok(())
+    }
+
+    fn delete(&mut self, stream: usize) {
+        self.shared.trace.note(self.now, "delete", [stream as u64, 0, 0]);
+        self.shared.excuses.unsettled = true;
+        if !self.broker.change(self.now, Resource::Stream, stream, Change::Delete) {
+            // Cores must also cope with a snapshot that changes nothing.
+            self.broker.send_routes(self.now);
+        }
+    }
+
+    fn happen(&mut self, what: Happening, net: &mut SimNet) {
+        let (now, shared, broker) = (self.now, &mut self.shared, &mut self.broker);
+        match what {
+            Happening::Move { stream, shard, core } => {
+                shared.trace.note(now, "move", [stream as u64, u64::from(shard), u64::from(core)]);
+                broker.change(now, Resource::Stream, stream, Change::Move { shard, core });
+                shared.histories.void_claims(now);
+                shared.excuses.unsettled = true;
+            }
+            Happening::MoveCache { cache, shard, core } => {
+                shared.trace.note(now, "move cache", [cache as u64, u64::from(shard), u64::from(core)]);
+                broker.change(now, Resource::Cache, cache, Change::Move { shard, core });
+                shared.excuses.unsettled = true;
+            }
+            Happening::DeleteCache { cache } => {
+                shared.trace.note(now, "delete cache", [cache as u64, 0, 0]);
+                if broker.change(now, Resource::Cache, cache, Change::Delete) {
+                    shared.histories.cache_deleted(cache, now);
+                    shared.excuses.unsettled = true;
+                }
+            }
+            Happening::CreateCache { cache } => {
+                shared.trace.note(now, "create cache", [cache as u64, 0, 0]);
+                broker.change(now, Resource::Cache, cache, Change::Recreate);
+            }
+            Happening::Delete { stream } => self.delete(stream),
+            Happening::Pause { core, time } => {
+                shared.trace.note(now, "pause", [u64::from(core), time.as_micros() as u64, 0]);
+                broker.pause(core, now + time);
+            }
+            Happening::Kill { client, silent } => {
+                shared.trace.note(now, "kill", [client as u64, u64::from(silent), 0]);
+                let mut around = shared.around(now, &broker.catalog, false, false);
+                self.clients[client].end(now, silent, net, &mut around);
+            }
+            Happening::Drain => {
+                shared.trace.note(now, "drain", [0; 3]);
+                self.draining = true;
+                broker.drain(now);
+                for client in &mut self.clients {
+                    client.drained = true;
+                }
+            }
+        }
+    }
+
+    /// Whether subscriptions are owed everything by policy.
+    fn blocks(&self) -> bool {
+        if self.shared.excuses.durable {
+            // What does not fit a queue is read from the log, as long as it is there.
+            return !self.shared.excuses.retention;
+        }
+        self.plan.limits.slow_subscriber == SlowSubscriber::Block
+    }
+
+    /// Whether publishes nobody asked an answer for must arrive too.
+    fn unacked_count(&self) -> bool {
+        let lives = !self.shared.excuses.durable;
+        lives && self.plan.clients.iter().all(|c| c.renews || c.token_life_s >= 1_000)
+    }
+
+    /// What is still to be waited for.
+    pub fn unfinished(&self) -> Option<String> {
+        if self.draining {
+            return (!self.broker.is_drained()).then(|| "a core is not drained".to_owned());
+        }
+        if !self.broker.is_up() {
+            return Some("the broker is not up".to_owned());
+        }
+        for client in self.clients.iter().filter(|c| !c.dead) {
+            for publisher in &client.publishers {
+                if publisher.wire.is_some() {
+                    let wire = publisher.wire.and_then(|key| client.wires.get(&key));
+                    let held = self.broker.held(true);
+                    return Some(format!("client {}: {publisher:?} on {wire:?}; {held:?}", client.index));
+                }
+            }
+            if let Some(asker) = client.askers.iter().find(|asker| asker.wire.is_some() || asker.is_busy()) {
+                return Some(format!("client {}: {asker:?}", client.index));
+            }
+            if let Some(at) = client.subscribers.iter().position(|s| s.state.is_pending()) {
+                return Some(format!("client {}: subscription {at} is not there", client.index));
+            }
+            if let Some(at) = client.subscribers.iter().position(|s| s.is_reading(&self.shared.model)) {
+                return Some(format!("client {}: subscription {at} is behind", client.index));
+            }
+            if let Some(watcher) = client.watchers.iter().find(|watcher| watcher.state.is_pending()) {
+                return Some(format!("client {}: {watcher:?} is not there", client.index));
+            }
+            if !client.is_written() {
+                return Some(format!("client {}: not everything is written", client.index));
+            }
+        }
+        let silent = self.clients.iter().any(|c| c.dead);
+        let held = self.broker.held(false);
+        if !held.is_empty() && !silent {
+            return Some(format!("the broker holds {held:?}"));
+        }
+        if self.blocks() {
+            return self.first_missing();
+        }
+        None
+    }
+
+    fn first_missing(&self) -> Option<String> {
+        self.shared.model.readers().find_map(|(id, reader)| {
+            let missing = self.shared.model.missing(id, self.unacked_count());
+            let first = missing.first()?;
+            let (count, shard) = (missing.len(), reader.shard);
+            Some(format!(
+                "reader {id} of {shard:?} lacks {count}, first {first:?} (it has {})",
+                reader.records
+            ))
+        })
+    }
+
+    /// Checks everything the clients saw, then closes their connections.
+    pub fn check_and_disconnect(&mut self) -> Result<(), String> {
+        if self.plan.storage.is_some() {
+            self.check_logs()?;
+            self.shared.histories.check(&self.shared.model)?;
+        } else {
+            self.check_losses()?;
+        }
+        self.clients.iter_mut().for_each(|client| client.close(self.now));
+        Ok(())
+    }
+
+    /// Checks the broker after its last connection has ended.
+    pub fn check_idle(&self) -> Result<(), String> {
+        let held = self.broker.held(true);
+        if !held.is_empty() {
+            return Err(format!("an idle broker holds {held:?}"));
+        }
+        if self.plan.storage.is_some() { Ok(()) } else { self.check_drops() }
+    }
+
+    fn check_losses(&self) -> Result<(), String> {
+        if self.blocks()
+            && let Some((id, reader)) = self.shared.model.readers().find(|(_, r)| r.gaps > 0)
+        {
+            return Err(format!(
+                "reader {id} lacks records under Block: {:?} in {:?}",
+                reader.gap_at, reader.shard
+            ));
+        }
+        if !self.plan.has(|h| matches!(h, Happening::Move { .. }))
+            && let Some(wrong) = self.shared.model.mistold()
+        {
+            return Err(wrong);
+        }
+        Ok(())
+    }
+
+    /// Once every subscription has ended: what was skipped was counted, and without skipping nothing lacks.
+    fn check_drops(&self) -> Result<(), String> {
+        let dropped = self.broker.count(Counter::SubscribeDropped);
+        let gaps: u64 = self.shared.model.readers().map(|(_, r)| r.gaps).sum();
+        if gaps > dropped {
+            return Err(format!("{gaps} records lack between others and {dropped} are counted"));
+        }
+        if dropped == 0
+            && !self.draining
+            && let Some(missing) = self.first_missing()
+        {
+            return Err(format!("nothing was dropped, but {missing}"));
+        }
+        Ok(())
+    }
+
+    pub fn add_to(&self, report: &mut Report) {
+        let planned = |pick: fn(&Happening) -> bool| u64::from(self.plan.has(pick));
+        let counted = |counter| self.broker.count(counter);
+        report.hash = report.hash.rotate_left(1) ^ self.shared.trace.hash();
+        report.happened += self.shared.trace.len();
+        report.acked += self.shared.model.acked;
+        report.refused += self.shared.model.refused;
+        report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
+        let met = [
+            ("block", u64::from(self.blocks())),
+            ("move", planned(|h| matches!(h, Happening::Move { .. }))),
+            ("delete", planned(|h| matches!(h, Happening::Delete { .. }))),
+            ("pause", planned(|h| matches!(h, Happening::Pause { .. }))),
+            ("kill", planned(|h| matches!(h, Happening::Kill { .. }))),
+            ("drain", planned(|h| matches!(h, Happening::Drain))),
+            ("cross-core publish", counted(Counter::CrossCorePublishes)),
+            ("bounce", counted(Counter::PublishesBounced)),
+            ("overloaded", counted(Counter::PublishesExpired)),
+            ("stray", counted(Counter::StrayDatagrams)),
+            ("dropped for a subscriber", counted(Counter::SubscribeDropped)),
+            ("auth refused", counted(Counter::AuthRefused)),
+            ("went on where told", self.shared.model.went_on),
+            ("started too old", self.shared.model.too_old),
+            ("expired", u64::from(!self.unacked_count())),
+        ];
+        report.met.extend(met.into_iter().filter(|(what, _)| self.may_meet(what)).chain(self.met_durable()));
+    }
+}
