@@ -6,10 +6,11 @@
 //! second descriptor (and the files of values too large for it one by one). Its timed background flush is off, since
 //! every commit flushes.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use super::directory::Directory;
 use super::journal::Journal;
@@ -25,6 +26,9 @@ const COMMIT_KEY: &[u8] = b"\0commit";
 const ROW_TAG: u8 = 1;
 /// Pages sled may keep; reads are served from the image, so only writing needs them.
 const PAGE_CACHE_BYTES: u64 = 16 << 20;
+/// How long closing waits for sled's background threads, and how often it checks.
+const CLOSE_WAIT: Duration = Duration::from_secs(20);
+const CLOSE_POLL: Duration = Duration::from_millis(1);
 
 /// A durable store.
 pub struct SledStore {
@@ -44,6 +48,27 @@ struct Tree {
     db: ::sled::Db,
     data: File,
     blobs: PathBuf,
+    /// Must be dropped after `db`.
+    _close: CloseGuard,
+}
+
+/// Waits, when dropped, until sled has closed the database in this directory.
+///
+/// sled's background threads outlive the last `Db` and may still write. They share the descriptor that locks the data
+/// file, so the files are safe to reopen or move once that lock is free.
+pub(super) struct CloseGuard(pub(super) PathBuf);
+
+impl Drop for CloseGuard {
+    fn drop(&mut self) {
+        let Ok(data) = File::open(self.0.join("db")) else { return };
+        let deadline = crate::clock::since_boot() + CLOSE_WAIT;
+        while matches!(data.try_lock(), Err(TryLockError::WouldBlock)) {
+            if crate::clock::since_boot() > deadline {
+                return tracing::warn!(path = %self.0.display(), "timed out closing the catalog's database");
+            }
+            std::thread::sleep(CLOSE_POLL);
+        }
+    }
 }
 
 impl SledStore {
@@ -149,9 +174,13 @@ impl Tree {
             ::sled::Error::Io(e) if !matches!(e.kind(), InvalidData | UnexpectedEof) => {
                 StoreError::Open(format!("{}: {e}", path.display()))
             }
-            other => StoreError::Damaged(other.to_string()),
+            other => {
+                drop(CloseGuard(path.to_owned()));
+                StoreError::Damaged(other.to_string())
+            }
         })?;
-        Ok(Tree { db, data: File::open(path.join("db")).map_err(io_error)?, blobs: path.join("blobs") })
+        let data = File::open(path.join("db")).map_err(io_error)?;
+        Ok(Tree { db, data, blobs: path.join("blobs"), _close: CloseGuard(path.to_owned()) })
     }
 
     /// Every row, or None if the tree is empty.
@@ -263,4 +292,23 @@ fn sync_files(folder: &Path) -> io::Result<()> {
         File::open(folder)?.sync_all()?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closing_waits_for_a_thread_that_still_uses_the_database() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SledStore::open(directory.path()).unwrap();
+        let db = store.disk.lock().unwrap().tree.db.clone();
+        let late = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(300));
+            db.flush().unwrap();
+        });
+        drop(store);
+        SledStore::open(directory.path()).unwrap();
+        late.join().unwrap();
+    }
 }

@@ -105,6 +105,7 @@ fn the_folder_is_closed_to_others() {
 }
 
 fn change_raw(folder: &Path, change: impl FnOnce(&::sled::Db)) {
+    let _close = super::sled::CloseGuard(folder.to_owned());
     let db = ::sled::open(folder).unwrap();
     change(&db);
     db.flush().unwrap();
