@@ -27,7 +27,7 @@ test:
 	$(PYTEST) -k 'not ($(SLOW_PYTHON))'
 
 # The tests that `make test` leaves out for their running time.
-SLOW_PYTHON := million or test_restarts or after_each_kill
+SLOW_PYTHON := million or test_renewal or test_restarts or after_each_kill
 FELIX_KILLS ?= 30
 test-slow:
 	.ci/tools

@@ -83,14 +83,14 @@ async fn poll_one(group: &Group) -> Delivery {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blocked_pipe_costs_no_attempt() {
-    let queue = Queue::start(1, &["group_visibility_timeout_ms=1500", "group_max_attempts=1"]).await;
+    let queue = Queue::start(1, &["group_visibility_timeout_ms=3000", "group_max_attempts=1"]).await;
     queue.fill(0, 12, 70_000).await;
     let mut child = queue.command("group poll q g --ack --max 8 --wait 250ms --until-empty").spawn().unwrap();
     let mut printed = Vec::new();
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
         printed.push(line.unwrap().trim().parse::<u64>().unwrap());
         if printed.len() == 2 {
-            tokio::time::sleep(3 * SECOND).await;
+            tokio::time::sleep(5 * SECOND).await;
         }
     }
     assert!(child.wait().unwrap().success());
@@ -100,14 +100,14 @@ async fn a_blocked_pipe_costs_no_attempt() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefetched_records_survive_a_slow_then_stalled_then_dropped_consumer() {
-    let queue = Queue::start(1, &["group_visibility_timeout_ms=1500", "group_max_attempts=1"]).await;
+    let queue = Queue::start(1, &["group_visibility_timeout_ms=3000", "group_max_attempts=1"]).await;
     queue.fill(0, 12, 0).await;
     let mut deliveries = queue.group.deliveries().wait(SECOND / 10).open().await.unwrap();
     for offset in 0..10 {
         let claim = next(&mut deliveries).await.claim;
         assert_eq!((claim.offset, claim.attempts), (Offset(offset), 1));
         queue.group.ack(claim).await.unwrap();
-        tokio::time::sleep(SECOND / 4).await;
+        tokio::time::sleep(SECOND / 2).await;
         if offset == 7 {
             queue.until_in_flight(0, 0).await;
         }

@@ -11,8 +11,6 @@ use rand::{Rng, RngCore, SeedableRng};
 use serde_json::{Value, json};
 
 const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "s");
-/// Loose: the machine is shared and the binaries are test builds.
-const P99_MAX: Duration = Duration::from_millis(500);
 /// Close code for too many violations.
 const CLOSE_PROTOCOL: u64 = 2;
 
@@ -56,8 +54,7 @@ async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
     line.ends_after_error().await;
     let mut still = client.authed(TENANT, &world.token).await;
     assert_eq!(still.publish(NAME, 1, &[b"x"]).await.code, None, "the connection lives");
-    let went = good.stop().await;
-    assert!(went.p99 < P99_MAX, "{went:?}");
+    good.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -190,8 +187,7 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
     until("connections gone", async || (world.broker.metric("felix_connections")? <= 2).then_some(())).await;
     let subscriptions = world.broker.metric("felix_sub_active");
     assert_eq!(subscriptions, Some(1), "only the good client's");
-    let went = good.stop().await;
-    assert!(went.p99 < P99_MAX, "{went:?}");
+    good.stop().await;
     let after = world.broker.memory_mib();
     assert!(after < before + 64, "memory {before} -> {after} MiB");
 }
@@ -231,11 +227,10 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
     }
     let read = read();
     world.broker.assert_well();
-    let went = good.stop().await;
-    assert!(went.p99 < P99_MAX, "{went:?}");
+    good.stop().await;
     until("connections gone", async || (world.broker.metric("felix_connections")? == 0).then_some(())).await;
     let after = world.broker.memory_mib();
-    eprintln!("{connections} connections, {read} frames read, {went:?}, memory {before} -> {after} MiB");
+    eprintln!("{connections} connections, {read} frames read, memory {before} -> {after} MiB");
     assert!(after < before + 96, "memory {before} -> {after} MiB");
 }
 

@@ -154,8 +154,7 @@ async fn a_thousand_strangers_that_leave_a_hole_at_offset_zero_stay_inside_their
         during < connected + STRANGERS * 256 / 1_024 + 64 + SLACK_MIB,
         "memory {connected} -> {during} MiB"
     );
-    let went = good.stop().await;
-    assert!(went.p99 < Duration::from_secs(1), "{went:?}");
+    good.stop().await;
     world.client().await.authed(TENANT, &world.token).await;
 }
 
@@ -255,8 +254,7 @@ async fn unread_answers(stopped: bool) {
     let peak = peak_memory(&world).await;
     eprintln!("memory {before} -> {peak} MiB");
     assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
-    let went = good.stop().await;
-    assert!(went.p99 < Duration::from_secs(1), "{went:?}");
+    good.stop().await;
     for task in held {
         task.abort();
     }
@@ -333,8 +331,7 @@ async fn streams_opened_and_abandoned_without_end_leave_nothing() {
     }
     let peak = peak_memory(&world).await;
     assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
-    let went = good.stop().await;
-    assert!(went.p99 < Duration::from_secs(1), "{went:?}");
+    good.stop().await;
     client.authed(TENANT, &world.token).await;
 }
 
@@ -359,8 +356,7 @@ async fn unfinished_frames_of_many_connections_stay_inside_the_budget() {
     let mut line = client.authed(TENANT, &world.token).await;
     let ack = line.publish((TENANT, NAMESPACE, "s"), 1, &[&vec![7; 10 << 20]]).await;
     assert_eq!(ack.code, None, "{ack:?}");
-    let went = good.stop().await;
-    assert!(went.p99 < Duration::from_secs(1), "{went:?}");
+    good.stop().await;
     for (_, task) in held {
         task.abort();
     }

@@ -20,7 +20,7 @@ const FORBIDDEN: u16 = 2;
 /// Leeway of the broker, seconds.
 const LEEWAY_S: u64 = 5;
 /// What the broker's timers and a busy machine may add.
-const LATE_MAX: Duration = Duration::from_millis(1_500);
+const LATE_MAX: Duration = Duration::from_secs(5);
 
 async fn answer_to(client: &Raw, tenant: &str, token: &str) -> Value {
     let mut line = client.open().await;

@@ -110,7 +110,7 @@ async fn the_broker_holds_so_many_connections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_never_authenticate_are_closed_in_time() {
-    let world = World::start(&["--auth-timeout-ms=1000"]);
+    let world = World::start(&["--auth-timeout-ms=3000"]);
     let began = Instant::now();
     // One says nothing at all, one opens streams and leaves them empty, one sends half a header, one a bad token.
     let (silent, empty, half, bad) =
@@ -132,7 +132,7 @@ async fn connections_that_never_authenticate_are_closed_in_time() {
         let error = client.closed().await;
         assert_eq!(application_close(&error), Some((1, "authentication timeout".to_owned())), "{error:?}");
     }
-    assert!(began.elapsed() >= Duration::from_millis(900), "{:?}", began.elapsed());
+    assert!(began.elapsed() >= Duration::from_millis(2_900), "{:?}", began.elapsed());
     assert!(authed.conn.close_reason().is_none(), "the one that authenticated stays");
     authed.authed(TENANT, &world.token).await;
 }

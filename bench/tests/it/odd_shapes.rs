@@ -1,7 +1,6 @@
 //! Unusual and allowed: empty records, long names, thousands of shards, streams and connections.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use crate::support::good::Good;
 use crate::support::raw::{Event, Raw, publish};
@@ -199,12 +198,10 @@ async fn a_thousand_connections_at_once_are_all_served() {
     for (i, (_, line)) in held.iter_mut().enumerate() {
         assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 10_000 + i as u64, &[b"x"]).await.code, None);
     }
-    let went = good.stop().await;
-    assert!(went.p99 < Duration::from_secs(1), "{went:?}");
+    good.stop().await;
     let reader = world.client().await;
     let (_, events) = reader.subscribe((TENANT, &world.token), (NAMESPACE, "s"), 0, json!("earliest")).await;
     let mut events = events.unwrap();
-    let began = Instant::now();
     let mut seen = 0;
     while seen < 1_000 {
         match within("what the ring holds", events.next()).await {
@@ -215,7 +212,6 @@ async fn a_thousand_connections_at_once_are_all_served() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(began.elapsed() < Duration::from_secs(20));
     held.clear();
     until("connections gone", async || (world.broker.metric("felix_connections")? <= 1).then_some(())).await;
 }

@@ -1,18 +1,15 @@
 """Fixtures: one broker for the run, brokers of a test's own, and the client in both forms."""
 
 import faulthandler
-import inspect
 import itertools
-import threading
 
 import pytest
 
 from faces import FACES
 from processes import NAMESPACE, TENANT, Broker, ControlPlane
-from waiting import Job
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
-_TEST_S = 150
+_TEST_S = 400
 
 ALL_RIGHTS = [f"stream.publish:stream:{TENANT}/*/*", f"stream.subscribe:stream:{TENANT}/*/*"]
 
@@ -26,15 +23,7 @@ def _deadline():
 
 @pytest.fixture(scope="session")
 def make_folder(tmp_path_factory):
-    """Makes folders, from any thread."""
-    tmp_path_factory.getbasetemp()
-    lock = threading.Lock()
-
-    def make(name):
-        with lock:
-            return tmp_path_factory.mktemp(name)
-
-    return make
+    return tmp_path_factory.mktemp
 
 
 class Brokers:
@@ -73,38 +62,6 @@ def make_broker(make_folder):
     brokers = Brokers(make_folder)
     yield brokers
     brokers.end()
-
-
-def background(body):
-    """Makes a test of a body that waits most of its time. The body starts with the run, on a thread of its own, and
-    gets `make_broker` or `make_folder`, as it names it; its brokers end with it. The test comes last and is what became
-    of the body."""
-
-    def test(_background):
-        _background[body.__name__].result(_TEST_S - 10)
-
-    test.body = body
-    test.__doc__ = body.__doc__
-    return test
-
-
-def pytest_collection_modifyitems(items):
-    items.sort(key=lambda item: hasattr(item.function, "body"))
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _background(request, make_folder):
-    bodies = [item.function.body for item in request.session.items if hasattr(item.function, "body")]
-
-    def run(body):
-        brokers = Brokers(make_folder)
-        given = {"make_broker": brokers, "make_folder": make_folder}
-        try:
-            body(*(given[name] for name in inspect.signature(body).parameters))
-        finally:
-            brokers.end()
-
-    return {body.__name__: Job(lambda body=body: run(body)) for body in bodies}
 
 
 @pytest.fixture(scope="session")

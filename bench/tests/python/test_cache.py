@@ -72,12 +72,13 @@ def test_a_value_lives_as_long_as_it_was_given(cache_client, cache):
     client = cache_client
     client.cache_put(*S, cache, "over", b"v", ttl=0.0)
     assert client.cache_get(*S, cache, "over") is None
-    client.cache_put(*S, cache, "short", b"v", ttl=0.6)
     client.cache_put(*S, cache, "cleared", b"v", ttl=0.6)
     client.cache_put(*S, cache, "cleared", b"w")
     client.cache_put(*S, cache, "long", b"v", ttl=3600)
-    assert client.cache_get(*S, cache, "short") == b"v"
+    began = time.monotonic()
+    client.cache_put(*S, cache, "short", b"v", ttl=0.6)
     until("it has expired", lambda: client.cache_get(*S, cache, "short") is None)
+    assert time.monotonic() - began > 0.55
     assert client.cache_delete(*S, cache, "short") is None
     assert client.cache_get(*S, cache, "cleared") == b"w"
     assert client.cache_get(*S, cache, "long") == b"v"

@@ -5,6 +5,7 @@ import json
 import os
 import pathlib
 import shutil
+import subprocess
 import signal
 import time
 import urllib.request
@@ -12,18 +13,16 @@ import urllib.request
 import felix
 import pytest
 
-from conftest import Scoped, background
+from conftest import Scoped
 from faces import SyncFace
 from processes import ReadyFile, end, program, start
 from text import numbers_by_key, write_text
-from waiting import Job, until
+from waiting import until
 
 LINES = 1_000_000
-# What the Python client beside `felix sub` is given: 1,000 records a second in each of four shards. It drops silently
-# once 256 records of a shard wait for the application, so at this rate it survives a pause of a quarter of a second.
-# Measured on two busy processors: a million lines at 10,000 a second arrive whole, at 20,000 some hundred are missing.
-RATE = 4_000
-RATED_LINES = 40_000
+# The Python client silently drops records once 256 of a shard wait for the application, so fewer are kept in flight.
+WINDOW = 200
+PACED_LINES = 40_000
 
 
 class Dev:
@@ -115,23 +114,20 @@ def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_comple
     assert (tmp_path / "got").stat().st_size == (tmp_path / "lines").stat().st_size
 
 
-def test_the_python_client_beside_it_loses_nothing_at_the_stated_rate(dev, tmp_path):
-    dev.run("stream", "create", "rated", "--shards", "4")
-    expected = write_text(tmp_path / "lines", RATED_LINES)
-    reading = subscribe_to_file(dev, "rated", RATED_LINES, tmp_path / "got")
-    subscription = dev.connect().subscribe_sharded("rated")
-
-    def read():
-        got = []
-        while len(got) < RATED_LINES:
-            item = subscription.next_event(10)
-            assert isinstance(item, felix.ShardRecord), f"{item} after {len(got)} records"
-            got.append(item.event.payload)
-        return got
-
-    beside = Job(read)
-    dev.run("pub", "rated", str(tmp_path / "lines"), "--key-column", "1", "--rate", str(RATE))
-    assert numbers_by_key(beside.result(30)) == expected
+def test_the_python_client_beside_it_loses_nothing_while_it_keeps_up(dev, tmp_path):
+    dev.run("stream", "create", "paced", "--shards", "4")
+    expected = write_text(tmp_path / "lines", PACED_LINES)
+    reading = subscribe_to_file(dev, "paced", PACED_LINES, tmp_path / "got")
+    subscription = dev.connect().subscribe_sharded("paced")
+    publisher, _ = dev.command("pub", "paced", "--key-column", "1", stdin=subprocess.PIPE)
+    received = []
+    with open(tmp_path / "lines", "rb") as lines, publisher.stdin:
+        while window := list(itertools.islice(lines, WINDOW)):
+            publisher.stdin.writelines(window)
+            publisher.stdin.flush()
+            received += [subscription.next_event(20).event.payload for _ in window]
+    assert publisher.wait(30) == 0
+    assert numbers_by_key(received) == expected
     assert reading.wait(30) == 0
     with open(tmp_path / "got", "rb") as got:
         assert numbers_by_key(got) == expected
@@ -176,7 +172,6 @@ def test_a_broker_that_dies_comes_back_under_its_address_and_the_client_goes_on(
     assert subscription.next_event(10).payload == b"and on"
 
 
-@background
 def test_felix_dev_and_a_client_that_reads_its_token_file_outlive_two_token_lifetimes(make_folder):
     dev = Dev(make_folder("dev"), "--token-ttl=8s")
     read_token = lambda: pathlib.Path(dev.ready["token_file"]).read_text().strip()

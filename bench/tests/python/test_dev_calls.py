@@ -136,8 +136,9 @@ def test_cache_calls_put_read_and_remove_a_value(client, scope):
     assert client.cache_get(*scope, "cache", key) == b"one"
     assert client.cache_delete(*scope, "cache", key) == b"one"
     assert client.cache_delete(*scope, "cache", key) is None
+    began = time.monotonic()
     client.cache_put(*scope, "cache", key, b"brief", ttl=0.5)
-    assert client.cache_get(*scope, "cache", key) == b"brief"
+    assert client.cache_get(*scope, "cache", key) == b"brief" or time.monotonic() - began > 0.45
     time.sleep(0.7)
     assert client.cache_get(*scope, "cache", key) is None
 

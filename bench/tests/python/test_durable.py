@@ -6,7 +6,7 @@ import time
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS, Scoped, background, connect
+from conftest import ALL_RIGHTS, Scoped, connect
 from faces import SyncFace
 from test_publish import payloads
 from waiting import Job, until
@@ -292,7 +292,6 @@ def publish_when_served(client, stream, record):
             time.sleep(0.02)
 
 
-@background
 def test_a_sharded_reader_resumes_from_its_positions_after_a_restart(make_broker):
     broker = make_broker(cores=2, settings=SMALL_FILES)
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)

@@ -11,7 +11,7 @@ from waiting import until
 LINES = int(os.environ.get("FELIX_LINES", "1000000"))
 KILLS = 3
 # What one machine's disk needs for all of it, many times over.
-LONGEST_S = 140
+LONGEST_S = 300
 
 
 def numbered_lines(path):

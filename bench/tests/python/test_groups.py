@@ -19,7 +19,7 @@ SETTINGS = {
     "segment_bytes": "1MiB",
     "commit_slot_bytes": "1MiB",
     "disk_low": "64MiB",
-    "group_visibility_timeout_ms": 1500,
+    "group_visibility_timeout_ms": 5000,
     "group_max_attempts": 3,
 }
 KILLS = 4
@@ -90,7 +90,7 @@ def test_a_waiting_poll_gets_a_record_when_it_comes_and_nothing_at_its_time(grou
     poller = connect(face, group_broker, group_token)
     began = time.monotonic()
     assert poller.group_poll(*S, stream, 0, "g", wait=0.7) == []
-    assert 0.6 < time.monotonic() - began < 5
+    assert 0.6 < time.monotonic() - began < 20
     waiting = Job(lambda: poller.group_poll(*S, stream, 0, "g", wait=20))
     time.sleep(0.3)
     assert not waiting.done
@@ -200,7 +200,7 @@ class Worker:
 
 
 def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_broker, face):
-    broker = make_broker(cores=2, settings={**SETTINGS, "group_max_attempts": 1000})
+    broker = make_broker(cores=2, settings={**SETTINGS, "group_max_attempts": 1000, "group_visibility_timeout_ms": 1500})
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     stream = broker.create_stream("killed", durable=True)
     writer = connect(SyncFace, broker, token)

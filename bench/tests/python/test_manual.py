@@ -67,7 +67,7 @@ def run(blocks, ports, terminal):
     log = terminal["cwd"] / "shell.log"
     shell = start(["bash", "-euxo", "pipefail", "-c", script], log, start_new_session=True, **terminal)
     with contextlib.suppress(subprocess.TimeoutExpired):
-        shell.wait(130)
+        shell.wait(300)
     # A script that failed or hung leaves its servers running.
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)

@@ -10,7 +10,7 @@ import time
 
 import felix
 
-from conftest import ALL_RIGHTS, Scoped, background
+from conftest import ALL_RIGHTS, Scoped
 from faces import AsyncFace, SyncFace
 from processes import TENANT
 from waiting import Job
@@ -81,7 +81,6 @@ def write(client, stream, expected, keyed):
     return number
 
 
-@background
 def test_short_tokens_with_a_provider_keep_publishes_and_subscriptions_alive_without_a_lost_record(make_broker):
     broker = make_broker()
     single, wide = broker.create_stream("single"), broker.create_stream("wide", shards=SHARDS)

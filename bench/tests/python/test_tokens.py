@@ -157,8 +157,8 @@ GRACE_S, SETTLE_S = 5, 2
 
 
 def soon_over(forge):
-    """A token that is accepted for about two more seconds, and the time from which nothing may be served with it."""
-    expiry = past(3)
+    """A token that is accepted for about five more seconds, and the time from which nothing may be served with it."""
+    expiry = past(0)
     return forge.good(exp=expiry), expiry + GRACE_S + SETTLE_S + 1
 
 
@@ -169,6 +169,7 @@ def test_a_fixed_token_that_runs_out_publishes_nothing_after_its_grace(face, for
     with pytest.raises((felix.AuthError, felix.ConnectionError)):
         while time.time() < over:
             client.publish("s", b"x")
+        client.publish("s", b"too late")
     with pytest.raises(felix.AuthError):
         connect(face, forge.broker, token)
 
@@ -190,7 +191,7 @@ def test_a_subscription_under_a_fixed_token_that_runs_out_gets_nothing_after_its
             got.append(float(event.payload))
         return None
 
-    until("the subscription is refused", serves, within=over - time.time() + 5)
+    until("the subscription is refused", serves, within=over - time.time() + 20)
     assert got and max(got) < over
 
 

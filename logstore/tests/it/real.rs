@@ -1,7 +1,5 @@
 //! The engine on the real disk of the machine that runs the tests, below the target folder.
 
-use std::time::Duration;
-
 use crate::machine::*;
 use felix_logstore::engine::Event;
 use felix_logstore::log::LogConfig;
@@ -60,9 +58,8 @@ fn writing_and_reading_at_depth_keeps_every_byte() {
     });
 }
 
-/// Recovery reads the head of every segment and no more of the sealed ones.
 #[test]
-fn a_thousand_segments_are_open_within_a_second() {
+fn recovery_reads_only_the_headers_of_a_thousand_sealed_segments() {
     let dir = Dir::new("thousand");
     let config = LogConfig { segment_bytes_max: 64 << 10, ..log_config() };
     let logs = config.clone();
@@ -76,13 +73,14 @@ fn a_thousand_segments_are_open_within_a_second() {
         core
     });
     on_core(&dir, move |mut core| async move {
-        let began = core.io.now();
         let (mut engine, _) = core.engine_with(|_| {}, &config).await;
-        let took = core.io.now().saturating_since(began);
+        let RealDisk { operations, bytes_read, .. } = core.disk;
         let log = engine.find(KEY).expect("there");
         let segments = engine.log(log).expect("there").sealed().count();
-        println!("{segments} segments open after {took:?}");
-        assert!(segments >= 1_000 && took < Duration::from_secs(1), "{segments} segments, {took:?}");
+        println!("{segments} segments, {operations} operations, {bytes_read} bytes read");
+        assert!(segments >= 1_000 && operations < 8 * segments);
+        // The records take 36 MiB. The allowance is for the commit file.
+        assert!(bytes_read < 4_096 * segments + (16 << 20));
         assert_eq!(core.read_all(&mut engine, log).await.len(), 1_000);
         core
     });

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::fake::requests::RequestTrick;
-use crate::fake::{DEADLINE, Ending, FakeBroker};
+use crate::fake::{DEADLINE, Ending, FakeBroker, SHORT_TIMEOUT};
 use felix_sdk::{
     Bytes, Cache, Change, Client, Condition, Conditional, Counters, CursorReason, Deadlines, Entry, Error,
     ErrorCode, Offset, RequestError, RetryClass, Watch, WatchError, WatchItem, WatchNotice, WatchStart,
@@ -196,7 +196,7 @@ async fn an_answer_that_cannot_be_ends_its_stream_and_no_other() {
 #[tokio::test]
 async fn an_answer_that_does_not_come_is_given_up_in_time() {
     let broker = FakeBroker::start(1).await;
-    let deadlines = Deadlines { request: Duration::from_millis(300), ..Deadlines::default() };
+    let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
     let cache = cache(&broker.client().deadlines(deadlines).connect().await.unwrap());
     cache.shard_count().await.unwrap();
     trick(&broker, RequestTrick::Swallow);

@@ -224,7 +224,7 @@ fn members_of_a_group_share_its_shards_and_the_rest_gets_those_of_one_that_is_ki
     assert_eq!(described(), ["-"; 4]);
     let (mut first, first_lines) = consume("first", "60s");
     held_by(&["first"; 4]);
-    let (second, second_lines) = consume("second", "2s");
+    let (second, second_lines) = consume("second", "5s");
     held_by(&["first", "first", "second", "second"]);
     publish(0..RECORDS / 2);
     let shown = place.run(&["group", "describe", "orders", "g"]);

@@ -70,7 +70,7 @@ async fn poll_with_ack_is_a_consumer_that_finishes_what_it_has_printed() {
     let mut rig = Rig::start(2).await;
     rig.put(0..50);
     // What the lost answer of a poll has claimed comes again after the time that claims hold.
-    let consume = ["group", "poll", "s", "g", "--ack", "--wait", "100ms", "--visibility", "500ms"];
+    let consume = ["group", "poll", "s", "g", "--ack", "--wait", "100ms", "--visibility", "3s"];
     let some = rig.run(&[&consume[..], &["--count", "10"]].concat()).await.ok();
     assert_eq!(some, lines(0..10));
     let (finished, held, _, dead) = counts(&rig);

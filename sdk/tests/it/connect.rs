@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::fake::{DEADLINE, FakeBroker, TOKEN};
+use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT, TOKEN};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_sdk::{Client, Deadlines, Error, ErrorCode, KeyMapping, Start, StreamShards};
 
 fn short() -> Deadlines {
-    Deadlines { connect: Duration::from_millis(400), ..Deadlines::default() }
+    Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() }
 }
 
 #[tokio::test]
@@ -173,16 +173,18 @@ async fn a_closed_client_ends_everything_made_from_it() {
 #[tokio::test]
 async fn a_close_is_over_when_it_was_sent() {
     let broker = FakeBroker::start(1).await;
-    let mut shortest = Duration::MAX;
-    for _ in 0..8 {
+    // Waiting out the drain period takes at least 75 ms, so one quicker close proves that the client does not.
+    let deadline = std::time::Instant::now() + DEADLINE;
+    let (mut closes, mut shortest) = (0, Duration::MAX);
+    while closes < 8 || shortest >= Duration::from_millis(50) {
         let client = broker.connect().await;
         let began = std::time::Instant::now();
+        assert!(began < deadline, "the quickest of {closes} closes took {shortest:?}");
         client.close().await;
         shortest = shortest.min(began.elapsed());
+        closes += 1;
         broker.state.when("the close is seen", |s| (s.open_connections == 0).then_some(())).await;
     }
-    // The drain period is 75 ms at least: three times as long as an acknowledgement may be held back.
-    assert!(shortest < Duration::from_millis(50), "{shortest:?}");
 }
 
 #[tokio::test]

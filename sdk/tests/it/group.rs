@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use crate::fake::requests::RequestTrick;
-use crate::fake::{DEADLINE, FakeBroker};
+use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT};
 use felix_sdk::{
     Bytes, Claim, Client, Deliveries, Delivery, Error, ErrorCode, Group, GroupInfo, GroupPosition, Offset,
     Poll, RequestError, SeekTo, Settle, WorkerReport,
@@ -83,7 +83,7 @@ async fn claims_hold_as_long_as_their_poll_and_their_extension_say() {
     let short = group.clone().visibility(Duration::from_millis(30));
     assert_eq!(poll(&short, 1).await, [claim(0, 1)]);
     let wait = Poll { max_records: 1, wait: DEADLINE, reclaim: false };
-    assert_eq!(short.poll(0, wait).await.unwrap()[0].claim, claim(0, 2), "it has lapsed");
+    assert_eq!(group.poll(0, wait).await.unwrap()[0].claim, claim(0, 2), "it has lapsed");
     let held = group.extend(claim(0, 2), Duration::from_secs(1_000_000)).await;
     assert_eq!(held, Ok(Duration::from_secs(12 * 3_600)), "the broker has a bound");
     let stale = group.extend(claim(0, 1), Duration::from_secs(1)).await.unwrap_err();
@@ -268,7 +268,7 @@ async fn deliveries_come_from_all_shards_within_their_share_and_go_on_through_a_
     }
     let (_client, group) = group(&broker).await;
     // What the lost answer of a poll has claimed comes again after that time.
-    let group = group.visibility(Duration::from_millis(500));
+    let group = group.visibility(SHORT_TIMEOUT);
     let mut deliveries = group.deliveries().prefetch(12).open().await.unwrap();
     let mut seen = BTreeSet::new();
     while seen.len() < 60 {
@@ -419,16 +419,18 @@ async fn a_worker_holds_the_claim_of_a_slow_handler() {
     let broker = FakeBroker::start(1).await;
     put(&broker, 0, 0..3);
     let (_client, group) = group(&broker).await;
-    let group = group.visibility(Duration::from_millis(120));
-    let handler = |_| async {
-        tokio::time::sleep(Duration::from_millis(600)).await;
+    let group = group.visibility(SHORT_TIMEOUT);
+    let handler = |delivery: Delivery| async move {
+        if delivery.claim.offset == Offset(0) {
+            tokio::time::sleep(2 * SHORT_TIMEOUT).await;
+        }
         Settle::Ack
     };
     // One at a time: the others wait with claims that are held too.
     let report = work(&broker, &group, 1, handler, |s| finished(s) == 3).await;
     assert_eq!((report.acked, report.lost), (3, 0));
     let state = broker.state.lock();
-    assert!(state.groups.extensions >= 3 * 4, "{}", state.groups.extensions);
+    assert!(state.groups.extensions >= 2, "{}", state.groups.extensions);
     assert_eq!(state.groups.acked.len(), 3, "each was handed out once");
 }
 
@@ -437,7 +439,7 @@ async fn a_claim_that_was_lost_is_not_settled() {
     let broker = FakeBroker::start(1).await;
     put(&broker, 0, 0..1);
     let (_client, group) = group(&broker).await;
-    let group = group.visibility(Duration::from_millis(200));
+    let group = group.visibility(SHORT_TIMEOUT);
     let state = broker.state.clone();
     let handler = move |delivery: Delivery| {
         let state = state.clone();
@@ -450,7 +452,7 @@ async fn a_claim_that_was_lost_is_not_settled() {
                         shard.owed.insert(0, (1, std::time::Instant::now()));
                     })
                 });
-                tokio::time::sleep(Duration::from_millis(300)).await;
+                tokio::time::sleep(SHORT_TIMEOUT * 3 / 2).await;
             }
             Settle::Ack
         }
@@ -483,8 +485,8 @@ async fn a_stopped_worker_gives_back_what_waits_and_ends_what_takes_too_long() {
         starting.lock().unwrap().push(delivery.claim.offset.get());
         async move {
             match delivery.claim.offset.get() {
-                0 => std::future::pending().await,
-                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+                1..=3 => tokio::time::sleep(Duration::from_millis(50)).await,
+                _ => std::future::pending().await,
             }
             Settle::Ack
         }
@@ -510,11 +512,12 @@ async fn a_worker_that_is_stopped_while_the_broker_is_away_ends_and_says_what_is
     put(&broker, 0, 0..2);
     let (_client, group) = group(&broker).await;
     let (begun, mut beginning) = tokio::sync::mpsc::channel(2);
+    let (broker_down, down) = tokio::sync::watch::channel(false);
     let handler = move |_| {
-        let begun = begun.clone();
+        let (begun, mut down) = (begun.clone(), down.clone());
         async move {
             begun.send(()).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            down.changed().await.unwrap();
             Settle::Ack
         }
     };
@@ -525,6 +528,7 @@ async fn a_worker_that_is_stopped_while_the_broker_is_away_ends_and_says_what_is
         tokio::time::timeout(DEADLINE, beginning.recv()).await.expect("in time").expect("it runs");
     }
     broker.stop().await;
+    broker_down.send_replace(true);
     drop(stop);
     let report = tokio::time::timeout(DEADLINE, worker).await.expect("it stops").unwrap().unwrap();
     assert_eq!((report.acked, report.unsettled), (0, 2), "{report:?}");

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::fake::{Answers, DEADLINE, FakeBroker};
+use crate::fake::{Answers, DEADLINE, FakeBroker, SHORT_TIMEOUT};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Deadlines, Error, ErrorCode, KeyMapping, Offset, PublishError, Receipt,
     RetryClass, TryPublishError, shard_for,
@@ -252,9 +252,9 @@ async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_
 #[tokio::test]
 async fn an_unreachable_broker_is_told_with_nothing_written() {
     let mut broker = FakeBroker::start(1).await;
-    let deadlines = Deadlines { connect: Duration::from_millis(300), ..Deadlines::default() };
+    let deadlines = Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
-    let publisher = client.publisher("s").retry_refused(Duration::from_millis(200)).open().await.unwrap();
+    let publisher = client.publisher("s").retry_refused(SHORT_TIMEOUT).open().await.unwrap();
     publisher.send("a", None).await.unwrap().await.unwrap();
     broker.stop().await;
     let receipt = publisher.send("b", None).await.unwrap();
@@ -361,7 +361,7 @@ async fn more_shards_than_a_connection_has_streams_get_another_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_allows_few_streams_gets_more_connections() {
     let broker = FakeBroker::start_with_streams(20, 8).await;
-    let deadlines = Deadlines { request: Duration::from_millis(500), ..Deadlines::default() };
+    let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
     let publisher = client.publisher("s").retry_refused(DEADLINE).open().await.unwrap();
     let receipts = one_for_each_shard(&publisher, 20).await;
@@ -372,9 +372,9 @@ async fn a_broker_that_allows_few_streams_gets_more_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn when_no_more_connections_may_be_made_the_error_says_what_was_waited_for() {
     let broker = FakeBroker::start_with_streams(12, 1).await;
-    let deadlines = Deadlines { request: Duration::from_millis(200), ..Deadlines::default() };
+    let deadlines = Deadlines { request: SHORT_TIMEOUT / 2, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
-    let publisher = client.publisher("s").retry_refused(Duration::from_secs(2)).open().await.unwrap();
+    let publisher = client.publisher("s").retry_refused(2 * SHORT_TIMEOUT).open().await.unwrap();
     let receipts = one_for_each_shard(&publisher, 12).await;
     let mut errors = Vec::new();
     for receipt in receipts {
@@ -503,7 +503,7 @@ async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_
     let mut owner = entry.sibling(1);
     let address = owner.addr.to_string();
     entry.state.change(|s| s.owner = Some(("node-b".to_owned(), address)));
-    let deadlines = Deadlines { connect: Duration::from_millis(500), ..Deadlines::default() };
+    let deadlines = Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() };
     let client = entry.client().deadlines(deadlines).connect().await.unwrap();
     let publisher = client.publisher("s").open().await.unwrap();
     publisher.send("direct", None).await.unwrap().await.unwrap();

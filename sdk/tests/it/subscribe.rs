@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::fake::{DEADLINE, Ending, FakeBroker, Shared};
+use crate::fake::{DEADLINE, Ending, FakeBroker, SHORT_TIMEOUT, Shared};
 use felix_sdk::{
     Bytes, CursorReason, Deadlines, Error, ErrorCode, Event, Gap, Item, Notice, Offset, ShardProgress,
     Shards, Start, SubscribeError, Subscription,
@@ -311,11 +311,7 @@ async fn dropping_a_subscription_unsubscribes() {
 async fn a_refused_shard_fails_the_whole_subscription() {
     let broker = FakeBroker::start(3).await;
     broker.state.change(|s| s.leader = Some(("nowhere".to_owned(), "127.0.0.1:1".to_owned())));
-    let deadlines = Deadlines {
-        connect: Duration::from_millis(100),
-        request: Duration::from_millis(300),
-        ..Deadlines::default()
-    };
+    let deadlines = Deadlines { connect: SHORT_TIMEOUT, request: 2 * SHORT_TIMEOUT, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
     let error = client.subscribe("s").open().await.err().unwrap();
     assert!(matches!(error, SubscribeError::Failed { error: Error::Lost { .. }, .. }), "{error:?}");

@@ -14,6 +14,8 @@ use super::{until, within};
 
 /// Between two publishes.
 const PACE: Duration = Duration::from_millis(2);
+/// An ack latency that a busy machine does not explain.
+const STARVED: Duration = Duration::from_secs(5);
 /// Records it takes for a percentile to mean something.
 const RECORDS_MIN: u64 = 200;
 
@@ -23,13 +25,6 @@ pub struct Good {
     acked: Arc<AtomicU64>,
     publisher: JoinHandle<Vec<Duration>>,
     subscriber: JoinHandle<u64>,
-}
-
-/// How it went.
-#[derive(Debug)]
-pub struct Undisturbed {
-    pub records: u64,
-    pub p99: Duration,
 }
 
 impl Good {
@@ -83,7 +78,7 @@ impl Good {
     }
 
     /// Ends it, once there is enough to judge by. Everything that was acked must have arrived.
-    pub async fn stop(self) -> Undisturbed {
+    pub async fn stop(self) -> u64 {
         let enough = || self.acked.load(Ordering::Relaxed) >= RECORDS_MIN || self.publisher.is_finished();
         until("enough records", async || enough().then_some(())).await;
         self.stop.store(true, Ordering::Relaxed);
@@ -91,9 +86,8 @@ impl Good {
         let records = within("the good subscriber", self.subscriber).await.expect("the good subscriber");
         assert_eq!(records, took.len() as u64, "every acked record arrived");
         took.sort();
-        let at = |per_cent: usize| {
-            took.get(took.len() * per_cent / 100).or(took.last()).copied().unwrap_or_default()
-        };
-        Undisturbed { records, p99: at(99) }
+        let p99 = took.get(took.len() * 99 / 100).copied().unwrap_or_default();
+        assert!(p99 < STARVED, "the good publisher was starved: p99 {p99:?} over {records} records");
+        records
     }
 }

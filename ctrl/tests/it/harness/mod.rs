@@ -171,7 +171,7 @@ pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), asking).await.expect("it never came to be")
+    tokio::time::timeout(Duration::from_secs(30), asking).await.expect("it never came to be")
 }
 
 /// A stream as felixctl would create it.

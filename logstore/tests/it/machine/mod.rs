@@ -50,6 +50,8 @@ impl Drop for Dir {
 pub struct RealDisk {
     files: Files,
     quota: Option<Quota>,
+    pub operations: usize,
+    pub bytes_read: usize,
 }
 
 impl Disk for RealDisk {
@@ -61,10 +63,15 @@ impl Disk for RealDisk {
     }
 
     fn poll_done(&mut self) -> Option<Done> {
-        match &mut self.quota {
+        let done = match &mut self.quota {
             Some(quota) => quota.poll_done(&mut self.files),
             None => self.files.poll_done(),
+        }?;
+        self.operations += 1;
+        if let Ok(felix_runtime::file::Outcome::Read(data)) = &done.result {
+            self.bytes_read += data.len();
         }
+        Some(done)
     }
 
     fn in_flight(&self) -> usize {
@@ -254,7 +261,7 @@ where
     let join = spawn_core(spec, socket, move |mut io| async move {
         let mut files = Files::new(&mut io, SETTINGS).expect("a ring");
         let volume = files.open_volume(&root).expect("a usable volume");
-        let disk = RealDisk { files, quota: quota_bytes.map(Quota::new) };
+        let disk = RealDisk { files, quota: quota_bytes.map(Quota::new), operations: 0, bytes_read: 0 };
         let core = Core { io, disk, volume, driver: Driver::default(), events: VecDeque::new() };
         let core = test(core).await;
         core.disk.files.close();

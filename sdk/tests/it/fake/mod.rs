@@ -34,6 +34,8 @@ pub const TENANT: &str = "t1";
 pub const TOKEN: &str = "good-token";
 /// How long a test waits for something that must happen.
 pub const DEADLINE: Duration = Duration::from_secs(20);
+/// For a timeout that a test waits out, but that healthy requests must meet on a busy machine.
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How answers to publishes come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
