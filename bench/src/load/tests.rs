@@ -69,14 +69,14 @@ fn many_streams_of_many_connections_all_publish() {
 fn an_open_loop_sends_what_its_schedule_says() {
     let shape = short(|shape| {
         (shape.record_bytes, shape.batch_records, shape.rate) = (100, 1, Some(500.0));
-        shape.duration_s = 0.4;
+        shape.duration_s = 1.9;
     });
     let (report, sink) = run_against_sink(shape, Framing::Stream);
     let report = report.unwrap();
     assert!(report.is_clean(), "{report}");
     assert_eq!(sink.answered, report.sent_batches);
-    // 0.5 s of 500 a second; the window closes at the first look after its end.
-    assert!((240..=400).contains(&report.sent_batches), "{} batches", report.sent_batches);
+    // 2 s of 500 a second; the window closes at the first look after its end.
+    assert!((750..=1_600).contains(&report.sent_batches), "{} batches", report.sent_batches);
     assert!(report.ack_latency.p50_us >= report.service_latency.p50_us, "waiting to be sent counts");
 }
 

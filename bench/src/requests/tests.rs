@@ -10,7 +10,7 @@ use crate::sink::{Framing, Sink, SinkCounts, SinkOptions};
 use crate::target::Target;
 
 fn shape() -> Shape {
-    Shape { warmup_s: 0.02, duration_s: 0.1, ..usual_shape() }
+    Shape { warmup_s: 0.02, duration_s: 0.3, ..usual_shape() }
 }
 
 fn asked(

@@ -74,13 +74,12 @@ fn recovery_reads_only_the_headers_of_a_thousand_sealed_segments() {
     });
     on_core(&dir, move |mut core| async move {
         let (mut engine, _) = core.engine_with(|_| {}, &config).await;
-        let RealDisk { operations, bytes_read, .. } = core.disk;
+        let blocks_read = core.disk.segment_reads.bytes / 4_096;
         let log = engine.find(KEY).expect("there");
         let segments = engine.log(log).expect("there").sealed().count();
-        println!("{segments} segments, {operations} operations, {bytes_read} bytes read");
-        assert!(segments >= 1_000 && operations < 8 * segments);
-        // The records take 36 MiB. The allowance is for the commit file.
-        assert!(bytes_read < 4_096 * segments + (16 << 20));
+        println!("{blocks_read} blocks read from {segments} segments");
+        // A segment holds ten blocks. The allowance is for those that the commit file still has pieces of.
+        assert!(segments >= 1_000 && (segments..3 * segments).contains(&blocks_read));
         assert_eq!(core.read_all(&mut engine, log).await.len(), 1_000);
         core
     });

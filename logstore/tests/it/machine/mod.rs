@@ -1,6 +1,6 @@
 //! An engine on the real disk of the machine that runs the tests.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use felix_logstore::record::BatchKind;
 use felix_logstore::recovery::{LOCK_WAIT, Recovered, Recovery, RecoveryConfig};
 use felix_runtime::clock::Clock;
 use felix_runtime::executor::{CoreIo, CoreSpec, spawn_core};
-use felix_runtime::file::{Disk, Done, Files, FilesSettings, Full, Op, Token, VolumeId};
+use felix_runtime::file::{Disk, Done, FileId, Files, FilesSettings, Full, Op, Outcome, Token, VolumeId};
 use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::{CoreId, Generation, Incarnation};
@@ -50,12 +50,39 @@ impl Drop for Dir {
 pub struct RealDisk {
     files: Files,
     quota: Option<Quota>,
-    pub operations: usize,
-    pub bytes_read: usize,
+    pub segment_reads: SegmentReads,
+}
+
+/// Counts the bytes read from segment files.
+#[derive(Default)]
+pub struct SegmentReads {
+    pub bytes: usize,
+    files: HashSet<FileId>,
+    tokens: HashSet<Token>,
+}
+
+impl SegmentReads {
+    fn submitted(&mut self, token: Token, op: &Op) {
+        match op {
+            Op::Open { path, .. } if path.name().ends_with(".seg") => self.tokens.insert(token),
+            Op::Read { file, .. } if self.files.contains(file) => self.tokens.insert(token),
+            Op::Close { file } => self.files.remove(file),
+            _ => false,
+        };
+    }
+
+    fn completed(&mut self, done: &Done) {
+        match self.tokens.take(&done.token).and(done.result.as_ref().ok()) {
+            Some(Outcome::Opened { file, .. }) => _ = self.files.insert(*file),
+            Some(Outcome::Read(data)) => self.bytes += data.len(),
+            _ => {}
+        }
+    }
 }
 
 impl Disk for RealDisk {
     fn submit(&mut self, token: Token, op: Op) -> Result<(), Full> {
+        self.segment_reads.submitted(token, &op);
         match &mut self.quota {
             Some(quota) => quota.submit(&mut self.files, token, op),
             None => self.files.submit(token, op),
@@ -67,10 +94,7 @@ impl Disk for RealDisk {
             Some(quota) => quota.poll_done(&mut self.files),
             None => self.files.poll_done(),
         }?;
-        self.operations += 1;
-        if let Ok(felix_runtime::file::Outcome::Read(data)) = &done.result {
-            self.bytes_read += data.len();
-        }
+        self.segment_reads.completed(&done);
         Some(done)
     }
 
@@ -261,7 +285,8 @@ where
     let join = spawn_core(spec, socket, move |mut io| async move {
         let mut files = Files::new(&mut io, SETTINGS).expect("a ring");
         let volume = files.open_volume(&root).expect("a usable volume");
-        let disk = RealDisk { files, quota: quota_bytes.map(Quota::new), operations: 0, bytes_read: 0 };
+        let disk =
+            RealDisk { files, quota: quota_bytes.map(Quota::new), segment_reads: SegmentReads::default() };
         let core = Core { io, disk, volume, driver: Driver::default(), events: VecDeque::new() };
         let core = test(core).await;
         core.disk.files.close();
