@@ -98,6 +98,13 @@ def test_every_page_with_commands_is_run():
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION}
 
 
+def test_every_rust_block_is_a_compiled_example():
+    examples = "".join(path.read_text() for path in ROOT.glob("sdk/examples/*.rs"))
+    manual = "".join(page.read_text() for page in PAGES.values())
+    blocks = re.findall(r"^```rust\n(.*?)^```", manual, re.M | re.S)
+    assert blocks and [block for block in blocks if block not in examples] == []
+
+
 def test_every_link_has_a_target():
     for page in PAGES.values():
         for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):

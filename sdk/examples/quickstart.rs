@@ -1,0 +1,19 @@
+//! Publishes a record to `orders`, then consumes the stream as a queue. Needs a running `felix dev`.
+
+use felix_sdk::{Client, Delivery, Settle};
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let client = Client::from_env().await?;
+
+    let publisher = client.publisher("orders").open().await?;
+    let receipt = publisher.send("hello", Some("customer-1".into())).await?;
+    println!("stored at {:?}", receipt.await?.offset);
+
+    let handle = |record: Delivery| async move {
+        println!("{:?}", record.payload);
+        Settle::Ack
+    };
+    client.group("orders", "billing")?.worker().concurrency(8).run(handle, std::future::pending()).await?;
+    Ok(())
+}
