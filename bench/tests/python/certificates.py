@@ -9,9 +9,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 LEAF_NAMES = ("localhost", "broker.example")
+DAY_MINUTES = 24 * 60
 
 
-def write_authority_and_leaf(folder):
+def write_authority_and_leaf(folder, hosts=LEAF_NAMES, valid_minutes=DAY_MINUTES):
     """Writes `ca.pem`, `leaf.pem` and `leaf.key` into `folder`."""
     authority_key = ec.generate_private_key(ec.SECP256R1())
     authority_name = _name("test authority")
@@ -21,10 +22,10 @@ def write_authority_and_leaf(folder):
         .sign(authority_key, hashes.SHA256())
     )
     leaf_key = ec.generate_private_key(ec.SECP256R1())
-    names = [x509.DNSName(name) for name in LEAF_NAMES]
+    names = [x509.DNSName(name) for name in hosts]
     names.append(x509.IPAddress(ipaddress.ip_address("127.0.0.1")))
     leaf = (
-        _builder(_name("broker"), authority_name, leaf_key)
+        _builder(_name("broker"), authority_name, leaf_key, valid_minutes)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .sign(authority_key, hashes.SHA256())
     )
@@ -41,7 +42,7 @@ def _name(text):
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-def _builder(subject, issuer, key):
+def _builder(subject, issuer, key, valid_minutes=DAY_MINUTES):
     now = datetime.datetime.now(datetime.UTC)
     return (
         x509.CertificateBuilder()
@@ -50,5 +51,5 @@ def _builder(subject, issuer, key):
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(minutes=5))
-        .not_valid_after(now + datetime.timedelta(days=1))
+        .not_valid_after(now + datetime.timedelta(minutes=valid_minutes))
     )

@@ -34,9 +34,9 @@ class Brokers:
         self._make_folder = make_folder
         self._started = []
 
-    def __call__(self, **options):
+    def __call__(self, plane_env=(), **options):
         folder = self._make_folder("broker")
-        plane = ControlPlane(folder)
+        plane = ControlPlane(folder, plane_env)
         self._started.append(plane)
         broker = Broker(plane, folder, **options)
         self._started.append(broker)
@@ -61,6 +61,18 @@ def make_broker(make_folder):
     """Starts brokers that end with the tests of the file. What they told about themselves stays in pytest's folder."""
     brokers = Brokers(make_folder)
     yield brokers
+    brokers.end()
+
+
+@pytest.fixture
+def small_broker(make_folder):
+    """Starts one-core brokers with small files, which end with the test. Other keywords are the broker's settings."""
+    brokers = Brokers(make_folder)
+
+    def start(env=(), plane_env=(), relay=None, **settings):
+        return brokers(plane_env, cores=1, env=env, relay=relay, settings={"commit_slot_bytes": "1MiB", **settings})
+
+    yield start
     brokers.end()
 
 

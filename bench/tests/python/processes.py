@@ -51,7 +51,7 @@ def start(arguments, log, **more):
             env=environment,
             stdin=more.pop("stdin", subprocess.DEVNULL),
             stdout=more.pop("stdout", subprocess.DEVNULL),
-            stderr=errors,
+            stderr=more.pop("stderr", errors),
             preexec_fn=_die_with_parent,
             **more,
         )
@@ -85,6 +85,18 @@ def http(method, url, body=None, headers=None):
     return status, json.loads(text) if text else None
 
 
+def stream_definition(name, shards=1, durable=False, retention_bytes=None):
+    return {
+        "stream": name,
+        "kind": "Stream",
+        "shards": shards,
+        "retention": {} if retention_bytes is None else {"max_size_bytes": retention_bytes},
+        "consistency": "Leader",
+        "delivery": "AtLeastOnce",
+        "durable": durable,
+    }
+
+
 class ReadyFile:
     def __init__(self, path):
         self.path = pathlib.Path(path)
@@ -101,9 +113,14 @@ class ReadyFile:
 class ControlPlane:
     """felix-ctrl with two tenants and a namespace, able to mint development tokens."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, env=()):
         self.folder = pathlib.Path(folder)
         self.log = self.folder / "ctrl.log"
+        self._env = {"FELIX_BOOTSTRAP_TOKEN": BOOTSTRAP_TOKEN, "FELIX_SHARD_RECONCILE_INTERVAL_MS": "200", **dict(env)}
+        self.start()
+        self.initialize()
+
+    def start(self):
         ready = ReadyFile(self.folder / "ctrl.json")
         self.process = start(
             [
@@ -118,11 +135,13 @@ class ControlPlane:
                 f"--ready-file={ready.path}",
             ],
             self.log,
-            env={"FELIX_BOOTSTRAP_TOKEN": BOOTSTRAP_TOKEN, "FELIX_SHARD_RECONCILE_INTERVAL_MS": "200"},
+            env=self._env,
         )
         addresses = ready.wait(self.process, self.log)
         self.url = addresses["controlplane_url"].rstrip("/")
         self.bootstrap_url = addresses["bootstrap_url"].rstrip("/")
+
+    def initialize(self):
         self._admin = {}
         for tenant in (TENANT, OTHER_TENANT):
             self._make_tenant(tenant)
@@ -150,6 +169,16 @@ class ControlPlane:
         assert status < 300, (method, path, status, answer)
         return answer
 
+    def operate(self, method, path, body=None):
+        """A cluster operator's call, which must succeed."""
+        headers = {"authorization": f"Bearer {self.node_credential()}"}
+        status, response = http(method, f"{self.url}/v1/{path}", body, headers)
+        assert status < 300, (method, path, status, response)
+        return response
+
+    def node(self, name):
+        return self.operate("GET", f"nodes/{name}")["node"]
+
     def node_credential(self):
         rights = ["node.manage:cluster:*", "node.view:cluster:*"]
         return self.mint(rights, audience="felix-controlplane", ttl=3600)
@@ -166,19 +195,21 @@ class ControlPlane:
 class Broker:
     """felix-broker on four cores, whatever the number of processors, following one control plane."""
 
-    def __init__(self, plane, folder, cores=4, settings=(), relay=None, stored=True):
+    def __init__(self, plane, folder, cores=4, settings=(), relay=None, stored=True, env=()):
         self.plane = plane
         self.folder = pathlib.Path(folder)
         self.log = self.folder / "broker.log"
         self.ca_file = str(self.folder / "ca.pem")
         self._plane_url = relay(plane) if relay else plane.url
-        self._cores = cores
-        self._settings = [f"--{key.replace('_', '-')}={value}" for key, value in dict(settings).items()]
+        self._env = dict(env)
+        self._commands = []
+        settings = {"cores": ",".join(map(str, range(cores))), "pin": "false", **dict(settings)}
+        self._bind = settings.pop("quic_bind", "127.0.0.1:0")
+        self._settings = [f"--{key.replace('_', '-')}={value}" for key, value in settings.items()]
         self._data = [f"--data-dir={self.folder / 'data'}"] if stored else []
         self._shards = self._cache_shards = 0
         write_authority_and_leaf(self.folder)
         (self.folder / "node.token").write_text(plane.node_credential())
-        self._bind = "127.0.0.1:0"
         self.start()
 
     def start(self):
@@ -188,8 +219,6 @@ class Broker:
         self.process = start(
             [
                 program("felix-broker"),
-                f"--cores={','.join(str(core) for core in range(self._cores))}",
-                "--pin=false",
                 "--spin-us=0",
                 f"--quic-bind={self._bind}",
                 "--metrics-bind=127.0.0.1:0",
@@ -205,7 +234,7 @@ class Broker:
                 *self._settings,
             ],
             self.log,
-            env={"FELIX_LOG_LEVEL": os.environ.get("BROKER_LOG_LEVEL", "info")},
+            env={"FELIX_LOG_LEVEL": os.environ.get("BROKER_LOG_LEVEL", "info"), **self._env},
         )
         addresses = ready.wait(self.process, self.log)
         self.addr = self._bind = addresses["broker_addr"]
@@ -215,17 +244,31 @@ class Broker:
     def port(self):
         return int(self.addr.rsplit(":", 1)[1])
 
+    def spawn(self, command, env=()):
+        """Starts a `felix` command against this broker, with text pipes. It ends with the broker at the latest."""
+        env = {
+            "FELIX_BROKERS": self.addr,
+            "FELIX_CA_FILE": self.ca_file,
+            "FELIX_AUTH_TENANT": TENANT,
+            "FELIX_NAMESPACE": NAMESPACE,
+            "FELIX_AUTH_TOKEN": self.plane.mint([f"stream.{verb}:stream:{TENANT}/*/*" for verb in ["publish", "subscribe"]]),
+            "FELIX_CONTROLPLANE_TOKEN": self.plane.node_credential(),
+            "FELIX_CONTEXT_DIR": str(self.folder),
+            **dict(env),
+        }
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        self._commands.append(start([program("felix"), *command.split()], os.devnull, env=env, text=True, **pipes))
+        return self._commands[-1]
+
+    def run(self, command, stdin="", env=(), check=True):
+        process = self.spawn(command, env)
+        stdout, stderr = process.communicate(stdin, 120)
+        assert not check or process.returncode == 0, stderr
+        return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
+
     def create_stream(self, name, shards=1, routing=None, tenant=TENANT, durable=False, retention_bytes=None):
         """Creates the stream and waits until this broker serves every shard of it."""
-        body = {
-            "stream": name,
-            "kind": "Stream",
-            "shards": shards,
-            "retention": {} if retention_bytes is None else {"max_size_bytes": retention_bytes},
-            "consistency": "Leader",
-            "delivery": "AtLeastOnce",
-            "durable": durable,
-        }
+        body = stream_definition(name, shards, durable, retention_bytes)
         if routing:
             body["routing"] = routing
         self.plane.call("POST", f"namespaces/{NAMESPACE}/streams", body, tenant=tenant)
@@ -279,5 +322,8 @@ class Broker:
 
     def discard(self):
         """Ends it and removes what it kept on the disk, but for its log."""
+        for command in self._commands:
+            command.kill()
+            command.wait()
         self.stop()
         shutil.rmtree(self.folder / "data", ignore_errors=True)

@@ -1,15 +1,16 @@
 """A reader that pauses while records of mixed sizes trickle in keeps its connection and loses nothing."""
 
 import random
-import subprocess
+import time
 
 import felix
 import pytest
 
 from conftest import ALL_RIGHTS
-from processes import NAMESPACE, TENANT, program
+from processes import NAMESPACE, TENANT
 from test_publish import payloads
 from test_watches import RIGHTS
+from waiting import in_time, until
 
 SCOPE = (TENANT, NAMESPACE)
 
@@ -34,14 +35,7 @@ def test_a_subscriber_paused_in_the_history_keeps_its_connection(own_broker):
     stream = own_broker.create_stream("paused", durable=True)
     writer, reader = new_client(own_broker), new_client(own_broker)
     history, live = [b"old"] * 70_000, mixed_records(2500)
-    environment = {
-        "FELIX_BROKERS": own_broker.addr,
-        "FELIX_CA_FILE": own_broker.ca_file,
-        "FELIX_AUTH_TENANT": TENANT,
-        "FELIX_NAMESPACE": NAMESPACE,
-        "FELIX_AUTH_TOKEN": own_broker.plane.mint(ALL_RIGHTS),
-    }
-    subprocess.run([program("felix"), "pub", stream], input=b"\n".join(history), env=environment, check=True)
+    own_broker.run(f"pub {stream}", b"\n".join(history).decode())
     ended = own_broker.metric("subscriber_disconnect_total")
     subscription = reader.subscribe(*SCOPE, stream, start="earliest")
     for record in live:
@@ -59,3 +53,24 @@ def test_a_paused_watch_gets_every_change(own_broker):
     for value in values:
         writer.cache_put(*SCOPE, cache, "k", value)
     assert [watch.recv(20).value for _ in values] == values
+
+
+def test_unacknowledged_publishes_to_a_stalled_shard_all_arrive(small_broker):
+    broker = small_broker(sub_queue_policy="block", replay_ring_max_bytes="1MiB", publish_queue_wait_ms=300_000)
+    stream, writer = broker.create_stream("stalled"), new_client(broker)
+    # Nothing reads the subscriber's output yet, so it stalls the shard once its buffers are full.
+    subscriber = broker.spawn(f"sub {stream}")
+    assert "reading" in in_time(subscriber.stderr.readline)
+    sent = []
+
+    def publish(record):
+        writer.publish(*SCOPE, stream, record, ack="none")
+        sent.append(record.decode() + "\n")
+
+    until("the shard stalls", lambda: publish(b"x" * 200_000) or broker.metric("broker_ingress_queue_depth") > 3, 120)
+    for record in mixed_records(3500):
+        publish(record)
+        # Gives each record its own packet.
+        time.sleep(0.001)
+    assert broker.metric("publish_written_total") < len(sent) - 3500
+    assert in_time(lambda: all(subscriber.stdout.readline() == line for line in sent), 60)

@@ -170,12 +170,12 @@ def test_history_joins_what_is_live_while_a_publisher_runs(disk_broker, disk_tok
     writing = Job(lambda: fill(writer, stream, count))
     subscriptions = {}
     while len(subscriptions) < 5:
-        first = 50 * len(subscriptions)
+        first, written = 50 * len(subscriptions), writing.done
         try:
             subscriptions[first] = disk_client.subscribe(stream, start=first or "earliest")
         except felix.CursorError:
             # It is not there yet.
-            assert not writing.done
+            assert not written
             time.sleep(0.01)
     for first, subscription in subscriptions.items():
         assert events(subscription, count - first, within=30) == numbered(first, count)

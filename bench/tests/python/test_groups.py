@@ -153,8 +153,10 @@ def test_what_cannot_be_is_refused_and_the_client_goes_on(face, group_broker, gr
     client.group_ack(*S, stream, 0, odd, 0)
 
 
-def test_large_records_come_in_answers_that_can_be_read(group_client, filled, group_broker):
-    stream = filled(0)
+def test_large_records_come_in_answers_that_can_be_read(face, small_broker):
+    broker = small_broker(group_visibility_timeout_ms=300_000)
+    group_client = connect(face, broker, broker.plane.mint(ALL_RIGHTS))
+    stream = broker.create_stream("large", durable=True)
     sizes = [3 << 20, 3 << 20, 10, 8 << 20, 10]
     for size in sizes:
         group_client.publish(*S, stream, b"x" * size)

@@ -1,0 +1,134 @@
+"""The binaries on hosts unlike this one, imitated by `host_shim.c`."""
+
+import os
+import pathlib
+import re
+import socket
+import subprocess
+
+import pytest
+
+from certificates import write_authority_and_leaf
+from processes import ROOT
+from waiting import until
+
+BTRFS, TMPFS, ZFS = "9123683e", "01021994", "2fc12fc1"
+UNIFIED = {"proc/self/cgroup": "0::/pod/app", "proc/self/mountinfo": "1 1 0:1 / /sys/fs/cgroup rw - cgroup2 none rw"}
+HYBRID = {
+    "proc/self/cgroup": "4:memory:/pod/app\n0::/other",
+    "proc/self/mountinfo": "1 1 0:1 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory",
+}
+
+
+@pytest.fixture(scope="module")
+def shim(tmp_path_factory):
+    library = tmp_path_factory.mktemp("shim") / "host_shim.so"
+    source = ROOT / "bench/tests/python/host_shim.c"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    return library
+
+
+@pytest.fixture
+def host(shim, tmp_path):
+    """Writes the shim's control files and returns the environment that loads it."""
+
+    def write(files):
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        return {"LD_PRELOAD": str(shim), "FAKE_HOST": str(tmp_path)}
+
+    return write
+
+
+def edited(name, field, value):
+    """A file of this machine with the value of one field replaced."""
+    return {name: re.sub(f"{field}.*", f"{field}\t{value}", pathlib.Path("/", name).read_text())}
+
+
+def cores(broker):
+    return int(until("the first log line", lambda: re.search(r'starting.*cores"?[=:](\d+)', broker.log.read_text()))[1])
+
+
+def test_offline_cpus_are_not_used(small_broker, host):
+    online = os.sched_getaffinity(0)
+    status = edited("proc/self/status", "Cpus_allowed_list:", f"{min(online)},1000")
+    broker = small_broker(env=host(status), cores="auto", pin="true")
+    assert 1 <= cores(broker) <= len(online)
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        pytest.param({**UNIFIED, "sys/fs/cgroup/pod/app/cpu.max": "100000 100000"}, id="cpu quota"),
+        pytest.param({**UNIFIED, "sys/fs/cgroup/pod/memory.max": "200000000"}, id="memory of an ancestor"),
+        pytest.param({**HYBRID, "sys/fs/cgroup/memory/pod/app/memory.limit_in_bytes": "200000000"}, id="memory in v1"),
+    ],
+)
+def test_a_cgroup_limits_the_number_of_cores(small_broker, host, limit):
+    assert cores(small_broker(env=host(limit), cores="auto")) == 1
+
+
+def test_the_memlock_advice_grows_with_the_cores(small_broker, host):
+    files = edited("proc/self/limits", "Max locked memory", "524288 524288") | edited("proc/self/status", "CapEff:", 0)
+    broker = small_broker(env=host(files), cores="0-11")
+    assert int(until("the advice", lambda: re.search(r"ulimit -l (\d+)", broker.log.read_text()))[1]) > 512
+
+
+@pytest.mark.parametrize(("fault", "cause"), [("no-fallocate", "without fallocate"), ("large-sectors", "sectors of")])
+def test_an_unusable_volume_is_refused_with_its_cause(small_broker, host, fault, cause):
+    with pytest.raises(AssertionError, match=f"(?s)ended with 1 .*{cause}"):
+        small_broker(env=host({fault: ""}))
+
+
+@pytest.mark.parametrize(("magic", "warning"), [(TMPFS, "a reboot erases"), (ZFS, "reserves no space")])
+def test_a_risky_file_system_gets_a_warning(small_broker, host, magic, warning):
+    broker = small_broker(env=host({"file-system": magic}))
+    assert broker.stop() == 0 and warning in broker.log.read_text()
+
+
+def test_log_files_on_btrfs_are_not_copied_on_write(small_broker, host, tmp_path):
+    broker = small_broker(env=host({"file-system": BTRFS}))
+    broker.run(f"pub {broker.create_stream('s', durable=True)}", "record")
+    assert {"seg", "slot"} <= set(re.findall(r"^nocow .*\.(\w+)$", (tmp_path / "calls").read_text(), re.M))
+
+
+def test_every_name_that_a_start_creates_is_synced(small_broker, host, tmp_path):
+    assert small_broker(env=host({}), storage_dir=tmp_path / "new/volume").stop() == 0
+    calls = [line.split(" ", 1) for line in (tmp_path / "calls").read_text().splitlines()]
+    created = {path: at for at, (call, path) in enumerate(calls) if call == "created"}
+    assert {"new", "volume", "storage-folders"} <= set(map(os.path.basename, created))
+    assert [path for path, at in created.items() if ["synced", os.path.dirname(path)] not in calls[at:]] == []
+
+
+@pytest.mark.parametrize(
+    ("bind", "dns", "advertised"), [("0.0.0.0", {}, "127.0.0.1"), ("[::]", {"dns-late": ""}, "[::1]")]
+)
+def test_the_advertised_address_follows_the_bound_family_and_late_dns(small_broker, host, bind, dns, advertised):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6 loopback")
+    broker = small_broker(
+        env=host({"ctrl.test": "::1 127.0.0.1", **dns}),
+        relay=lambda plane: plane.url.replace("127.0.0.1", "ctrl.test"),
+        quic_bind=f"{bind}:0",
+    )
+    assert broker.plane.node("node-1")["spec"]["client_addr"] == f"{advertised}:{broker.port}"
+
+
+def test_the_cli_verifies_the_host_that_it_dials(small_broker, host):
+    broker = small_broker()
+    command = f"pub {broker.create_stream('s')} --brokers broker.test:{broker.port}"
+    env = host({"broker.test": "127.0.0.1"})
+    refused = broker.run(command, "record", env=env, check=False)
+    assert refused.returncode != 0 and "--server-name" in refused.stderr
+    broker.stop()
+    write_authority_and_leaf(broker.folder, hosts=["broker.test"])
+    broker.start()
+    broker.run(command, "record", env=env)
+
+
+def test_a_mistyped_control_plane_is_not_reported_as_an_unknown_outcome(small_broker, host):
+    failed = small_broker().run("stream create s --controlplane-url http://typo.test", env=host({}), check=False)
+    assert failed.returncode == 3, failed.stderr
