@@ -6,14 +6,14 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
-    Action, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodePlacement, NodeView, Object, Page,
+    Action, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodePlacement, NodeSpec, NodeView, Object, Page,
     RegisterAnswer, Registration,
 };
 
 use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
-use super::request::Document;
+use super::request::{Document, RawDocument};
 use crate::clock;
 use crate::lease::{Heard, Leases};
 use crate::plane::Plane;
@@ -53,8 +53,11 @@ pub async fn get(
 pub async fn register(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
-    Document(body): Document<Registration>,
+    document: RawDocument,
 ) -> Result<Json<RegisterAnswer>, ApiError> {
+    let body: Registration = document.parse(&[])?;
+    // serde does not report the unknown fields of a flattened struct, so the spec is parsed again on its own.
+    document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention"])?;
     caller.require_node(&body.node.node_id)?;
     let wall = clock::wall_millis();
     let sharing = Arc::clone(&plane);

@@ -71,8 +71,7 @@ async fn adopt(
     caller: Caller,
     Document(body): Document<OrphanRequest>,
 ) -> Result<Json<Page<OrphanView>>, ApiError> {
-    caller.require(Action::TenantManage, Object::Cluster)?;
-    let items = holders(&plane, &body.id)?;
+    let items = holders(&plane, &caller, &body.id)?;
     let (holders, keys) = (items.clone(), SigningKeys::generate()?);
     plane.ledger.write(move |tx| catalog::adopt_orphan(tx, &holders, body.accept_loss, &keys)).await?;
     tracing::info!(id = body.id, "adopted orphaned logs");
@@ -86,16 +85,16 @@ async fn discard(
     caller: Caller,
     Document(body): Document<OrphanRequest>,
 ) -> Result<Json<Page<OrphanView>>, ApiError> {
-    caller.require(Action::TenantManage, Object::Cluster)?;
-    let items = holders(&plane, &body.id)?;
+    let items = holders(&plane, &caller, &body.id)?;
     let orphan = items[0].orphan.clone();
     plane.ledger.write(move |tx| catalog::discard_orphan(tx, &orphan)).await?;
     tracing::info!(id = body.id, "discarded orphaned logs");
     Ok(Json(Page { items, next_cursor: None }))
 }
 
-/// The reports of one orphan; never empty.
-fn holders(plane: &Plane, id: &str) -> Result<Vec<OrphanView>, ApiError> {
+/// The reports of one orphan, if the caller may adopt or discard it; never empty.
+fn holders(plane: &Plane, caller: &Caller, id: &str) -> Result<Vec<OrphanView>, ApiError> {
+    caller.require(Action::TenantManage, Object::Cluster)?;
     let holders = unresolved(plane, |view| view.id == id)?;
     if holders.is_empty() {
         return Err(ApiError::not_found("no running broker reports this id; see `felix cluster orphans`"));

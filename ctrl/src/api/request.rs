@@ -102,6 +102,27 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Document<T>, ApiError> {
+        RawDocument::from_request(request, state).await?.parse(&[]).map(Document)
+    }
+}
+
+/// A JSON body that is within the limits but not parsed yet.
+pub struct RawDocument {
+    bytes: Bytes,
+    fields: UnknownFields,
+}
+
+impl RawDocument {
+    /// Parses the body and warns about fields that are neither in `T` nor `known`.
+    pub fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
+        self.fields.parse(&self.bytes, known).map_err(|e| ApiError::invalid(describe(&e)))
+    }
+}
+
+impl<S: Send + Sync> FromRequest<S> for RawDocument {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<RawDocument, ApiError> {
         let fields = request.extensions().get::<UnknownFields>().cloned().unwrap_or_default();
         let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
             match rejection.into_response().status() {
@@ -112,7 +133,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
         if is_nested_too_deep(&bytes) {
             return Err(ApiError::invalid("invalid body: nested deeper than 32"));
         }
-        fields.parse(&bytes).map(Document).map_err(|e| ApiError::invalid(describe(&e)))
+        Ok(RawDocument { bytes, fields })
     }
 }
 

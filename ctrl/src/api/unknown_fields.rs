@@ -2,7 +2,7 @@
 //!
 //! Each warning appears in a `Warning` header, as in Kubernetes, and in a `warnings` array in the response body.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -18,25 +18,23 @@ const WARNINGS_MAX: usize = 16;
 
 /// A request extension that carries warnings from the body parser back to [`report`].
 #[derive(Clone, Default)]
-pub struct UnknownFields(Arc<OnceLock<Vec<String>>>);
+pub struct UnknownFields(Arc<Mutex<Vec<String>>>);
 
 impl UnknownFields {
-    /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores.
-    pub fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> serde_json::Result<T> {
+    /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores,
+    /// except the `known` ones.
+    pub fn parse<T: DeserializeOwned>(&self, json: &[u8], known: &[&str]) -> serde_json::Result<T> {
         let mut parser =
             serde_json::Deserializer::from_slice(json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json));
-        let mut warnings = Vec::new();
+        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let document = serde_ignored::deserialize(&mut parser, |path| {
-            if warnings.len() < WARNINGS_MAX {
+            if warnings.len() < WARNINGS_MAX && !known.contains(&path.to_string().as_str()) {
                 // The path has a `?` segment for each `Option`.
                 let path = path.to_string().replace("?.", "");
                 warnings.push(format!("unknown field `{}` was ignored", excerpt(&path)));
             }
         })?;
         parser.end()?;
-        if !warnings.is_empty() {
-            self.0.get_or_init(|| warnings);
-        }
         Ok(document)
     }
 }
@@ -47,13 +45,16 @@ pub async fn report(mut request: Request, next: Next) -> Response {
     request.extensions_mut().insert(fields.clone());
     let uri = request.uri().clone();
     let response = next.run(request).await;
-    let Some(warnings) = fields.0.get().filter(|_| response.status().is_success()) else { return response };
+    let warnings = std::mem::take(&mut *fields.0.lock().unwrap_or_else(PoisonError::into_inner));
+    if warnings.is_empty() || !response.status().is_success() {
+        return response;
+    }
     // A newer broker would repeat the same warning every few seconds.
     if !uri.path().ends_with("/heartbeat") {
         tracing::warn!(path = uri.path(), "{}", warnings.join("; "));
     }
     let (mut parts, body) = response.into_parts();
-    for warning in warnings {
+    for warning in &warnings {
         if let Ok(value) = HeaderValue::try_from(format!("299 - \"{}\"", warning.escape_default())) {
             parts.headers.append(WARNING, value);
         }
@@ -61,7 +62,7 @@ pub async fn report(mut request: Request, next: Next) -> Response {
     // Handlers build their response in memory, so collecting it cannot fail.
     let mut body = to_bytes(body, usize::MAX).await.unwrap_or_default();
     if let Ok(mut document @ Value::Object(_)) = serde_json::from_slice(&body) {
-        document["warnings"] = warnings.clone().into();
+        document["warnings"] = warnings.into();
         body = document.to_string().into();
         parts.headers.remove(CONTENT_LENGTH);
     }

@@ -312,6 +312,19 @@ async fn unknown_fields_are_accepted_with_a_warning() {
 }
 
 #[tokio::test]
+async fn a_registration_warns_about_exactly_its_unknown_fields() {
+    let world = World::new().await;
+    let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7", "features": [], "zone": null, "zoen": "a",
+        "capacity": {"shards": 1}, "identity": {"pid": 1}, "default_retention": {}});
+    let response = world.post("/v1/nodes", node).await.json();
+    let warnings = response["warnings"].as_array().unwrap();
+    assert_eq!(warnings.len(), 3, "{warnings:?}");
+    for field in ["zoen", "capacity.shards", "identity.pid"] {
+        assert!(warnings.contains(&json!(format!("unknown field `{field}` was ignored"))), "{warnings:?}");
+    }
+}
+
+#[tokio::test]
 async fn effective_retention_follows_the_broker_that_serves_the_stream() {
     let world = World::new().await;
     world.start_loops();
