@@ -166,6 +166,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let roots = storage::make_roots(&settings.storage_dirs())
         .map_err(|(dir, error)| NodeError::Storage(format!("storage_dir {}: {error}", dir.display())))?;
     let volumes = Volumes::open(settings, &roots).map_err(NodeError::Storage)?;
+    let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
@@ -207,6 +208,9 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     // Also when the loop ended by itself.
     admin.links.stop();
     start::join(joins, JOIN_BUDGET).await;
+    if matches!(outcome, Err(NodeError::Rejected(_))) {
+        unused_roots.iter().for_each(|root| _ = volumes::release(root));
+    }
     let _ = end_http.send(());
     let _ = tokio::time::timeout(HTTP_END, http).await;
     outcome

@@ -71,7 +71,7 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub fn create_dirs(dir: &Path) -> io::Result<()> {
     let missing_parents = dir.ancestors().skip(1).take_while(|parent| !parent.exists()).count();
     fs::create_dir_all(dir)?;
-    // `dir` is always synced: whoever created it may not have done so.
+    // `dir` is always synced: the process that created it may not have done so.
     dir.ancestors().take(1 + missing_parents).try_for_each(sync_parent)
 }
 

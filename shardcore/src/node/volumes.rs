@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use felix_logstore::names::{LABEL, SHARDS};
+use felix_logstore::names::{LABEL, LOCK, SHARDS, SLOTS};
 use felix_wire::control::{NodeIdentity, NodeVolume, UNKNOWN_VOLUME};
 use felix_wire::input::read_text;
 use serde::{Deserialize, Serialize};
@@ -145,6 +145,21 @@ impl Volumes {
             lost.join(",")
         ))
     }
+}
+
+/// The `roots` that no broker has used yet. Call it before recovery.
+pub fn unused(roots: &[PathBuf]) -> Vec<&PathBuf> {
+    roots.iter().filter(|root| root.join(SLOTS).try_exists().is_ok_and(|exists| !exists)).collect()
+}
+
+/// Frees the commit slots that a failed start preallocated on an [`unused`] volume, such as a mistyped directory.
+pub fn release(root: &Path) -> io::Result<()> {
+    let lock = std::fs::File::open(root.join(LOCK))?;
+    lock.try_lock()?;
+    if root.join(SHARDS).read_dir()?.next().is_none() {
+        std::fs::remove_dir_all(root.join(SLOTS))?;
+    }
+    Ok(())
 }
 
 fn read_label(root: &Path) -> Result<Option<Label>, String> {

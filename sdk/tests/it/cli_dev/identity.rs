@@ -118,6 +118,10 @@ fn missing_storage_is_refused_until_the_loss_is_accepted() {
         filled(&place).stop();
         replace(&place, lost, "saved");
         refusal(&place);
+        assert!(
+            !place.data().join("broker/log/slots").exists(),
+            "the refused directory keeps no commit slots"
+        );
         replace(&place, "saved", lost);
         let dev = place.start(&[]);
         assert_filled(&place);
