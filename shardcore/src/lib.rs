@@ -3,8 +3,9 @@
 //! Read `turn::core` first, then `session`, then `shard`.
 
 pub mod access;
+pub mod count;
 mod hash;
-pub mod lease;
+pub mod id;
 pub mod node;
 pub mod projection;
 pub mod route;
@@ -15,3 +16,6 @@ pub mod sim;
 pub mod snapshot;
 pub mod store;
 pub mod turn;
+
+// Released paths.
+pub use shard::membership as lease;

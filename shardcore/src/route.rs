@@ -5,7 +5,8 @@
 use felix_wire::id::{CoreId, Generation, ShardIndex};
 use felix_wire::routing::{KeyMapping, shard_for};
 
-use crate::snapshot::{Owner, ShardId, StreamRoute};
+use crate::id::ShardId;
+use crate::snapshot::{Owner, StreamRoute};
 
 /// How a publish names its shard.
 #[derive(Clone, Copy, Debug)]

@@ -19,54 +19,14 @@ use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
 
+use crate::count::tenants::TenantReport;
 use crate::hash::HashState;
 use crate::projection::group::GroupSettings;
 use crate::store::{LogSource, VolumeStart};
-use crate::turn::tenants::TenantReport;
 
-/// What a route is of. A stream and a cache may have the same name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Resource {
-    Stream,
-    Cache,
-}
-
-/// What a log of a shard is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum LogRole {
-    /// The records of a stream.
-    Records,
-    /// The changes of a cache.
-    Cache,
-    /// The adds of the counters beside a cache.
-    Counters,
-    /// The changes of the consumer groups of a stream's shard.
-    Groups,
-}
-
-impl LogRole {
-    /// The logs of one durable shard.
-    pub fn of(resource: Resource) -> &'static [LogRole] {
-        match resource {
-            Resource::Stream => &[LogRole::Records, LogRole::Groups],
-            Resource::Cache => &[LogRole::Cache, LogRole::Counters],
-        }
-    }
-
-    fn word(self) -> &'static str {
-        match self {
-            LogRole::Records => "stream",
-            LogRole::Cache => "cache",
-            LogRole::Counters => "counters",
-            LogRole::Groups => "groups",
-        }
-    }
-
-    /// Whether the shard is not served without it.
-    pub fn is_vital(self) -> bool {
-        self != LogRole::Groups
-    }
-}
+// Released paths.
+pub use crate::id::{LogRole, Resource, ShardId, StreamUid};
+pub use crate::projection::stream::subscription::SlowSubscriber;
 
 /// Tenant, namespace and name of a stream or cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -80,17 +40,6 @@ impl StreamName {
     fn key(&self) -> String {
         format!("{}\0{}\0{}", self.tenant, self.namespace, self.stream)
     }
-}
-
-/// One life of one stream or cache on this node: unique for the process, never used again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct StreamUid(pub u64);
-
-/// One shard of one life of a stream or cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ShardId {
-    pub stream: StreamUid,
-    pub shard: ShardIndex,
 }
 
 /// Who serves a shard.
@@ -263,17 +212,6 @@ pub struct TenantKeys {
     pub keys: Vec<(Arc<str>, DecodingKey)>,
     /// When that was known to be all; never when no question about the tenant has ended well.
     pub fetched_at: Option<Tick>,
-}
-
-/// What a subscriber that does not keep up gets (semantics 4.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum SlowSubscriber {
-    /// Claims of the shard stop until it has caught up.
-    Block,
-    /// New records are skipped for it until its queue has room.
-    DropNew,
-    /// Its oldest queued records are skipped.
-    DropOld,
 }
 
 /// Bounds and settings of one core. All byte counts are per core unless they say otherwise.

@@ -20,9 +20,9 @@ use felix_runtime::file::{BufPool, DiskError, Done, Op, Token, VolumeId};
 use felix_wire::id::{CoreId, Offset};
 use slab::Slab;
 
+use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
-use crate::shard::mail::{NotWritten, SubToken};
-use crate::snapshot::{LogRole, ShardId};
+use crate::shard::mail::NotWritten;
 
 /// Ends every message about a damaged or refused log.
 pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \

@@ -2,6 +2,8 @@
 //! Scope: functions of a session. Invariants: an identity is (tenant, subject); a newer token of it, on any stream of the
 //! connection, replaces its rights and extends it; once its last token has run out it is served nothing.
 
+use std::sync::Arc;
+
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{Dir, StreamId, VarInt};
 use felix_wire::client::{Auth, AuthOk, Message};
@@ -14,9 +16,8 @@ use super::refusal::Refusal;
 use super::stream::{ClientWords, Phase};
 use super::{Cx, IDENTITIES_MAX, Identity, KEYS_WAIT, STREAMS_FIRST, Session, write_error};
 use crate::access::{Principal, TokenClock, Verdict};
-use crate::turn::counters::Counter;
-use crate::turn::tenants::Tenants;
-use std::sync::Arc;
+use crate::count::counters::Counter;
+use crate::count::tenants::Tenants;
 
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x1fff);

@@ -25,13 +25,13 @@ use super::refusal::Refusal;
 use super::stream::{CacheMemo, Phase, Stream};
 use super::{Action, AskAction, Cx, Session, take_whole, write_error};
 use crate::access::{Granted, Principal};
+use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Place, Placing, RouteError, place};
 use crate::shard::ask::{Ask, Reply};
 use crate::shard::cache::Seen;
 use crate::snapshot::{StreamName, StreamRoute};
-use crate::turn::counters::Counter;
 
 /// Frames with larger payloads are not taken in place.
 const AGAIN_BYTES_MAX: usize = 32 << 10;

@@ -12,7 +12,7 @@ use super::acks::{AckForm, Outcome};
 use super::refusal::Refusal;
 use super::stream::Phase;
 use super::{Cx, Session, TRICKLE_CHECK, UNREAD_BYTES_MAX, is_full, write_error};
-use crate::turn::counters::Counter;
+use crate::count::counters::Counter;
 
 impl Session {
     /// Serves the frames that are there. False when the stream must not be read on now.

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use felix_runtime::quic::StreamId;
-use felix_wire::client::inspect::{AssignmentView, ShardView, SubscriptionFilter};
+use felix_wire::client::inspect::{AssignmentView, ShardView, SubscriptionCursor, SubscriptionFilter};
 use felix_wire::client::{Message, ShardInspect, ShardInspectInfo, ShardKind, SubscriptionsList};
 use felix_wire::id::{Generation, Offset, RequestId, ShardIndex};
 
@@ -19,8 +19,7 @@ use super::{Action, AskAction, Cx, ListAction, Session, write_error};
 use crate::access::Principal;
 use crate::route::{Placing, place};
 use crate::shard::ask::{Ask, StreamAsk};
-use crate::snapshot::Owner;
-use crate::turn::listing::{ListPlace, ListQuery};
+use crate::snapshot::{Owner, StreamName};
 
 /// Subscriptions of an answer.
 const ROWS_MAX: u32 = 1_000;
@@ -188,5 +187,54 @@ impl Session {
     pub fn names(&self, identity: usize) -> (u64, Arc<str>) {
         let subject = self.identities.get(identity).map(|identity| Arc::clone(&identity.principal.subject));
         (self.number.0, subject.unwrap_or_default())
+    }
+}
+
+/// Where a subscription is in the order in which they are listed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ListPlace {
+    pub tenant: Arc<str>,
+    pub namespace: Arc<str>,
+    pub stream: Arc<str>,
+    pub shard: ShardIndex,
+    pub subscriber: u64,
+}
+
+/// Which subscriptions are wanted.
+#[derive(Debug)]
+pub struct ListQuery {
+    pub principal: Arc<Principal>,
+    pub tenant: Option<Box<str>>,
+    pub namespace: Option<Box<str>>,
+    pub stream: Option<Box<str>>,
+    pub shard: Option<ShardIndex>,
+    pub subject: Option<Box<str>>,
+    pub dropping: Option<bool>,
+    pub rows_max: usize,
+    pub after: Option<ListPlace>,
+}
+
+impl ListQuery {
+    pub(crate) fn wants_stream(&self, name: &StreamName) -> bool {
+        let is = |wanted: &Option<Box<str>>, name: &Arc<str>| {
+            wanted.as_ref().is_none_or(|wanted| **wanted == **name)
+        };
+        let name_of = (&*name.tenant, &*name.namespace, &*name.stream);
+        is(&self.tenant, &name.tenant)
+            && is(&self.namespace, &name.namespace)
+            && is(&self.stream, &name.stream)
+            && self.principal.inspects(name_of, false, ()).is_ok()
+    }
+}
+
+impl ListPlace {
+    pub(crate) fn cursor(&self) -> SubscriptionCursor<'_> {
+        SubscriptionCursor {
+            tenant_id: (&*self.tenant).into(),
+            namespace: (&*self.namespace).into(),
+            stream: (&*self.stream).into(),
+            shard: self.shard,
+            subscriber_id: self.subscriber,
+        }
     }
 }

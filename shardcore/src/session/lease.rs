@@ -1,7 +1,7 @@
 //! Requests about the members of a consumer group and the shards that are leased to them. Scope: functions of a session.
 //! Invariants: the right to consume the group is checked before anything is looked up, to manage it for who looks at its
 //! members; a request goes to whoever leads shard 0 of the stream.
-//! Not here: the members (`crate::lease`), where a request goes (`turn::asking`).
+//! Not here: the members (`crate::shard::membership`), where a request goes (`turn::asking`).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Action, AskAction, Cx, not_leader, write_error};
 use crate::access::Principal;
-use crate::lease::{self, Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, MemberName};
 use crate::projection::group::check_group_name;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::ask::{Ask, AskRefused, Reply};
+use crate::shard::membership::{self, Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, MemberName};
 
 /// What a request is about.
 struct Wanted<'m> {
@@ -103,14 +103,14 @@ fn hand_on(
 
 fn understood(message: &Message<'_>, principal: &Principal, cx: &Cx<'_>) -> Result<LeaseWhat, LeaseRefused> {
     let named = |name: &str| {
-        lease::check_member(name)?;
+        membership::check_member(name)?;
         Ok(MemberName { name: name.into(), principal: Arc::clone(&principal.subject) })
     };
     Ok(match message {
         Message::GroupJoin(m) => LeaseWhat::Join(Join {
             name: named(&m.member)?,
             instance: m.instance,
-            term: lease::check_term(m.term_ms)?,
+            term: membership::check_term(m.term_ms)?,
         }),
         Message::GroupHeartbeat(m) => LeaseWhat::Heartbeat(Heartbeat {
             name: named(&m.member)?,
@@ -129,7 +129,7 @@ fn understood(message: &Message<'_>, principal: &Principal, cx: &Cx<'_>) -> Resu
 
 /// The answer of such a request, when there is one of that kind.
 pub(super) fn lease_answer(reply: &Reply, request_id: RequestId) -> Option<Message<'_>> {
-    let leases = |leases: &[lease::LeaseView]| leases.iter().map(lease_view).collect();
+    let leases = |leases: &[membership::LeaseView]| leases.iter().map(lease_view).collect();
     Some(match reply {
         Reply::Leases(view) => Message::GroupLeases(GroupLeases {
             session: view.session,
@@ -140,7 +140,7 @@ pub(super) fn lease_answer(reply: &Reply, request_id: RequestId) -> Option<Messa
             request_id,
         }),
         Reply::Members(members) => {
-            let member = |member: &lease::MemberView| MemberView {
+            let member = |member: &membership::MemberView| MemberView {
                 member: Cow::Owned(member.name.name.to_string()),
                 principal: Cow::Owned(member.name.principal.to_string()),
                 session: member.session,
@@ -154,8 +154,8 @@ pub(super) fn lease_answer(reply: &Reply, request_id: RequestId) -> Option<Messa
     })
 }
 
-fn lease_view(view: &lease::LeaseView) -> LeaseView {
-    let lease::LeaseView { shard, lease, left, give_back } = *view;
+fn lease_view(view: &membership::LeaseView) -> LeaseView {
+    let membership::LeaseView { shard, lease, left, give_back } = *view;
     LeaseView { shard, lease, left_ms: millis(left), give_back }
 }
 

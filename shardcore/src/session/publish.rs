@@ -21,9 +21,9 @@ use super::refusal::Refusal;
 use super::stream::{Declared, Memo, Phase, Stream};
 use super::{Action, Cx, Part, Publish, PublishRun, Session, is_full, write_error};
 use crate::access::{Granted, Principal};
+use crate::count::counters::Counter;
+use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::route::{Place, Placing, RouteError, place};
-use crate::turn::counters::Counter;
-use crate::turn::tenants::{TenantCount, TenantSlot};
 
 /// Frames with larger payloads are not copied out of the piece they arrived in.
 const AGAIN_BYTES_MAX: usize = 2 << 10;

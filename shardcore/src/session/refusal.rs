@@ -9,12 +9,12 @@ use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::id::Offset;
 
 use crate::access::Forbidden;
-use crate::lease::LeaseRefused;
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::RouteError;
 use crate::shard::ask::AskRefused;
 use crate::shard::mail::{Doubt, NotWritten, NumberRefusal};
+use crate::shard::membership::LeaseRefused;
 use crate::snapshot::Routes;
 
 /// Of a right that is missing: the names in it are those of the request, which may be long.

@@ -27,10 +27,10 @@ use super::stream::Stream;
 use super::watch::watch_request;
 use super::{Action, Cx, Session, SubscribeAction, not_leader, write_error};
 use crate::access::Principal;
+use crate::count::counters::Counter;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::mail::Start;
 use crate::snapshot::Owner;
-use crate::turn::counters::Counter;
 
 impl Session {
     pub(super) fn request(&mut self, id: StreamId, identity: usize, message: Message<'_>, cx: &mut Cx<'_>) {

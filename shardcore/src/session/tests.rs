@@ -31,14 +31,14 @@ use felix_wire::id::{CoreId, Generation, Incarnation, RequestId};
 use felix_wire::routing::KeyMapping;
 
 use super::{CLOSE_AUTH, CLOSE_PROTOCOL, HELD_CREDIT_STREAMS_MAX, STREAMS_FIRST, window_with_held};
+use crate::count::counters::{CoreCounters, Counter};
+use crate::id::{Resource, StreamUid};
 use crate::sim::cost::counted;
 use crate::sim::credentials::{Credentials, NAMESPACE, TENANT};
 use crate::snapshot::{
-    CoreLimits, FromCore, Keys, Owner, Resource, Routes, StreamName, StreamRoute, StreamUid, TenantKeys,
-    ToCore,
+    CoreLimits, FromCore, Keys, Owner, Routes, StreamName, StreamRoute, TenantKeys, ToCore,
 };
 use crate::turn::core::{Core, CoreParts, Datagram};
-use crate::turn::counters::{CoreCounters, Counter};
 
 const MS: Duration = Duration::from_millis(1);
 const UNIX_S: u64 = 1_800_000_000;

@@ -11,27 +11,19 @@ use bytes::Bytes;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
 use felix_wire::client::group::status::ShardStatus;
-use felix_wire::id::{CoreId, LeaseId, Offset, ProducerId, Sequence};
+use felix_wire::id::{LeaseId, Offset, ProducerId, Sequence};
 
 use super::mail::{Doubt, NotWritten};
+use super::membership::{LeaseAsk, LeaseRefused, LeasesView, MemberView};
 use crate::access::ManagedGroups;
-use crate::lease::{LeaseAsk, LeaseRefused, LeasesView, MemberView};
 use crate::projection::cache::Condition;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Seek};
 
+// Released paths.
+pub use crate::id::{AskToken, Asker};
+
 /// What a request takes in memory beside its key and value.
 const ASK_OVERHEAD_BYTES: usize = 128;
-
-/// Names a request at its sender; meaningless to the owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct AskToken(pub u64);
-
-/// Who asked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker {
-    pub core: CoreId,
-    pub token: AskToken,
-}
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,13 +22,14 @@ use felix_wire::client::Records;
 use felix_wire::id::Offset;
 use slab::Slab;
 
-use super::ask::{Ask, AskRefused, Asker, Reply, StreamAsk};
+use super::ask::{Ask, AskRefused, Reply, StreamAsk};
 use super::claimer::Claimer;
 use super::journal::NoClaim;
 use super::logged::{Logged, Write};
 use super::mail::{Ending, FromShard, NotWritten, PageLoss, ShardOutput};
 use super::numbers::{Content, Numbering, Sent};
 use super::{Outputs, Shard, ShardCx};
+use crate::id::Asker;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::Numbered;

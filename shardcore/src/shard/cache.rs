@@ -19,18 +19,19 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 use slab::Slab;
 
 use super::ShardCx;
-use super::ask::{Ask, AskRefused, Asker, Parked, Reply};
+use super::ask::{Ask, AskRefused, Parked, Reply};
 use super::journal::{Journal, NoClaim};
 use super::mail::{Doubt, Ending, FromShard, NotWritten, NumberRefusal, PageLoss, ShardOutput};
+use crate::id::{Asker, LogRole, ShardId};
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
 use crate::projection::counter::{self, AddRefused, CounterCore, NumberedAdd};
 use crate::projection::producer::Verdict;
-use crate::snapshot::{LogRole, ShardId};
 use crate::store::{LogAt, PageFor, PageReader, Store};
-pub use at_once::Seen;
 use replay::Replay;
 use watch::Watchers;
+
+pub use at_once::Seen;
 
 /// A value is looked for again so often when the log lets go of it meanwhile.
 const LOOKS_MAX: u8 = 4;

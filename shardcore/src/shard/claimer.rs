@@ -4,8 +4,9 @@
 
 use felix_wire::id::Offset;
 
-use super::ask::{AskRefused, AskToken, Reply};
-use super::mail::{Doubt, JobToken, NotWritten, ShardOutput};
+use super::ask::{AskRefused, Reply};
+use super::mail::{Doubt, NotWritten, ShardOutput};
+use crate::id::{AskToken, JobToken};
 
 /// See the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,11 +21,11 @@ use felix_wire::limits::GROUP_LIST_MAX;
 use slab::Slab;
 
 use super::ShardCx;
-use super::ask::{Ask, AskRefused, AskToken, Asker, GroupAsk, GroupWhat, Parked, Reply};
+use super::ask::{Ask, AskRefused, GroupAsk, GroupWhat, Parked, Reply};
 use super::journal::Journal;
 use super::mail::{Doubt, Ending, FromShard, NotWritten, PageLoss, ShardOutput};
+use crate::id::{AskToken, Asker, LogRole, ShardId};
 use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
-use crate::snapshot::{LogRole, ShardId};
 use crate::store::{LogAt, REPAIR_HINT, Store};
 use ahead::Ahead;
 use fetch::Fetching;

@@ -18,9 +18,9 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::ShardCx;
-use super::ask::{Ask, AskRefused, Asker, Parked, Reply};
+use super::ask::{Ask, AskRefused, Parked, Reply};
 use super::mail::{Doubt, FromShard, NotWritten, ShardOutput};
-use crate::snapshot::{LogRole, ShardId};
+use crate::id::{Asker, LogRole, ShardId};
 use crate::store::{LogAt, PageFor, PageReader, Store};
 
 /// Bytes of a log read at once when it is read from its start.

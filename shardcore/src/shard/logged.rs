@@ -18,8 +18,8 @@ use felix_wire::id::{CoreId, Generation, Offset, ProducerId, Sequence};
 use super::claimer::Claimer;
 use super::journal::NoClaim;
 use super::mail::NotWritten;
-use super::ring::{Page, Slot};
 use crate::projection::commit::record::event_of;
+use crate::projection::stream::ring::{Page, Slot};
 use crate::store::{LogAt, Store};
 
 /// A batch that is claimed and not settled.

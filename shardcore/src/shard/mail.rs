@@ -5,18 +5,13 @@
 use felix_wire::client::Records;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
-use super::ask::{Ask, AskToken, Reply};
+use super::ask::{Ask, Reply};
 use super::cache::watch::{WatchAsk, WatchTold};
-use super::ring::Page;
-use crate::snapshot::ShardId;
+use crate::id::{AskToken, ShardId};
+use crate::projection::stream::ring::Page;
 
-/// Names a publish at its sender; meaningless to the owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct JobToken(pub u64);
-
-/// Names a subscription or a watch at its sender; meaningless to the owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct SubToken(pub u64);
+// Released paths.
+pub use crate::id::{JobToken, SubToken};
 
 /// Where a publish stands in its lane. The owner takes a run from its beginning (`seq` 0) without a hole, so that what
 /// was sent behind a publish that came back comes back too, whoever sent that one back.

@@ -13,8 +13,8 @@ pub mod group;
 pub mod journal;
 pub mod logged;
 pub mod mail;
+pub mod membership;
 mod numbers;
-pub mod ring;
 mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -27,8 +27,9 @@ use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Generation, Offset};
 use smallvec::SmallVec;
 
+use crate::id::{ShardId, SubToken};
 use crate::projection::producer::{Numbered, OwnIds};
-use crate::snapshot::ShardId;
+use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, PageFor, PageReader, Store};
 use asked::Asked;
 use claimer::Claimer;
@@ -37,11 +38,12 @@ use journal::NoClaim;
 use logged::{Logged, Write};
 use mail::{
     Bounce, Doubt, Ending, FromShard, Job, LanePos, NotWritten, Reader, ShardInput, ShardOutput, Start,
-    SubToken,
 };
 use numbers::{Content, Numbering, Numbers, Sent};
-use ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use snapshots::Snapshots;
+
+// Released paths.
+pub use crate::projection::stream::ring;
 
 /// What one reading core was sent.
 #[derive(Debug)]

@@ -8,12 +8,11 @@ use felix_wire::id::ShardIndex;
 use proptest::prelude::*;
 
 use super::logged::page_of;
-use super::mail::JobToken;
-use super::ring::{Page, SLOT_OVERHEAD_BYTES};
 use super::*;
+use crate::id::{JobToken, StreamUid};
 use crate::projection::commit::record::{CommitRecord, StateChange};
+use crate::projection::stream::ring::{Page, SLOT_OVERHEAD_BYTES};
 use crate::projection::test_log::TestLog;
-use crate::snapshot::StreamUid;
 
 const ID: ShardId = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
 const LIMITS: RingLimits = RingLimits { records_max: 20, bytes_max: 4_000 };

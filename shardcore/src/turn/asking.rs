@@ -11,14 +11,15 @@ use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::id::{CoreId, Generation};
 
 use super::core::Core;
-use super::counters::Counter;
+use crate::count::counters::Counter;
+use crate::id::{AskToken, ShardId};
 use crate::session::AskAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::cache::Answering;
 use crate::session::refusal::Refusal;
-use crate::shard::ask::{Ask, AskToken, GroupAsk, GroupWhat, Reply};
+use crate::shard::ask::{Ask, GroupAsk, GroupWhat, Reply};
 use crate::shard::mail::{ShardInput, ToShard};
-use crate::snapshot::{Owner, ShardId};
+use crate::snapshot::Owner;
 
 /// A request that is not answered.
 #[derive(Debug)]

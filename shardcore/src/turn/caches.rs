@@ -12,12 +12,12 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::core::Core;
-use super::counters::Counter;
+use crate::count::counters::Counter;
+use crate::id::{AskToken, Asker, LogRole, ShardId};
 use crate::shard::ShardCx;
-use crate::shard::ask::{Ask, AskToken, Asker};
+use crate::shard::ask::Ask;
 use crate::shard::cache::CacheShard;
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
-use crate::snapshot::{LogRole, ShardId};
 use crate::store::{LogAt, LogSource, PageFor, PageReader};
 
 /// Offsets of a shard in memory begin at so many for each millisecond since 1970: more than it writes in one, and few enough

@@ -12,10 +12,10 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use super::core::Core;
-use super::counters::Counter;
+use crate::count::counters::Counter;
+use crate::id::{LogRole, ShardId};
 use crate::shard::journal::shorten::{ShortenFigures, Shortened};
 use crate::shard::mail::PageLoss;
-use crate::snapshot::{LogRole, ShardId};
 use crate::store::{LogAt, PageFor, Store};
 
 /// How often the logs are looked at.

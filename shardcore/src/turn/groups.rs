@@ -9,13 +9,13 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::{Generation, Offset};
 
 use super::core::Core;
-use super::counters::Counter;
+use crate::count::counters::Counter;
+use crate::id::{Asker, LogRole, ShardId};
 use crate::projection::group::{GroupRefused, Notice};
-use crate::shard::ask::{Ask, AskRefused, Asker, GroupAsk, Reply};
+use crate::shard::ask::{Ask, AskRefused, GroupAsk, Reply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
 use crate::shard::{Shard, ShardCx};
-use crate::snapshot::{LogRole, ShardId};
 use crate::store::{PageFor, PageReader};
 
 impl Core {

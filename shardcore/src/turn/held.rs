@@ -2,8 +2,8 @@
 //! core.
 
 use super::core::Core;
-use super::counters::Counter;
 use super::lane::Lane;
+use crate::count::counters::Counter;
 
 impl Core {
     /// One of the core's numbers.

@@ -13,7 +13,8 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_wire::id::{CoreId, Generation};
 
-use crate::shard::mail::{Bounce, Job, JobToken, LanePos};
+use crate::id::JobToken;
+use crate::shard::mail::{Bounce, Job, LanePos};
 
 /// A lane that was told `Moved` tries the same route again after this long, if no newer route came.
 const MOVED_RETRY: Duration = Duration::from_millis(5);

@@ -1,17 +1,17 @@
 //! The members of the consumer groups of the streams whose shard 0 a core leads. Scope: functions of a core.
 //! Invariants: a request is carried out while the core leads that shard at the generation that it names, or comes back;
 //! with the shard its memberships end.
-//! Not here: who holds what (`crate::lease`), who asks (`turn::asking`).
+//! Not here: who holds what (`crate::shard::membership`), who asks (`turn::asking`).
 
 use felix_runtime::clock::Tick;
 use felix_wire::id::{Generation, ShardIndex};
 
 use super::core::Core;
-use super::counters::Counter;
-use crate::lease::{LeaseAnswer, LeaseAsk, Leases};
-use crate::shard::ask::{Ask, Asker};
+use crate::count::counters::Counter;
+use crate::id::{Asker, ShardId};
+use crate::shard::ask::Ask;
 use crate::shard::mail::{FromShard, ShardOutput};
-use crate::snapshot::ShardId;
+use crate::shard::membership::{LeaseAnswer, LeaseAsk, Leases};
 
 /// Of which shard the leader has the members of a stream's groups.
 const LEASING: ShardIndex = ShardIndex(0);

@@ -7,58 +7,23 @@ use std::sync::Arc;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, StreamId};
-use felix_wire::client::inspect::{SubscriptionCursor, SubscriptionView};
+use felix_wire::client::inspect::SubscriptionView;
 use felix_wire::client::{Message, SubscriptionsListInfo};
-use felix_wire::id::{CoreId, Offset, RequestId, ShardIndex, SubscriptionId};
+use felix_wire::id::{CoreId, Offset, RequestId, SubscriptionId};
 
 use super::core::{Core, Mail};
 use super::subscribing::Sub;
-use crate::access::Principal;
 use crate::projection::stream::subscription::Subscription;
 use crate::session::ListAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::refusal::Refusal;
-use crate::snapshot::{SlowSubscriber, StreamName};
+use crate::snapshot::SlowSubscriber;
+
+// Released paths.
+pub use crate::session::inspect::{ListPlace, ListQuery};
 
 /// Requests under way that one core has taken.
 const LISTINGS_MAX: usize = 16;
-
-/// Where a subscription is in the order in which they are listed.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ListPlace {
-    pub tenant: Arc<str>,
-    pub namespace: Arc<str>,
-    pub stream: Arc<str>,
-    pub shard: ShardIndex,
-    pub subscriber: u64,
-}
-
-/// Which subscriptions are wanted.
-#[derive(Debug)]
-pub struct ListQuery {
-    pub principal: Arc<Principal>,
-    pub tenant: Option<Box<str>>,
-    pub namespace: Option<Box<str>>,
-    pub stream: Option<Box<str>>,
-    pub shard: Option<ShardIndex>,
-    pub subject: Option<Box<str>>,
-    pub dropping: Option<bool>,
-    pub rows_max: usize,
-    pub after: Option<ListPlace>,
-}
-
-impl ListQuery {
-    fn wants_stream(&self, name: &StreamName) -> bool {
-        let is = |wanted: &Option<Box<str>>, name: &Arc<str>| {
-            wanted.as_ref().is_none_or(|wanted| **wanted == **name)
-        };
-        let name_of = (&*name.tenant, &*name.namespace, &*name.stream);
-        is(&self.tenant, &name.tenant)
-            && is(&self.namespace, &name.namespace)
-            && is(&self.stream, &name.stream)
-            && self.principal.inspects(name_of, false, ()).is_ok()
-    }
-}
 
 /// A subscription as it is told.
 #[derive(Debug)]
@@ -203,18 +168,6 @@ impl Core {
         if let Some(session) = self.sessions.get_mut(&conn) {
             session.answer_list((stream, slot), Ok(&Message::SubscriptionsListInfo(Box::new(info))));
             self.touched.push((conn, stream));
-        }
-    }
-}
-
-impl ListPlace {
-    fn cursor(&self) -> SubscriptionCursor<'_> {
-        SubscriptionCursor {
-            tenant_id: (&*self.tenant).into(),
-            namespace: (&*self.namespace).into(),
-            stream: (&*self.stream).into(),
-            shard: self.shard,
-            subscriber_id: self.subscriber,
         }
     }
 }

@@ -10,8 +10,8 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Generation;
 
 use super::core::Core;
+use crate::id::{LogRole, ShardId};
 use crate::shard::Shard;
-use crate::snapshot::{LogRole, ShardId};
 use crate::store::{LogAt, LogSource};
 
 /// Snapshots saved per sweep, so that their cost does not grow with the number of shards.

@@ -4,7 +4,6 @@ mod asking;
 mod caches;
 mod compacting;
 pub mod core;
-pub mod counters;
 pub(crate) mod disks;
 mod groups;
 #[cfg(any(test, feature = "sim"))]
@@ -19,10 +18,12 @@ mod run;
 mod storage;
 mod streams;
 mod subscribing;
-pub mod tenants;
 #[cfg(test)]
 mod tests;
 mod watching;
 
 pub use self::disks::CoreStorage;
 pub use self::run::{CoreArgs, CoreStart, run_core};
+
+// Released paths.
+pub use crate::count::{counters, tenants};

@@ -8,18 +8,19 @@ use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Offset};
 
 use super::core::Core;
-use super::counters::Counter;
 use super::lane::Lane;
-use super::tenants::{TenantCount, TenantSlot};
+use crate::count::counters::Counter;
+use crate::count::tenants::{TenantCount, TenantSlot};
+use crate::id::{Asker, JobToken, ShardId};
+use crate::projection::stream::ring::SLOT_OVERHEAD_BYTES;
 use crate::route::Place;
 use crate::session::acks::{AckSlot, Outcome};
 use crate::session::refusal::Refusal;
 use crate::session::{Part, Publish, PublishRun};
-use crate::shard::ask::{Ask, Asker};
-use crate::shard::mail::{self, Bounce, FromShard, JobToken, ShardInput, ShardOutput, ToShard};
-use crate::shard::ring::SLOT_OVERHEAD_BYTES;
+use crate::shard::ask::Ask;
+use crate::shard::mail::{self, Bounce, FromShard, ShardInput, ShardOutput, ToShard};
 use crate::shard::{Shard, ShardCx};
-use crate::snapshot::{Owner, ShardId};
+use crate::snapshot::Owner;
 
 /// What came of trying to send the next publish of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,12 +18,13 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Generation, Offset};
 
 use super::core::Core;
-use super::counters::Counter;
+use crate::count::counters::Counter;
+use crate::id::{LogRole, ShardId};
 use crate::projection::producer::OwnIds;
 use crate::shard::logged::page_of;
 use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardOutput};
 use crate::shard::{Shard, ShardCx};
-use crate::snapshot::{FromCore, LogOrder, LogRole, ShardId};
+use crate::snapshot::{FromCore, LogOrder};
 use crate::store::{LogAt, LogSource, PageReader, REPAIR_HINT, Store, StoreSettings, VolumeStart};
 
 type Quantile = fn(&Latencies) -> u64;

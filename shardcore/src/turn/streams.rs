@@ -8,9 +8,9 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Generation;
 
 use super::core::Core;
-use crate::shard::ask::{Ask, Asker, StreamAsk};
+use crate::id::{Asker, ShardId};
+use crate::shard::ask::{Ask, StreamAsk};
 use crate::shard::mail::{FromShard, PageLoss, ShardOutput};
-use crate::snapshot::ShardId;
 use crate::store::{LogAt, PageFor};
 
 impl Core {

@@ -14,17 +14,18 @@ use felix_wire::client::{
 use felix_wire::id::{CoreId, Generation, Offset, SubscriptionId};
 
 use super::core::Core;
-use super::counters::Counter;
-use super::tenants::{TenantCount, TenantSlot};
+use crate::count::counters::Counter;
+use crate::count::tenants::{TenantCount, TenantSlot};
+use crate::id::{ShardId, SubToken};
 use crate::projection::stream::feed::{Feed, PULL_BYTES};
 use crate::projection::stream::frame::{Frame, FrameLimits};
+use crate::projection::stream::ring::Page;
 use crate::projection::stream::subscription::{PageLimits, QueueLimits, Subscription, SubscriptionKind};
 use crate::session::answers::AnswerSlot;
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session, SubscribeAction};
-use crate::shard::mail::{Ending, PageLoss, Reader, ShardInput, ShardOutput, SubToken, ToShard};
-use crate::shard::ring::Page;
-use crate::snapshot::{Owner, ShardId, SlowSubscriber};
+use crate::shard::mail::{Ending, PageLoss, Reader, ShardInput, ShardOutput, ToShard};
+use crate::snapshot::{Owner, SlowSubscriber};
 
 /// Bytes written to one subscriber before the next has its turn.
 pub(super) const WRITE_QUANTUM_BYTES: usize = 1 << 20;

@@ -13,16 +13,15 @@ use felix_wire::id::{CoreId, Generation, Incarnation, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::core::{Core, CoreParts};
-use super::counters::{CoreCounters, Counter};
 use super::publishing::Origin;
-use super::tenants::TenantCount;
 use crate::access::{Granted, Principal};
+use crate::count::counters::{CoreCounters, Counter};
+use crate::count::tenants::TenantCount;
+use crate::id::{Resource, ShardId, StreamUid, SubToken};
 use crate::route::Place;
 use crate::session::Publish;
-use crate::shard::mail::{ShardInput, Start, SubToken, ToShard};
-use crate::snapshot::{
-    CoreLimits, FromCore, Owner, Resource, Routes, ShardId, StreamName, StreamRoute, StreamUid, ToCore,
-};
+use crate::shard::mail::{ShardInput, Start, ToShard};
+use crate::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
 
 fn quic(core: u16, cores: u16) -> Quic {
     let settings = QuicSettings {

@@ -16,16 +16,17 @@ use felix_wire::id::{CoreId, Generation, Offset, SubscriptionId};
 use slab::Slab;
 
 use super::core::Core;
-use super::counters::Counter;
 use super::subscribing::{WRITE_QUANTUM_BYTES, encode};
+use crate::count::counters::Counter;
+use crate::id::{ShardId, SubToken};
 use crate::projection::cache::delivery::{Delivery, PULL_BYTES};
 use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::answers::AnswerSlot;
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session, WatchAction};
 use crate::shard::cache::watch::{WatchAsk, WatchEnd, WatchNo, WatchTold};
-use crate::shard::mail::{Ending, FromShard, PageLoss, ShardInput, ShardOutput, SubToken, ToShard};
-use crate::snapshot::{Owner, ShardId};
+use crate::shard::mail::{Ending, FromShard, PageLoss, ShardInput, ShardOutput, ToShard};
+use crate::snapshot::Owner;
 
 /// Bytes of keys and prefixes that the watches of a connection, and all of the core, may have.
 const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use felix_wire::id::{CoreId, Offset};
 
 use super::frame::{Frame, FrameLimits, cut};
-use crate::shard::mail::SubToken;
-use crate::shard::ring::Page;
+use super::ring::Page;
+use crate::id::SubToken;
 
 /// Bytes asked for with one pull.
 pub const PULL_BYTES: usize = 4 << 20;

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use felix_wire::client::{Records, encode_shared_head};
 use felix_wire::id::Offset;
 
-use crate::shard::ring::Slot;
+use super::ring::Slot;
 
 /// Records and bytes a frame may hold.
 #[derive(Clone, Copy, Debug)]

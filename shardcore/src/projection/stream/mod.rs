@@ -4,6 +4,7 @@
 
 pub mod feed;
 pub mod frame;
+pub mod ring;
 pub mod subscription;
 #[cfg(test)]
 mod tests;

@@ -13,8 +13,18 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
 use super::frame::{Frame, FrameLimits, cut};
-use crate::shard::ring::Page;
-use crate::snapshot::SlowSubscriber;
+use super::ring::Page;
+
+/// What a subscriber that does not keep up gets (semantics 4.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SlowSubscriber {
+    /// Claims of the shard stop until it has caught up.
+    Block,
+    /// New records are skipped for it until its queue has room.
+    DropNew,
+    /// Its oldest queued records are skipped.
+    DropOld,
+}
 
 /// Bound of a subscriber's queue.
 #[derive(Clone, Copy, Debug)]

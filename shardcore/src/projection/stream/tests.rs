@@ -11,10 +11,11 @@ use proptest::prelude::*;
 
 use super::feed::Feed;
 use super::frame::{Frame, FrameLimits, cut};
-use super::subscription::{Delivered, PageLimits, QueueLimits, Subscription, SubscriptionKind};
-use crate::shard::mail::SubToken;
-use crate::shard::ring::{Page, Slot};
-use crate::snapshot::SlowSubscriber;
+use super::ring::{Page, Slot};
+use super::subscription::{
+    Delivered, PageLimits, QueueLimits, SlowSubscriber, Subscription, SubscriptionKind,
+};
+use crate::id::SubToken;
 
 const LIVE: FrameLimits = FrameLimits { records_max: 64, bytes_max: 256 << 10 };
 const PAGE: PageLimits = PageLimits { history: LIVE, live: LIVE };

@@ -7,12 +7,12 @@ use felix_logstore::record::Batch;
 use felix_wire::id::Offset;
 
 use super::CacheShard;
+use crate::id::LogRole;
 use crate::projection::cache::compact::{CompactStep, LogShape};
 use crate::projection::counter::CounterStep;
 use crate::shard::ShardCx;
 use crate::shard::journal::shorten::{COPY_BATCH_BYTES, LOG_BYTES_MIN, ShortenFigures, Shortened};
 use crate::shard::mail::PageLoss;
-use crate::snapshot::LogRole;
 use crate::store::{PageFor, PageReader};
 
 /// Bytes of the log per record beside its payload.

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use felix_logstore::record::Batch;
 
 use super::{CacheShard, Journal};
+use crate::id::LogRole;
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
-use crate::snapshot::LogRole;
 use crate::store::REPAIR_HINT;
 
 /// Bytes of batches that are taken in one step.

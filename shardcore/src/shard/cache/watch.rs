@@ -13,12 +13,13 @@ use felix_wire::id::{CoreId, Offset};
 
 use super::CacheShard;
 use crate::hash::HashState;
+use crate::id::SubToken;
 use crate::projection::cache::event::KeyEvent;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
 use crate::projection::record::BadRecord;
 use crate::shard::ShardCx;
-use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput, SubToken};
+use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
 use crate::store::{PageFor, PageReader};
 
 /// Bound of the queue of a watch while the core has memory for it.

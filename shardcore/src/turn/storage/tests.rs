@@ -30,16 +30,14 @@ use felix_wire::routing::KeyMapping;
 
 use super::super::core::{Core, Mail};
 use super::super::tests::bare_core;
+use crate::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
 use crate::projection::producer::ProducerIds;
 use crate::session::refusal::Refusal;
 use crate::shard::mail::{
-    Bounce, Doubt, Job, JobToken, LanePos, NotWritten, NumberRefusal, PageLoss, Reader, ShardInput,
-    ShardOutput, Start, SubToken, ToShard,
+    Bounce, Doubt, Job, LanePos, NotWritten, NumberRefusal, PageLoss, Reader, ShardInput, ShardOutput, Start,
+    ToShard,
 };
-use crate::snapshot::{
-    CoreLimits, FromCore, LogOrder, LogRole, Owner, Resource, Routes, ShardId, StreamName, StreamRoute,
-    StreamUid, ToCore,
-};
+use crate::snapshot::{CoreLimits, FromCore, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore};
 use crate::store::{LogSource, StoreSettings, VolumeStart};
 
 const CORES: u16 = 3;

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use felix_wire::id::{ProducerId, Sequence};
 
 use super::*;
+use crate::count::counters::Counter;
+use crate::id::AskToken;
 use crate::projection::cache::Condition;
-use crate::shard::ask::{Ask, AskRefused, AskToken, KeysAsk, KeysPage, KeysPlace, ListedKey, Reply};
+use crate::shard::ask::{Ask, AskRefused, KeysAsk, KeysPage, KeysPlace, ListedKey, Reply};
 use crate::shard::mail::NumberRefusal;
-use crate::turn::counters::Counter;
 
 pub(super) const CACHE: ShardId = ShardId { stream: StreamUid(77), shard: ShardIndex(0) };
 

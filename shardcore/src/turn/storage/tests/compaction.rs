@@ -2,10 +2,10 @@
 
 use super::caches::{CACHE, answers, ask, delete, get, key, put, send, serve};
 use super::*;
+use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::group::Seek;
 use crate::shard::ask::{Ask, AskRefused, GroupWhat, Reply};
-use crate::turn::counters::Counter;
 
 const KEYS: usize = 100;
 const KIB: u64 = 1 << 10;

@@ -8,8 +8,9 @@ use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
 use crate::access::Principal;
+use crate::id::AskToken;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupRefused, Seek};
-use crate::shard::ask::{Ask, AskRefused, AskToken, GroupAsk, GroupWhat, Reply};
+use crate::shard::ask::{Ask, AskRefused, GroupAsk, GroupWhat, Reply};
 
 const MS: Duration = Duration::from_millis(1);
 

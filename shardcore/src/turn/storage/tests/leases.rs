@@ -4,9 +4,10 @@ use felix_wire::id::LeaseId;
 
 use super::groups::{answers, poll, poll_from, world};
 use super::*;
-use crate::lease::{Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, LeasesView, MemberName};
+use crate::id::AskToken;
 use crate::projection::group::GroupRefused;
-use crate::shard::ask::{Ask, AskRefused, AskToken, GroupAsk, GroupWhat, Reply};
+use crate::shard::ask::{Ask, AskRefused, GroupAsk, GroupWhat, Reply};
+use crate::shard::membership::{Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, LeasesView, MemberName};
 
 const MS: Duration = Duration::from_millis(1);
 const TERM: Duration = Duration::from_secs(2);

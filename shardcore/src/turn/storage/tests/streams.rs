@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::*;
+use crate::id::AskToken;
 use crate::projection::commit::record::{CommitRecord, StateChange};
-use crate::shard::ask::{Ask, AskRefused, AskToken, Reply, StreamAsk};
+use crate::shard::ask::{Ask, AskRefused, Reply, StreamAsk};
 
 const MS: Duration = Duration::from_millis(1);
 

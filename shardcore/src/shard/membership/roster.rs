@@ -15,7 +15,7 @@ use felix_wire::id::{LeaseId, MembershipId, ShardIndex};
 use super::{
     Heartbeat, Join, LeaseRefused, LeaseView, LeasesView, MEMBERS_MAX, MemberName, MemberView, Numbers,
 };
-use crate::shard::ask::Asker;
+use crate::id::Asker;
 
 /// What a member takes in memory beside its name.
 const MEMBER_BYTES: usize = 320;

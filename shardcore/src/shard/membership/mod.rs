@@ -19,8 +19,8 @@ use felix_wire::id::{LeaseId, MembershipId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_TERM_MS_DEFAULT, GROUP_TERM_MS_MAX, GROUP_TERM_MS_MIN};
 use slab::Slab;
 
-use crate::shard::ask::{AskRefused, Asker, Reply};
-use crate::snapshot::StreamUid;
+use crate::id::{Asker, StreamUid};
+use crate::shard::ask::{AskRefused, Reply};
 use roster::{Roster, Told};
 
 /// Members of one group.

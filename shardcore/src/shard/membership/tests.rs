@@ -1,7 +1,7 @@
 use felix_wire::id::CoreId;
 
 use super::*;
-use crate::shard::ask::AskToken;
+use crate::id::AskToken;
 
 mod model;
 

@@ -1,0 +1,4 @@
+//! The metrics that a core keeps, in total and per tenant.
+
+pub mod counters;
+pub mod tenants;
