@@ -67,11 +67,11 @@ pub struct SubToken(pub u64);
 
 /// Names a request at its sender; meaningless to the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct AskToken(pub u64);
+pub struct RequestToken(pub u64);
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker {
+pub struct Requester {
     pub core: CoreId,
-    pub token: AskToken,
+    pub token: RequestToken,
 }

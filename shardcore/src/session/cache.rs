@@ -23,14 +23,14 @@ use super::lease::lease_answer;
 use super::log::{LogAnswer, write_log_answer, write_log_refusal};
 use super::refusal::Refusal;
 use super::stream::{CacheMemo, Phase, Stream};
-use super::{Action, AskAction, Cx, Session, take_whole, write_error};
+use super::{Action, Cx, RequestAction, Session, take_whole, write_error};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Place, Placing, RouteError, place};
-use crate::shard::ask::{Ask, Reply};
 use crate::shard::cache::Seen;
+use crate::shard::request::{Reply, Request};
 use crate::snapshot::{StreamName, StreamRoute};
 
 /// Frames with larger payloads are not taken in place.
@@ -272,7 +272,7 @@ fn ask(
     };
     let (ask, answering) = understood(request, value, route, reads)?;
     let slot = stream.asked.open();
-    cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
     Ok(())
 }
 
@@ -282,28 +282,31 @@ fn understood(
     value: Bytes,
     route: &StreamRoute,
     reads: Reads,
-) -> Result<(Ask, Answering), Refusal> {
+) -> Result<(Request, Answering), Refusal> {
     let key = Bytes::copy_from_slice(request.key.as_bytes());
     let names = || (reads.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
     let named = || request.request_id.ok_or_else(|| Refusal::invalid("the request id is missing"));
     let told = |version| Answering::Value { names: names(), request_id: request.request_id, version };
     Ok(match request.what {
-        KeyWhat::Get => (Ask::CacheGet { key }, told(reads.versions)),
+        KeyWhat::Get => (Request::CacheGet { key }, told(reads.versions)),
         KeyWhat::Put { ttl_ms } => {
             let condition = Condition::Always;
-            (Ask::CachePut { key, value, ttl_ms, condition }, Answering::Ok { request_id: named()? })
+            (Request::CachePut { key, value, ttl_ms, condition }, Answering::Ok { request_id: named()? })
         }
-        KeyWhat::Delete => (Ask::CacheDelete { key, condition: Condition::Always }, told(false)),
+        KeyWhat::Delete => (Request::CacheDelete { key, condition: Condition::Always }, told(false)),
         KeyWhat::PutIf { ttl_ms, condition } => {
             let condition = match condition {
                 CacheCondition::Absent => Condition::Absent,
                 CacheCondition::Version(version) => Condition::Version(Offset(version)),
             };
-            (Ask::CachePut { key, value, ttl_ms, condition }, Answering::Condition { request_id: named()? })
+            (
+                Request::CachePut { key, value, ttl_ms, condition },
+                Answering::Condition { request_id: named()? },
+            )
         }
         KeyWhat::DeleteIf { version } => {
             let condition = Condition::Version(Offset(version));
-            (Ask::CacheDelete { key, condition }, Answering::Condition { request_id: named()? })
+            (Request::CacheDelete { key, condition }, Answering::Condition { request_id: named()? })
         }
         KeyWhat::Add { delta, producer_id, sequence } => {
             let number = match (producer_id, sequence) {
@@ -312,10 +315,10 @@ fn understood(
                 _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
             };
             let answering = Answering::Sum { request_id: named()?, reads_reused: reads.reused };
-            (Ask::CounterAdd { key, delta, number }, answering)
+            (Request::CounterAdd { key, delta, number }, answering)
         }
         KeyWhat::CounterGet => {
-            (Ask::CounterGet { key }, Answering::Sum { request_id: named()?, reads_reused: false })
+            (Request::CounterGet { key }, Answering::Sum { request_id: named()?, reads_reused: false })
         }
     })
 }

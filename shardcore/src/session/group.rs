@@ -21,11 +21,11 @@ use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use super::cache::Answering;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, AskAction, Cx, not_leader, write_error};
+use super::{Action, Cx, RequestAction, not_leader, write_error};
 use crate::access::Principal;
 use crate::projection::group::{ConnectionId, GroupPage, Seek, check_member_name};
 use crate::route::{Placing, RouteError, place};
-use crate::shard::ask::{Ask, AskRefused, GroupAsk, GroupWhat, PolledRecord, Reply};
+use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
 
 /// Where a request about a group is about.
 struct Wanted<'m> {
@@ -187,7 +187,7 @@ fn understood(
 
 /// Who asks, and the name that it gives itself.
 fn member(principal: &Principal, name: &str) -> Result<Box<[u8]>, Refusal> {
-    check_member_name(name).map_err(|why| Refusal::of_ask(&AskRefused::Group(why)))?;
+    check_member_name(name).map_err(|why| Refusal::of_ask(&RequestRefused::Group(why)))?;
     let mut member = principal.subject.as_bytes().to_vec();
     member.push(0);
     member.extend_from_slice(name.as_bytes());
@@ -256,9 +256,9 @@ fn hand_on(
         | GroupWhat::Redrive { .. } => Answering::Ok { request_id },
     };
     let slot = stream.asked.open();
-    let ask = Ask::Group(Box::new(GroupAsk { group: group.into(), lease, what }));
+    let ask = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
     let place = granted.map(|()| placed);
-    cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
 }
 
 /// Writes the response to `group_status`.

@@ -15,10 +15,10 @@ use super::cache::Answering;
 use super::log::LogAnswer;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, AskAction, Cx, ListAction, Session, write_error};
+use super::{Action, Cx, ListAction, RequestAction, Session, write_error};
 use crate::access::Principal;
 use crate::route::{Placing, place};
-use crate::shard::ask::{Ask, StreamAsk};
+use crate::shard::request::{Request, StreamRequest};
 use crate::snapshot::{Owner, StreamName};
 
 /// Subscriptions of an answer.
@@ -54,8 +54,14 @@ pub(super) fn shard_inspect(
     if let (false, Ok(placed)) = (is_cache, place(route, Placing::Shard(m.shard))) {
         let answering = Answering::Log(LogAnswer::inspect(m.request_id, shards, placed.generation));
         let slot = stream.asked.open();
-        let (place, ask) = (granted.map(|()| placed), Ask::Stream(Box::new(StreamAsk::Ends)));
-        cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+        let (place, ask) = (granted.map(|()| placed), Request::Stream(Box::new(StreamRequest::Ends)));
+        cx.actions.push(Action::Ask(Box::new(RequestAction {
+            stream: stream.id,
+            place,
+            slot,
+            ask,
+            answering,
+        })));
         return;
     }
     let view = owner_view(owner, shards);

@@ -11,10 +11,10 @@ use super::cache::Answering;
 use super::log::LogAnswer;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, AskAction, Cx, write_error};
+use super::{Action, Cx, RequestAction, write_error};
 use crate::access::Principal;
 use crate::route::{Placing, place};
-use crate::shard::ask::{Ask, KeysAsk, KeysPage, ListedKey};
+use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Request};
 
 /// Hands the request on, or refuses it.
 pub(super) fn key_list(stream: &mut Stream, principal: &Principal, m: &KeyList<'_>, cx: &mut Cx<'_>) {
@@ -36,10 +36,10 @@ fn hand_on(
     let route = cx.routes.cache(name, cx.scratch).ok_or_else(|| Refusal::no_cache(cx.routes))?;
     let placed = place(route, Placing::Shard(m.shard)).map_err(|error| Refusal::from_route(&error))?;
     let from = m.from.map(|place| (place.life, place.slot));
-    let ask = KeysAsk { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
-    let (ask, answering) = (Ask::Keys(Box::new(ask)), Answering::Log(LogAnswer::keys(m.request_id)));
+    let ask = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
+    let (ask, answering) = (Request::Keys(Box::new(ask)), Answering::Log(LogAnswer::keys(m.request_id)));
     let (slot, place) = (stream.asked.open(), granted.map(|()| placed));
-    cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
     Ok(())
 }
 

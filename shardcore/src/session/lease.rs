@@ -15,12 +15,12 @@ use felix_wire::id::{RequestId, ShardIndex};
 use super::cache::Answering;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, AskAction, Cx, not_leader, write_error};
+use super::{Action, Cx, RequestAction, not_leader, write_error};
 use crate::access::Principal;
 use crate::projection::group::check_group_name;
 use crate::route::{Placing, RouteError, place};
-use crate::shard::ask::{Ask, AskRefused, Reply};
-use crate::shard::membership::{self, Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, MemberName};
+use crate::shard::membership::{self, Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, MemberName};
+use crate::shard::request::{Reply, Request, RequestRefused};
 
 /// What a request is about.
 struct Wanted<'m> {
@@ -74,8 +74,9 @@ fn hand_on(
 ) -> Result<(), Refusal> {
     let Wanted { name, group, request_id, right } = *wanted;
     let granted = principal.group(right, name, group, ()).map_err(Refusal::forbidden)?;
-    check_group_name(group).map_err(|why| Refusal::of_ask(&AskRefused::Group(why)))?;
-    let what = understood(message, principal, cx).map_err(|why| Refusal::of_ask(&AskRefused::Lease(why)))?;
+    check_group_name(group).map_err(|why| Refusal::of_ask(&RequestRefused::Group(why)))?;
+    let what =
+        understood(message, principal, cx).map_err(|why| Refusal::of_ask(&RequestRefused::Lease(why)))?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
     if !route.is_durable() {
         return Err(Refusal::invalid("consumer groups need a durable stream"));
@@ -94,10 +95,10 @@ fn hand_on(
         LeaseWhat::Leave { .. } => Answering::Ok { request_id },
         LeaseWhat::Join(_) | LeaseWhat::Heartbeat(_) | LeaseWhat::Members => Answering::Lease { request_id },
     };
-    let ask = Ask::Lease(Box::new(LeaseAsk { group: group.into(), shards: route.shards(), what }));
+    let ask = Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.shards(), what }));
     let slot = stream.asked.open();
     let place = granted.map(|()| placed);
-    cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 //! Scope: functions of a session.
 //! Invariants: a stream's right is checked before anything is looked up: to publish for what writes, to subscribe for what
 //! reads; a write is never handed on to another node.
-//! Not here: what a request does (`shard::asked`), where it goes (`turn::asking`).
+//! Not here: what a request does (`shard::records`), where it goes (`turn::asking`).
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{
@@ -20,12 +20,12 @@ use super::inspect::inspected;
 use super::keys::listed;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, AskAction, Cx, not_leader, write_error};
+use super::{Action, Cx, RequestAction, not_leader, write_error};
 use crate::access::Principal;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Placing, RouteError, place};
-use crate::shard::ask::{Ask, ReadRecord, Reply, StreamAsk};
+use crate::shard::request::{ReadRecord, Reply, Request, StreamRequest};
 
 /// An encoded commit: its event and its values must fit the frames that bring them to clients, as base64.
 const COMMIT_BYTES_MAX: usize = 11 << 20;
@@ -145,22 +145,22 @@ fn hand_on(
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
-    let ask = Ask::Stream(Box::new(understood(message, stream.features)?));
+    let ask = Request::Stream(Box::new(understood(message, stream.features)?));
     let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
     let answering = Answering::Log(LogAnswer { request_id, of, reads_reused });
     let slot = stream.asked.open();
     let place = granted.map(|()| placed);
-    cx.actions.push(Action::Ask(Box::new(AskAction { stream: stream.id, place, slot, ask, answering })));
+    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
     Ok(())
 }
 
-fn understood(message: &Message<'_>, features: Features) -> Result<StreamAsk, Refusal> {
+fn understood(message: &Message<'_>, features: Features) -> Result<StreamRequest, Refusal> {
     Ok(match message {
         Message::Commit(m) => commit(m)?,
         Message::PublishIf(m) => publish_if(m)?,
         Message::StateGet(m) if m.key.len() > KEY_BYTES_MAX => return Err(Refusal::key_too_long()),
-        Message::StateGet(m) => StreamAsk::State { key: Bytes::copy_from_slice(m.key.as_bytes()) },
-        Message::StreamRead(m) => StreamAsk::Read {
+        Message::StateGet(m) => StreamRequest::State { key: Bytes::copy_from_slice(m.key.as_bytes()) },
+        Message::StreamRead(m) => StreamRequest::Read {
             from: m.from,
             end: m.end,
             records_max: usize::try_from(m.max_records).unwrap_or(usize::MAX),
@@ -171,12 +171,12 @@ fn understood(message: &Message<'_>, features: Features) -> Result<StreamAsk, Re
             },
         },
         // A record has whole milliseconds.
-        Message::OffsetForTime(m) => StreamAsk::TimeOf { at_ms: m.at_micros.div_ceil(1_000) },
+        Message::OffsetForTime(m) => StreamRequest::TimeOf { at_ms: m.at_micros.div_ceil(1_000) },
         _ => return Err(Refusal::invalid("not a request about a log")),
     })
 }
 
-fn commit(m: &Commit<'_>) -> Result<StreamAsk, Refusal> {
+fn commit(m: &Commit<'_>) -> Result<StreamRequest, Refusal> {
     let number = match (m.producer_id, m.sequence) {
         (Some(producer), Some(sequence)) => Some((producer, sequence)),
         (None, None) => None,
@@ -188,7 +188,7 @@ fn commit(m: &Commit<'_>) -> Result<StreamAsk, Refusal> {
         CommitRefused::KeyTooLong => Refusal::key_too_long(),
         CommitRefused::TooLarge { .. } => Refusal::limit("a commit must be at most 11 MiB"),
     })?;
-    Ok(StreamAsk::Commit { record, expected: m.expected_offset, number })
+    Ok(StreamRequest::Commit { record, expected: m.expected_offset, number })
 }
 
 fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
@@ -198,14 +198,14 @@ fn change<'c>(change: &'c Change<'_>) -> StateChange<'c> {
     }
 }
 
-fn publish_if(m: &PublishIf<'_>) -> Result<StreamAsk, Refusal> {
+fn publish_if(m: &PublishIf<'_>) -> Result<StreamRequest, Refusal> {
     if m.payloads.is_empty() {
         return Err(Refusal::invalid("the batch is empty"));
     }
     if m.payloads.count() > BATCH_RECORDS_MAX {
         return Err(Refusal::limit("too many records in a batch"));
     }
-    Ok(StreamAsk::PublishIf { records: m.payloads.clone(), expected: m.expected_offset })
+    Ok(StreamRequest::PublishIf { records: m.payloads.clone(), expected: m.expected_offset })
 }
 
 /// Writes the refusal of a request, as the one of a number when it is that.

@@ -44,9 +44,9 @@ use crate::projection::cache::watch::WatchFrom;
 use crate::projection::group::ConnectionId;
 use crate::projection::producer::ProducerIds;
 use crate::route::Place;
-use crate::shard::ask::{Ask, Reply};
 use crate::shard::cache::CacheShard;
 use crate::shard::mail::Start;
+use crate::shard::request::{Reply, Request};
 use crate::snapshot::{CoreLimits, Keys, Routes};
 use acks::{AckSlot, Outcome};
 use answers::AnswerSlot;
@@ -120,7 +120,7 @@ pub enum Action {
     /// Each of them settled like a publish.
     PublishRun(PublishRun),
     /// Answered with `Session::answer_ask`.
-    Ask(Box<AskAction>),
+    Ask(Box<RequestAction>),
     /// Answered with `Session::answer_list`.
     List(Box<ListAction>),
     /// Answered with `Session::answer`; counted in `Stream::awaiting` until then.
@@ -164,13 +164,16 @@ pub struct Part {
 
 /// A granted request that a shard carries out.
 #[derive(Debug)]
-pub struct AskAction {
+pub struct RequestAction {
     pub stream: StreamId,
     pub place: Granted<Place>,
     pub slot: AnswerSlot,
-    pub ask: Ask,
+    pub ask: Request,
     pub answering: Answering,
 }
+
+/// The released name.
+pub type AskAction = RequestAction;
 
 /// A question about the subscriptions of all cores.
 #[derive(Debug)]

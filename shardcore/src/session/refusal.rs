@@ -12,9 +12,9 @@ use crate::access::Forbidden;
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::RouteError;
-use crate::shard::ask::AskRefused;
 use crate::shard::mail::{Doubt, NotWritten, NumberRefusal};
 use crate::shard::membership::LeaseRefused;
+use crate::shard::request::RequestRefused;
 use crate::snapshot::Routes;
 
 /// Of a right that is missing: the names in it are those of the request, which may be long.
@@ -108,22 +108,22 @@ impl Refusal {
     }
 
     /// The answer of a shard that refuses a request.
-    pub fn of_ask(why: &AskRefused) -> Refusal {
+    pub fn of_ask(why: &RequestRefused) -> Refusal {
         let said = |code, text: &Arc<str>| Refusal {
             message: Cow::Owned(text.as_ref().to_owned()),
             ..Refusal::new(code, "")
         };
         match why {
-            AskRefused::Invalid(text) => said(ErrorCode::InvalidRequest, text),
-            AskRefused::Limit(text) => said(ErrorCode::LimitExceeded, text),
-            AskRefused::Overloaded => Refusal { reason: None, ..Refusal::overloaded(500) },
-            AskRefused::NotWritten(why) => Refusal::not_written(*why),
-            AskRefused::Unknown(why) => Refusal::outcome_unknown(*why),
-            AskRefused::Unreadable => Refusal::unreadable(),
-            AskRefused::Damaged { from, next } => Refusal::damaged(*from, *next),
-            AskRefused::Broken(why) => Refusal::no_log(why),
-            AskRefused::Group(why) => Refusal::of_group(*why),
-            AskRefused::Lease(why) => Refusal::of_lease(*why),
+            RequestRefused::Invalid(text) => said(ErrorCode::InvalidRequest, text),
+            RequestRefused::Limit(text) => said(ErrorCode::LimitExceeded, text),
+            RequestRefused::Overloaded => Refusal { reason: None, ..Refusal::overloaded(500) },
+            RequestRefused::NotWritten(why) => Refusal::not_written(*why),
+            RequestRefused::Unknown(why) => Refusal::outcome_unknown(*why),
+            RequestRefused::Unreadable => Refusal::unreadable(),
+            RequestRefused::Damaged { from, next } => Refusal::damaged(*from, *next),
+            RequestRefused::Broken(why) => Refusal::no_log(why),
+            RequestRefused::Group(why) => Refusal::of_group(*why),
+            RequestRefused::Lease(why) => Refusal::of_lease(*why),
         }
     }
 

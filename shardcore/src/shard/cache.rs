@@ -19,10 +19,10 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 use slab::Slab;
 
 use super::ShardCx;
-use super::ask::{Ask, AskRefused, Parked, Reply};
-use super::journal::{Journal, NoClaim};
+use super::log::{NoClaim, ShardLog};
 use super::mail::{Doubt, Ending, FromShard, NotWritten, NumberRefusal, PageLoss, ShardOutput};
-use crate::id::{Asker, LogRole, ShardId};
+use super::request::{Parked, Reply, Request, RequestRefused};
+use crate::id::{LogRole, Requester, ShardId};
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
 use crate::projection::counter::{self, AddRefused, CounterCore, NumberedAdd};
@@ -41,8 +41,8 @@ const COUNTERS_SHARE: usize = 4;
 /// A request that waits for a value to be read.
 #[derive(Debug)]
 struct Reading {
-    asker: Asker,
-    ask: Ask,
+    requester: Requester,
+    request: Request,
     at: Offset,
     version: Offset,
     looks: u8,
@@ -57,7 +57,7 @@ pub struct CacheShard {
     cache: CacheCore,
     counters: CounterCore,
     /// Of the cache and of the counters.
-    logs: Option<(Journal, Journal)>,
+    logs: Option<(ShardLog, ShardLog)>,
     reads: Slab<Reading>,
     watchers: Watchers,
     replay: Replay,
@@ -86,9 +86,9 @@ impl CacheShard {
         hot_bytes_max: usize,
     ) -> Option<CacheShard> {
         let (cache_log, cache_start) =
-            Journal::open((id, generation, life), LogRole::Cache, store, cache_log)?;
+            ShardLog::open((id, generation, life), LogRole::Cache, store, cache_log)?;
         let (counter_log, counter_start) =
-            Journal::open((id, generation, life), LogRole::Counters, store, counter_log)?;
+            ShardLog::open((id, generation, life), LogRole::Counters, store, counter_log)?;
         let cache = CacheCore::new(Keeping::Logged { hot_bytes_max }, cache_start);
         let counters = CounterCore::new(counter::Keeping::Logged, counter_start);
         Some(CacheShard::new((id, generation, life), cache, counters, Some((cache_log, counter_log))))
@@ -98,7 +98,7 @@ impl CacheShard {
         (id, generation, life): (ShardId, Generation, u64),
         cache: CacheCore,
         counters: CounterCore,
-        logs: Option<(Journal, Journal)>,
+        logs: Option<(ShardLog, ShardLog)>,
     ) -> CacheShard {
         let (reads, watchers, scratch) = (Slab::new(), Watchers::default(), Vec::new());
         let (replay, broken, listed_ms) = (Replay::default(), None, None);
@@ -173,34 +173,36 @@ impl CacheShard {
     }
 
     /// A request.
-    pub fn ask(&mut self, asker: Asker, ask: Ask, cx: &mut ShardCx<'_>) {
+    pub fn request(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
         if let Some(why) = &self.broken {
-            let reply = Reply::Refused(AskRefused::Broken(Arc::clone(why)));
-            return self.answer(asker, reply, cx);
+            let reply = Reply::Refused(RequestRefused::Broken(Arc::clone(why)));
+            return self.answer(requester, reply, cx);
         }
         if self.is_replaying() {
-            return self.give_back(asker, ask, cx);
+            return self.give_back(requester, request, cx);
         }
-        match ask {
-            Ask::CacheGet { .. } => self.get(asker, ask, 0, cx),
-            Ask::CounterGet { key } => {
+        match request {
+            Request::CacheGet { .. } => self.get(requester, request, 0, cx),
+            Request::CounterGet { key } => {
                 let reply = Reply::Sum(self.counters.get(&key));
-                self.answer(asker, reply, cx);
+                self.answer(requester, reply, cx);
             }
-            Ask::Keys(keys) => {
+            Request::Keys(keys) => {
                 let reply = self.list(&keys, cx);
-                self.answer(asker, reply, cx);
+                self.answer(requester, reply, cx);
             }
-            Ask::Group(_) | Ask::Lease(_) | Ask::Stream(_) => self.give_back(asker, ask, cx),
+            Request::Group(_) | Request::Lease(_) | Request::Stream(_) => {
+                self.give_back(requester, request, cx)
+            }
             write => {
-                let log = self.journal(role_of(&write));
+                let log = self.log_mut(role_of(&write));
                 match log.filter(|log| log.is_backed_up()) {
-                    Some(log) => log.park(asker, write, cx),
+                    Some(log) => log.park(requester, write, cx),
                     None => {
-                        if let Err(write) = self.write(asker, write, None, cx)
-                            && let Some(log) = self.journal(role_of(&write))
+                        if let Err(write) = self.write(requester, write, None, cx)
+                            && let Some(log) = self.log_mut(role_of(&write))
                         {
-                            log.park(asker, write, cx);
+                            log.park(requester, write, cx);
                         }
                     }
                 }
@@ -210,11 +212,11 @@ impl CacheShard {
 
     /// Whether it is not served because of a log that cannot be read.
     pub fn is_unread(&self) -> bool {
-        let unread = |(cache, counters): &(Journal, Journal)| cache.is_unread() || counters.is_unread();
+        let unread = |(cache, counters): &(ShardLog, ShardLog)| cache.is_unread() || counters.is_unread();
         self.broken.is_some() || self.logs.as_ref().is_some_and(unread)
     }
 
-    fn journal(&mut self, role: LogRole) -> Option<&mut Journal> {
+    fn log_mut(&mut self, role: LogRole) -> Option<&mut ShardLog> {
         let (cache, counters) = self.logs.as_mut()?;
         match role {
             LogRole::Cache => Some(cache),
@@ -223,63 +225,65 @@ impl CacheShard {
         }
     }
 
-    fn get(&mut self, asker: Asker, ask: Ask, looks: u8, cx: &mut ShardCx<'_>) {
-        let Ask::CacheGet { key } = &ask else { return };
+    fn get(&mut self, requester: Requester, request: Request, looks: u8, cx: &mut ShardCx<'_>) {
+        let Request::CacheGet { key } = &request else { return };
         let reply = match self.cache.get(key, cx.unix_ms) {
             Found::Absent => Reply::Value { value: None, version: None },
             Found::Claimed(Newest { version, value, after, .. }) => {
                 let value = value.filter(|_| version.is_some());
-                return self.owe(LogRole::Cache, after, asker, Reply::Value { value, version }, cx);
+                return self.owe(LogRole::Cache, after, requester, Reply::Value { value, version }, cx);
             }
             Found::Here { value, version, .. } => {
                 Reply::Value { value: Some(value.clone()), version: Some(version) }
             }
             Found::InLog { at, version, .. } => {
-                return self.read_value(Reading { asker, ask, at, version, looks }, cx);
+                return self.read_value(Reading { requester, request, at, version, looks }, cx);
             }
         };
-        self.answer(asker, reply, cx);
+        self.answer(requester, reply, cx);
     }
 
     /// Makes a write. The request comes back when the log has no room for it.
     fn write(
         &mut self,
-        asker: Asker,
-        ask: Ask,
+        requester: Requester,
+        request: Request,
         known: Option<(Offset, Bytes)>,
         cx: &mut ShardCx<'_>,
-    ) -> Result<(), Ask> {
-        let made = match ask {
-            Ask::CachePut { key, value, ttl_ms, condition } => {
-                self.put(asker, (key, value), (ttl_ms, condition), cx)
+    ) -> Result<(), Request> {
+        let made = match request {
+            Request::CachePut { key, value, ttl_ms, condition } => {
+                self.put(requester, (key, value), (ttl_ms, condition), cx)
             }
-            Ask::CacheDelete { ref key, condition } => match self.delete(asker, key, condition, known, cx) {
-                Ok(None) => Ok(()),
-                Ok(Some((at, version))) => {
-                    self.read_value(Reading { asker, ask, at, version, looks: 0 }, cx);
-                    return Ok(());
+            Request::CacheDelete { ref key, condition } => {
+                match self.delete(requester, key, condition, known, cx) {
+                    Ok(None) => Ok(()),
+                    Ok(Some((at, version))) => {
+                        self.read_value(Reading { requester, request, at, version, looks: 0 }, cx);
+                        return Ok(());
+                    }
+                    Err(why) => Err((why, request)),
                 }
-                Err(why) => Err((why, ask)),
-            },
-            Ask::CounterAdd { ref key, delta, number } => {
-                self.add(asker, (key, delta), number, cx).map_err(|why| (why, ask))
             }
-            Ask::CacheGet { .. }
-            | Ask::CounterGet { .. }
-            | Ask::Keys(_)
-            | Ask::Group(_)
-            | Ask::Lease(_)
-            | Ask::Stream(_) => Ok(()),
+            Request::CounterAdd { ref key, delta, number } => {
+                self.add(requester, (key, delta), number, cx).map_err(|why| (why, request))
+            }
+            Request::CacheGet { .. }
+            | Request::CounterGet { .. }
+            | Request::Keys(_)
+            | Request::Group(_)
+            | Request::Lease(_)
+            | Request::Stream(_) => Ok(()),
         };
         match made {
             Ok(()) => Ok(()),
-            Err((NotMade::Full, ask)) => Err(ask),
-            Err((NotMade::Gone, ask)) => {
-                self.give_back(asker, ask, cx);
+            Err((NotMade::Full, request)) => Err(request),
+            Err((NotMade::Gone, request)) => {
+                self.give_back(requester, request, cx);
                 Ok(())
             }
             Err((NotMade::Refused(why), _)) => {
-                self.answer(asker, Reply::Refused(why), cx);
+                self.answer(requester, Reply::Refused(why), cx);
                 Ok(())
             }
         }
@@ -288,25 +292,25 @@ impl CacheShard {
     /// Puts a value. What was not made comes back with the reason, unless it was answered.
     fn put(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         (key, value): (Bytes, Bytes),
         (ttl_ms, condition): (Option<u64>, Condition),
         cx: &mut ShardCx<'_>,
-    ) -> Result<(), (NotMade, Ask)> {
+    ) -> Result<(), (NotMade, Request)> {
         let decided = Expiry::after(cx.unix_ms, ttl_ms)
-            .map_err(|why| AskRefused::Invalid(why.to_string().into()))
+            .map_err(|why| RequestRefused::Invalid(why.to_string().into()))
             .and_then(|expiry| {
-                self.cache.put(key, value, expiry, condition, cx.unix_ms).map_err(AskRefused::from)
+                self.cache.put(key, value, expiry, condition, cx.unix_ms).map_err(RequestRefused::from)
             });
         let draft = match decided {
             Ok(Put::Append(draft)) => draft,
             Ok(Put::Unmet(unmet)) => {
                 let reply = Reply::Condition { applied: false, version: unmet.version };
-                self.owe(LogRole::Cache, unmet.after, asker, reply, cx);
+                self.owe(LogRole::Cache, unmet.after, requester, reply, cx);
                 return Ok(());
             }
             Err(why) => {
-                self.answer(asker, Reply::Refused(why), cx);
+                self.answer(requester, Reply::Refused(why), cx);
                 return Ok(());
             }
         };
@@ -322,7 +326,7 @@ impl CacheShard {
                     Err(why) => {
                         let (key, value) = draft.into_parts();
                         let (key, value) = (key.into(), value.unwrap_or_default());
-                        return Err((why.into(), Ask::CachePut { key, value, ttl_ms, condition }));
+                        return Err((why.into(), Request::CachePut { key, value, ttl_ms, condition }));
                     }
                 }
             }
@@ -334,14 +338,14 @@ impl CacheShard {
                 Reply::Condition { applied: true, version: Some(at) }
             }
         };
-        self.owe(LogRole::Cache, Offset(at.0 + 1), asker, reply, cx);
+        self.owe(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
         Ok(())
     }
 
     /// Deletes a key, or says which record must be read first.
     fn delete(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         key: &Bytes,
         condition: Condition,
         known: Option<(Offset, Bytes)>,
@@ -356,12 +360,12 @@ impl CacheShard {
                     true => Reply::Value { value: None, version: None },
                     false => Reply::Condition { applied: false, version: None },
                 };
-                self.owe(LogRole::Cache, after, asker, reply, cx);
+                self.owe(LogRole::Cache, after, requester, reply, cx);
                 return Ok(None);
             }
             Delete::Unmet(unmet) => {
                 let reply = Reply::Condition { applied: false, version: unmet.version };
-                self.owe(LogRole::Cache, unmet.after, asker, reply, cx);
+                self.owe(LogRole::Cache, unmet.after, requester, reply, cx);
                 return Ok(None);
             }
         };
@@ -379,14 +383,14 @@ impl CacheShard {
             true => Reply::Value { value: removed, version: None },
             false => Reply::Condition { applied: true, version: None },
         };
-        self.owe(LogRole::Cache, Offset(at.0 + 1), asker, reply, cx);
+        self.owe(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
         Ok(None)
     }
 
     /// Adds to a counter; one that counts already is answered as the first time.
     fn add(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         (key, delta): (&Bytes, i64),
         number: Option<(ProducerId, Sequence)>,
         cx: &mut ShardCx<'_>,
@@ -399,20 +403,20 @@ impl CacheShard {
             Ok(NumberedAdd::Append(draft)) => draft,
             Ok(NumberedAdd::Again { sum: None, .. }) => return Err(NotMade::number(NumberRefusal::Expired)),
             Ok(NumberedAdd::Again { sum, after }) => {
-                self.owe(LogRole::Counters, after, asker, Reply::Sum(sum), cx);
+                self.owe(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
                 return Ok(());
             }
             Err(AddRefused::Overflow { after, .. }) => {
                 let why = "the sum would overflow 64 bits; nothing was added".into();
-                let reply = Reply::Refused(AskRefused::Invalid(why));
-                self.owe(LogRole::Counters, after, asker, reply, cx);
+                let reply = Reply::Refused(RequestRefused::Invalid(why));
+                self.owe(LogRole::Counters, after, requester, reply, cx);
                 return Ok(());
             }
             Err(AddRefused::Number(why)) => return Err(NotMade::number(number_refusal(why))),
             Err(why @ AddRefused::KeyTooLong) => {
-                return Err(NotMade::Refused(AskRefused::Invalid(why.to_string().into())));
+                return Err(NotMade::Refused(RequestRefused::Invalid(why.to_string().into())));
             }
-            Err(why) => return Err(NotMade::Refused(AskRefused::Limit(why.to_string().into()))),
+            Err(why) => return Err(NotMade::Refused(RequestRefused::Limit(why.to_string().into()))),
         };
         let sum = draft.sum();
         self.scratch.clear();
@@ -428,26 +432,33 @@ impl CacheShard {
                 Offset(0)
             }
         };
-        self.owe(LogRole::Counters, after, asker, Reply::Sum(Some(sum)), cx);
+        self.owe(LogRole::Counters, after, requester, Reply::Sum(Some(sum)), cx);
         Ok(())
     }
 
     /// Answers when the log has settled everything below `after`; in memory at once.
-    fn owe(&mut self, role: LogRole, after: Offset, asker: Asker, reply: Reply, cx: &mut ShardCx<'_>) {
+    fn owe(
+        &mut self,
+        role: LogRole,
+        after: Offset,
+        requester: Requester,
+        reply: Reply,
+        cx: &mut ShardCx<'_>,
+    ) {
         let settled = match role {
             LogRole::Counters => self.counters.settled_end(),
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.settled_end(),
         };
-        match self.journal(role) {
-            Some(log) => log.owe((after, settled), asker, reply, cx),
-            None => self.answer(asker, reply, cx),
+        match self.log_mut(role) {
+            Some(log) => log.owe((after, settled), requester, reply, cx),
+            None => self.answer(requester, reply, cx),
         }
     }
 
     fn read_value(&mut self, reading: Reading, cx: &mut ShardCx<'_>) {
         let at = reading.at;
         let Some(((cache, _), store)) = self.logs.as_ref().zip(cx.store.as_deref_mut()) else {
-            return self.give_back(reading.asker, reading.ask, cx);
+            return self.give_back(reading.requester, reading.request, cx);
         };
         let log = cache.at();
         let slot = self.reads.insert(reading);
@@ -457,52 +468,54 @@ impl CacheShard {
 
     /// The page of a value was read; none when the log does not have it any more, or cannot give it.
     pub fn value_page(&mut self, slot: usize, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
-        let Some(Reading { asker, ask, at, version, looks }) = self.reads.try_remove(slot) else { return };
+        let Some(Reading { requester, request, at, version, looks }) = self.reads.try_remove(slot) else {
+            return;
+        };
         let found = match read {
             Ok(batches) => batches.iter().flat_map(Batch::records).find(|record| record.offset == at),
             Err(PageLoss::TooOld(_)) => None,
             Err(PageLoss::Damaged { .. } | PageLoss::Unreadable) => {
-                return self.answer(asker, Reply::Refused(AskRefused::Unreadable), cx);
+                return self.answer(requester, Reply::Refused(RequestRefused::Unreadable), cx);
             }
         };
         let Some(record) = found else {
             // Compaction has moved it: its key says where to.
             if looks >= LOOKS_MAX {
-                return self.answer(asker, Reply::Refused(AskRefused::Overloaded), cx);
+                return self.answer(requester, Reply::Refused(RequestRefused::Overloaded), cx);
             }
-            return match &ask {
-                Ask::CacheGet { .. } => self.get(asker, ask, looks + 1, cx),
-                _ => self.write_or_park(asker, ask, None, cx),
+            return match &request {
+                Request::CacheGet { .. } => self.get(requester, request, looks + 1, cx),
+                _ => self.write_or_park(requester, request, None, cx),
             };
         };
-        let (Ask::CacheGet { key } | Ask::CacheDelete { key, .. }) = &ask else { return };
+        let (Request::CacheGet { key } | Request::CacheDelete { key, .. }) = &request else { return };
         let value = match self.cache.read_back(key, at, &record.payload) {
             Ok(value) => value,
             Err(error) => {
                 tracing::error!(%error, "cannot read a cache value from the log");
-                return self.answer(asker, Reply::Refused(AskRefused::Unreadable), cx);
+                return self.answer(requester, Reply::Refused(RequestRefused::Unreadable), cx);
             }
         };
-        match ask {
-            Ask::CacheGet { .. } => {
+        match request {
+            Request::CacheGet { .. } => {
                 let reply = Reply::Value { value: Some(value), version: Some(version) };
-                self.answer(asker, reply, cx);
+                self.answer(requester, reply, cx);
             }
-            delete => self.write_or_park(asker, delete, Some((version, value)), cx),
+            delete => self.write_or_park(requester, delete, Some((version, value)), cx),
         }
     }
 
     fn write_or_park(
         &mut self,
-        asker: Asker,
-        ask: Ask,
+        requester: Requester,
+        request: Request,
         known: Option<(Offset, Bytes)>,
         cx: &mut ShardCx<'_>,
     ) {
-        if let Err(ask) = self.write(asker, ask, known, cx)
-            && let Some(log) = self.journal(role_of(&ask))
+        if let Err(request) = self.write(requester, request, known, cx)
+            && let Some(log) = self.log_mut(role_of(&request))
         {
-            log.park(asker, ask, cx);
+            log.park(requester, request, cx);
         }
     }
 
@@ -516,21 +529,21 @@ impl CacheShard {
             LogRole::Counters => self.counters.settle(end),
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.settle(end, cx.unix_ms),
         }
-        if let Some(log) = self.journal(role) {
+        if let Some(log) = self.log_mut(role) {
             log.settled(end, cx);
         }
     }
 
     /// One of its logs has room again: what waits for it goes on.
     pub fn log_has_room(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
-        if let Some(log) = self.journal(role) {
+        if let Some(log) = self.log_mut(role) {
             log.has_room();
         }
-        while let Some(Parked { asker, ask, since }) = self.journal(role).and_then(Journal::unpark) {
-            if let Err(ask) = self.write(asker, ask, None, cx)
-                && let Some(log) = self.journal(role)
+        while let Some(Parked { requester, request, since }) = self.log_mut(role).and_then(ShardLog::unpark) {
+            if let Err(request) = self.write(requester, request, None, cx)
+                && let Some(log) = self.log_mut(role)
             {
-                log.park_first(Parked { asker, ask, since });
+                log.park_first(Parked { requester, request, since });
             }
         }
     }
@@ -541,7 +554,7 @@ impl CacheShard {
             LogRole::Counters => self.counters.stop(),
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.stop(),
         };
-        if let Some(log) = self.journal(role) {
+        if let Some(log) = self.log_mut(role) {
             log.stop(cx);
         }
     }
@@ -564,32 +577,32 @@ impl CacheShard {
     pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         self.end_watches(why, cx);
         let answer = match why {
-            Ending::Deleted => AskRefused::NotWritten(NotWritten::Deleted),
-            Ending::Moved => AskRefused::Unknown(Doubt::Moved),
+            Ending::Deleted => RequestRefused::NotWritten(NotWritten::Deleted),
+            Ending::Moved => RequestRefused::Unknown(Doubt::Moved),
         };
         let mut parked = Vec::new();
         if let Some((cache, counters)) = &mut self.logs {
             for log in [cache, counters] {
                 log.end(&answer, cx);
-                parked.extend(log.take_parked().into_iter().map(|parked| (parked.asker, parked.ask)));
+                parked.extend(log.take_parked().into_iter().map(|parked| (parked.requester, parked.request)));
             }
         }
-        parked.extend(self.reads.drain().map(|reading| (reading.asker, reading.ask)));
-        for (asker, ask) in parked {
-            self.give_back(asker, ask, cx);
+        parked.extend(self.reads.drain().map(|reading| (reading.requester, reading.request)));
+        for (requester, request) in parked {
+            self.give_back(requester, request, cx);
         }
     }
 
-    fn give_back(&self, asker: Asker, ask: Ask, cx: &mut ShardCx<'_>) {
-        self.send(asker, ShardOutput::AskBack { token: asker.token, ask }, cx);
+    fn give_back(&self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        self.send(requester, ShardOutput::AskBack { token: requester.token, ask: request }, cx);
     }
 
-    fn answer(&self, asker: Asker, reply: Reply, cx: &mut ShardCx<'_>) {
-        self.send(asker, ShardOutput::Answered { token: asker.token, reply }, cx);
+    fn answer(&self, requester: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
+        self.send(requester, ShardOutput::Answered { token: requester.token, reply }, cx);
     }
 
-    fn send(&self, asker: Asker, what: ShardOutput, cx: &mut ShardCx<'_>) {
-        cx.out.push((asker.core, FromShard { shard: self.id, generation: self.generation, what }));
+    fn send(&self, requester: Requester, what: ShardOutput, cx: &mut ShardCx<'_>) {
+        cx.out.push((requester.core, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }
 
@@ -597,7 +610,7 @@ impl CacheShard {
 enum NotMade {
     Full,
     Gone,
-    Refused(AskRefused),
+    Refused(RequestRefused),
 }
 
 impl From<NoClaim> for NotMade {
@@ -605,18 +618,18 @@ impl From<NoClaim> for NotMade {
         match why {
             NoClaim::Full => NotMade::Full,
             NoClaim::Gone => NotMade::Gone,
-            NoClaim::Refused(why) => NotMade::Refused(AskRefused::NotWritten(why)),
+            NoClaim::Refused(why) => NotMade::Refused(RequestRefused::NotWritten(why)),
         }
     }
 }
 
-impl From<WriteRefused> for AskRefused {
-    fn from(why: WriteRefused) -> AskRefused {
+impl From<WriteRefused> for RequestRefused {
+    fn from(why: WriteRefused) -> RequestRefused {
         let text = why.to_string().into();
         match why {
-            WriteRefused::KeyTooLong => AskRefused::Invalid(text),
+            WriteRefused::KeyTooLong => RequestRefused::Invalid(text),
             WriteRefused::ValueTooLarge { .. } | WriteRefused::TooManyKeys | WriteRefused::NoRoomForKeys => {
-                AskRefused::Limit(text)
+                RequestRefused::Limit(text)
             }
         }
     }
@@ -630,7 +643,7 @@ impl From<WriteRefused> for NotMade {
 
 impl NotMade {
     fn number(why: NumberRefusal) -> NotMade {
-        NotMade::Refused(AskRefused::NotWritten(NotWritten::Number(why)))
+        NotMade::Refused(RequestRefused::NotWritten(NotWritten::Number(why)))
     }
 }
 
@@ -645,12 +658,12 @@ fn number_refusal(why: Verdict) -> NumberRefusal {
 }
 
 /// The log that a request writes to.
-fn role_of(ask: &Ask) -> LogRole {
-    match ask {
-        Ask::CacheGet { .. } | Ask::CachePut { .. } | Ask::CacheDelete { .. } => LogRole::Cache,
+fn role_of(request: &Request) -> LogRole {
+    match request {
+        Request::CacheGet { .. } | Request::CachePut { .. } | Request::CacheDelete { .. } => LogRole::Cache,
         // Nobody keeps leases in a log.
-        Ask::Group(_) | Ask::Lease(_) => LogRole::Groups,
-        Ask::Stream(_) => LogRole::Records,
-        Ask::CounterAdd { .. } | Ask::CounterGet { .. } | Ask::Keys(_) => LogRole::Counters,
+        Request::Group(_) | Request::Lease(_) => LogRole::Groups,
+        Request::Stream(_) => LogRole::Records,
+        Request::CounterAdd { .. } | Request::CounterGet { .. } | Request::Keys(_) => LogRole::Counters,
     }
 }

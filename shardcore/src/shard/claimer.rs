@@ -4,9 +4,9 @@
 
 use felix_wire::id::Offset;
 
-use super::ask::{AskRefused, Reply};
 use super::mail::{Doubt, NotWritten, ShardOutput};
-use crate::id::{AskToken, JobToken};
+use super::request::{Reply, RequestRefused};
+use crate::id::{JobToken, RequestToken};
 
 /// See the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub enum Claimer {
     /// A publish of a lane.
     Publish(JobToken),
     /// An atomic commit or a conditional publish.
-    Ask(AskToken),
+    Ask(RequestToken),
 }
 
 impl Claimer {
@@ -31,7 +31,7 @@ impl Claimer {
         match self {
             Claimer::Publish(token) => ShardOutput::Unknown { token, why },
             Claimer::Ask(token) => {
-                ShardOutput::Answered { token, reply: Reply::Refused(AskRefused::Unknown(why)) }
+                ShardOutput::Answered { token, reply: Reply::Refused(RequestRefused::Unknown(why)) }
             }
         }
     }
@@ -41,7 +41,7 @@ impl Claimer {
         match self {
             Claimer::Publish(token) => ShardOutput::Refused { token, why },
             Claimer::Ask(token) => {
-                ShardOutput::Answered { token, reply: Reply::Refused(AskRefused::NotWritten(why)) }
+                ShardOutput::Answered { token, reply: Reply::Refused(RequestRefused::NotWritten(why)) }
             }
         }
     }

@@ -21,10 +21,10 @@ use felix_wire::limits::GROUP_LIST_MAX;
 use slab::Slab;
 
 use super::ShardCx;
-use super::ask::{Ask, AskRefused, GroupAsk, GroupWhat, Parked, Reply};
-use super::journal::Journal;
+use super::log::ShardLog;
 use super::mail::{Doubt, Ending, FromShard, NotWritten, PageLoss, ShardOutput};
-use crate::id::{AskToken, Asker, LogRole, ShardId};
+use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRefused};
+use crate::id::{LogRole, RequestToken, Requester, ShardId};
 use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
 use crate::store::{LogAt, REPAIR_HINT, Store};
 use ahead::Ahead;
@@ -37,7 +37,7 @@ const DEAD_LETTERS_MAX: usize = 65_536;
 /// A poll that is not answered.
 #[derive(Debug)]
 struct OpenPoll {
-    asker: Asker,
+    requester: Requester,
     group: Box<str>,
     record_bytes_max: usize,
 }
@@ -58,17 +58,17 @@ pub struct GroupShard {
     generation: Generation,
     life: u64,
     groups: GroupsCore,
-    log: Journal,
+    log: ShardLog,
     settled_end: Offset,
     records: LogAt,
     polls: BTreeMap<PollId, OpenPoll>,
-    poll_of: BTreeMap<(CoreId, AskToken), PollId>,
+    poll_of: BTreeMap<(CoreId, RequestToken), PollId>,
     next_poll: u64,
     fetches: Slab<Fetching>,
     ahead: Ahead,
     unsaved: Unsaved,
     /// What is not told yet.
-    answers: Vec<(Asker, Reply)>,
+    answers: Vec<(Requester, Reply)>,
     outputs: Vec<GroupOutput>,
     broken: Option<Arc<str>>,
 }
@@ -83,7 +83,7 @@ impl GroupShard {
         log: LogAt,
         records: RecordsAt,
     ) -> Option<GroupShard> {
-        let (log, _) = Journal::open((id, generation, life), LogRole::Groups, store, log)?;
+        let (log, _) = ShardLog::open((id, generation, life), LogRole::Groups, store, log)?;
         let mut groups = GroupsCore::new(settings, records.start, records.end);
         if !log.is_replaying() {
             groups.replayed();
@@ -155,35 +155,35 @@ impl GroupShard {
     }
 
     /// A request.
-    pub fn ask(&mut self, asker: Asker, ask: GroupAsk, cx: &mut ShardCx<'_>) {
+    pub fn request(&mut self, requester: Requester, request: GroupRequest, cx: &mut ShardCx<'_>) {
         if let Some(why) = &self.broken {
-            let reply = Reply::Refused(AskRefused::Broken(Arc::clone(why)));
-            return self.answer(asker, reply, cx);
+            let reply = Reply::Refused(RequestRefused::Broken(Arc::clone(why)));
+            return self.answer(requester, reply, cx);
         }
-        let ask = Ask::Group(Box::new(ask));
+        let request = Request::Group(Box::new(request));
         if self.log.is_replaying() {
-            return self.give_back(asker, ask, cx);
+            return self.give_back(requester, request, cx);
         }
         if self.log.is_backed_up() || self.unsaved.holds_up() {
-            return self.log.park(asker, ask, cx);
+            return self.log.park(requester, request, cx);
         }
-        self.carry_out(asker, ask, cx);
+        self.carry_out(requester, request, cx);
         self.flush(cx);
     }
 
-    fn carry_out(&mut self, asker: Asker, ask: Ask, cx: &mut ShardCx<'_>) {
-        let Ask::Group(ask) = ask else { return };
-        let GroupAsk { group, lease, what } = *ask;
+    fn carry_out(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        let Request::Group(request) = request else { return };
+        let GroupRequest { group, lease, what } = *request;
         if let Err(why) = self.groups.check_lease(&group, lease) {
-            return self.answers.push((asker, Reply::Refused(AskRefused::Group(why))));
+            return self.answers.push((requester, Reply::Refused(RequestRefused::Group(why))));
         }
         if let Some(why) = self.refuses(&what, cx) {
-            return self.answers.push((asker, Reply::Refused(why)));
+            return self.answers.push((requester, Reply::Refused(why)));
         }
         let (now, out) = (cx.now, &mut self.outputs);
         let done = |done: Result<(), GroupRefused>| done.map(|()| Reply::Written);
         let reply = match what {
-            GroupWhat::Poll { .. } => return self.poll(asker, (group, lease), what, cx),
+            GroupWhat::Poll { .. } => return self.poll(requester, (group, lease), what, cx),
             GroupWhat::Ack { offset, count } => done(self.groups.ack(&group, (offset, count), now, out)),
             GroupWhat::Nack { offset, attempts, delay, unread } => {
                 done(self.groups.nack(&group, (offset, attempts), (delay, unread), now, out))
@@ -216,13 +216,13 @@ impl GroupShard {
                 Ok(Reply::Groups(self.groups.list(&group, GROUP_LIST_MAX, |name| managed.has(name))))
             }
         };
-        let reply = reply.unwrap_or_else(|why| Reply::Refused(AskRefused::Group(why)));
-        self.answers.push((asker, reply));
+        let reply = reply.unwrap_or_else(|why| Reply::Refused(RequestRefused::Group(why)));
+        self.answers.push((requester, reply));
     }
 
     fn poll(
         &mut self,
-        asker: Asker,
+        requester: Requester,
         (group, lease): (Box<str>, Option<LeaseId>),
         what: GroupWhat,
         cx: &mut ShardCx<'_>,
@@ -238,18 +238,18 @@ impl GroupShard {
         let poll = Poll { id, connection, max_records, visibility, wait_until, member, reclaim, lease };
         match self.groups.poll(&group, poll, cx.now, &mut self.outputs) {
             Ok(()) => {
-                self.polls.insert(id, OpenPoll { asker, group, record_bytes_max });
-                self.poll_of.insert((asker.core, asker.token), id);
+                self.polls.insert(id, OpenPoll { requester, group, record_bytes_max });
+                self.poll_of.insert((requester.core, requester.token), id);
             }
-            Err(why) => self.answers.push((asker, Reply::Refused(AskRefused::Group(why)))),
+            Err(why) => self.answers.push((requester, Reply::Refused(RequestRefused::Group(why)))),
         }
     }
 
     /// Nobody waits for a poll any more: it is answered without records, and claims none.
-    pub fn cancel(&mut self, asker: Asker, cx: &mut ShardCx<'_>) {
-        let Some(poll) = self.poll_of.get(&(asker.core, asker.token)).copied() else {
-            if self.log.take_parked_of(asker).is_some() {
-                self.answer(asker, Reply::Polled(Vec::new()), cx);
+    pub fn cancel(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
+        let Some(poll) = self.poll_of.get(&(requester.core, requester.token)).copied() else {
+            if self.log.take_parked_of(requester).is_some() {
+                self.answer(requester, Reply::Polled(Vec::new()), cx);
             }
             return;
         };
@@ -269,9 +269,9 @@ impl GroupShard {
     }
 
     fn end_poll(&mut self, poll: PollId, reply: Reply) {
-        let Some(OpenPoll { asker, .. }) = self.polls.remove(&poll) else { return };
-        self.poll_of.remove(&(asker.core, asker.token));
-        self.answers.push((asker, reply));
+        let Some(OpenPoll { requester, .. }) = self.polls.remove(&poll) else { return };
+        self.poll_of.remove(&(requester.core, requester.token));
+        self.answers.push((requester, reply));
     }
 
     /// Starts what the groups want, writes what changed, and owes the answers.
@@ -291,14 +291,14 @@ impl GroupShard {
             Saved::Short => self.doubt_writes(cx),
         }
         let after = self.groups.claimed_end();
-        for (asker, reply) in std::mem::take(&mut self.answers) {
-            self.log.owe((after, self.settled_end), asker, reply, cx);
+        for (requester, reply) in std::mem::take(&mut self.answers) {
+            self.log.owe((after, self.settled_end), requester, reply, cx);
         }
     }
 
     fn doubt(&mut self, why: Doubt, cx: &mut ShardCx<'_>) {
-        for (asker, _) in std::mem::take(&mut self.answers) {
-            self.answer(asker, Reply::Refused(AskRefused::Unknown(why)), cx);
+        for (requester, _) in std::mem::take(&mut self.answers) {
+            self.answer(requester, Reply::Refused(RequestRefused::Unknown(why)), cx);
         }
     }
 
@@ -361,9 +361,9 @@ impl GroupShard {
     fn go_on(&mut self, cx: &mut ShardCx<'_>) {
         self.flush(cx);
         while !self.unsaved.holds_up()
-            && let Some(Parked { asker, ask, .. }) = self.log.unpark()
+            && let Some(Parked { requester, request, .. }) = self.log.unpark()
         {
-            self.carry_out(asker, ask, cx);
+            self.carry_out(requester, request, cx);
             self.flush(cx);
         }
     }
@@ -376,8 +376,8 @@ impl GroupShard {
             .get_or_insert("the group log is read-only after a failed write; restart the broker".into());
         // A poll that was not answered has claimed nothing.
         self.poll_of.clear();
-        for (_, OpenPoll { asker, .. }) in std::mem::take(&mut self.polls) {
-            self.answer(asker, Reply::Polled(Vec::new()), cx);
+        for (_, OpenPoll { requester, .. }) in std::mem::take(&mut self.polls) {
+            self.answer(requester, Reply::Polled(Vec::new()), cx);
         }
     }
 
@@ -436,31 +436,31 @@ impl GroupShard {
     /// Answers everything; it is dropped afterwards.
     pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         let answer = match why {
-            Ending::Deleted => AskRefused::NotWritten(NotWritten::Deleted),
-            Ending::Moved => AskRefused::Unknown(Doubt::Moved),
+            Ending::Deleted => RequestRefused::NotWritten(NotWritten::Deleted),
+            Ending::Moved => RequestRefused::Unknown(Doubt::Moved),
         };
         self.log.end(&answer, cx);
-        for (asker, _) in std::mem::take(&mut self.answers) {
-            self.answer(asker, Reply::Refused(answer.clone()), cx);
+        for (requester, _) in std::mem::take(&mut self.answers) {
+            self.answer(requester, Reply::Refused(answer.clone()), cx);
         }
         // A poll that was not answered has claimed nothing.
-        for (_, OpenPoll { asker, .. }) in std::mem::take(&mut self.polls) {
-            self.answer(asker, Reply::Polled(Vec::new()), cx);
+        for (_, OpenPoll { requester, .. }) in std::mem::take(&mut self.polls) {
+            self.answer(requester, Reply::Polled(Vec::new()), cx);
         }
-        for Parked { asker, ask, .. } in self.log.take_parked() {
-            self.give_back(asker, ask, cx);
+        for Parked { requester, request, .. } in self.log.take_parked() {
+            self.give_back(requester, request, cx);
         }
     }
 
-    fn give_back(&self, asker: Asker, ask: Ask, cx: &mut ShardCx<'_>) {
-        self.send(asker, ShardOutput::AskBack { token: asker.token, ask }, cx);
+    fn give_back(&self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        self.send(requester, ShardOutput::AskBack { token: requester.token, ask: request }, cx);
     }
 
-    fn answer(&self, asker: Asker, reply: Reply, cx: &mut ShardCx<'_>) {
-        self.send(asker, ShardOutput::Answered { token: asker.token, reply }, cx);
+    fn answer(&self, requester: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
+        self.send(requester, ShardOutput::Answered { token: requester.token, reply }, cx);
     }
 
-    fn send(&self, asker: Asker, what: ShardOutput, cx: &mut ShardCx<'_>) {
-        cx.out.push((asker.core, FromShard { shard: self.id, generation: self.generation, what }));
+    fn send(&self, requester: Requester, what: ShardOutput, cx: &mut ShardCx<'_>) {
+        cx.out.push((requester.core, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }

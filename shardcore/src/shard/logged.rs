@@ -16,7 +16,7 @@ use felix_wire::client::{Records, RecordsBuilder};
 use felix_wire::id::{CoreId, Generation, Offset, ProducerId, Sequence};
 
 use super::claimer::Claimer;
-use super::journal::NoClaim;
+use super::log::NoClaim;
 use super::mail::NotWritten;
 use crate::projection::commit::record::event_of;
 use crate::projection::stream::ring::{Page, Slot};

@@ -5,9 +5,9 @@
 use felix_wire::client::Records;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
-use super::ask::{Ask, Reply};
-use super::cache::watch::{WatchAsk, WatchTold};
-use crate::id::{AskToken, ShardId};
+use super::cache::watch::{WatchRequest, WatchTold};
+use super::request::{Reply, Request};
+use crate::id::{RequestToken, ShardId};
 use crate::projection::stream::ring::Page;
 
 // Released paths.
@@ -91,17 +91,17 @@ pub enum ShardInput {
     Unlink,
     /// Answered once, by `Answered` or `AskBack`.
     Ask {
-        token: AskToken,
-        ask: Ask,
+        token: RequestToken,
+        ask: Request,
     },
     /// Nobody waits for the answer of a request any more; it is answered all the same.
     Cancel {
-        token: AskToken,
+        token: RequestToken,
     },
     /// About a watch of a cache.
     Watch {
         token: SubToken,
-        ask: WatchAsk,
+        ask: WatchRequest,
     },
 }
 
@@ -239,13 +239,13 @@ pub enum ShardOutput {
         why: PageLoss,
     },
     Answered {
-        token: AskToken,
+        token: RequestToken,
         reply: Reply,
     },
     /// Nothing came of it: the shard is not served here at that generation, or not yet.
     AskBack {
-        token: AskToken,
-        ask: Ask,
+        token: RequestToken,
+        ask: Request,
     },
     Watch {
         token: SubToken,

@@ -5,16 +5,17 @@
 //! an unbroken run from the beginning of an epoch, so a lane's order holds.
 //! Not here: which core asks for what (`turn`), subscribers (`projection::stream`).
 
-pub mod ask;
-mod asked;
 pub mod cache;
 mod claimer;
 pub mod group;
-pub mod journal;
+pub mod log;
 pub mod logged;
 pub mod mail;
 pub mod membership;
 mod numbers;
+mod records;
+mod released;
+pub mod request;
 mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -31,19 +32,18 @@ use crate::id::{ShardId, SubToken};
 use crate::projection::producer::{Numbered, OwnIds};
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, PageFor, PageReader, Store};
-use asked::Asked;
 use claimer::Claimer;
 use group::RecordsAt;
-use journal::NoClaim;
+use log::NoClaim;
 use logged::{Logged, Write};
 use mail::{
     Bounce, Doubt, Ending, FromShard, Job, LanePos, NotWritten, Reader, ShardInput, ShardOutput, Start,
 };
 use numbers::{Content, Numbering, Numbers, Sent};
+use records::Requests;
 use snapshots::Snapshots;
 
-// Released paths.
-pub use crate::projection::stream::ring;
+pub use released::*;
 
 /// What one reading core was sent.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ pub struct Shard {
     numbers: Numbers,
     snapshots: Snapshots,
     /// Requests about its records, once there was one.
-    asked: Option<Box<Asked>>,
+    requests: Option<Box<Requests>>,
 }
 
 impl Shard {
@@ -127,7 +127,7 @@ impl Shard {
             logged: None,
             numbers: Numbers::in_memory(),
             snapshots: Snapshots::default(),
-            asked: None,
+            requests: None,
         }
     }
 
@@ -152,7 +152,7 @@ impl Shard {
             logged: Some(logged),
             numbers: Numbers::in_log(found_end, own_ids),
             snapshots: Snapshots::default(),
-            asked: None,
+            requests: None,
         })
     }
 
@@ -322,8 +322,8 @@ impl Shard {
     /// Retention moved the start of its log.
     pub fn log_start_moved(&mut self, start: Offset) {
         self.numbers.forget_below(start);
-        if let Some(asked) = &mut self.asked {
-            asked.log_starts(start);
+        if let Some(requests) = &mut self.requests {
+            requests.log_starts(start);
         }
     }
 
@@ -362,8 +362,8 @@ impl Shard {
                 let appended = self.ring.append(claim, claimed.records, Offset(u64::MAX));
                 assert_eq!(appended.base(), claimed.base, "the ring goes on where the log does");
             }
-            if let Some((commit, asked)) = claimed.commit.as_ref().zip(self.asked.as_mut()) {
-                asked.committed(commit, claimed.base);
+            if let Some((commit, requests)) = claimed.commit.as_ref().zip(self.requests.as_mut()) {
+                requests.committed(commit, claimed.base);
             }
             if claimed.given_up {
                 continue;
@@ -383,7 +383,7 @@ impl Shard {
         if let Some(logged) = &mut self.logged {
             logged.full = false;
         }
-        self.ask_parked(cx);
+        self.retry_parked(cx);
     }
 
     /// Its log takes no more: what is claimed is answered "not known".

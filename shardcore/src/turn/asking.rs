@@ -12,13 +12,13 @@ use felix_wire::id::{CoreId, Generation};
 
 use super::core::Core;
 use crate::count::counters::Counter;
-use crate::id::{AskToken, ShardId};
-use crate::session::AskAction;
+use crate::id::{RequestToken, ShardId};
+use crate::session::RequestAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::cache::Answering;
 use crate::session::refusal::Refusal;
-use crate::shard::ask::{Ask, GroupAsk, GroupWhat, Reply};
 use crate::shard::mail::{ShardInput, ToShard};
+use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request};
 use crate::snapshot::Owner;
 
 /// A request that is not answered.
@@ -40,14 +40,14 @@ pub struct AskJob {
 /// A request whose shard was not served where it was asked.
 #[derive(Debug)]
 pub struct AskedAgain {
-    token: AskToken,
-    ask: Ask,
+    token: RequestToken,
+    ask: Request,
 }
 
 impl Core {
     /// Hands a granted request to its shard.
-    pub(super) fn ask(&mut self, now: Tick, conn: ConnKey, action: AskAction) {
-        let AskAction { stream, place, slot, ask, answering } = action;
+    pub(super) fn ask(&mut self, now: Tick, conn: ConnKey, action: RequestAction) {
+        let RequestAction { stream, place, slot, ask, answering } = action;
         let place = *place.get();
         self.counters.add(Counter::Asks, 1);
         let bytes = ask.bytes();
@@ -61,12 +61,12 @@ impl Core {
         self.asks_bytes += bytes;
         let deadline = now + self.limits.publish_queue_wait;
         let polled = match &ask {
-            Ask::Group(ask) if answering.is_poll() => Some(ask.group.clone()),
+            Request::Group(ask) if answering.is_poll() => Some(ask.group.clone()),
             _ => None,
         };
         let answering = Some(answering);
         let job = AskJob { conn, stream, slot, answering, polled, shard: place.shard, bytes, deadline };
-        let token = AskToken(self.asks.insert(job) as u64);
+        let token = RequestToken(self.asks.insert(job) as u64);
         self.ask_owner(now, (place.core, place.generation), place.shard, AskedAgain { token, ask });
     }
 
@@ -82,7 +82,7 @@ impl Core {
     }
 
     /// The answer of a shard.
-    pub(super) fn ask_answered(&mut self, token: AskToken, reply: &Reply) {
+    pub(super) fn ask_answered(&mut self, token: RequestToken, reply: &Reply) {
         let Some(job) = self.take_ask(token) else { return };
         if matches!(reply, Reply::Refused(_)) {
             self.counters.add(Counter::AsksRefused, 1);
@@ -103,8 +103,8 @@ impl Core {
             return;
         }
         let what = GroupWhat::Release(records.iter().map(|record| record.handed).collect());
-        let ask = Ask::Group(Box::new(GroupAsk { group, lease: None, what }));
-        let token = AskToken(self.asks.insert(AskJob { answering: None, bytes: 0, ..job }) as u64);
+        let ask = Request::Group(Box::new(GroupRequest { group, lease: None, what }));
+        let token = RequestToken(self.asks.insert(AskJob { answering: None, bytes: 0, ..job }) as u64);
         self.asks_back.push(AskedAgain { token, ask });
     }
 
@@ -123,13 +123,13 @@ impl Core {
             }
             let Some(Owner::Here { core, generation }) = self.routes.owner(shard) else { continue };
             let (core, generation) = (*core, *generation);
-            let what = ShardInput::Cancel { token: AskToken(token) };
+            let what = ShardInput::Cancel { token: RequestToken(token) };
             self.ask_shard(now, core, ToShard { shard, generation, what });
         }
     }
 
     /// A request came back with nothing done: it is asked again, where the routes say then.
-    pub(super) fn ask_came_back(&mut self, token: AskToken, ask: Ask) {
+    pub(super) fn ask_came_back(&mut self, token: RequestToken, ask: Request) {
         if self.asks.get(token.0 as usize).is_some_and(|job| job.answering.is_none()) {
             // The shard has closed, and the claims to release ended with it.
             self.take_ask(token);
@@ -138,14 +138,14 @@ impl Core {
         self.asks_back.push(AskedAgain { token, ask });
     }
 
-    fn refuse_ask(&mut self, token: AskToken, refusal: &Refusal) {
+    fn refuse_ask(&mut self, token: RequestToken, refusal: &Refusal) {
         let Some(job) = self.take_ask(token) else { return };
         let Some(answering) = &job.answering else { return };
         self.counters.add(Counter::AsksRefused, 1);
         self.answer_session((job.conn, job.stream), job.slot, answering, Err(refusal));
     }
 
-    fn take_ask(&mut self, token: AskToken) -> Option<AskJob> {
+    fn take_ask(&mut self, token: RequestToken) -> Option<AskJob> {
         let job = self.asks.try_remove(usize::try_from(token.0).ok()?)?;
         self.asks_bytes -= job.bytes;
         Some(job)

@@ -13,11 +13,11 @@ use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::core::Core;
 use crate::count::counters::Counter;
-use crate::id::{AskToken, Asker, LogRole, ShardId};
+use crate::id::{LogRole, RequestToken, Requester, ShardId};
 use crate::shard::ShardCx;
-use crate::shard::ask::Ask;
 use crate::shard::cache::CacheShard;
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
+use crate::shard::request::Request;
 use crate::store::{LogAt, LogSource, PageFor, PageReader};
 
 /// Offsets of a shard in memory begin at so many for each millisecond since 1970: more than it writes in one, and few enough
@@ -46,17 +46,17 @@ impl Core {
     pub(super) fn handle_cache_ask(
         &mut self,
         now: Tick,
-        (from, token): (CoreId, AskToken),
+        (from, token): (CoreId, RequestToken),
         (id, generation): (ShardId, Generation),
-        ask: Ask,
+        ask: Request,
     ) {
         let mut ask = Some(ask);
-        let asker = Asker { core: from, token };
+        let asker = Requester { core: from, token };
         self.with_cache(now, id, |cache, cx| {
             if cache.generation() == generation
                 && let Some(ask) = ask.take()
             {
-                cache.ask(asker, ask, cx);
+                cache.request(asker, ask, cx);
             }
         });
         // It is not served here, or not any more.

@@ -14,7 +14,7 @@ use felix_wire::id::Offset;
 use super::core::Core;
 use crate::count::counters::Counter;
 use crate::id::{LogRole, ShardId};
-use crate::shard::journal::shorten::{ShortenFigures, Shortened};
+use crate::shard::log::compact::{ShortenFigures, Shortened};
 use crate::shard::mail::PageLoss;
 use crate::store::{LogAt, PageFor, Store};
 

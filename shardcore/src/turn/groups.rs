@@ -10,11 +10,11 @@ use felix_wire::id::{Generation, Offset};
 
 use super::core::Core;
 use crate::count::counters::Counter;
-use crate::id::{Asker, LogRole, ShardId};
+use crate::id::{LogRole, Requester, ShardId};
 use crate::projection::group::{GroupRefused, Notice};
-use crate::shard::ask::{Ask, AskRefused, GroupAsk, Reply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
+use crate::shard::request::{GroupRequest, Reply, Request, RequestRefused};
 use crate::shard::{Shard, ShardCx};
 use crate::store::{PageFor, PageReader};
 
@@ -23,13 +23,13 @@ impl Core {
     pub(super) fn handle_group_ask(
         &mut self,
         now: Tick,
-        asker: Asker,
+        asker: Requester,
         (id, generation): (ShardId, Generation),
-        ask: GroupAsk,
+        ask: GroupRequest,
     ) {
         if ask.lease.is_some_and(|lease| !self.leases.can_exist(lease, now)) {
             // A restart with the clock set back makes real leases look like this. A stale lease makes the member rejoin.
-            let reply = Reply::Refused(AskRefused::Group(GroupRefused::StaleLease));
+            let reply = Reply::Refused(RequestRefused::Group(GroupRefused::StaleLease));
             let what = ShardOutput::Answered { token: asker.token, reply };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
@@ -38,12 +38,14 @@ impl Core {
         if !served {
             let token = asker.token;
             let what = match self.groups_refusal(id) {
-                Some(why) => ShardOutput::Answered { token, reply: Reply::Refused(AskRefused::Broken(why)) },
-                None => ShardOutput::AskBack { token, ask: Ask::Group(Box::new(ask)) },
+                Some(why) => {
+                    ShardOutput::Answered { token, reply: Reply::Refused(RequestRefused::Broken(why)) }
+                }
+                None => ShardOutput::AskBack { token, ask: Request::Group(Box::new(ask)) },
             };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
-        self.with_groups(now, id, |groups, cx| groups.ask(asker, ask, cx));
+        self.with_groups(now, id, |groups, cx| groups.request(asker, ask, cx));
     }
 
     /// Logs and counts a loss or a rewind.
@@ -126,7 +128,7 @@ impl Core {
     }
 
     /// Nobody waits for a poll any more.
-    pub(super) fn cancel_poll(&mut self, now: Tick, asker: Asker, id: ShardId) {
+    pub(super) fn cancel_poll(&mut self, now: Tick, asker: Requester, id: ShardId) {
         self.with_groups(now, id, |groups, cx| groups.cancel(asker, cx));
     }
 

@@ -8,10 +8,10 @@ use felix_wire::id::{Generation, ShardIndex};
 
 use super::core::Core;
 use crate::count::counters::Counter;
-use crate::id::{Asker, ShardId};
-use crate::shard::ask::Ask;
+use crate::id::{Requester, ShardId};
 use crate::shard::mail::{FromShard, ShardOutput};
-use crate::shard::membership::{LeaseAnswer, LeaseAsk, Leases};
+use crate::shard::membership::{LeaseAnswer, LeaseRequest, Leases};
+use crate::shard::request::Request;
 
 /// Of which shard the leader has the members of a stream's groups.
 const LEASING: ShardIndex = ShardIndex(0);
@@ -21,13 +21,13 @@ impl Core {
     pub(super) fn handle_lease_ask(
         &mut self,
         now: Tick,
-        asker: Asker,
+        asker: Requester,
         (id, generation): (ShardId, Generation),
-        ask: LeaseAsk,
+        ask: LeaseRequest,
     ) {
         let served = self.shards.get(&id).is_some_and(|shard| shard.generation() == generation);
         if !served || id.shard != LEASING {
-            let what = ShardOutput::AskBack { token: asker.token, ask: Ask::Lease(Box::new(ask)) };
+            let what = ShardOutput::AskBack { token: asker.token, ask: Request::Lease(Box::new(ask)) };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
         self.with_leases(|leases, out| leases.ask(asker, (id.stream, ask), now, out));
@@ -45,7 +45,7 @@ impl Core {
     }
 
     /// Nobody waits for a heartbeat any more.
-    pub(super) fn cancel_heartbeat(&mut self, now: Tick, asker: Asker, id: ShardId) {
+    pub(super) fn cancel_heartbeat(&mut self, now: Tick, asker: Requester, id: ShardId) {
         if id.shard == LEASING {
             self.with_leases(|leases, out| leases.cancel(asker, id.stream, now, out));
         }

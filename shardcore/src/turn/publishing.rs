@@ -11,14 +11,14 @@ use super::core::Core;
 use super::lane::Lane;
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
-use crate::id::{Asker, JobToken, ShardId};
+use crate::id::{JobToken, Requester, ShardId};
 use crate::projection::stream::ring::SLOT_OVERHEAD_BYTES;
 use crate::route::Place;
 use crate::session::acks::{AckSlot, Outcome};
 use crate::session::refusal::Refusal;
 use crate::session::{Part, Publish, PublishRun};
-use crate::shard::ask::Ask;
 use crate::shard::mail::{self, Bounce, FromShard, ShardInput, ShardOutput, ToShard};
+use crate::shard::request::Request;
 use crate::shard::{Shard, ShardCx};
 use crate::snapshot::Owner;
 
@@ -220,16 +220,16 @@ impl Core {
     pub(super) fn handle_ask(&mut self, now: Tick, from: CoreId, to: ToShard) {
         let ToShard { shard: id, generation, what } = to;
         let what = match what {
-            ShardInput::Ask { token, ask: Ask::Group(ask) } => {
-                let asker = Asker { core: from, token };
+            ShardInput::Ask { token, ask: Request::Group(ask) } => {
+                let asker = Requester { core: from, token };
                 return self.handle_group_ask(now, asker, (id, generation), *ask);
             }
-            ShardInput::Ask { token, ask: Ask::Lease(ask) } => {
-                let asker = Asker { core: from, token };
+            ShardInput::Ask { token, ask: Request::Lease(ask) } => {
+                let asker = Requester { core: from, token };
                 return self.handle_lease_ask(now, asker, (id, generation), *ask);
             }
-            ShardInput::Ask { token, ask: Ask::Stream(ask) } => {
-                let asker = Asker { core: from, token };
+            ShardInput::Ask { token, ask: Request::Stream(ask) } => {
+                let asker = Requester { core: from, token };
                 return self.handle_stream_ask(now, asker, (id, generation), ask);
             }
             ShardInput::Ask { token, ask } => {
@@ -239,7 +239,7 @@ impl Core {
                 return self.handle_watch(now, (from, token), (id, generation), ask);
             }
             ShardInput::Cancel { token } => {
-                let asker = Asker { core: from, token };
+                let asker = Requester { core: from, token };
                 self.cancel_heartbeat(now, asker, id);
                 return self.cancel_poll(now, asker, id);
             }

@@ -1,16 +1,16 @@
 //! Requests about the records of the durable shards of a core: commits, state, conditional publishes, pages, times. Scope:
 //! functions of a core.
 //! Invariants: a request is carried out by a shard of the generation that it names, or comes back.
-//! Not here: what a request does (`shard::asked`), who asks (`turn::asking`).
+//! Not here: what a request does (`shard::records`), who asks (`turn::asking`).
 
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Generation;
 
 use super::core::Core;
-use crate::id::{Asker, ShardId};
-use crate::shard::ask::{Ask, StreamAsk};
+use crate::id::{Requester, ShardId};
 use crate::shard::mail::{FromShard, PageLoss, ShardOutput};
+use crate::shard::request::{Request, StreamRequest};
 use crate::store::{LogAt, PageFor};
 
 impl Core {
@@ -18,18 +18,18 @@ impl Core {
     pub(super) fn handle_stream_ask(
         &mut self,
         now: Tick,
-        asker: Asker,
+        asker: Requester,
         (id, generation): (ShardId, Generation),
-        ask: Box<StreamAsk>,
+        ask: Box<StreamRequest>,
     ) {
         let served = self.shards.get(&id).is_some_and(|shard| shard.generation() == generation);
         if !served {
-            let what = ShardOutput::AskBack { token: asker.token, ask: Ask::Stream(ask) };
+            let what = ShardOutput::AskBack { token: asker.token, ask: Request::Stream(ask) };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
         self.lives += 1;
         let life = self.lives;
-        self.with_shard(now, id, |shard, cx| shard.ask(asker, ask, life, cx));
+        self.with_shard(now, id, |shard, cx| shard.request(asker, ask, life, cx));
     }
 
     /// A page that such a request needs was read, or cannot be.

@@ -24,7 +24,7 @@ use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::answers::AnswerSlot;
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session, WatchAction};
-use crate::shard::cache::watch::{WatchAsk, WatchEnd, WatchNo, WatchTold};
+use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchRequest, WatchTold};
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardInput, ShardOutput, ToShard};
 use crate::snapshot::Owner;
 
@@ -58,7 +58,7 @@ pub(super) struct Watching {
     /// Bytes of their keys and prefixes.
     watched_bytes: usize,
     /// Those that came back because their shard was not served.
-    back: Vec<(SubToken, WatchAsk)>,
+    back: Vec<(SubToken, WatchRequest)>,
     /// Shards of this core that collect current values for watches, wherever those are.
     collecting: Vec<ShardId>,
 }
@@ -156,10 +156,10 @@ impl Core {
             deadline: now + limits.publish_queue_wait,
             live: None,
         });
-        self.ask_watched(now, token, WatchAsk::Begin { interest, from });
+        self.ask_watched(now, token, WatchRequest::Begin { interest, from });
     }
 
-    fn ask_watched(&mut self, now: Tick, token: SubToken, ask: WatchAsk) {
+    fn ask_watched(&mut self, now: Tick, token: SubToken, ask: WatchRequest) {
         let Some(watcher) = self.watches.get_mut(token) else { return };
         let (shard, (owner, generation)) = (watcher.shard, watcher.owner);
         let what = ShardInput::Watch { token, ask };
@@ -172,11 +172,11 @@ impl Core {
         now: Tick,
         (from, token): (CoreId, SubToken),
         (id, generation): (ShardId, Generation),
-        ask: WatchAsk,
+        ask: WatchRequest,
     ) {
         let served = self.caches.get(&id).is_some_and(|cache| cache.generation() == generation);
         if !served {
-            if matches!(ask, WatchAsk::Begin { .. }) {
+            if matches!(ask, WatchRequest::Begin { .. }) {
                 let what = ShardOutput::Watch { token, told: WatchTold::Back(ask) };
                 self.shard_out.push((from, FromShard { shard: id, generation, what }));
             }
@@ -321,7 +321,7 @@ impl Core {
 
     /// Ends a watch without a word: its stream or connection is gone.
     pub(super) fn end_watch(&mut self, now: Tick, token: SubToken) {
-        self.ask_watched(now, token, WatchAsk::End);
+        self.ask_watched(now, token, WatchRequest::End);
         if self.watches.get_mut(token).is_none() {
             return;
         }
@@ -348,7 +348,7 @@ impl Core {
                 Some(live) => {
                     live.delivery.end(last, false);
                     self.active.push_back(token);
-                    self.ask_watched(now, token, WatchAsk::End);
+                    self.ask_watched(now, token, WatchRequest::End);
                 }
                 None => {
                     let refusal = Refusal::unauthenticated();
@@ -391,7 +391,7 @@ impl Core {
             return self.end_watch(now, token);
         }
         if live.delivery.wants_pull(bytes_max) {
-            self.ask_watched(now, token, WatchAsk::Pull { bytes_max });
+            self.ask_watched(now, token, WatchRequest::Pull { bytes_max });
         }
     }
 
@@ -481,7 +481,7 @@ impl Core {
         let last = |resume_from| encode(&Message::CacheWatchLagged(CacheWatchLagged { resume_from }));
         if live.delivery.give_up(last) {
             self.active.push_back(token);
-            self.ask_watched(now, token, WatchAsk::End);
+            self.ask_watched(now, token, WatchRequest::End);
         } else {
             let stream = live.stream;
             self.quic.reset(conn, stream, VarInt::from_u32(RESET_LAGGED));

@@ -11,7 +11,7 @@ use crate::id::LogRole;
 use crate::projection::cache::compact::{CompactStep, LogShape};
 use crate::projection::counter::CounterStep;
 use crate::shard::ShardCx;
-use crate::shard::journal::shorten::{COPY_BATCH_BYTES, LOG_BYTES_MIN, ShortenFigures, Shortened};
+use crate::shard::log::compact::{COPY_BATCH_BYTES, LOG_BYTES_MIN, ShortenFigures, Shortened};
 use crate::shard::mail::PageLoss;
 use crate::store::{PageFor, PageReader};
 
@@ -39,7 +39,7 @@ impl CacheShard {
             return Shortened::Waits;
         }
         let whole = role == LogRole::Counters;
-        let Some(log) = self.journal(role) else { return Shortened::Done };
+        let Some(log) = self.log_mut(role) else { return Shortened::Done };
         let Some(shape) = log.shape(whole, cx) else { return Shortened::Waits };
         match role {
             LogRole::Counters => self.shorten_counters(shape, cx),
@@ -159,13 +159,13 @@ impl CacheShard {
             LogRole::Counters => self.counters.log_starts(start),
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.log_starts(start),
         }
-        if let Some(log) = self.journal(role) {
+        if let Some(log) = self.log_mut(role) {
             log.start_moved();
         }
     }
 
     /// What was done to its logs since the last call.
     pub fn take_shortened(&mut self, role: LogRole) -> ShortenFigures {
-        self.journal(role).map_or_else(ShortenFigures::default, |log| log.take_figures())
+        self.log_mut(role).map_or_else(ShortenFigures::default, |log| log.take_figures())
     }
 }

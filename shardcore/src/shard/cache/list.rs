@@ -3,7 +3,7 @@
 //! first page to the last is told once; a page that goes on where another life of the shard has left off is refused.
 
 use super::{CacheShard, ShardCx};
-use crate::shard::ask::{AskRefused, KeysAsk, KeysPage, ListedKey, Reply};
+use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Reply, RequestRefused};
 
 /// Keys that one page looks at: less than a millisecond of its core.
 const LOOKED_AT: u32 = 16_384;
@@ -13,27 +13,27 @@ const KEYS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 64 << 10;
 
 impl CacheShard {
-    pub(super) fn list(&mut self, ask: &KeysAsk, cx: &ShardCx<'_>) -> Reply {
+    pub(super) fn list(&mut self, request: &KeysRequest, cx: &ShardCx<'_>) -> Reply {
         // The places of keys are those of this life, which had its first page in no millisecond of another one.
         let life = *self.listed_ms.get_or_insert(cx.unix_ms);
-        let from = match ask.from {
+        let from = match request.from {
             Some((of, _)) if of != life => {
                 let why = "the shard restarted during the listing; list again";
-                return Reply::Refused(AskRefused::Invalid(why.into()));
+                return Reply::Refused(RequestRefused::Invalid(why.into()));
             }
             from => from.map_or(0, |(_, slot)| slot),
         };
-        let end = if ask.counters { self.counters.slots() } else { self.cache.slots() };
+        let end = if request.counters { self.counters.slots() } else { self.cache.slots() };
         let (mut keys, mut bytes, mut slot) = (Vec::new(), 0, from);
         while slot < end && slot - from < LOOKED_AT && keys.len() < KEYS_MAX && bytes < BYTES_MAX {
-            let found = match ask.counters {
+            let found = match request.counters {
                 true => self.counters.counter_at(slot).map(|(key, sum)| (key, ListedKey::Sum(sum))),
                 false => {
                     let key = self.cache.key_at(slot, cx.unix_ms);
                     key.map(|(key, version)| (key, ListedKey::Version(version)))
                 }
             };
-            if let Some((key, listed)) = found.filter(|(key, _)| key.starts_with(&ask.prefix)) {
+            if let Some((key, listed)) = found.filter(|(key, _)| key.starts_with(&request.prefix)) {
                 bytes += key.len();
                 keys.push((key.into(), listed));
             }

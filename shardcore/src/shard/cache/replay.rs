@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use felix_logstore::record::Batch;
 
-use super::{CacheShard, Journal};
+use super::{CacheShard, ShardLog};
 use crate::id::LogRole;
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
@@ -50,13 +50,14 @@ impl Replay {
 impl CacheShard {
     /// Whether its logs are still being read.
     pub fn is_replaying(&self) -> bool {
-        let reads = |(cache, counters): &(Journal, Journal)| cache.is_replaying() || counters.is_replaying();
+        let reads =
+            |(cache, counters): &(ShardLog, ShardLog)| cache.is_replaying() || counters.is_replaying();
         self.logs.as_ref().is_some_and(reads) || self.has_pages()
     }
 
     /// Whether one of them is.
     pub(super) fn is_role_replaying(&mut self, role: LogRole) -> bool {
-        self.journal(role).is_some_and(|log| log.is_replaying()) || !self.replay.of(role).waiting.is_empty()
+        self.log_mut(role).is_some_and(|log| log.is_replaying()) || !self.replay.of(role).waiting.is_empty()
     }
 
     /// Whether pages wait to be taken, by [`Self::replay_on`].
@@ -69,7 +70,7 @@ impl CacheShard {
         let batches = match read {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(start)) => {
-                if let Some(log) = self.journal(role) {
+                if let Some(log) = self.log_mut(role) {
                     log.skip_to(*start);
                     log.read_on(cx);
                 }
@@ -80,7 +81,7 @@ impl CacheShard {
                     .break_down(format!("offsets {from} to {next} of its log are damaged; {REPAIR_HINT}"));
             }
             Err(PageLoss::Unreadable) => {
-                if let Some(log) = self.journal(role) {
+                if let Some(log) = self.log_mut(role) {
                     let pause = log.read_failed(cx.now);
                     tracing::error!(?pause, "cannot read a cache shard's log; retrying");
                 }
@@ -96,7 +97,7 @@ impl CacheShard {
         }
         pages.withheld = pages.waiting.len() >= PAGES_MAX;
         let goes_on = !pages.withheld;
-        if let Some(log) = self.journal(role) {
+        if let Some(log) = self.log_mut(role) {
             log.took_page(batches);
             if goes_on {
                 log.read_on(cx);
@@ -131,7 +132,7 @@ impl CacheShard {
         let pages = self.replay.of(role);
         pages.waiting.pop_front();
         if std::mem::take(&mut pages.withheld)
-            && let Some(log) = self.journal(role)
+            && let Some(log) = self.log_mut(role)
         {
             log.read_on(cx);
         }

@@ -32,7 +32,7 @@ const COLLECT_SLOTS: u32 = 4_096;
 
 /// What is asked about a watch. Its token names it at its sender.
 #[derive(Debug)]
-pub enum WatchAsk {
+pub enum WatchRequest {
     /// Answered once, by `Started`, `Refused` or `Back`.
     Begin { interest: Interest, from: WatchFrom },
     /// Answered once, by `Events` or `Ended`, when there is something.
@@ -41,11 +41,14 @@ pub enum WatchAsk {
     End,
 }
 
+/// The released name.
+pub type WatchAsk = WatchRequest;
+
 /// What is said about it.
 #[derive(Debug)]
 pub enum WatchTold {
     /// The shard is not served here at that generation, or not yet.
-    Back(WatchAsk),
+    Back(WatchRequest),
     Started(Started),
     Refused(WatchNo),
     /// One at least.
@@ -126,17 +129,17 @@ impl Watchers {
 
 impl CacheShard {
     /// Something about a watch of `from`. Afterwards `tell_watches`.
-    pub fn watch(&mut self, from: (CoreId, SubToken), ask: WatchAsk, cx: &mut ShardCx<'_>) {
-        match ask {
-            WatchAsk::Begin { interest, from: start } => self.begin_watch(from, interest, start, cx),
-            WatchAsk::Pull { bytes_max } => {
+    pub fn watch(&mut self, from: (CoreId, SubToken), request: WatchRequest, cx: &mut ShardCx<'_>) {
+        match request {
+            WatchRequest::Begin { interest, from: start } => self.begin_watch(from, interest, start, cx),
+            WatchRequest::Pull { bytes_max } => {
                 let Some(watch) = self.watchers.by_token.get(&from).copied() else { return };
                 if let Some(watcher) = self.watchers.all.get_mut(&watch) {
                     watcher.wanted = Some(bytes_max);
                 }
                 self.serve_watch(watch, cx);
             }
-            WatchAsk::End => {
+            WatchRequest::End => {
                 if let Some(watch) = self.watchers.by_token.get(&from).copied() {
                     self.forget_watch(watch);
                 }
@@ -156,7 +159,7 @@ impl CacheShard {
             return self.tell_watch((core, token), no, cx);
         }
         if self.is_replaying() {
-            let back = WatchTold::Back(WatchAsk::Begin { interest, from });
+            let back = WatchTold::Back(WatchRequest::Begin { interest, from });
             return self.tell_watch((core, token), back, cx);
         }
         match self.cache.watch(interest, from, self.watchers.limits) {

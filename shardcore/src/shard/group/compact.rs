@@ -7,7 +7,7 @@ use felix_wire::id::Offset;
 use super::GroupShard;
 use crate::projection::group::GroupStep;
 use crate::shard::ShardCx;
-use crate::shard::journal::shorten::{LOG_BYTES_MIN, ShortenFigures, Shortened};
+use crate::shard::log::compact::{LOG_BYTES_MIN, ShortenFigures, Shortened};
 
 impl GroupShard {
     /// To be called from time to time: whether its log may be too long.

@@ -16,8 +16,8 @@ use super::ahead::Plan;
 use crate::projection::commit::record::event_of;
 use crate::projection::group::{Fetch, PollId};
 use crate::shard::ShardCx;
-use crate::shard::ask::{AskRefused, PolledRecord, Reply};
 use crate::shard::mail::PageLoss;
+use crate::shard::request::{PolledRecord, Reply, RequestRefused};
 use crate::store::{PageFor, PageReader};
 
 /// Payload bytes of an answer, unless a single record is larger (client-protocol 14).
@@ -316,7 +316,7 @@ impl GroupShard {
             Err(PageLoss::Unreadable) => {
                 let poll = self.fetches.remove(slot).poll;
                 self.groups.cancel(poll, cx.now, &mut self.outputs);
-                return self.end_poll(poll, Reply::Refused(AskRefused::Unreadable));
+                return self.end_poll(poll, Reply::Refused(RequestRefused::Unreadable));
             }
         }
         self.fetch_on(slot, cx);
@@ -344,8 +344,8 @@ impl GroupShard {
             );
             tracing::warn!(group = &*open.group, "{why}");
             let refused = match self.groups.dead_letter(&open.group, offset, cx.now, &mut self.outputs) {
-                Ok(()) => AskRefused::Limit(why.into()),
-                Err(refused) => AskRefused::Group(refused),
+                Ok(()) => RequestRefused::Limit(why.into()),
+                Err(refused) => RequestRefused::Group(refused),
             };
             self.groups.cancel(poll, cx.now, &mut self.outputs);
             return self.end_poll(poll, Reply::Refused(refused));

@@ -8,9 +8,9 @@ use felix_wire::id::Offset;
 use super::GroupShard;
 use crate::projection::group::Draft;
 use crate::shard::ShardCx;
-use crate::shard::ask::{AskRefused, GroupWhat, Reply};
-use crate::shard::journal::NoClaim;
+use crate::shard::log::NoClaim;
 use crate::shard::mail::{Doubt, NotWritten};
+use crate::shard::request::{GroupWhat, Reply, RequestRefused};
 
 /// Changes that may wait for space while records are handed out: claims that lapse, attempts that count. What is not written
 /// when the process ends is forgotten, and happens again.
@@ -46,7 +46,7 @@ pub(super) enum Saved {
 
 impl GroupShard {
     /// Why a write would be refused now, before anything of it happens.
-    pub(super) fn refuses(&self, what: &GroupWhat, cx: &mut ShardCx<'_>) -> Option<AskRefused> {
+    pub(super) fn refuses(&self, what: &GroupWhat, cx: &mut ShardCx<'_>) -> Option<RequestRefused> {
         let writes = match what {
             GroupWhat::Poll { .. }
             | GroupWhat::Extend { .. }
@@ -64,7 +64,7 @@ impl GroupShard {
             | GroupWhat::Seek { .. }
             | GroupWhat::Delete => true,
         };
-        (writes && self.has_no_space(cx)).then_some(AskRefused::NotWritten(NotWritten::NoSpace))
+        (writes && self.has_no_space(cx)).then_some(RequestRefused::NotWritten(NotWritten::NoSpace))
     }
 
     pub(super) fn has_no_space(&self, cx: &mut ShardCx<'_>) -> bool {
@@ -118,8 +118,8 @@ impl GroupShard {
         let answers = std::mem::take(&mut self.answers);
         let (doubted, rest): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, reply)| writes(reply));
         self.answers = rest;
-        for (asker, _) in doubted {
-            self.answer(asker, Reply::Refused(AskRefused::Unknown(Doubt::NoSpace)), cx);
+        for (requester, _) in doubted {
+            self.answer(requester, Reply::Refused(RequestRefused::Unknown(Doubt::NoSpace)), cx);
         }
     }
 }

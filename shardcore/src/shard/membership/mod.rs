@@ -19,8 +19,8 @@ use felix_wire::id::{LeaseId, MembershipId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_TERM_MS_DEFAULT, GROUP_TERM_MS_MAX, GROUP_TERM_MS_MIN};
 use slab::Slab;
 
-use crate::id::{Asker, StreamUid};
-use crate::shard::ask::{AskRefused, Reply};
+use crate::id::{Requester, StreamUid};
+use crate::shard::request::{Reply, RequestRefused};
 use roster::{Roster, Told};
 
 /// Members of one group.
@@ -75,14 +75,17 @@ pub enum LeaseWhat {
 
 /// A request about the members of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseAsk {
+pub struct LeaseRequest {
     pub group: Box<str>,
     /// Of the stream.
     pub shards: u32,
     pub what: LeaseWhat,
 }
 
-impl LeaseAsk {
+/// The released name.
+pub type LeaseAsk = LeaseRequest;
+
+impl LeaseRequest {
     /// Bytes it holds.
     pub fn held_bytes(&self) -> usize {
         let held = match &self.what {
@@ -193,7 +196,7 @@ const NUMBERS_APART: Duration = Duration::from_secs(60);
 #[derive(Debug, PartialEq, Eq)]
 pub struct LeaseAnswer {
     pub stream: StreamUid,
-    pub asker: Asker,
+    pub asker: Requester,
     pub reply: Reply,
 }
 
@@ -246,12 +249,12 @@ impl Leases {
     /// A request about a group of a stream. It is answered in `out`, now or, for a heartbeat that waits, later.
     pub fn ask(
         &mut self,
-        asker: Asker,
-        (stream, ask): (StreamUid, LeaseAsk),
+        asker: Requester,
+        (stream, ask): (StreamUid, LeaseRequest),
         now: Tick,
         out: &mut Vec<LeaseAnswer>,
     ) {
-        let LeaseAsk { group, shards, what } = ask;
+        let LeaseRequest { group, shards, what } = ask;
         let key = (stream, group);
         let done = match what {
             LeaseWhat::Join(join) => self.join((asker, join), (key, shards), now, out),
@@ -279,13 +282,13 @@ impl Leases {
             }
         };
         if let Err(why) = done {
-            out.push(LeaseAnswer { stream, asker, reply: Reply::Refused(AskRefused::Lease(why)) });
+            out.push(LeaseAnswer { stream, asker, reply: Reply::Refused(RequestRefused::Lease(why)) });
         }
     }
 
     fn join(
         &mut self,
-        (asker, join): (Asker, Join),
+        (asker, join): (Requester, Join),
         (key, shards): (Key, u32),
         now: Tick,
         out: &mut Vec<LeaseAnswer>,
@@ -342,14 +345,14 @@ impl Leases {
         }
         let reply = |told| match told {
             Ok(view) => Reply::Leases(Box::new(view)),
-            Err(why) => Reply::Refused(AskRefused::Lease(why)),
+            Err(why) => Reply::Refused(RequestRefused::Lease(why)),
         };
         out.extend(told.into_iter().map(|(asker, told)| LeaseAnswer { stream, asker, reply: reply(told) }));
         done
     }
 
     /// Nobody waits for the answer of a heartbeat any more; it is answered.
-    pub fn cancel(&mut self, asker: Asker, stream: StreamUid, now: Tick, out: &mut Vec<LeaseAnswer>) {
+    pub fn cancel(&mut self, asker: Requester, stream: StreamUid, now: Tick, out: &mut Vec<LeaseAnswer>) {
         let of_stream = self.rosters.iter().filter(|(_, kept)| kept.key.0 == stream);
         let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(asker)?)));
         for (at, member) in waits.collect::<Vec<_>>() {

@@ -15,7 +15,7 @@ use felix_wire::id::{LeaseId, MembershipId, ShardIndex};
 use super::{
     Heartbeat, Join, LeaseRefused, LeaseView, LeasesView, MEMBERS_MAX, MemberName, MemberView, Numbers,
 };
-use crate::id::Asker;
+use crate::id::Requester;
 
 /// What a member takes in memory beside its name.
 const MEMBER_BYTES: usize = 320;
@@ -26,7 +26,7 @@ const SHARD_BYTES: usize = 56;
 /// A heartbeat that waits for a change.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
-    asker: Asker,
+    asker: Requester,
     until: Tick,
     seen: u64,
 }
@@ -57,7 +57,7 @@ struct Shard {
 }
 
 /// An answer to somebody who waited or asked.
-pub type Told = (Asker, Result<LeasesView, LeaseRefused>);
+pub type Told = (Requester, Result<LeasesView, LeaseRefused>);
 
 /// See the module.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ impl Roster {
     /// `TooManyMembers`; nothing changed then.
     pub fn join(
         &mut self,
-        (asker, join): (Asker, Join),
+        (asker, join): (Requester, Join),
         now: Tick,
         numbers: &mut Numbers,
         out: &mut Vec<Told>,
@@ -187,7 +187,7 @@ impl Roster {
     /// `UnknownMember`, `MemberReplaced`, `NoSuchShard`, `NeverHeld`; nothing changed then.
     pub fn heartbeat(
         &mut self,
-        (asker, heartbeat): (Asker, &Heartbeat),
+        (asker, heartbeat): (Requester, &Heartbeat),
         now: Tick,
         numbers: &mut Numbers,
         out: &mut Vec<Told>,
@@ -283,7 +283,7 @@ impl Roster {
     }
 
     /// The member that waits with this request.
-    pub fn waits(&self, asker: Asker) -> Option<MembershipId> {
+    pub fn waits(&self, asker: Requester) -> Option<MembershipId> {
         let is = |member: &Member| member.waiting.is_some_and(|waiting| waiting.asker == asker);
         self.members.iter().find(|(_, member)| is(member)).map(|(at, _)| *at)
     }

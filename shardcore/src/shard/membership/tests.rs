@@ -1,7 +1,7 @@
 use felix_wire::id::CoreId;
 
 use super::*;
-use crate::id::AskToken;
+use crate::id::RequestToken;
 
 mod model;
 
@@ -31,7 +31,7 @@ impl World {
 
     fn send_to(&mut self, group: &str, what: LeaseWhat) -> u64 {
         self.next += 1;
-        let ask = LeaseAsk { group: group.into(), shards: self.shards, what };
+        let ask = LeaseRequest { group: group.into(), shards: self.shards, what };
         let mut out = Vec::new();
         self.leases.ask(asker(self.next), (STREAM, ask), self.now, &mut out);
         self.take(out);
@@ -59,7 +59,7 @@ impl World {
     fn answer(&mut self, token: u64) -> Result<LeasesView, LeaseRefused> {
         match self.answers.remove(&token).expect("it is answered") {
             Reply::Leases(view) => Ok(*view),
-            Reply::Refused(AskRefused::Lease(why)) => Err(why),
+            Reply::Refused(RequestRefused::Lease(why)) => Err(why),
             other => panic!("{other:?}"),
         }
     }
@@ -81,8 +81,8 @@ impl World {
     }
 }
 
-fn asker(token: u64) -> Asker {
-    Asker { core: CoreId(0), token: AskToken(token) }
+fn asker(token: u64) -> Requester {
+    Requester { core: CoreId(0), token: RequestToken(token) }
 }
 
 fn name(member: &str) -> MemberName {

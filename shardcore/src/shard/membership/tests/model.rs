@@ -113,7 +113,7 @@ impl Model {
         client.next = now;
         let view = match reply {
             Reply::Leases(view) => *view,
-            Reply::Refused(AskRefused::Lease(why)) => {
+            Reply::Refused(RequestRefused::Lease(why)) => {
                 // A request of an earlier life that comes late takes the place of its successor, which begins anew.
                 let again = u64::from(why == LeaseRefused::MemberReplaced);
                 let (name, instance) = (client.name.clone(), client.instance + again);

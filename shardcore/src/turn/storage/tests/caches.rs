@@ -5,10 +5,10 @@ use felix_wire::id::{ProducerId, Sequence};
 
 use super::*;
 use crate::count::counters::Counter;
-use crate::id::AskToken;
+use crate::id::RequestToken;
 use crate::projection::cache::Condition;
-use crate::shard::ask::{Ask, AskRefused, KeysAsk, KeysPage, KeysPlace, ListedKey, Reply};
 use crate::shard::mail::NumberRefusal;
+use crate::shard::request::{KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused};
 
 pub(super) const CACHE: ShardId = ShardId { stream: StreamUid(77), shard: ShardIndex(0) };
 
@@ -58,8 +58,8 @@ pub(super) fn restart(mut world: World, policy: Fsync) -> World {
     world
 }
 
-pub(super) fn send(world: &mut World, token: u64, ask: Ask) {
-    let what = ShardInput::Ask { token: AskToken(token), ask };
+pub(super) fn send(world: &mut World, token: u64, ask: Request) {
+    let what = ShardInput::Ask { token: RequestToken(token), ask };
     let to = ToShard { shard: CACHE, generation: Generation(1), what };
     world.cores[0].set_time(world.unix_ms);
     world.cores[0].handle_mail(world.now, ELSEWHERE, Mail::ToShard(to));
@@ -75,7 +75,7 @@ pub(super) fn answers(world: &mut World) -> Vec<(u64, Option<Reply>)> {
     told.collect()
 }
 
-pub(super) fn ask(world: &mut World, ask: Ask) -> Reply {
+pub(super) fn ask(world: &mut World, ask: Request) -> Reply {
     send(world, 1, ask);
     world.run(Duration::from_millis(20));
     let answers = answers(world);
@@ -87,17 +87,17 @@ pub(super) fn key(number: usize) -> Bytes {
     format!("k{number}").into()
 }
 
-pub(super) fn put(number: usize, value: &[u8]) -> Ask {
+pub(super) fn put(number: usize, value: &[u8]) -> Request {
     let (value, condition) = (Bytes::copy_from_slice(value), Condition::Always);
-    Ask::CachePut { key: key(number), value, ttl_ms: None, condition }
+    Request::CachePut { key: key(number), value, ttl_ms: None, condition }
 }
 
-pub(super) fn get(number: usize) -> Ask {
-    Ask::CacheGet { key: key(number) }
+pub(super) fn get(number: usize) -> Request {
+    Request::CacheGet { key: key(number) }
 }
 
-pub(super) fn delete(number: usize) -> Ask {
-    Ask::CacheDelete { key: key(number), condition: Condition::Always }
+pub(super) fn delete(number: usize) -> Request {
+    Request::CacheDelete { key: key(number), condition: Condition::Always }
 }
 
 fn value(world: &mut World, number: usize) -> Option<Vec<u8>> {
@@ -124,7 +124,7 @@ fn a_put_is_answered_when_its_bytes_are_durable_and_read_only_then() {
 }
 
 fn page(world: &mut World, counters: bool, prefix: &'static str, from: Option<KeysPlace>) -> KeysPage {
-    match ask(world, Ask::Keys(Box::new(KeysAsk { counters, prefix: prefix.into(), from }))) {
+    match ask(world, Request::Keys(Box::new(KeysRequest { counters, prefix: prefix.into(), from }))) {
         Reply::Keys(page) => page,
         other => panic!("not keys: {other:?}"),
     }
@@ -157,11 +157,11 @@ fn keys_and_counters_are_listed_page_by_page_and_those_that_stay_once() {
     let mut world = open(Fsync::OnCommit);
     for number in 0..KEYS {
         send(&mut world, 1, put(number, b"v"));
-        send(&mut world, 1, Ask::CounterAdd { key: key(number), delta: -(number as i64), number: None });
+        send(&mut world, 1, Request::CounterAdd { key: key(number), delta: -(number as i64), number: None });
     }
     let (brief, value) = (Bytes::from_static(b"brief"), Bytes::from_static(b"v"));
     let condition = Condition::Always;
-    send(&mut world, 1, Ask::CachePut { key: brief, value, ttl_ms: Some(5), condition });
+    send(&mut world, 1, Request::CachePut { key: brief, value, ttl_ms: Some(5), condition });
     world.run(Duration::from_millis(200));
     assert_eq!(answers(&mut world).len(), 2 * KEYS + 1);
     let (keys, pages) = listed(&mut world, (false, "brief"), |_| ());
@@ -190,9 +190,11 @@ fn keys_and_counters_are_listed_page_by_page_and_those_that_stay_once() {
     world.unix_ms += 10;
     let (keys, _) = listed(&mut world, (false, ""), |_| ());
     assert_eq!(keys.len(), KEYS);
-    let moved =
-        ask(&mut world, Ask::Keys(Box::new(KeysAsk { counters: false, prefix: Bytes::new(), from: next })));
-    assert!(matches!(moved, Reply::Refused(AskRefused::Invalid(_))), "{moved:?}");
+    let moved = ask(
+        &mut world,
+        Request::Keys(Box::new(KeysRequest { counters: false, prefix: Bytes::new(), from: next })),
+    );
+    assert!(matches!(moved, Reply::Refused(RequestRefused::Invalid(_))), "{moved:?}");
 }
 
 #[test]
@@ -201,7 +203,11 @@ fn values_counters_and_versions_are_there_after_a_kill() {
         let mut world = open(policy);
         for number in 0..300 {
             send(&mut world, 1, put(number % 100, format!("v{number}").as_bytes()));
-            send(&mut world, 2, Ask::CounterAdd { key: key(number % 3), delta: number as i64, number: None });
+            send(
+                &mut world,
+                2,
+                Request::CounterAdd { key: key(number % 3), delta: number as i64, number: None },
+            );
             world.run(Duration::from_millis(1));
         }
         world.run(Duration::from_millis(20));
@@ -217,12 +223,12 @@ fn values_counters_and_versions_are_there_after_a_kill() {
         }
         for counter in 0..3 {
             let sum = (0..300).filter(|number| number % 3 == counter).sum::<usize>() as i64;
-            assert_eq!(ask(&mut world, Ask::CounterGet { key: key(counter) }), Reply::Sum(Some(sum)));
+            assert_eq!(ask(&mut world, Request::CounterGet { key: key(counter) }), Reply::Sum(Some(sum)));
         }
-        assert_eq!(ask(&mut world, Ask::CounterGet { key: key(9) }), Reply::Sum(None));
+        assert_eq!(ask(&mut world, Request::CounterGet { key: key(9) }), Reply::Sum(None));
         // A version outlives the process, and so do conditions on it.
         let Reply::Value { version: Some(version), .. } = ask(&mut world, get(8)) else { panic!() };
-        let at = |condition| Ask::CachePut {
+        let at = |condition| Request::CachePut {
             key: key(8),
             value: Bytes::from_static(b"new"),
             ttl_ms: None,
@@ -278,7 +284,7 @@ fn logs_that_cannot_be_read_when_a_cache_is_opened_are_read_again_after_a_pause(
     for fails in [1, 2, 5] {
         let mut world = open(Fsync::OnCommit);
         assert_eq!(ask(&mut world, put(1, b"one")), Reply::Written);
-        let add = Ask::CounterAdd { key: key(1), delta: 7, number: None };
+        let add = Request::CounterAdd { key: key(1), delta: 7, number: None };
         assert_eq!(ask(&mut world, add), Reply::Sum(Some(7)));
         world.disk.kill();
         let (mut world, logs) = World::over(world.disk, Fsync::OnCommit, 1);
@@ -292,7 +298,7 @@ fn logs_that_cannot_be_read_when_a_cache_is_opened_are_read_again_after_a_pause(
         world.run(Duration::from_secs(2));
         assert_eq!((left.get(), unread(&world)), (0, 0));
         assert_eq!(value(&mut world, 1), Some(b"one".to_vec()));
-        assert_eq!(ask(&mut world, Ask::CounterGet { key: key(1) }), Reply::Sum(Some(7)));
+        assert_eq!(ask(&mut world, Request::CounterGet { key: key(1) }), Reply::Sum(Some(7)));
     }
 }
 
@@ -342,7 +348,7 @@ fn values_that_are_only_in_the_log_are_read_from_there() {
 #[test]
 fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     let mut world = open(Fsync::OnCommit);
-    let lives = |ttl_ms| Ask::CachePut {
+    let lives = |ttl_ms| Request::CachePut {
         key: key(1),
         value: Bytes::from_static(b"v"),
         ttl_ms: Some(ttl_ms),
@@ -350,17 +356,17 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     };
     assert_eq!(ask(&mut world, lives(0)), Reply::Written);
     assert_eq!(value(&mut world, 1), None, "it was over at once");
-    let Reply::Refused(AskRefused::Invalid(why)) = ask(&mut world, lives(u64::MAX)) else { panic!() };
+    let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, lives(u64::MAX)) else { panic!() };
     assert!(why.contains("is too long"), "{why}");
     assert_eq!(ask(&mut world, lives(1_000_000)), Reply::Written);
     assert_eq!(value(&mut world, 1), Some(b"v".to_vec()));
-    let add = |delta| Ask::CounterAdd { key: key(1), delta, number: None };
+    let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
     assert_eq!(ask(&mut world, add(i64::MAX)), Reply::Sum(Some(i64::MAX)));
-    let Reply::Refused(AskRefused::Invalid(why)) = ask(&mut world, add(1)) else { panic!() };
+    let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, add(1)) else { panic!() };
     assert!(why.contains("64 bits"), "{why}");
     assert_eq!(ask(&mut world, add(i64::MIN)), Reply::Sum(Some(-1)));
     let huge = vec![0; crate::projection::cache::VALUE_BYTES_MAX + 1];
-    assert!(matches!(ask(&mut world, put(2, &huge)), Reply::Refused(AskRefused::Limit(_))));
+    assert!(matches!(ask(&mut world, put(2, &huge)), Reply::Refused(RequestRefused::Limit(_))));
     let mut world = restart(world, Fsync::OnCommit);
     assert_eq!(value(&mut world, 1), Some(b"v".to_vec()));
 }
@@ -375,7 +381,7 @@ fn a_life_begins_when_its_put_arrives_also_on_a_core_that_had_nothing_to_do() {
     send(
         &mut world,
         1,
-        Ask::CachePut {
+        Request::CachePut {
             key: key(1),
             value: value.clone(),
             ttl_ms: Some(10_000),
@@ -395,18 +401,18 @@ fn a_life_begins_when_its_put_arrives_also_on_a_core_that_had_nothing_to_do() {
 fn a_failed_write_leaves_the_outcome_unknown_and_reads_go_on() {
     let mut world = open(Fsync::OnCommit);
     assert_eq!(ask(&mut world, put(1, b"one")), Reply::Written);
-    let add = |delta| Ask::CounterAdd { key: key(1), delta, number: None };
+    let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
     assert_eq!(ask(&mut world, add(1)), Reply::Sum(Some(1)));
     world.disk.choose_faults(|asked| {
         let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
         (slot && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
-    let unknown = Reply::Refused(AskRefused::Unknown(Doubt::LogFailed));
+    let unknown = Reply::Refused(RequestRefused::Unknown(Doubt::LogFailed));
     send(&mut world, 1, put(1, b"two"));
     send(&mut world, 2, add(5));
     world.run(Duration::from_millis(20));
     assert_eq!(answers(&mut world), [(1, Some(unknown.clone())), (2, Some(unknown.clone()))]);
-    let stopped = Reply::Refused(AskRefused::NotWritten(NotWritten::Stopped));
+    let stopped = Reply::Refused(RequestRefused::NotWritten(NotWritten::Stopped));
     assert_eq!(ask(&mut world, put(1, b"three")), stopped);
     assert_eq!(value(&mut world, 1), Some(b"one".to_vec()), "what was answered stays readable");
     assert_eq!(ask(&mut world, add(i64::MAX)), unknown, "a refusal that hangs on what is not known");
@@ -432,13 +438,13 @@ fn a_disk_that_does_not_answer_is_told_and_writes_that_find_no_room_are_refused_
     let refused_at_once = answers(&mut world).len();
     world.run(Duration::from_secs(3));
     let waited = answers(&mut world);
-    let overloaded = Some(Reply::Refused(AskRefused::Overloaded));
+    let overloaded = Some(Reply::Refused(RequestRefused::Overloaded));
     assert!(!waited.is_empty() && waited.iter().all(|(_, reply)| *reply == overloaded), "{}", waited.len());
     let claimed = 400 - waited.len() - refused_at_once;
     assert!(claimed > 0);
     world.run(Duration::from_secs(60));
     let late = answers(&mut world);
-    let unknown = Some(Reply::Refused(AskRefused::Unknown(Doubt::Unconfirmed)));
+    let unknown = Some(Reply::Refused(RequestRefused::Unknown(Doubt::Unconfirmed)));
     assert!(late.iter().all(|(_, reply)| *reply == unknown), "{late:?}");
     assert_eq!(late.len(), claimed);
     world.disk.choose_faults(|_| None);
@@ -459,7 +465,7 @@ fn a_deleted_cache_takes_its_logs_along_and_answers_what_it_owes() {
         world.cores[0].handle_admin(world.now, ToCore::Logs([order].into()));
     }
     world.run(Duration::from_millis(50));
-    let gone = Reply::Refused(AskRefused::NotWritten(NotWritten::Deleted));
+    let gone = Reply::Refused(RequestRefused::NotWritten(NotWritten::Deleted));
     assert_eq!(answers(&mut world), [(9, Some(gone))]);
     let deleted = world.told.iter().filter(|told| matches!(told, FromCore::LogDeleted { .. })).count();
     assert_eq!(deleted, 2);
@@ -468,9 +474,9 @@ fn a_deleted_cache_takes_its_logs_along_and_answers_what_it_owes() {
     assert_eq!(answers(&mut world), [(10, None)]);
 }
 
-fn numbered(producer: u64, sequence: u64, delta: i64) -> Ask {
+fn numbered(producer: u64, sequence: u64, delta: i64) -> Request {
     let number = Some((ProducerId(producer), Sequence(sequence)));
-    Ask::CounterAdd { key: key(1), delta, number }
+    Request::CounterAdd { key: key(1), delta, number }
 }
 
 #[test]
@@ -485,7 +491,7 @@ fn a_numbered_add_counts_once_however_often_it_comes_also_after_a_kill() {
     let five = || Some(Reply::Sum(Some(5)));
     assert_eq!(answers(&mut world), [(1, five()), (2, five())]);
     assert_eq!(ask(&mut world, numbered(7, 1, 10)), Reply::Sum(Some(15)));
-    let refused = |why| Reply::Refused(AskRefused::NotWritten(NotWritten::Number(why)));
+    let refused = |why| Reply::Refused(RequestRefused::NotWritten(NotWritten::Number(why)));
     assert_eq!(ask(&mut world, numbered(7, 5, 1)), refused(NumberRefusal::Gap { expected: Sequence(2) }));
     assert_eq!(ask(&mut world, numbered(7, 0, 6)), refused(NumberRefusal::Reused));
     assert_eq!(ask(&mut world, numbered(9, 3, 1)), refused(NumberRefusal::Unknown));
@@ -501,14 +507,14 @@ fn a_numbered_add_counts_once_however_often_it_comes_also_after_a_kill() {
     }
     assert_eq!(ask(&mut world, numbered(7, 1, 10)), Reply::Sum(Some(15)));
     assert_eq!(ask(&mut world, numbered(8, 0, 1)), refused(NumberRefusal::Expired));
-    assert_eq!(ask(&mut world, Ask::CounterGet { key: key(1) }), Reply::Sum(Some(17_010)));
+    assert_eq!(ask(&mut world, Request::CounterGet { key: key(1) }), Reply::Sum(Some(17_010)));
 }
 
 /// The disk answers the last writes, and before the core has taken that in, the routes name another generation of the shard.
 #[test]
 fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
     let mut world = open(Fsync::OnCommit);
-    let add = |delta| Ask::CounterAdd { key: key(1), delta, number: None };
+    let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
     assert_eq!(ask(&mut world, add(5)), Reply::Sum(Some(5)));
     assert_eq!(ask(&mut world, put(1, b"one")), Reply::Written);
     send(&mut world, 1, add(2));
@@ -529,7 +535,7 @@ fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
     world.run(Duration::from_millis(50));
     world.answers.clear();
     for (token, ask) in [(3, get(1)), (4, get(2)), (5, add(1))] {
-        let what = ShardInput::Ask { token: AskToken(token), ask };
+        let what = ShardInput::Ask { token: RequestToken(token), ask };
         let to = ToShard { shard: CACHE, generation: Generation(2), what };
         world.cores[0].handle_mail(world.now, ELSEWHERE, Mail::ToShard(to));
         world.run(Duration::from_millis(20));
@@ -548,7 +554,7 @@ fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_g
     let mut world = open(Fsync::None);
     let limits = CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() };
     world.cores[0].limits = Arc::new(limits);
-    let add = |number| Ask::CounterAdd { key: key(number), delta: 1, number: None };
+    let add = |number| Request::CounterAdd { key: key(number), delta: 1, number: None };
     let mut taken = 0;
     while ask(&mut world, add(taken)) == Reply::Sum(Some(1))
         && ask(&mut world, put(taken, b"v")) == Reply::Written
@@ -557,7 +563,7 @@ fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_g
         assert!(taken < 2_000, "100 KB hold fewer keys");
     }
     assert!(taken > 200, "{taken} keys fill 100 KB");
-    let limit = |reply: Reply| matches!(reply, Reply::Refused(AskRefused::Limit(_)));
+    let limit = |reply: Reply| matches!(reply, Reply::Refused(RequestRefused::Limit(_)));
     assert!(limit(ask(&mut world, put(taken, b"v"))) && limit(ask(&mut world, add(taken + 1))));
     assert_eq!(ask(&mut world, put(3, b"new")), Reply::Written);
     assert_eq!(ask(&mut world, add(3)), Reply::Sum(Some(2)));

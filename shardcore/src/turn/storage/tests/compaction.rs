@@ -5,7 +5,7 @@ use super::*;
 use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::group::Seek;
-use crate::shard::ask::{Ask, AskRefused, GroupWhat, Reply};
+use crate::shard::request::{GroupWhat, Reply, Request, RequestRefused};
 
 const KEYS: usize = 100;
 const KIB: u64 = 1 << 10;
@@ -40,7 +40,7 @@ impl History {
         self.writes.push((of, (!deletes).then_some(number)));
         let add = self.adds.len();
         let counter = rng.below(KEYS as u64) as usize;
-        let ask = Ask::CounterAdd { key: key(counter), delta: 1, number: None };
+        let ask = Request::CounterAdd { key: key(counter), delta: 1, number: None };
         send(world, 2 * add as u64 + 1, ask);
         self.adds.push(counter);
     }
@@ -72,7 +72,7 @@ impl History {
         let mut found = (vec![None; KEYS], vec![0; KEYS]);
         for number in 0..KEYS {
             send(world, 2 * number as u64, get(number));
-            send(world, 2 * number as u64 + 1, Ask::CounterGet { key: key(number) });
+            send(world, 2 * number as u64 + 1, Request::CounterGet { key: key(number) });
         }
         world.run(Duration::from_millis(200));
         let told = answers(world);
@@ -208,7 +208,7 @@ fn small_disk(bytes: u64) -> World {
 fn a_full_volume_is_made_emptier_by_compaction_and_writes_go_on_by_themselves() {
     let mut world = small_disk(64 * MIB);
     let full = |reply: &Option<Reply>| {
-        matches!(reply, Some(Reply::Refused(AskRefused::NotWritten(NotWritten::NoSpace))))
+        matches!(reply, Some(Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace))))
     };
     // Of all segments a part lives, so none goes before something of it is written once more.
     let big = |number: usize| vec![number as u8; 100 << 10];
@@ -242,7 +242,7 @@ fn a_full_volume_is_made_emptier_by_compaction_and_writes_go_on_by_themselves() 
 #[test]
 fn what_expired_or_was_deleted_does_not_come_back_when_its_log_is_compacted() {
     let mut world = small_disk(256 * MIB);
-    let lives = |number: usize, ttl_ms| Ask::CachePut {
+    let lives = |number: usize, ttl_ms| Request::CachePut {
         key: key(number),
         value: value_of(number).into(),
         ttl_ms,

@@ -8,9 +8,9 @@ use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
 use crate::access::Principal;
-use crate::id::AskToken;
+use crate::id::RequestToken;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupRefused, Seek};
-use crate::shard::ask::{Ask, AskRefused, GroupAsk, GroupWhat, Reply};
+use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -47,8 +47,8 @@ pub(super) fn restart(mut world: World, policy: Fsync) -> World {
 }
 
 pub(super) fn send(world: &mut World, token: u64, what: GroupWhat) {
-    let ask = Ask::Group(Box::new(GroupAsk { group: "g".into(), lease: None, what }));
-    world.ask(0, ShardInput::Ask { token: AskToken(token), ask });
+    let ask = Request::Group(Box::new(GroupRequest { group: "g".into(), lease: None, what }));
+    world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
 }
 
 pub(super) fn poll(most: u32, wait: Duration) -> GroupWhat {
@@ -124,9 +124,9 @@ fn records_are_handed_out_from_the_log_and_what_was_acked_does_not_come_again_af
         let mut world = restart(world, policy);
         let again: Vec<_> = [3, 4, 6, 7].into_iter().map(|at| (at, at, 1)).collect();
         assert_eq!(polled(&mut world, 4), again, "claims were lost, acks were not");
-        let stale = Reply::Refused(AskRefused::Group(GroupRefused::StaleClaim));
+        let stale = Reply::Refused(RequestRefused::Group(GroupRefused::StaleClaim));
         assert_eq!(ask(&mut world, GroupWhat::Ack { offset: Offset(30), count: 1 }), stale);
-        let never = Reply::Refused(AskRefused::Group(GroupRefused::NeverHandedOut));
+        let never = Reply::Refused(RequestRefused::Group(GroupRefused::NeverHandedOut));
         assert_eq!(ask(&mut world, GroupWhat::Ack { offset: Offset(50_000), count: 1 }), never);
     }
 }
@@ -214,7 +214,7 @@ fn a_waiting_poll_is_woken_by_a_record_or_answered_empty_at_its_time_or_when_nob
     assert_eq!(answers(&mut world), [(6, Reply::Polled(Vec::new()))]);
     send(&mut world, 7, poll(9, MS * 20_000));
     world.run(MS * 10);
-    world.ask(0, ShardInput::Cancel { token: AskToken(7) });
+    world.ask(0, ShardInput::Cancel { token: RequestToken(7) });
     world.run(MS * 10);
     assert_eq!(answers(&mut world), [(7, Reply::Polled(Vec::new()))]);
     world.publish(0, 2, None);
@@ -241,7 +241,7 @@ fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     assert_eq!(polled(&mut world, 9), [(0, 0, 1)]);
     let back = GroupWhat::Nack { offset: Offset(0), attempts: 1, delay: MS * 1_000, unread: false };
     assert_eq!(ask(&mut world, back.clone()), Reply::Written);
-    let stale = Reply::Refused(AskRefused::Group(GroupRefused::StaleClaim));
+    let stale = Reply::Refused(RequestRefused::Group(GroupRefused::StaleClaim));
     assert_eq!(ask(&mut world, back), stale);
     assert_eq!(polled(&mut world, 9), []);
     world.run(MS * 1_000);
@@ -252,7 +252,7 @@ fn claims_lapse_attempts_run_out_and_dead_letters_are_listed_after_a_kill() {
     assert_eq!(polled(&mut world, 9), [], "it is held longer");
     assert_eq!(ask(&mut world, GroupWhat::DeadLetter { offset: Offset(0) }), Reply::Written);
     assert_eq!(ask(&mut world, GroupWhat::Discard { offset: Offset(0) }), Reply::Written);
-    let unlisted = Reply::Refused(AskRefused::Group(GroupRefused::NotListed));
+    let unlisted = Reply::Refused(RequestRefused::Group(GroupRefused::NotListed));
     assert_eq!(ask(&mut world, GroupWhat::Discard { offset: Offset(0) }), unlisted);
 }
 
@@ -268,7 +268,7 @@ fn groups_are_moved_described_and_deleted_and_that_survives_a_kill() {
     let future = GroupRefused::InFuture { tail: Offset(10) };
     let refused = ask(&mut world, seek(Seek::Offset(Offset(11)), false));
     assert!(
-        matches!(refused, Reply::Refused(AskRefused::Group(GroupRefused::InFuture { .. }))),
+        matches!(refused, Reply::Refused(RequestRefused::Group(GroupRefused::InFuture { .. }))),
         "{future:?}"
     );
     assert_eq!(ask(&mut world, GroupWhat::Delete), Reply::Existed(true));
@@ -288,8 +288,8 @@ fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>,
     let grants = Grants::from_permissions(permissions);
     let who = Arc::new(Principal { tenant: "t".into(), subject: "p".into(), grants, expires_s: u64::MAX });
     let managed = who.managed_groups(("t", "n", "s")).unwrap().get().clone();
-    let ask = GroupAsk { group: after.into(), lease: None, what: GroupWhat::List(managed) };
-    world.ask(0, ShardInput::Ask { token: AskToken(9), ask: Ask::Group(Box::new(ask)) });
+    let ask = GroupRequest { group: after.into(), lease: None, what: GroupWhat::List(managed) };
+    world.ask(0, ShardInput::Ask { token: RequestToken(9), ask: Request::Group(Box::new(ask)) });
     world.run(MS * 30);
     let told = answers(world);
     let [(9, Reply::Groups(page))] = &told[..] else { panic!("{told:?}") };
@@ -305,8 +305,8 @@ fn groups_are_listed_page_by_page_to_whoever_manages_them() {
     let names: Vec<String> = (0..GROUP_LIST_MAX + 3).map(name).collect();
     for name in &names {
         let what = GroupWhat::Seek { to: Seek::Earliest, if_new: true };
-        let ask = Ask::Group(Box::new(GroupAsk { group: name.as_str().into(), lease: None, what }));
-        world.ask(0, ShardInput::Ask { token: AskToken(1), ask });
+        let ask = Request::Group(Box::new(GroupRequest { group: name.as_str().into(), lease: None, what }));
+        world.ask(0, ShardInput::Ask { token: RequestToken(1), ask });
     }
     world.run(MS * 30);
     assert_eq!(answers(&mut world).len(), names.len());
@@ -359,10 +359,10 @@ fn a_log_of_groups_that_fails_is_told_and_the_stream_goes_on() {
     send(&mut world, 1, GroupWhat::Ack { offset: Offset(0), count: 1 });
     world.run(MS * 50);
     let told = answers(&mut world);
-    let unknown = Reply::Refused(AskRefused::Unknown(Doubt::LogFailed));
+    let unknown = Reply::Refused(RequestRefused::Unknown(Doubt::LogFailed));
     assert!(told.contains(&(1, unknown)), "{told:?}");
     assert!(told.iter().any(|(token, _)| *token == 11), "a poll does not wait for ever: {told:?}");
-    assert!(matches!(ask(&mut world, GroupWhat::Describe), Reply::Refused(AskRefused::Broken(_))));
+    assert!(matches!(ask(&mut world, GroupWhat::Describe), Reply::Refused(RequestRefused::Broken(_))));
     assert_eq!(world.read(0, 0), [0, 1, 2]);
 }
 
@@ -373,7 +373,7 @@ fn groups_of_a_volume_that_is_nearly_full_go_on_and_refuse_writes_alone() {
     ack(&mut world, 0);
     world.disk.set_volume_bytes(VolumeId(0), 12 * MIB);
     world.run(Duration::from_secs(2));
-    let full = Reply::Refused(AskRefused::NotWritten(NotWritten::NoSpace));
+    let full = Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace));
     assert_eq!(ask(&mut world, GroupWhat::Ack { offset: Offset(1), count: 1 }), full);
     let unread = GroupWhat::Nack { offset: Offset(2), attempts: 1, delay: Duration::ZERO, unread: true };
     assert_eq!(ask(&mut world, unread), Reply::Written, "there is nothing to write");
@@ -422,11 +422,12 @@ fn a_group_crosses_the_hole_of_a_power_loss_in_a_few_polls() {
 fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     let mut world = world(Fsync::OnCommit, 5);
     let mut poll_under = |lease: u64| {
-        let ask = GroupAsk { group: "g".into(), lease: Some(LeaseId(lease)), what: poll(1, Duration::ZERO) };
+        let ask =
+            GroupRequest { group: "g".into(), lease: Some(LeaseId(lease)), what: poll(1, Duration::ZERO) };
         let mut reply = None;
         for _ in 0..20 {
-            let token = AskToken(1);
-            world.ask(0, ShardInput::Ask { token, ask: Ask::Group(Box::new(ask.clone())) });
+            let token = RequestToken(1);
+            world.ask(0, ShardInput::Ask { token, ask: Request::Group(Box::new(ask.clone())) });
             world.run(MS * 30);
             match world.answers.pop() {
                 Some(ShardOutput::Answered { reply: told, .. }) => reply = Some(told),
@@ -439,7 +440,7 @@ fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     };
     let now_us = 1_000_000;
     assert!(matches!(poll_under(now_us), Reply::Polled(records) if records.len() == 1));
-    let never = Reply::Refused(AskRefused::Group(GroupRefused::StaleLease));
+    let never = Reply::Refused(RequestRefused::Group(GroupRefused::StaleLease));
     assert_eq!(poll_under(u64::MAX), never);
     assert_eq!(poll_under(now_us + 3_600_000_000), never);
     assert!(matches!(poll_under(now_us + 1), Reply::Polled(records) if records.len() == 1));

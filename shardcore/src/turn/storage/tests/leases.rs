@@ -4,10 +4,12 @@ use felix_wire::id::LeaseId;
 
 use super::groups::{answers, poll, poll_from, world};
 use super::*;
-use crate::id::AskToken;
+use crate::id::RequestToken;
 use crate::projection::group::GroupRefused;
-use crate::shard::ask::{Ask, AskRefused, GroupAsk, GroupWhat, Reply};
-use crate::shard::membership::{Heartbeat, Join, LeaseAsk, LeaseRefused, LeaseWhat, LeasesView, MemberName};
+use crate::shard::membership::{
+    Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, LeasesView, MemberName,
+};
+use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
 const TERM: Duration = Duration::from_secs(2);
@@ -17,8 +19,8 @@ fn name(member: &str) -> MemberName {
 }
 
 fn send(world: &mut World, token: u64, what: LeaseWhat) {
-    let ask = Ask::Lease(Box::new(LeaseAsk { group: "g".into(), shards: 1, what }));
-    world.ask(0, ShardInput::Ask { token: AskToken(token), ask });
+    let ask = Request::Lease(Box::new(LeaseRequest { group: "g".into(), shards: 1, what }));
+    world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
     world.run(MS * 5);
 }
 
@@ -35,8 +37,8 @@ fn waiting(member: &str, view: &LeasesView) -> LeaseWhat {
 }
 
 fn under(world: &mut World, token: u64, lease: LeaseId, what: GroupWhat) -> Vec<(u64, Reply)> {
-    let ask = Ask::Group(Box::new(GroupAsk { group: "g".into(), lease: Some(lease), what }));
-    world.ask(0, ShardInput::Ask { token: AskToken(token), ask });
+    let ask = Request::Group(Box::new(GroupRequest { group: "g".into(), lease: Some(lease), what }));
+    world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
     world.run(MS * 30);
     answers(world)
 }
@@ -55,8 +57,12 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     world.ask(
         0,
         ShardInput::Ask {
-            token: AskToken(2),
-            ask: Ask::Group(Box::new(GroupAsk { group: "g".into(), lease: None, what: GroupWhat::Describe })),
+            token: RequestToken(2),
+            ask: Request::Group(Box::new(GroupRequest {
+                group: "g".into(),
+                lease: None,
+                what: GroupWhat::Describe,
+            })),
         },
     );
     world.run(MS * 200);
@@ -77,7 +83,7 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
         offsets(&under(&mut world, 8, second, poll_from(2, 9, Duration::ZERO))),
         [(1, 2), (2, 1), (3, 1)]
     );
-    let stale = Reply::Refused(AskRefused::Group(GroupRefused::StaleLease));
+    let stale = Reply::Refused(RequestRefused::Group(GroupRefused::StaleLease));
     for what in [
         GroupWhat::Ack { offset: Offset(1), count: 1 },
         GroupWhat::Nack { offset: Offset(1), attempts: 0, delay: Duration::ZERO, unread: false },
@@ -97,7 +103,7 @@ fn a_heartbeat_that_nobody_waits_for_is_answered_and_memberships_end_with_the_le
     let a = join(&mut world, 1, "a", TERM);
     send(&mut world, 2, waiting("a", &a));
     assert_eq!(answers(&mut world), []);
-    world.ask(0, ShardInput::Cancel { token: AskToken(2) });
+    world.ask(0, ShardInput::Cancel { token: RequestToken(2) });
     world.run(MS * 5);
     assert!(matches!(answers(&mut world)[..], [(2, Reply::Leases(_))]));
     send(&mut world, 3, waiting("a", &a));
@@ -108,9 +114,9 @@ fn a_heartbeat_that_nobody_waits_for_is_answered_and_memberships_end_with_the_le
     let routes = Routes::new(9, [world.route(Owner::Nobody { reason: "moving" })], [Arc::from("t")]);
     world.cores[0].handle_admin(world.now, ToCore::Routes(Arc::new(routes)));
     world.run(MS * 5);
-    let unknown = Reply::Refused(AskRefused::Lease(LeaseRefused::UnknownMember));
+    let unknown = Reply::Refused(RequestRefused::Lease(LeaseRefused::UnknownMember));
     assert_eq!(answers(&mut world), [(4, unknown)]);
     send(&mut world, 5, LeaseWhat::Members);
     let back = std::mem::take(&mut world.answers);
-    assert!(matches!(back[..], [ShardOutput::AskBack { token: AskToken(5), .. }]), "{back:?}");
+    assert!(matches!(back[..], [ShardOutput::AskBack { token: RequestToken(5), .. }]), "{back:?}");
 }

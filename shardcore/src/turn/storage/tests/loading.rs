@@ -5,7 +5,7 @@ use felix_runtime::sim::DiskImage;
 
 use super::streams::{ask, commit, is, put, state};
 use super::*;
-use crate::shard::ask::{Reply, StreamAsk};
+use crate::shard::request::{Reply, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 /// Long enough for a due snapshot to be written.
@@ -130,7 +130,7 @@ fn a_time_search_finds_the_first_match_when_times_are_out_of_order() {
     fill(&mut world, 1);
     world.unix_ms = 2_000;
     fill(&mut world, 9);
-    assert_eq!(ask(&mut world, StreamAsk::TimeOf { at_ms: 5_000 }), Reply::TimeOf(Some(Offset(21))));
+    assert_eq!(ask(&mut world, StreamRequest::TimeOf { at_ms: 5_000 }), Reply::TimeOf(Some(Offset(21))));
 }
 
 /// Restarts with `fault` on every read of the log with `key`, and returns whether the core is ready soon after.
@@ -183,9 +183,9 @@ fn skipped_offsets_at_the_end_are_not_reported_as_records_after_another_restart(
     world.run(PAUSE);
     world = world.lose_power(POLICY);
     for _ in 0..3 {
-        assert_eq!(ask(&mut world, StreamAsk::Ends), Reply::Ends { start: Offset(0), end: Offset(2) });
+        assert_eq!(ask(&mut world, StreamRequest::Ends), Reply::Ends { start: Offset(0), end: Offset(2) });
         world = start(stop(world)).0;
     }
     let end = Offset(world.stored(5, None) + 1);
-    assert_eq!(ask(&mut world, StreamAsk::Ends), Reply::Ends { start: Offset(0), end });
+    assert_eq!(ask(&mut world, StreamRequest::Ends), Reply::Ends { start: Offset(0), end });
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::caches::{ask, cache_route, open};
 use super::*;
 use crate::projection::cache::Condition;
-use crate::shard::ask::{Ask, Reply};
+use crate::shard::request::{Reply, Request};
 
 /// The first core has to give the `logs` logs of a shard away while its disk is slow, and leads the shard again before it has.
 fn away_and_back(world: &mut World, route: &StreamRoute, logs: usize) {
@@ -53,7 +53,7 @@ fn a_durable_shard_that_is_back_before_its_log_has_gone_is_served() {
 #[test]
 fn a_cache_that_is_back_before_its_logs_have_gone_is_served() {
     let mut world = open(Fsync::OnCommit);
-    let put = || Ask::CachePut {
+    let put = || Request::CachePut {
         key: Bytes::from_static(b"key"),
         value: Bytes::from_static(b"value"),
         ttl_ms: None,

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::id::AskToken;
+use crate::id::RequestToken;
 use crate::projection::commit::record::{CommitRecord, StateChange};
-use crate::shard::ask::{Ask, AskRefused, Reply, StreamAsk};
+use crate::shard::request::{Reply, Request, RequestRefused, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -23,33 +23,33 @@ pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
 }
 
 /// A commit whose event says `number`.
-pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamAsk {
+pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamRequest {
     let event = number.to_be_bytes();
     let record = CommitRecord { event: &event, changes: changes.to_vec() }.encode(1 << 20).expect("it fits");
-    StreamAsk::Commit { record, expected: None, number: None }
+    StreamRequest::Commit { record, expected: None, number: None }
 }
 
-fn at(mut ask: StreamAsk, offset: u64) -> StreamAsk {
-    if let StreamAsk::Commit { expected, .. } = &mut ask {
+fn at(mut ask: StreamRequest, offset: u64) -> StreamRequest {
+    if let StreamRequest::Commit { expected, .. } = &mut ask {
         *expected = Some(Offset(offset));
     }
     ask
 }
 
-fn numbered(mut ask: StreamAsk, sequence: u64) -> StreamAsk {
-    if let StreamAsk::Commit { number, .. } = &mut ask {
+fn numbered(mut ask: StreamRequest, sequence: u64) -> StreamRequest {
+    if let StreamRequest::Commit { number, .. } = &mut ask {
         *number = Some((ProducerId(9), Sequence(sequence)));
     }
     ask
 }
 
-fn publish_if(number: u64, expected: u64) -> StreamAsk {
+fn publish_if(number: u64, expected: u64) -> StreamRequest {
     let records = Records::from_payloads([number.to_be_bytes()]);
-    StreamAsk::PublishIf { records, expected: Offset(expected) }
+    StreamRequest::PublishIf { records, expected: Offset(expected) }
 }
 
-fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> StreamAsk {
-    StreamAsk::Read {
+fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> StreamRequest {
+    StreamRequest::Read {
         from: Offset(from),
         end: end.map(Offset),
         records_max,
@@ -58,9 +58,9 @@ fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> St
     }
 }
 
-fn send(world: &mut World, token: u64, ask: StreamAsk) {
-    let ask = Ask::Stream(Box::new(ask));
-    world.ask(0, ShardInput::Ask { token: AskToken(token), ask });
+fn send(world: &mut World, token: u64, ask: StreamRequest) {
+    let ask = Request::Stream(Box::new(ask));
+    world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
 }
 
 fn answers(world: &mut World) -> Vec<(u64, Reply)> {
@@ -73,7 +73,7 @@ fn answers(world: &mut World) -> Vec<(u64, Reply)> {
 }
 
 /// Asks, as a core does: again when it comes back because the log is being read.
-pub(super) fn ask(world: &mut World, what: StreamAsk) -> Reply {
+pub(super) fn ask(world: &mut World, what: StreamRequest) -> Reply {
     send(world, 1, what.clone());
     world.run(MS * 30);
     if matches!(world.answers[..], [ShardOutput::AskBack { .. }]) {
@@ -87,7 +87,7 @@ pub(super) fn ask(world: &mut World, what: StreamAsk) -> Reply {
 }
 
 pub(super) fn state(world: &mut World, key: &str) -> (Option<String>, Option<u64>, Option<u64>) {
-    match ask(world, StreamAsk::State { key: Bytes::copy_from_slice(key.as_bytes()) }) {
+    match ask(world, StreamRequest::State { key: Bytes::copy_from_slice(key.as_bytes()) }) {
         Reply::State { value, version, as_of } => {
             let text = |value: Bytes| String::from_utf8(value.to_vec()).expect("text");
             (value.map(text), version.map(|at| at.0), as_of.map(|at| at.0))
@@ -101,7 +101,7 @@ pub(super) fn is(value: &str, version: u64, as_of: u64) -> (Option<String>, Opti
 }
 
 /// Offsets and numbers of a page, and where the next begins.
-fn read(world: &mut World, what: StreamAsk) -> (Vec<(u64, u64)>, u64) {
+fn read(world: &mut World, what: StreamRequest) -> (Vec<(u64, u64)>, u64) {
     match ask(world, what) {
         Reply::Records { records, next } => {
             (records.iter().map(|record| (record.offset.0, number(&record.payload))).collect(), next.0)
@@ -110,7 +110,7 @@ fn read(world: &mut World, what: StreamAsk) -> (Vec<(u64, u64)>, u64) {
     }
 }
 
-fn refused(why: AskRefused) -> Reply {
+fn refused(why: RequestRefused) -> Reply {
     Reply::Refused(why)
 }
 
@@ -119,7 +119,7 @@ fn a_commit_is_answered_when_it_is_durable_and_its_state_is_read_only_then() {
     let mut world = world(2);
     assert_eq!(state(&mut world, "a"), (None, None, None));
     send(&mut world, 7, commit(2, &[put("a", "1"), put("b", "2")]));
-    send(&mut world, 8, StreamAsk::State { key: Bytes::from_static(b"a") });
+    send(&mut world, 8, StreamRequest::State { key: Bytes::from_static(b"a") });
     world.turn();
     let unsettled = Reply::State { value: None, version: None, as_of: None };
     assert_eq!(answers(&mut world), [(8, unsettled)], "the disk has not answered");
@@ -198,7 +198,7 @@ fn the_next_offset_of_a_log_that_skips_is_the_one_behind() {
         assert_eq!(world.stored(token, None), token);
     }
     let mut world = world.lose_power(Fsync::Periodic);
-    let Reply::Ends { end, .. } = ask(&mut world, StreamAsk::Ends) else { panic!("no ends") };
+    let Reply::Ends { end, .. } = ask(&mut world, StreamRequest::Ends) else { panic!("no ends") };
     let Reply::OffsetMismatch { tail } = ask(&mut world, publish_if(30, end.0)) else { panic!("at {end}") };
     assert!(tail > end, "{tail} {end}");
     assert_eq!(read(&mut world, page(end.0, None, 0, 0)), (Vec::new(), tail.0), "reading goes there too");
@@ -216,7 +216,7 @@ fn a_numbered_commit_is_made_once_however_often_it_comes_also_after_a_kill() {
     // The log is read first, for what it says of the producer.
     assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
     let other = numbered(commit(3, &[put("k", "2")]), 0);
-    let number = |why| refused(AskRefused::NotWritten(NotWritten::Number(why)));
+    let number = |why| refused(RequestRefused::NotWritten(NotWritten::Number(why)));
     assert_eq!(ask(&mut world, other), number(NumberRefusal::Reused));
     let mut world = world.restart(Fsync::OnCommit);
     send(&mut world, 1, first.clone());
@@ -290,9 +290,13 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
         for (at_ms, due) in
             [(0, 0), (10_000, 0), (10_001, 4), (10_010, 4), (10_500, 200), (11_239, 496), (11_240, 496)]
         {
-            assert_eq!(ask(world, StreamAsk::TimeOf { at_ms }), Reply::TimeOf(Some(Offset(due))), "{at_ms}");
+            assert_eq!(
+                ask(world, StreamRequest::TimeOf { at_ms }),
+                Reply::TimeOf(Some(Offset(due))),
+                "{at_ms}"
+            );
         }
-        assert_eq!(ask(world, StreamAsk::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
+        assert_eq!(ask(world, StreamRequest::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
         let at = world.cores[0].shards[&SHARD].log().expect("a log");
         assert!(world.cores[0].store.as_ref().expect("logs").log(at).expect("there").sealed().count() > 1);
     }
@@ -301,7 +305,7 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
 #[test]
 fn an_empty_log_has_no_time_and_no_records() {
     let mut world = world(0);
-    assert_eq!(ask(&mut world, StreamAsk::TimeOf { at_ms: 0 }), Reply::TimeOf(None));
+    assert_eq!(ask(&mut world, StreamRequest::TimeOf { at_ms: 0 }), Reply::TimeOf(None));
     assert_eq!(read(&mut world, page(0, None, 0, 0)), (Vec::new(), 0));
     assert_eq!(state(&mut world, "k"), (None, None, None));
 }
@@ -319,8 +323,8 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
     send(&mut world, 2, publish_if(9, 0));
     world.run(MS * 30);
     let told = answers(&mut world);
-    let stopped = || refused(AskRefused::NotWritten(NotWritten::Stopped));
-    assert!(told.contains(&(1, refused(AskRefused::Unknown(Doubt::LogFailed)))), "{told:?}");
+    let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped));
+    assert!(told.contains(&(1, refused(RequestRefused::Unknown(Doubt::LogFailed)))), "{told:?}");
     assert!(told.contains(&(2, stopped())), "it was not written, whatever became of the other: {told:?}");
     assert_eq!(ask(&mut world, commit(2, &[])), stopped());
     assert_eq!(ask(&mut world, publish_if(2, 0)), stopped());
@@ -335,10 +339,10 @@ fn state_is_refused_where_damage_may_hide_a_newer_value() {
         assert_eq!(done, Reply::Placed(Offset(number)));
     }
     let mut world = world.restart_damaged(Fsync::OnCommit, 1);
-    let damaged = || refused(AskRefused::Damaged { from: Offset(1), next: Offset(2) });
+    let damaged = || refused(RequestRefused::Damaged { from: Offset(1), next: Offset(2) });
     assert_eq!(state(&mut world, "new"), is("v", 2, 2), "it was put behind the damage");
     for key in [&b"old"[..], b"hit", b"never"] {
-        let what = StreamAsk::State { key: Bytes::copy_from_slice(key) };
+        let what = StreamRequest::State { key: Bytes::copy_from_slice(key) };
         assert_eq!(ask(&mut world, what), damaged(), "{key:?}");
     }
     assert_eq!(read(&mut world, page(0, None, 0, 0)), (vec![(0, 0)], 1));
@@ -363,7 +367,7 @@ fn told_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Opt
         .into_iter()
         .map(|answer| match answer {
             ShardOutput::Answered { token, reply } => (token.0, Some(reply)),
-            ShardOutput::AskBack { token, ask: Ask::Stream(_) } => (token.0, None),
+            ShardOutput::AskBack { token, ask: Request::Stream(_) } => (token.0, None),
             other => panic!("another answer: {other:?}"),
         })
         .collect();
@@ -374,10 +378,10 @@ fn told_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Opt
 #[test]
 fn what_was_asked_of_a_shard_that_moves_is_asked_again_and_of_a_deleted_one_refused() {
     let moved = told_when_the_log_goes(|key| LogOrder::Release { key });
-    let unknown = refused(AskRefused::Unknown(Doubt::Moved));
+    let unknown = refused(RequestRefused::Unknown(Doubt::Moved));
     assert_eq!(moved, [(1, Some(unknown)), (2, None), (3, None)]);
     let deleted = told_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
-    let gone = || Some(refused(AskRefused::NotWritten(NotWritten::Deleted)));
+    let gone = || Some(refused(RequestRefused::NotWritten(NotWritten::Deleted)));
     assert_eq!(deleted, [(1, gone()), (2, gone()), (3, gone())]);
 }
 
@@ -395,7 +399,7 @@ fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long()
     send(&mut world, 100, publish_if(7, 0));
     world.run(CoreLimits::default().publish_queue_wait + MS * 200);
     let told = answers(&mut world);
-    let overloaded = told.iter().filter(|(_, reply)| *reply == refused(AskRefused::Overloaded)).count();
+    let overloaded = told.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
     assert!(overloaded > 0 && overloaded == told.len(), "{told:?}");
     world.disk.choose_faults(|_| None);
     world.run(Duration::from_secs(30));
@@ -419,8 +423,8 @@ fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() 
     let all = Arc::clone(&world.cores[0].limits);
     world.cores[0].limits = Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
     world.run(MS * 100);
-    let read = || StreamAsk::State { key: Bytes::from_static(b"k1") };
-    assert!(matches!(ask(&mut world, read()), Reply::Refused(AskRefused::Limit(_))));
+    let read = || StreamRequest::State { key: Bytes::from_static(b"k1") };
+    assert!(matches!(ask(&mut world, read()), Reply::Refused(RequestRefused::Limit(_))));
     world.cores[0].limits = all;
     world.run(Duration::from_secs(31));
     assert!(matches!(ask(&mut world, read()), Reply::State { value: Some(_), .. }));

@@ -6,7 +6,7 @@ use super::caches::{CACHE, ask, delete, open, put, restart, send, serve};
 use super::*;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
-use crate::shard::cache::watch::{QUEUE_LIMITS, WatchAsk, WatchEnd, WatchNo, WatchTold};
+use crate::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchRequest, WatchTold};
 use crate::shard::mail::Ending;
 
 const ALL: &[u8] = b"";
@@ -14,18 +14,18 @@ const ALL: &[u8] = b"";
 /// Offset, key and length of the value of an event; without a value it is a delete.
 type Shown = (u64, String, Option<usize>);
 
-fn to_watch(world: &mut World, token: u64, ask: WatchAsk) {
+fn to_watch(world: &mut World, token: u64, ask: WatchRequest) {
     let what = ShardInput::Watch { token: SubToken(token), ask };
     let to = ToShard { shard: CACHE, generation: Generation(1), what };
     world.cores[0].handle_mail(world.now, ELSEWHERE, Mail::ToShard(to));
 }
 
 fn begin(world: &mut World, token: u64, prefix: &[u8], from: WatchFrom) {
-    to_watch(world, token, WatchAsk::Begin { interest: Interest::Prefix(prefix.into()), from });
+    to_watch(world, token, WatchRequest::Begin { interest: Interest::Prefix(prefix.into()), from });
 }
 
 fn pull(world: &mut World, token: u64) {
-    to_watch(world, token, WatchAsk::Pull { bytes_max: 64 << 10 });
+    to_watch(world, token, WatchRequest::Pull { bytes_max: 64 << 10 });
 }
 
 /// What was said about watches since the last call; answers of other requests are dropped.
@@ -127,7 +127,7 @@ fn a_watch_is_told_what_is_settled_and_nothing_before() {
     ask(&mut world, delete(1));
     let expected = [(2, "k11".to_owned(), Some(18)), (3, "k1".to_owned(), None)];
     assert_eq!(events_of(&mut world, 1), expected);
-    to_watch(&mut world, 1, WatchAsk::End);
+    to_watch(&mut world, 1, WatchRequest::End);
     ask(&mut world, put(1, b"x"));
     assert!(events_of(&mut world, 1).is_empty());
     assert_eq!(held(&world), (0, 0));
@@ -193,8 +193,8 @@ fn one_that_does_not_read_is_sent_nothing_holds_no_more_than_its_bound_and_misse
     assert_eq!(quick, (0..5_000).collect::<Vec<u64>>(), "one that reads does not wait for the other");
     assert!(slow <= 2 * QUEUE_LIMITS.bytes_max + 10_000, "{slow} bytes");
     assert_eq!(offsets(&mut world, 2), (0..5_000).collect::<Vec<u64>>());
-    to_watch(&mut world, 2, WatchAsk::End);
-    to_watch(&mut world, 1, WatchAsk::End);
+    to_watch(&mut world, 2, WatchRequest::End);
+    to_watch(&mut world, 1, WatchRequest::End);
     assert_eq!(held(&world), (0, 0));
 }
 
@@ -254,7 +254,7 @@ fn watches_are_told_how_their_shard_ends() {
         begin(&mut world, 3, ALL, WatchFrom::Now);
         world.turn();
         let said = told(&mut world);
-        assert!(matches!(&said[..], [(3, WatchTold::Back(WatchAsk::Begin { .. }))]), "{said:?}");
+        assert!(matches!(&said[..], [(3, WatchTold::Back(WatchRequest::Begin { .. }))]), "{said:?}");
     }
 }
 
@@ -333,7 +333,7 @@ fn many_that_read_the_log_at_once_do_not_keep_a_get_waiting() {
         "it waits for a few of their pages: {beside} ms, alone {alone} ms"
     );
     for token in 100..300 {
-        to_watch(&mut world, token, WatchAsk::End);
+        to_watch(&mut world, token, WatchRequest::End);
     }
     world.run(Duration::from_millis(200));
     assert_eq!(held(&world), (0, 0));
@@ -354,7 +354,7 @@ fn a_shard_that_is_being_read_gives_watches_back_and_a_broken_one_says_why() {
     begin(&mut world, 1, ALL, WatchFrom::Retained);
     world.turn_once();
     let said = told(&mut world);
-    let [(1, WatchTold::Back(WatchAsk::Begin { from: WatchFrom::Retained, .. }))] = &said[..] else {
+    let [(1, WatchTold::Back(WatchRequest::Begin { from: WatchFrom::Retained, .. }))] = &said[..] else {
         panic!("{said:?}")
     };
     world.run(Duration::from_millis(50));

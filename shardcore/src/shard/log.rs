@@ -2,9 +2,9 @@
 //! Sans-io. Scope: one per machine and log. Owns: the answers owed, the requests that wait for room.
 //! Invariants: an answer leaves only when the log has settled what it tells of; answers leave in the order in which they
 //! were owed; what waits is bounded in number and bytes; a read that fails is tried again, with longer and longer pauses.
-//! Not here: making it shorter (`shorten`), what records mean (`projection`), the bytes on their way to the disk (`felix_logstore`).
+//! Not here: making it shorter (`compact`), what records mean (`projection`), the bytes on their way to the disk (`felix_logstore`).
 
-pub mod shorten;
+pub mod compact;
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -18,9 +18,9 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::ShardCx;
-use super::ask::{Ask, AskRefused, Parked, Reply};
 use super::mail::{Doubt, FromShard, NotWritten, ShardOutput};
-use crate::id::{Asker, LogRole, ShardId};
+use super::request::{Parked, Reply, Request, RequestRefused};
+use crate::id::{LogRole, Requester, ShardId};
 use crate::store::{LogAt, PageFor, PageReader, Store};
 
 /// Bytes of a log read at once when it is read from its start.
@@ -46,7 +46,7 @@ pub enum NoClaim {
 #[derive(Debug)]
 struct Owed {
     after: Offset,
-    asker: Asker,
+    requester: Requester,
     reply: Reply,
     since: Tick,
     /// It was answered "not known": nobody waits any more.
@@ -65,7 +65,7 @@ struct Replay {
 
 /// See the module.
 #[derive(Debug)]
-pub struct Journal {
+pub struct ShardLog {
     shard: ShardId,
     generation: Generation,
     life: u64,
@@ -78,10 +78,10 @@ pub struct Journal {
     parked_bytes: usize,
     full: bool,
     stopped: bool,
-    shortening: shorten::Shortening,
+    shortening: compact::Shortening,
 }
 
-impl Journal {
+impl ShardLog {
     /// Over a log in which nothing is in flight; none while something is, and when it leaves this core. `life` is another one each time. Gives where the
     /// log begins too.
     pub fn open(
@@ -89,10 +89,10 @@ impl Journal {
         role: LogRole,
         store: &Store,
         at: LogAt,
-    ) -> Option<(Journal, Offset)> {
+    ) -> Option<(ShardLog, Offset)> {
         let log = store.at_rest(at)?;
         let (start, end) = (log.start(), log.settled_end());
-        let journal = Journal {
+        let log_mut = ShardLog {
             shard,
             generation,
             life,
@@ -105,9 +105,9 @@ impl Journal {
             parked_bytes: 0,
             full: false,
             stopped: log.stopped().is_some(),
-            shortening: shorten::Shortening::default(),
+            shortening: compact::Shortening::default(),
         };
-        Some((journal, start))
+        Some((log_mut, start))
     }
 
     /// Where its log is.
@@ -251,25 +251,25 @@ impl Journal {
     pub fn owe(
         &mut self,
         (after, settled): (Offset, Offset),
-        asker: Asker,
+        requester: Requester,
         reply: Reply,
         cx: &mut ShardCx<'_>,
     ) {
         if after <= settled || planted::is(Defect::AnswerBeforeSettled) {
-            return self.answer(asker, reply, cx);
+            return self.answer(requester, reply, cx);
         }
         if self.stopped {
             // It will never be settled.
-            return self.answer(asker, Reply::Refused(AskRefused::Unknown(Doubt::LogFailed)), cx);
+            return self.answer(requester, Reply::Refused(RequestRefused::Unknown(Doubt::LogFailed)), cx);
         }
-        self.owed.push_back(Owed { after, asker, reply, since: cx.now, given_up: false });
+        self.owed.push_back(Owed { after, requester, reply, since: cx.now, given_up: false });
     }
 
     /// Everything below `end` is settled: what was owed until then is answered.
     pub fn settled(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
         while let Some(owed) = self.owed.pop_front_if(|owed| owed.after <= end) {
             if !owed.given_up {
-                self.answer(owed.asker, owed.reply, cx);
+                self.answer(owed.requester, owed.reply, cx);
             }
         }
     }
@@ -279,28 +279,28 @@ impl Journal {
         let mut late = Vec::new();
         for owed in self.owed.iter_mut().take_while(|owed| owed.since + wait <= cx.now) {
             if !std::mem::replace(&mut owed.given_up, true) {
-                late.push(owed.asker);
+                late.push(owed.requester);
             }
         }
-        for asker in late {
-            self.answer(asker, Reply::Refused(AskRefused::Unknown(Doubt::Unconfirmed)), cx);
+        for requester in late {
+            self.answer(requester, Reply::Refused(RequestRefused::Unknown(Doubt::Unconfirmed)), cx);
         }
     }
 
     /// Nothing more of what is claimed will be settled: it is answered with `reply`.
-    pub fn end(&mut self, reply: &AskRefused, cx: &mut ShardCx<'_>) {
+    pub fn end(&mut self, reply: &RequestRefused, cx: &mut ShardCx<'_>) {
         for owed in std::mem::take(&mut self.owed).into_iter().filter(|owed| !owed.given_up) {
-            self.answer(owed.asker, Reply::Refused(reply.clone()), cx);
+            self.answer(owed.requester, Reply::Refused(reply.clone()), cx);
         }
     }
 
     /// The log takes no more.
     pub fn stop(&mut self, cx: &mut ShardCx<'_>) {
         self.stopped = true;
-        self.end(&AskRefused::Unknown(Doubt::LogFailed), cx);
+        self.end(&RequestRefused::Unknown(Doubt::LogFailed), cx);
         for parked in self.take_parked() {
-            let reply = Reply::Refused(AskRefused::NotWritten(NotWritten::Stopped));
-            self.answer(parked.asker, reply, cx);
+            let reply = Reply::Refused(RequestRefused::NotWritten(NotWritten::Stopped));
+            self.answer(parked.requester, reply, cx);
         }
     }
 
@@ -315,13 +315,13 @@ impl Journal {
     }
 
     /// A write waits until there is room. It is refused when too many do.
-    pub fn park(&mut self, asker: Asker, ask: Ask, cx: &mut ShardCx<'_>) {
-        let bytes = ask.bytes();
+    pub fn park(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        let bytes = request.bytes();
         if self.parked.len() >= PARKED_MAX || self.parked_bytes + bytes > PARKED_BYTES_MAX {
-            return self.answer(asker, Reply::Refused(AskRefused::Overloaded), cx);
+            return self.answer(requester, Reply::Refused(RequestRefused::Overloaded), cx);
         }
         self.parked_bytes += bytes;
-        self.parked.push_back(Parked { asker, ask, since: cx.now });
+        self.parked.push_back(Parked { requester, request, since: cx.now });
     }
 
     /// There is room again: what waited may be tried, one after the other, while it finds room.
@@ -332,29 +332,29 @@ impl Journal {
     /// The next write that may be tried.
     pub fn unpark(&mut self) -> Option<Parked> {
         let parked = if self.full { None } else { self.parked.pop_front() }?;
-        self.parked_bytes -= parked.ask.bytes();
+        self.parked_bytes -= parked.request.bytes();
         Some(parked)
     }
 
     /// It found no room: it stays first.
     pub fn park_first(&mut self, parked: Parked) {
-        self.parked_bytes += parked.ask.bytes();
+        self.parked_bytes += parked.request.bytes();
         self.parked.push_front(parked);
     }
 
     /// Takes out a request that waits for room.
-    pub fn take_parked_of(&mut self, asker: Asker) -> Option<Parked> {
-        let at = self.parked.iter().position(|parked| parked.asker == asker)?;
+    pub fn take_parked_of(&mut self, requester: Requester) -> Option<Parked> {
+        let at = self.parked.iter().position(|parked| parked.requester == requester)?;
         let parked = self.parked.remove(at)?;
-        self.parked_bytes -= parked.ask.bytes();
+        self.parked_bytes -= parked.request.bytes();
         Some(parked)
     }
 
     /// Writes that have waited for room for `wait` are refused.
     pub fn expire_parked(&mut self, wait: Duration, cx: &mut ShardCx<'_>) {
         while let Some(parked) = self.parked.pop_front_if(|parked| parked.since + wait <= cx.now) {
-            self.parked_bytes -= parked.ask.bytes();
-            self.answer(parked.asker, Reply::Refused(AskRefused::Overloaded), cx);
+            self.parked_bytes -= parked.request.bytes();
+            self.answer(parked.requester, Reply::Refused(RequestRefused::Overloaded), cx);
         }
     }
 
@@ -364,8 +364,8 @@ impl Journal {
         std::mem::take(&mut self.parked)
     }
 
-    fn answer(&self, asker: Asker, reply: Reply, cx: &mut ShardCx<'_>) {
-        let what = ShardOutput::Answered { token: asker.token, reply };
-        cx.out.push((asker.core, FromShard { shard: self.shard, generation: self.generation, what }));
+    fn answer(&self, requester: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
+        let what = ShardOutput::Answered { token: requester.token, reply };
+        cx.out.push((requester.core, FromShard { shard: self.shard, generation: self.generation, what }));
     }
 }

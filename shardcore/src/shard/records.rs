@@ -22,14 +22,14 @@ use felix_wire::client::Records;
 use felix_wire::id::Offset;
 use slab::Slab;
 
-use super::ask::{Ask, AskRefused, Reply, StreamAsk};
 use super::claimer::Claimer;
-use super::journal::NoClaim;
+use super::log::NoClaim;
 use super::logged::{Logged, Write};
 use super::mail::{Ending, FromShard, NotWritten, PageLoss, ShardOutput};
 use super::numbers::{Content, Numbering, Sent};
+use super::request::{Reply, Request, RequestRefused, StreamRequest};
 use super::{Outputs, Shard, ShardCx};
-use crate::id::Asker;
+use crate::id::Requester;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::Numbered;
@@ -47,16 +47,16 @@ const READS_MAX: usize = 1_024;
 /// A request that waits.
 #[derive(Debug)]
 struct Waiting {
-    asker: Asker,
-    ask: Box<StreamAsk>,
+    requester: Requester,
+    request: Box<StreamRequest>,
     since: Tick,
 }
 
 /// A read under way, and for whom.
 #[derive(Debug)]
 struct Reading {
-    asker: Asker,
-    ask: Box<StreamAsk>,
+    requester: Requester,
+    request: Box<StreamRequest>,
     what: What,
 }
 
@@ -81,7 +81,7 @@ enum Step {
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct Requests {
     /// Another one for each life of the shard, so that pages of an earlier one are not taken.
     life: u64,
     parked: VecDeque<Waiting>,
@@ -92,9 +92,9 @@ pub(super) struct Asked {
     state: ShardState,
 }
 
-impl Asked {
-    fn new(life: u64) -> Asked {
-        Asked {
+impl Requests {
+    fn new(life: u64) -> Requests {
+        Requests {
             life,
             parked: VecDeque::new(),
             mismatched: VecDeque::new(),
@@ -114,14 +114,14 @@ impl Asked {
         self.state.log_starts(start);
     }
 
-    fn has_room_for(&self, ask: &StreamAsk) -> bool {
+    fn has_room_for(&self, request: &StreamRequest) -> bool {
         self.parked.len() + self.mismatched.len() < WAITING_MAX
-            && self.waiting_bytes + ask.held_bytes() <= WAITING_BYTES_MAX
+            && self.waiting_bytes + request.held_bytes() <= WAITING_BYTES_MAX
     }
 
     fn pop_parked(&mut self, may: impl FnOnce(&mut Waiting) -> bool) -> Option<Waiting> {
         let waiting = self.parked.pop_front_if(may)?;
-        self.waiting_bytes -= waiting.ask.held_bytes();
+        self.waiting_bytes -= waiting.request.held_bytes();
         Some(waiting)
     }
 
@@ -130,64 +130,71 @@ impl Asked {
         may: impl FnOnce(&mut (Offset, Waiting)) -> bool,
     ) -> Option<(Offset, Waiting)> {
         let mismatched = self.mismatched.pop_front_if(may)?;
-        self.waiting_bytes -= mismatched.1.ask.held_bytes();
+        self.waiting_bytes -= mismatched.1.request.held_bytes();
         Some(mismatched)
     }
 
-    fn take_waiting(&mut self) -> impl Iterator<Item = (Asker, Box<StreamAsk>)> + use<> {
+    fn take_waiting(&mut self) -> impl Iterator<Item = (Requester, Box<StreamRequest>)> + use<> {
         self.waiting_bytes = 0;
         let parked = std::mem::take(&mut self.parked);
         let mismatched = std::mem::take(&mut self.mismatched).into_iter().map(|(_, waiting)| waiting);
-        parked.into_iter().chain(mismatched).map(|waiting| (waiting.asker, waiting.ask))
+        parked.into_iter().chain(mismatched).map(|waiting| (waiting.requester, waiting.request))
     }
 }
 
 impl Shard {
     /// A request. `life`: a number that was not given before. Afterwards `flush` must run.
-    pub fn ask(&mut self, asker: Asker, ask: Box<StreamAsk>, life: u64, cx: &mut ShardCx<'_>) {
-        if *ask == StreamAsk::Ends {
+    pub fn request(
+        &mut self,
+        requester: Requester,
+        request: Box<StreamRequest>,
+        life: u64,
+        cx: &mut ShardCx<'_>,
+    ) {
+        if *request == StreamRequest::Ends {
             let (start, end) = (self.start(cx.store.as_deref()), self.records_end());
-            return self.answer(asker, Reply::Ends { start, end }, cx.out);
+            return self.answer(requester, Reply::Ends { start, end }, cx.out);
         }
         if self.logged.is_none() || cx.store.is_none() {
             let why = Arc::from("this request needs a durable stream");
-            return self.answer(asker, Reply::Refused(AskRefused::Invalid(why)), cx.out);
+            return self.answer(requester, Reply::Refused(RequestRefused::Invalid(why)), cx.out);
         }
-        let asked = self.asked.get_or_insert_with(|| Box::new(Asked::new(life)));
-        match &*ask {
-            StreamAsk::Commit { .. } | StreamAsk::PublishIf { .. } => {
-                let waiting = Waiting { asker, ask, since: cx.now };
-                let waits = if asked.parked.is_empty() { self.try_write(waiting, cx) } else { Some(waiting) };
+        let requests = self.requests.get_or_insert_with(|| Box::new(Requests::new(life)));
+        match &*request {
+            StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => {
+                let waiting = Waiting { requester, request, since: cx.now };
+                let waits =
+                    if requests.parked.is_empty() { self.try_write(waiting, cx) } else { Some(waiting) };
                 if let Some(waiting) = waits {
                     self.wait_for_room(waiting, cx);
                 }
             }
-            StreamAsk::State { .. } => self.ask_state(asker, ask, cx),
-            StreamAsk::Read { .. } => self.ask_page(asker, ask, cx),
-            StreamAsk::TimeOf { .. } => self.ask_time(asker, ask, cx),
-            StreamAsk::Ends => {}
+            StreamRequest::State { .. } => self.read_state(requester, request, cx),
+            StreamRequest::Read { .. } => self.read_records(requester, request, cx),
+            StreamRequest::TimeOf { .. } => self.find_time(requester, request, cx),
+            StreamRequest::Ends => {}
         }
     }
 
     fn wait_for_room(&mut self, waiting: Waiting, cx: &mut ShardCx<'_>) {
-        let Some(asked) = &mut self.asked else { return };
-        if !asked.has_room_for(&waiting.ask) {
-            return self.answer(waiting.asker, Reply::Refused(AskRefused::Overloaded), cx.out);
+        let Some(requests) = &mut self.requests else { return };
+        if !requests.has_room_for(&waiting.request) {
+            return self.answer(waiting.requester, Reply::Refused(RequestRefused::Overloaded), cx.out);
         }
-        asked.waiting_bytes += waiting.ask.held_bytes();
-        asked.parked.push_back(waiting);
+        requests.waiting_bytes += waiting.request.held_bytes();
+        requests.parked.push_back(waiting);
     }
 
     /// Claims a write, or answers it. Gives it back when it has to wait for room, or for what the log says of producers.
     fn try_write(&mut self, waiting: Waiting, cx: &mut ShardCx<'_>) -> Option<Waiting> {
-        let (asker, claimer) = (waiting.asker, Claimer::Ask(waiting.asker.token));
-        let (expected, producer, write) = match &*waiting.ask {
-            StreamAsk::Commit { record, expected, number } => {
+        let (requester, claimer) = (waiting.requester, Claimer::Ask(waiting.requester.token));
+        let (expected, producer, write) = match &*waiting.request {
+            StreamRequest::Commit { record, expected, number } => {
                 let event = event_of(record).unwrap_or_default();
                 let (records, commit) = (Records::from_payloads([event]), Some(record.clone()));
                 (*expected, *number, Write { records, commit, producer: *number })
             }
-            StreamAsk::PublishIf { records, expected } => {
+            StreamRequest::PublishIf { records, expected } => {
                 (Some(*expected), None, Write { records: records.clone(), commit: None, producer: None })
             }
             _ => return None,
@@ -199,7 +206,7 @@ impl Shard {
                 None => Content::Records(&write.records),
             };
             let held = (self.start(cx.store.as_deref()), self.ring.end());
-            match self.numbers.check((asker.core, cx.now), Sent { claimer, producer, content }, held) {
+            match self.numbers.check((requester.core, cx.now), Sent { claimer, producer, content }, held) {
                 Numbering::Append(sent) => numbered = Some(sent),
                 waits @ (Numbering::Read | Numbering::Wait) => {
                     self.wait_for_producers(&waits, cx);
@@ -207,11 +214,11 @@ impl Shard {
                 }
                 Numbering::WithFirst => return None,
                 Numbering::Settled(base) => {
-                    self.send(asker.core, claimer.written(base, true), cx.out);
+                    self.send(requester.core, claimer.written(base, true), cx.out);
                     return None;
                 }
                 Numbering::Refused(why) => {
-                    self.send(asker.core, claimer.refused(why), cx.out);
+                    self.send(requester.core, claimer.refused(why), cx.out);
                     return None;
                 }
             }
@@ -227,8 +234,8 @@ impl Shard {
     fn decide(&mut self, expected: Offset, waiting: Waiting, cx: &mut ShardCx<'_>) -> Option<Waiting> {
         let (logged, store) = self.logged.as_ref().zip(cx.store.as_deref())?;
         if logged.is_stopped() {
-            let why = Reply::Refused(AskRefused::NotWritten(NotWritten::Stopped));
-            self.answer(waiting.asker, why, cx.out);
+            let why = Reply::Refused(RequestRefused::NotWritten(NotWritten::Stopped));
+            self.answer(waiting.requester, why, cx.out);
             return None;
         }
         let tail = logged.next(store);
@@ -236,14 +243,15 @@ impl Shard {
             return Some(waiting);
         }
         let settled = self.ring.end() >= tail;
-        let asked = self.asked.as_mut().filter(|asked| !settled && asked.has_room_for(&waiting.ask));
-        match asked {
-            Some(asked) => {
-                asked.waiting_bytes += waiting.ask.held_bytes();
-                asked.mismatched.push_back((tail, waiting));
+        let requests =
+            self.requests.as_mut().filter(|requests| !settled && requests.has_room_for(&waiting.request));
+        match requests {
+            Some(requests) => {
+                requests.waiting_bytes += waiting.request.held_bytes();
+                requests.mismatched.push_back((tail, waiting));
             }
-            None if settled => self.answer(waiting.asker, Reply::OffsetMismatch { tail }, cx.out),
-            None => self.answer(waiting.asker, Reply::Refused(AskRefused::Overloaded), cx.out),
+            None if settled => self.answer(waiting.requester, Reply::OffsetMismatch { tail }, cx.out),
+            None => self.answer(waiting.requester, Reply::Refused(RequestRefused::Overloaded), cx.out),
         }
         None
     }
@@ -256,12 +264,12 @@ impl Shard {
         cx: &mut ShardCx<'_>,
     ) -> Option<Waiting> {
         let (logged, store) = self.logged.as_mut().zip(cx.store.as_deref_mut())?;
-        let asker = waiting.asker;
-        let claimer = Claimer::Ask(asker.token);
+        let requester = waiting.requester;
+        let claimer = Claimer::Ask(requester.token);
         let when = (self.generation, cx.unix_ms, cx.now);
-        match logged.write(store, (asker.core, claimer), write, when) {
+        match logged.write(store, (requester.core, claimer), write, when) {
             Ok(base) => {
-                if matches!(*waiting.ask, StreamAsk::Commit { .. }) {
+                if matches!(*waiting.request, StreamRequest::Commit { .. }) {
                     self.track_state(cx);
                 }
                 if let Some(numbered) = numbered {
@@ -269,8 +277,8 @@ impl Shard {
                 }
             }
             Err((NoClaim::Full, _)) => return Some(waiting),
-            Err((NoClaim::Gone, _)) => self.give_back(asker, waiting.ask, cx.out),
-            Err((NoClaim::Refused(why), _)) => self.send(asker.core, claimer.refused(why), cx.out),
+            Err((NoClaim::Gone, _)) => self.give_back(requester, waiting.request, cx.out),
+            Err((NoClaim::Refused(why), _)) => self.send(requester.core, claimer.refused(why), cx.out),
         }
         None
     }
@@ -278,7 +286,7 @@ impl Shard {
     /// Keeps the state loaded while commits arrive, so that its snapshot stays recent even if nobody reads it.
     fn track_state(&mut self, cx: &mut ShardCx<'_>) {
         let held = (self.start(cx.store.as_deref()), self.ring.end());
-        if self.asked.as_mut().is_some_and(|asked| asked.state.track(held, cx.now)) {
+        if self.requests.as_mut().is_some_and(|requests| requests.state.track(held, cx.now)) {
             self.request_snapshot(Kind::State, cx);
         }
     }
@@ -286,44 +294,48 @@ impl Shard {
     /// Continues loading the state after its snapshot, or from the start of the log.
     pub(super) fn restore_state(&mut self, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
         let held = (self.start(cx.store.as_deref()), self.ring.end());
-        if let Some(range) = self.asked.as_mut().and_then(|asked| asked.state.restore(snapshot, held)) {
+        if let Some(range) =
+            self.requests.as_mut().and_then(|requests| requests.state.restore(snapshot, held))
+        {
             self.read_page(PageReader::State, range, state::PAGE_BYTES, cx);
         }
     }
 
     /// The state, if a snapshot of it can be taken.
     pub(super) fn savable_state(&self) -> Option<&StateCore> {
-        self.asked.as_ref()?.state.savable()
+        self.requests.as_ref()?.state.savable()
     }
 
     /// Whether the state takes memory although no client has read it recently.
     pub fn has_unread_state(&self, now: Tick) -> bool {
-        self.asked.as_ref().is_some_and(|asked| asked.state.memory_bytes() > 0 && !asked.state.is_read(now))
+        self.requests
+            .as_ref()
+            .is_some_and(|requests| requests.state.memory_bytes() > 0 && !requests.state.is_read(now))
     }
 
     /// Bytes of memory of the state that commits have put.
     pub fn state_memory_bytes(&self) -> usize {
-        self.asked.as_ref().map_or(0, |asked| asked.state.memory_bytes())
+        self.requests.as_ref().map_or(0, |requests| requests.state.memory_bytes())
     }
 
     /// There is no memory for that state: reads of it are refused for a while.
     pub fn give_up_state(&mut self, now: Tick) {
-        if let Some(asked) = &mut self.asked {
-            asked.state.give_up(now);
+        if let Some(requests) = &mut self.requests {
+            requests.state.give_up(now);
         }
     }
 
     /// Writes that wait for room are tried, in their order.
-    pub(super) fn ask_parked(&mut self, cx: &mut ShardCx<'_>) {
+    pub(super) fn retry_parked(&mut self, cx: &mut ShardCx<'_>) {
         let is_full = |shard: &Shard| shard.logged.as_ref().is_none_or(|logged| logged.full);
         while !is_full(self)
-            && let Some(waiting) = self.asked.as_mut().and_then(|asked| asked.pop_parked(|_| true))
+            && let Some(waiting) = self.requests.as_mut().and_then(|requests| requests.pop_parked(|_| true))
         {
             if let Some(waiting) = self.try_write(waiting, cx)
-                && let Some(asked) = &mut self.asked
+                && let Some(requests) = &mut self.requests
             {
-                asked.waiting_bytes += waiting.ask.held_bytes();
-                asked.parked.push_front(waiting);
+                requests.waiting_bytes += waiting.request.held_bytes();
+                requests.parked.push_front(waiting);
                 return;
             }
         }
@@ -333,47 +345,48 @@ impl Shard {
     pub(super) fn tell_mismatched(&mut self, cx: &mut ShardCx<'_>) {
         let end = self.ring.end();
         while let Some((tail, waiting)) =
-            self.asked.as_mut().and_then(|asked| asked.pop_mismatched(|(tail, _)| *tail <= end))
+            self.requests.as_mut().and_then(|requests| requests.pop_mismatched(|(tail, _)| *tail <= end))
         {
-            self.answer(waiting.asker, Reply::OffsetMismatch { tail }, cx.out);
+            self.answer(waiting.requester, Reply::OffsetMismatch { tail }, cx.out);
         }
     }
 
     /// What has waited for room, or for what it met to be settled, for at least `wait` is refused: nothing of it was written.
     pub fn expire_asked(&mut self, now: Tick, wait: Duration, out: &mut Outputs) {
-        let Some(asked) = &mut self.asked else { return };
-        asked.state.rest(now);
+        let Some(requests) = &mut self.requests else { return };
+        requests.state.rest(now);
         let late = |waiting: &Waiting| waiting.since + wait <= now;
         let mut expired = Vec::new();
-        while let Some(waiting) = asked.pop_parked(|waiting| late(waiting)) {
-            expired.push(waiting.asker);
+        while let Some(waiting) = requests.pop_parked(|waiting| late(waiting)) {
+            expired.push(waiting.requester);
         }
-        while let Some((_, waiting)) = asked.pop_mismatched(|(_, waiting)| late(waiting)) {
-            expired.push(waiting.asker);
+        while let Some((_, waiting)) = requests.pop_mismatched(|(_, waiting)| late(waiting)) {
+            expired.push(waiting.requester);
         }
-        for asker in expired {
-            self.answer(asker, Reply::Refused(AskRefused::Overloaded), out);
+        for requester in expired {
+            self.answer(requester, Reply::Refused(RequestRefused::Overloaded), out);
         }
     }
 
     /// Nothing is written any more: what waits to be is refused.
     pub(super) fn refuse_waiting(&mut self, why: NotWritten, out: &mut Outputs) {
-        let Some(asked) = &mut self.asked else { return };
-        for (asker, _) in asked.take_waiting() {
-            self.answer(asker, Reply::Refused(AskRefused::NotWritten(why)), out);
+        let Some(requests) = &mut self.requests else { return };
+        for (requester, _) in requests.take_waiting() {
+            self.answer(requester, Reply::Refused(RequestRefused::NotWritten(why)), out);
         }
     }
 
     /// The shard ends: what is not claimed is asked again elsewhere, or is of no use any more.
     pub(super) fn end_asked(&mut self, why: Ending, out: &mut Outputs) {
-        let Some(mut asked) = self.asked.take() else { return };
-        let reads = std::mem::take(&mut asked.reads).into_iter().map(|(_, read)| (read.asker, read.ask));
-        for (asker, ask) in asked.take_waiting().chain(reads) {
+        let Some(mut requests) = self.requests.take() else { return };
+        let reads =
+            std::mem::take(&mut requests.reads).into_iter().map(|(_, read)| (read.requester, read.request));
+        for (requester, request) in requests.take_waiting().chain(reads) {
             match why {
-                Ending::Moved => self.give_back(asker, ask, out),
+                Ending::Moved => self.give_back(requester, request, out),
                 Ending::Deleted => {
-                    let reply = Reply::Refused(AskRefused::NotWritten(NotWritten::Deleted));
-                    self.answer(asker, reply, out);
+                    let reply = Reply::Refused(RequestRefused::NotWritten(NotWritten::Deleted));
+                    self.answer(requester, reply, out);
                 }
             }
         }
@@ -381,10 +394,11 @@ impl Shard {
 
     /// Begins a read, or refuses it when there are too many.
     fn begin_read(&mut self, reading: Reading, step: Step, cx: &mut ShardCx<'_>) {
-        let Some(asked) = self.asked.as_mut().filter(|asked| asked.reads.len() < READS_MAX) else {
-            return self.answer(reading.asker, Reply::Refused(AskRefused::Overloaded), cx.out);
+        let Some(requests) = self.requests.as_mut().filter(|requests| requests.reads.len() < READS_MAX)
+        else {
+            return self.answer(reading.requester, Reply::Refused(RequestRefused::Overloaded), cx.out);
         };
-        let slot = asked.reads.insert(reading);
+        let slot = requests.reads.insert(reading);
         self.go_on(slot, step, cx);
     }
 
@@ -394,9 +408,9 @@ impl Shard {
                 self.read_page(PageReader::Asked { slot }, (from, until), bytes_max, cx);
             }
             Step::Done(reply) => {
-                let reading = self.asked.as_mut().and_then(|asked| asked.reads.try_remove(slot));
+                let reading = self.requests.as_mut().and_then(|requests| requests.reads.try_remove(slot));
                 if let Some(reading) = reading {
-                    self.answer(reading.asker, reply, cx.out);
+                    self.answer(reading.requester, reply, cx.out);
                 }
             }
         }
@@ -409,7 +423,7 @@ impl Shard {
         bytes_max: usize,
         cx: &mut ShardCx<'_>,
     ) {
-        let life = self.asked.as_ref().map_or(0, |asked| asked.life);
+        let life = self.requests.as_ref().map_or(0, |requests| requests.life);
         if let Some((logged, store)) = self.logged.as_ref().zip(cx.store.as_deref_mut()) {
             store.read(logged.at(), PageFor { shard: self.id, reader, from, life }, until, bytes_max);
         }
@@ -418,84 +432,92 @@ impl Shard {
     /// A page that a request needs was read, or cannot be. Afterwards `flush` must run.
     pub fn asked_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
         let end = self.ring.end();
-        let Some(asked) = self.asked.as_mut().filter(|asked| asked.life == page.life) else { return };
+        let Some(requests) = self.requests.as_mut().filter(|requests| requests.life == page.life) else {
+            return;
+        };
         let slot = match page.reader {
             PageReader::Asked { slot } => slot,
             _ => {
                 self.snapshots.state.replayed(read.as_deref().unwrap_or_default());
-                if let Some((from, until)) = asked.state.take_page(page.from, read, end, cx.now) {
+                if let Some((from, until)) = requests.state.take_page(page.from, read, end, cx.now) {
                     self.read_page(PageReader::State, (from, until), state::PAGE_BYTES, cx);
                 }
                 return;
             }
         };
-        let Some(reading) = asked.reads.get_mut(slot) else { return };
+        let Some(reading) = requests.reads.get_mut(slot) else { return };
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
             What::Time(time) => match time.use_index(self.logged.as_ref().map(Logged::at), cx) {
                 true => time.step(),
                 false => time.take(read, end),
             },
-            What::State(key) => key.take(read, &mut asked.state),
+            What::State(key) => key.take(read, &mut requests.state),
         };
         self.go_on(slot, step, cx);
     }
 
-    fn ask_state(&mut self, asker: Asker, ask: Box<StreamAsk>, cx: &mut ShardCx<'_>) {
+    fn read_state(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
         let held = (self.start(cx.store.as_deref()), self.ring.end());
-        let (Some(asked), StreamAsk::State { key }) = (&mut self.asked, &*ask) else { return };
-        match asked.state.get(key, held, cx.now) {
-            Looked::Done(reply) => self.answer(asker, reply, cx.out),
+        let (Some(requests), StreamRequest::State { key }) = (&mut self.requests, &*request) else { return };
+        match requests.state.get(key, held, cx.now) {
+            Looked::Done(reply) => self.answer(requester, reply, cx.out),
             // It is asked again in a moment.
-            Looked::Wait => self.give_back(asker, ask, cx.out),
+            Looked::Wait => self.give_back(requester, request, cx.out),
             Looked::Begin => {
                 self.request_snapshot(Kind::State, cx);
-                self.give_back(asker, ask, cx.out);
+                self.give_back(requester, request, cx.out);
             }
             Looked::InLog(read) => {
                 let step = read.step();
-                self.begin_read(Reading { asker, ask, what: What::State(read) }, step, cx);
+                self.begin_read(Reading { requester, request, what: What::State(read) }, step, cx);
             }
         }
     }
 
-    fn ask_page(&mut self, asker: Asker, ask: Box<StreamAsk>, cx: &mut ShardCx<'_>) {
-        let StreamAsk::Read { from, end, records_max, bytes_max, record_bytes_max } = &*ask else { return };
+    fn read_records(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
+        let StreamRequest::Read { from, end, records_max, bytes_max, record_bytes_max } = &*request else {
+            return;
+        };
         let (start, held_end) = (self.start(cx.store.as_deref()), self.ring.end());
         if *from < start || *from > held_end {
             let too_old = *from < start;
             let available = if too_old { start } else { held_end };
             let reply = Reply::Cursor { too_old, requested: *from, available };
-            return self.answer(asker, reply, cx.out);
+            return self.answer(requester, reply, cx.out);
         }
         let from = self.logged.as_ref().and_then(|logged| logged.behind_gap(*from)).unwrap_or(*from);
         let until = end.map_or(held_end, |end| end.min(held_end));
         let page = PageRead::new((from, until), *records_max, *bytes_max, *record_bytes_max);
         match page.step() {
-            Step::Done(reply) => self.answer(asker, reply, cx.out),
-            step => self.begin_read(Reading { asker, ask, what: What::Page(page) }, step, cx),
+            Step::Done(reply) => self.answer(requester, reply, cx.out),
+            step => self.begin_read(Reading { requester, request, what: What::Page(page) }, step, cx),
         }
     }
 
-    fn ask_time(&mut self, asker: Asker, ask: Box<StreamAsk>, cx: &mut ShardCx<'_>) {
-        let StreamAsk::TimeOf { at_ms } = &*ask else { return };
+    fn find_time(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
+        let StreamRequest::TimeOf { at_ms } = &*request else { return };
         let log =
             self.logged.as_ref().zip(cx.store.as_deref()).and_then(|(logged, store)| store.log(logged.at()));
         let Some(log) = log else { return };
         let mut time = TimeRead::new(*at_ms, log, self.ring.end());
         time.use_index(self.log(), cx);
         match time.step() {
-            Step::Done(reply) => self.answer(asker, reply, cx.out),
-            step => self.begin_read(Reading { asker, ask, what: What::Time(time) }, step, cx),
+            Step::Done(reply) => self.answer(requester, reply, cx.out),
+            step => self.begin_read(Reading { requester, request, what: What::Time(time) }, step, cx),
         }
     }
 
-    fn give_back(&self, asker: Asker, ask: Box<StreamAsk>, out: &mut Outputs) {
-        self.send(asker.core, ShardOutput::AskBack { token: asker.token, ask: Ask::Stream(ask) }, out);
+    fn give_back(&self, requester: Requester, request: Box<StreamRequest>, out: &mut Outputs) {
+        self.send(
+            requester.core,
+            ShardOutput::AskBack { token: requester.token, ask: Request::Stream(request) },
+            out,
+        );
     }
 
-    fn answer(&self, asker: Asker, reply: Reply, out: &mut Outputs) {
-        let what = ShardOutput::Answered { token: asker.token, reply };
-        out.push((asker.core, FromShard { shard: self.id, generation: self.generation, what }));
+    fn answer(&self, requester: Requester, reply: Reply, out: &mut Outputs) {
+        let what = ShardOutput::Answered { token: requester.token, reply };
+        out.push((requester.core, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }

@@ -15,8 +15,8 @@ use felix_wire::id::Offset;
 
 use super::Step;
 use crate::projection::commit::{Found, StateCore};
-use crate::shard::ask::{AskRefused, Reply};
 use crate::shard::mail::PageLoss;
+use crate::shard::request::{Reply, RequestRefused};
 
 /// Bytes of the log read at once.
 pub(super) const PAGE_BYTES: usize = 4 << 20;
@@ -43,10 +43,10 @@ enum Known {
     /// Not now: the log could not be read, or there is no memory. It may be read from then on.
     Lost {
         again: Tick,
-        why: AskRefused,
+        why: RequestRefused,
     },
     /// It cannot be kept.
-    Refused(AskRefused),
+    Refused(RequestRefused),
 }
 
 /// See the module.
@@ -90,7 +90,7 @@ impl ShardState {
         let sure = |at: Offset| damage.is_none_or(|(_, next)| at >= next);
         let unsure = || {
             let (from, next) = damage.unwrap_or_default();
-            Looked::Done(Reply::Refused(AskRefused::Damaged { from, next }))
+            Looked::Done(Reply::Refused(RequestRefused::Damaged { from, next }))
         };
         match core.get(key) {
             // It may have been put where the log is damaged.
@@ -183,7 +183,7 @@ impl ShardState {
                 *at = next.max(*at);
             }
             Err(PageLoss::Unreadable) => {
-                self.known = Known::Lost { again: now + READ_AGAIN, why: AskRefused::Unreadable };
+                self.known = Known::Lost { again: now + READ_AGAIN, why: RequestRefused::Unreadable };
                 return None;
             }
         }
@@ -204,7 +204,7 @@ impl ShardState {
         }
         core.claimed(record.clone(), at);
         if let Err(error) = core.settle(Offset(at.0 + 1)) {
-            self.refuse(AskRefused::Broken(error.to_string().into()));
+            self.refuse(RequestRefused::Broken(error.to_string().into()));
         }
     }
 
@@ -233,7 +233,7 @@ impl ShardState {
 
     /// There is no memory for it: it goes, and is not read again for a while.
     pub(super) fn give_up(&mut self, now: Tick) {
-        let why = AskRefused::Limit(
+        let why = RequestRefused::Limit(
             "the shard's commit state exceeds its memory budget; raise key_memory_percent".into(),
         );
         // State that was loaded only for its snapshot must not delay the first reader.
@@ -241,21 +241,21 @@ impl ShardState {
         self.known = Known::Lost { again, why };
     }
 
-    fn refuse(&mut self, why: AskRefused) {
+    fn refuse(&mut self, why: RequestRefused) {
         tracing::error!(?why, "cannot serve a shard's commit state");
         self.known = Known::Refused(why);
     }
 }
 
-fn take(core: &mut StateCore, batch: &Batch) -> Result<(), AskRefused> {
+fn take(core: &mut StateCore, batch: &Batch) -> Result<(), RequestRefused> {
     if !core.has_room(batch.bytes().len()) {
         return Err(too_many());
     }
-    core.replay(batch).map_err(|error| AskRefused::Broken(error.to_string().into()))
+    core.replay(batch).map_err(|error| RequestRefused::Broken(error.to_string().into()))
 }
 
-fn too_many() -> AskRefused {
-    AskRefused::Limit("the shard's commit state has too many keys".into())
+fn too_many() -> RequestRefused {
+    RequestRefused::Limit("the shard's commit state has too many keys".into())
 }
 
 /// The value of a key, on its way from the log.
@@ -278,9 +278,9 @@ impl StateRead {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(_)) => return Step::Done(gone),
             Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(AskRefused::Damaged { from, next }));
+                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
             }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(AskRefused::Unreadable)),
+            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
         };
         let mut records = batches.iter().flat_map(Batch::records);
         let record = records.find(|record| record.offset == version);
@@ -299,7 +299,7 @@ impl StateRead {
                 let (value, version) = (Some(Bytes::copy_from_slice(&value)), Some(version));
                 Reply::State { value, version, as_of }
             }
-            None => Reply::Refused(AskRefused::Unreadable),
+            None => Reply::Refused(RequestRefused::Unreadable),
         })
     }
 }

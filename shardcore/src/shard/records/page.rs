@@ -8,8 +8,8 @@ use felix_wire::id::Offset;
 
 use super::Step;
 use crate::projection::commit::record::event_of;
-use crate::shard::ask::{AskRefused, ReadRecord, Reply};
 use crate::shard::mail::PageLoss;
+use crate::shard::request::{ReadRecord, Reply, RequestRefused};
 
 /// Payload bytes of an answer, unless a single record has more.
 pub const ANSWER_BYTES_MAX: usize = 4 << 20;
@@ -39,7 +39,7 @@ impl PageRead {
         bytes_max: usize,
         record_bytes_max: usize,
     ) -> PageRead {
-        let bound = |asked: usize, max: usize| if asked == 0 { max } else { asked.min(max) };
+        let bound = |requests: usize, max: usize| if requests == 0 { max } else { requests.min(max) };
         PageRead {
             at: from,
             until,
@@ -66,13 +66,13 @@ impl PageRead {
                 return self.step();
             }
             Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(AskRefused::Damaged { from, next }));
+                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
             }
             Err(PageLoss::TooOld(start)) => {
                 let (requested, available) = (self.at, start);
                 return Step::Done(Reply::Cursor { too_old: true, requested, available });
             }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(AskRefused::Unreadable)),
+            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
         };
         let mut records = Vec::new();
         match self.collect(batches, &mut records) {
@@ -89,7 +89,7 @@ impl PageRead {
                 let why = format!(
                     "the record at offset {at} is too large for a JSON response; subscribe from that offset"
                 );
-                Step::Done(Reply::Refused(AskRefused::Limit(why.into())))
+                Step::Done(Reply::Refused(RequestRefused::Limit(why.into())))
             }
             Err(next) => Step::Done(Reply::Records { records, next }),
         }

@@ -10,8 +10,8 @@ use felix_wire::id::Offset;
 
 use super::Step;
 use crate::shard::ShardCx;
-use crate::shard::ask::{AskRefused, Reply};
 use crate::shard::mail::PageLoss;
+use crate::shard::request::{Reply, RequestRefused};
 use crate::store::LogAt;
 
 /// See the module.
@@ -96,9 +96,9 @@ impl TimeRead {
                 self.halve();
             }
             Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(AskRefused::Damaged { from, next }));
+                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
             }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(AskRefused::Unreadable)),
+            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
         }
         if self.low >= self.high && self.found.is_none() && self.high < end {
             // Not in that segment after all.

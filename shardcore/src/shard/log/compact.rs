@@ -1,5 +1,5 @@
 //! What making a log shorter needs of it: how long it is, copies at its end, letting its beginning go, segments of a size
-//! that fits what lives in it. Scope: part of [`Journal`].
+//! that fits what lives in it. Scope: part of [`ShardLog`].
 //! Invariants: only whole segments go; requests that wait for room come before copies; one start is moved at a time.
 //! Not here: what is to be copied (`projection`), the pace (`turn::compacting`).
 
@@ -9,7 +9,7 @@ use felix_logstore::id::Fsync;
 use felix_logstore::log::AppendMeta;
 use felix_wire::id::Offset;
 
-use super::Journal;
+use super::ShardLog;
 use crate::projection::cache::compact::{LogShape, may_have};
 use crate::shard::ShardCx;
 
@@ -55,7 +55,7 @@ impl Shortening {
     }
 }
 
-impl Journal {
+impl ShardLog {
     /// The log as it is, when it may become shorter. `whole`: all of its sealed segments go at once, else the oldest.
     pub fn shape(&self, whole: bool, cx: &ShardCx<'_>) -> Option<LogShape> {
         if self.stopped || self.shortening.moves_start || self.is_replaying() {

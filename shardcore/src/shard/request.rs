@@ -14,20 +14,18 @@ use felix_wire::client::group::status::ShardStatus;
 use felix_wire::id::{LeaseId, Offset, ProducerId, Sequence};
 
 use super::mail::{Doubt, NotWritten};
-use super::membership::{LeaseAsk, LeaseRefused, LeasesView, MemberView};
+use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
 use crate::access::ManagedGroups;
+use crate::id::Requester;
 use crate::projection::cache::Condition;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Seek};
 
-// Released paths.
-pub use crate::id::{AskToken, Asker};
-
 /// What a request takes in memory beside its key and value.
-const ASK_OVERHEAD_BYTES: usize = 128;
+const REQUEST_OVERHEAD_BYTES: usize = 128;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum Request {
     CacheGet {
         key: Bytes,
     },
@@ -53,16 +51,16 @@ pub enum Ask {
         key: Bytes,
     },
     /// Some keys of a cache, or counters.
-    Keys(Box<KeysAsk>),
-    Group(Box<GroupAsk>),
+    Keys(Box<KeysRequest>),
+    Group(Box<GroupRequest>),
     /// For the core that leads shard 0 of the stream.
-    Lease(Box<LeaseAsk>),
-    Stream(Box<StreamAsk>),
+    Lease(Box<LeaseRequest>),
+    Stream(Box<StreamRequest>),
 }
 
 /// A request about the records of a durable shard that is no plain publish and no subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StreamAsk {
+pub enum StreamRequest {
     /// An atomic commit.
     Commit {
         /// As the log is to hold it.
@@ -86,7 +84,7 @@ pub enum StreamAsk {
 
 /// A request for a page of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeysAsk {
+pub struct KeysRequest {
     /// The counters beside the cache.
     pub counters: bool,
     pub prefix: Bytes,
@@ -123,7 +121,7 @@ pub struct ReadRecord {
 
 /// A request about a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupAsk {
+pub struct GroupRequest {
     pub group: Box<str>,
     /// Of whom polls or settles under one.
     pub lease: Option<LeaseId>,
@@ -193,43 +191,43 @@ pub struct PolledRecord {
     pub timestamp_ms: u64,
 }
 
-impl Ask {
+impl Request {
     /// Whether it is about something of a stream, and not of a cache.
     pub fn is_of_stream(&self) -> bool {
-        matches!(self, Ask::Group(_) | Ask::Lease(_) | Ask::Stream(_))
+        matches!(self, Request::Group(_) | Request::Lease(_) | Request::Stream(_))
     }
 
     /// Bytes it holds.
     pub fn bytes(&self) -> usize {
         let held = match self {
-            Ask::CachePut { key, value, .. } => key.len() + value.len(),
-            Ask::CacheGet { key }
-            | Ask::CacheDelete { key, .. }
-            | Ask::CounterAdd { key, .. }
-            | Ask::CounterGet { key } => key.len(),
-            Ask::Keys(ask) => ask.prefix.len(),
-            Ask::Group(ask) => {
-                let member = match &ask.what {
+            Request::CachePut { key, value, .. } => key.len() + value.len(),
+            Request::CacheGet { key }
+            | Request::CacheDelete { key, .. }
+            | Request::CounterAdd { key, .. }
+            | Request::CounterGet { key } => key.len(),
+            Request::Keys(request) => request.prefix.len(),
+            Request::Group(request) => {
+                let member = match &request.what {
                     GroupWhat::Poll { member, .. } => member.as_ref().map_or(0, |member| member.len()),
                     _ => 0,
                 };
-                ask.group.len() + member
+                request.group.len() + member
             }
-            Ask::Lease(ask) => ask.held_bytes(),
-            Ask::Stream(ask) => ask.held_bytes(),
+            Request::Lease(request) => request.held_bytes(),
+            Request::Stream(request) => request.held_bytes(),
         };
-        held + ASK_OVERHEAD_BYTES
+        held + REQUEST_OVERHEAD_BYTES
     }
 }
 
-impl StreamAsk {
+impl StreamRequest {
     /// Bytes it holds.
     pub fn held_bytes(&self) -> usize {
         match self {
-            StreamAsk::Commit { record, .. } => record.len(),
-            StreamAsk::PublishIf { records, .. } => records.encoded_len(),
-            StreamAsk::State { key } => key.len(),
-            StreamAsk::Read { .. } | StreamAsk::TimeOf { .. } | StreamAsk::Ends => 0,
+            StreamRequest::Commit { record, .. } => record.len(),
+            StreamRequest::PublishIf { records, .. } => records.encoded_len(),
+            StreamRequest::State { key } => key.len(),
+            StreamRequest::Read { .. } | StreamRequest::TimeOf { .. } | StreamRequest::Ends => 0,
         }
     }
 }
@@ -298,7 +296,7 @@ pub enum Reply {
         start: Offset,
         end: Offset,
     },
-    Refused(AskRefused),
+    Refused(RequestRefused),
 }
 
 impl Reply {
@@ -318,7 +316,7 @@ impl Reply {
 
 /// Why a request was refused. Nothing of it happened, except as `Unknown` says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AskRefused {
+pub enum RequestRefused {
     /// The request makes no sense, and why.
     Invalid(Arc<str>),
     /// A bound of what is kept.
@@ -344,7 +342,7 @@ pub enum AskRefused {
 /// A request that waits at the owner.
 #[derive(Debug)]
 pub struct Parked {
-    pub asker: Asker,
-    pub ask: Ask,
+    pub requester: Requester,
+    pub request: Request,
     pub since: Tick,
 }
