@@ -17,12 +17,11 @@ use felix_logstore::segment::size_class;
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::file::{BufPool, DiskError, Done, Op, Token, VolumeId};
-use felix_wire::id::{CoreId, Offset};
+use felix_wire::id::{CoreId, Offset, Sequence};
 use slab::Slab;
 
 use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
-use crate::shard::mail::NotWritten;
 
 /// Ends every message about a damaged or refused log.
 pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \
@@ -118,6 +117,38 @@ pub enum PageReader {
     Asked { slot: usize },
     /// The state that commits have put, which is made again from the log.
     State,
+}
+
+/// Why a publish was refused for good. Nothing was claimed for it, or what was is gone unseen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotWritten {
+    /// The volume of the log is nearly full.
+    NoSpace,
+    /// The folder of the log's volume is not there any more.
+    VolumeGone,
+    /// The log needs another file, and none can be made.
+    NoFile,
+    /// The log failed and takes no writes until the process has started again.
+    Stopped,
+    /// More than a batch of the log can hold.
+    TooLarge,
+    /// What the log says of producers cannot be read.
+    Unreadable,
+    /// Offsets below this one are damaged, and batches of the producer may be among them.
+    Damaged { next: Offset },
+    /// Its number does not fit what the shard knows of its producer.
+    Number(NumberRefusal),
+    /// The stream was deleted, and the log with all that is in it.
+    Deleted,
+}
+
+/// Why a numbered publish was refused (client-protocol 10.8).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NumberRefusal {
+    Gap { expected: Sequence },
+    Expired,
+    Reused,
+    Unknown,
 }
 
 struct PageWanted {

@@ -12,10 +12,11 @@ use crate::access::Forbidden;
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::RouteError;
-use crate::shard::mail::{Doubt, NotWritten, NumberRefusal};
+use crate::shard::mail::Doubt;
 use crate::shard::membership::LeaseRefused;
 use crate::shard::request::RequestRefused;
 use crate::snapshot::Routes;
+use crate::store::{NotWritten, NumberRefusal};
 
 /// Of a right that is missing: the names in it are those of the request, which may be long.
 const FORBIDDEN_LETTERS_MAX: usize = 400;

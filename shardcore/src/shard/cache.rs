@@ -11,7 +11,6 @@ mod replay;
 pub mod watch;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use felix_logstore::record::Batch;
@@ -19,15 +18,16 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 use slab::Slab;
 
 use super::ShardCx;
-use super::log::{NoClaim, ShardLog};
-use super::mail::{Doubt, Ending, FromShard, NotWritten, NumberRefusal, PageLoss, ShardOutput};
+use super::instance::Instance;
+use super::log::{Committed, Failure, NoClaim, ShardLog, Timeouts};
+use super::mail::{Ending, PageLoss};
 use super::request::{Parked, Reply, Request, RequestRefused};
 use crate::id::{LogRole, Requester, ShardId};
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
 use crate::projection::counter::{self, AddRefused, CounterCore, NumberedAdd};
 use crate::projection::producer::Verdict;
-use crate::store::{LogAt, PageFor, PageReader, Store};
+use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use replay::Replay;
 use watch::Watchers;
 
@@ -51,17 +51,15 @@ struct Reading {
 /// See the module.
 #[derive(Debug)]
 pub struct CacheShard {
-    id: ShardId,
-    generation: Generation,
-    life: u64,
+    instance: Instance,
     cache: CacheCore,
     counters: CounterCore,
     /// Of the cache and of the counters.
-    logs: Option<(ShardLog, ShardLog)>,
+    logs: Option<[ShardLog; 2]>,
     reads: Slab<Reading>,
     watchers: Watchers,
     replay: Replay,
-    broken: Option<Arc<str>>,
+
     /// When its first page of keys was told, milliseconds since 1970.
     listed_ms: Option<u64>,
     scratch: Vec<u8>,
@@ -74,63 +72,54 @@ impl CacheShard {
         let counters = counter::Keeping::Memory { bytes_max: bytes_max / COUNTERS_SHARE };
         let cache = Keeping::Memory { bytes_max: bytes_max - bytes_max / COUNTERS_SHARE };
         let (cache, counters) = (CacheCore::new(cache, start), CounterCore::new(counters, Offset(0)));
-        CacheShard::new((id, generation, 0), cache, counters, None)
+        CacheShard::new(Instance { id, generation, number: 0 }, cache, counters, None)
     }
 
-    /// A shard over its two logs; none while something of them is in flight. `life` is another one each time. Afterwards
-    /// `read_on`.
+    /// A durable shard. Call `read_on` next.
     pub fn over_logs(
-        (id, generation, life): (ShardId, Generation, u64),
+        cache_log: ShardLog,
+        counter_log: ShardLog,
         store: &Store,
-        (cache_log, counter_log): (LogAt, LogAt),
         hot_bytes_max: usize,
-    ) -> Option<CacheShard> {
-        let (cache_log, cache_start) =
-            ShardLog::open((id, generation, life), LogRole::Cache, store, cache_log)?;
-        let (counter_log, counter_start) =
-            ShardLog::open((id, generation, life), LogRole::Counters, store, counter_log)?;
-        let cache = CacheCore::new(Keeping::Logged { hot_bytes_max }, cache_start);
-        let counters = CounterCore::new(counter::Keeping::Logged, counter_start);
-        Some(CacheShard::new((id, generation, life), cache, counters, Some((cache_log, counter_log))))
+    ) -> CacheShard {
+        let cache = CacheCore::new(Keeping::Logged { hot_bytes_max }, cache_log.start(store));
+        let counters = CounterCore::new(counter::Keeping::Logged, counter_log.start(store));
+        CacheShard::new(cache_log.instance(), cache, counters, Some([cache_log, counter_log]))
     }
 
     fn new(
-        (id, generation, life): (ShardId, Generation, u64),
+        instance: Instance,
         cache: CacheCore,
         counters: CounterCore,
-        logs: Option<(ShardLog, ShardLog)>,
+        logs: Option<[ShardLog; 2]>,
     ) -> CacheShard {
-        let (reads, watchers, scratch) = (Slab::new(), Watchers::default(), Vec::new());
-        let (replay, broken, listed_ms) = (Replay::default(), None, None);
+        let (reads, watchers, replay) = (Slab::new(), Watchers::default(), Replay::default());
         CacheShard {
-            id,
-            generation,
-            life,
+            instance,
             cache,
             counters,
             logs,
             reads,
             watchers,
             replay,
-            broken,
-            listed_ms,
-            scratch,
+            listed_ms: None,
+            scratch: Vec::new(),
         }
     }
 
     /// The generation it serves.
     pub fn generation(&self) -> Generation {
-        self.generation
+        self.instance.generation
     }
 
     /// What tells it from earlier ones over the same logs.
     pub fn life(&self) -> u64 {
-        self.life
+        self.instance.number
     }
 
     /// Its logs, if it has any.
     pub fn logs(&self) -> impl Iterator<Item = LogAt> {
-        self.logs.iter().flat_map(|(cache, counters)| [cache.at(), counters.at()])
+        self.logs.iter().flatten().map(ShardLog::at)
     }
 
     /// What its values in memory may take from now on, without logs its keys too.
@@ -160,51 +149,42 @@ impl CacheShard {
     /// Whether nothing waits.
     #[cfg(any(test, feature = "sim"))]
     pub fn is_idle(&self) -> bool {
-        let logs = self.logs.as_ref().is_none_or(|(cache, counters)| cache.is_idle() && counters.is_idle());
+        let logs = self.logs.iter().flatten().all(ShardLog::is_idle);
         logs && self.reads.is_empty() && self.watchers.reads() == 0
     }
 
     /// Has the first pages of its logs read.
     pub fn read_on(&self, cx: &mut ShardCx<'_>) {
-        if let Some((cache, counters)) = &self.logs {
-            cache.read_on(cx);
-            counters.read_on(cx);
-        }
+        self.logs.iter().flatten().for_each(|log| log.read_on(cx));
     }
 
     /// A request.
     pub fn request(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        if let Some(why) = &self.broken {
+        if let Some(why) = self.broken() {
             let reply = Reply::Refused(RequestRefused::Broken(Arc::clone(why)));
-            return self.answer(requester, reply, cx);
+            return self.instance.reply(requester, reply, cx.out);
         }
         if self.is_replaying() {
-            return self.give_back(requester, request, cx);
+            return self.instance.give_back(requester, request, cx.out);
         }
         match request {
             Request::CacheGet { .. } => self.get(requester, request, 0, cx),
             Request::CounterGet { key } => {
                 let reply = Reply::Sum(self.counters.get(&key));
-                self.answer(requester, reply, cx);
+                self.instance.reply(requester, reply, cx.out);
             }
             Request::Keys(keys) => {
                 let reply = self.list(&keys, cx);
-                self.answer(requester, reply, cx);
+                self.instance.reply(requester, reply, cx.out);
             }
             Request::Group(_) | Request::Lease(_) | Request::Stream(_) => {
-                self.give_back(requester, request, cx)
+                self.instance.give_back(requester, request, cx.out)
             }
             write => {
                 let log = self.log_mut(role_of(&write));
                 match log.filter(|log| log.is_backed_up()) {
                     Some(log) => log.park(requester, write, cx),
-                    None => {
-                        if let Err(write) = self.write(requester, write, None, cx)
-                            && let Some(log) = self.log_mut(role_of(&write))
-                        {
-                            log.park(requester, write, cx);
-                        }
-                    }
+                    None => self.write_or_park(requester, write, None, cx),
                 }
             }
         }
@@ -212,12 +192,17 @@ impl CacheShard {
 
     /// Whether it is not served because of a log that cannot be read.
     pub fn is_unread(&self) -> bool {
-        let unread = |(cache, counters): &(ShardLog, ShardLog)| cache.is_unread() || counters.is_unread();
-        self.broken.is_some() || self.logs.as_ref().is_some_and(unread)
+        self.logs.iter().flatten().any(ShardLog::is_unread)
+    }
+
+    /// Why it cannot be served until a log is repaired.
+    pub fn broken(&self) -> Option<&Arc<str>> {
+        let [cache, counters] = self.logs.as_ref()?;
+        cache.broken().or(counters.broken())
     }
 
     fn log_mut(&mut self, role: LogRole) -> Option<&mut ShardLog> {
-        let (cache, counters) = self.logs.as_mut()?;
+        let [cache, counters] = self.logs.as_mut()?;
         match role {
             LogRole::Cache => Some(cache),
             LogRole::Counters => Some(counters),
@@ -231,7 +216,13 @@ impl CacheShard {
             Found::Absent => Reply::Value { value: None, version: None },
             Found::Claimed(Newest { version, value, after, .. }) => {
                 let value = value.filter(|_| version.is_some());
-                return self.owe(LogRole::Cache, after, requester, Reply::Value { value, version }, cx);
+                return self.reply_after(
+                    LogRole::Cache,
+                    after,
+                    requester,
+                    Reply::Value { value, version },
+                    cx,
+                );
             }
             Found::Here { value, version, .. } => {
                 Reply::Value { value: Some(value.clone()), version: Some(version) }
@@ -240,7 +231,7 @@ impl CacheShard {
                 return self.read_value(Reading { requester, request, at, version, looks }, cx);
             }
         };
-        self.answer(requester, reply, cx);
+        self.instance.reply(requester, reply, cx.out);
     }
 
     /// Makes a write. The request comes back when the log has no room for it.
@@ -279,11 +270,11 @@ impl CacheShard {
             Ok(()) => Ok(()),
             Err((NotMade::Full, request)) => Err(request),
             Err((NotMade::Gone, request)) => {
-                self.give_back(requester, request, cx);
+                self.instance.give_back(requester, request, cx.out);
                 Ok(())
             }
             Err((NotMade::Refused(why), _)) => {
-                self.answer(requester, Reply::Refused(why), cx);
+                self.instance.refuse(requester, why, cx.out);
                 Ok(())
             }
         }
@@ -306,16 +297,16 @@ impl CacheShard {
             Ok(Put::Append(draft)) => draft,
             Ok(Put::Unmet(unmet)) => {
                 let reply = Reply::Condition { applied: false, version: unmet.version };
-                self.owe(LogRole::Cache, unmet.after, requester, reply, cx);
+                self.reply_after(LogRole::Cache, unmet.after, requester, reply, cx);
                 return Ok(());
             }
             Err(why) => {
-                self.answer(requester, Reply::Refused(why), cx);
+                self.instance.refuse(requester, why, cx.out);
                 return Ok(());
             }
         };
         let at = match &mut self.logs {
-            Some((log, _)) => {
+            Some([log, _]) => {
                 self.scratch.clear();
                 draft.encode(&mut self.scratch);
                 match log.append(None, &self.scratch, cx) {
@@ -338,7 +329,7 @@ impl CacheShard {
                 Reply::Condition { applied: true, version: Some(at) }
             }
         };
-        self.owe(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
+        self.reply_after(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
         Ok(())
     }
 
@@ -360,19 +351,19 @@ impl CacheShard {
                     true => Reply::Value { value: None, version: None },
                     false => Reply::Condition { applied: false, version: None },
                 };
-                self.owe(LogRole::Cache, after, requester, reply, cx);
+                self.reply_after(LogRole::Cache, after, requester, reply, cx);
                 return Ok(None);
             }
             Delete::Unmet(unmet) => {
                 let reply = Reply::Condition { applied: false, version: unmet.version };
-                self.owe(LogRole::Cache, unmet.after, requester, reply, cx);
+                self.reply_after(LogRole::Cache, unmet.after, requester, reply, cx);
                 return Ok(None);
             }
         };
         self.scratch.clear();
         draft.encode(&mut self.scratch);
         let at = match &mut self.logs {
-            Some((log, _)) => {
+            Some([log, _]) => {
                 let at = log.append(None, &self.scratch, cx)?;
                 self.cache.claimed(draft, at);
                 at
@@ -383,7 +374,7 @@ impl CacheShard {
             true => Reply::Value { value: removed, version: None },
             false => Reply::Condition { applied: true, version: None },
         };
-        self.owe(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
+        self.reply_after(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
         Ok(None)
     }
 
@@ -403,13 +394,13 @@ impl CacheShard {
             Ok(NumberedAdd::Append(draft)) => draft,
             Ok(NumberedAdd::Again { sum: None, .. }) => return Err(NotMade::number(NumberRefusal::Expired)),
             Ok(NumberedAdd::Again { sum, after }) => {
-                self.owe(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
+                self.reply_after(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
                 return Ok(());
             }
             Err(AddRefused::Overflow { after, .. }) => {
                 let why = "the sum would overflow 64 bits; nothing was added".into();
                 let reply = Reply::Refused(RequestRefused::Invalid(why));
-                self.owe(LogRole::Counters, after, requester, reply, cx);
+                self.reply_after(LogRole::Counters, after, requester, reply, cx);
                 return Ok(());
             }
             Err(AddRefused::Number(why)) => return Err(NotMade::number(number_refusal(why))),
@@ -422,7 +413,7 @@ impl CacheShard {
         self.scratch.clear();
         draft.encode(&mut self.scratch);
         let after = match &mut self.logs {
-            Some((_, log)) => {
+            Some([_, log]) => {
                 let at = log.append(draft.producer(), &self.scratch, cx)?;
                 self.counters.claimed(draft, at);
                 Offset(at.0 + 1)
@@ -432,12 +423,12 @@ impl CacheShard {
                 Offset(0)
             }
         };
-        self.owe(LogRole::Counters, after, requester, Reply::Sum(Some(sum)), cx);
+        self.reply_after(LogRole::Counters, after, requester, Reply::Sum(Some(sum)), cx);
         Ok(())
     }
 
-    /// Answers when the log has settled everything below `after`; in memory at once.
-    fn owe(
+    /// Replies when everything below `after` is committed, which in memory is at once.
+    fn reply_after(
         &mut self,
         role: LogRole,
         after: Offset,
@@ -445,25 +436,18 @@ impl CacheShard {
         reply: Reply,
         cx: &mut ShardCx<'_>,
     ) {
-        let settled = match role {
-            LogRole::Counters => self.counters.settled_end(),
-            LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.settled_end(),
-        };
         match self.log_mut(role) {
-            Some(log) => log.owe((after, settled), requester, reply, cx),
-            None => self.answer(requester, reply, cx),
+            Some(log) => log.reply_after(after, requester, reply, cx),
+            None => self.instance.reply(requester, reply, cx.out),
         }
     }
 
     fn read_value(&mut self, reading: Reading, cx: &mut ShardCx<'_>) {
-        let at = reading.at;
-        let Some(((cache, _), store)) = self.logs.as_ref().zip(cx.store.as_deref_mut()) else {
-            return self.give_back(reading.requester, reading.request, cx);
+        let Some([log, _]) = &self.logs else {
+            return self.instance.give_back(reading.requester, reading.request, cx.out);
         };
-        let log = cache.at();
-        let slot = self.reads.insert(reading);
-        let page = PageFor { shard: self.id, reader: PageReader::Value { slot }, from: at, life: self.life };
-        store.read(log, page, Offset(at.0 + 1), 1);
+        let record = reading.at..Offset(reading.at.0 + 1);
+        log.read(PageReader::Value { slot: self.reads.insert(reading) }, record, 1, cx);
     }
 
     /// The page of a value was read; none when the log does not have it any more, or cannot give it.
@@ -475,13 +459,13 @@ impl CacheShard {
             Ok(batches) => batches.iter().flat_map(Batch::records).find(|record| record.offset == at),
             Err(PageLoss::TooOld(_)) => None,
             Err(PageLoss::Damaged { .. } | PageLoss::Unreadable) => {
-                return self.answer(requester, Reply::Refused(RequestRefused::Unreadable), cx);
+                return self.instance.refuse(requester, RequestRefused::Unreadable, cx.out);
             }
         };
         let Some(record) = found else {
             // Compaction has moved it: its key says where to.
             if looks >= LOOKS_MAX {
-                return self.answer(requester, Reply::Refused(RequestRefused::Overloaded), cx);
+                return self.instance.refuse(requester, RequestRefused::Overloaded, cx.out);
             }
             return match &request {
                 Request::CacheGet { .. } => self.get(requester, request, looks + 1, cx),
@@ -493,13 +477,13 @@ impl CacheShard {
             Ok(value) => value,
             Err(error) => {
                 tracing::error!(%error, "cannot read a cache value from the log");
-                return self.answer(requester, Reply::Refused(RequestRefused::Unreadable), cx);
+                return self.instance.refuse(requester, RequestRefused::Unreadable, cx.out);
             }
         };
         match request {
             Request::CacheGet { .. } => {
                 let reply = Reply::Value { value: Some(value), version: Some(version) };
-                self.answer(requester, reply, cx);
+                self.instance.reply(requester, reply, cx.out);
             }
             delete => self.write_or_park(requester, delete, Some((version, value)), cx),
         }
@@ -519,31 +503,35 @@ impl CacheShard {
         }
     }
 
-    /// One of its logs has settled everything below `end`.
-    pub fn settled(&mut self, role: LogRole, end: Offset, cx: &mut ShardCx<'_>) {
+    /// Applies the committed changes and replies to them.
+    pub fn committed(&mut self, role: LogRole, committed: Committed, cx: &mut ShardCx<'_>) {
         if self.is_role_replaying(role) {
             // It was settled before this shard began, which is reading that far: what is told is not taken yet.
             return;
         }
         match role {
-            LogRole::Counters => self.counters.settle(end),
-            LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.settle(end, cx.unix_ms),
+            LogRole::Counters => self.counters.settle(committed.end),
+            LogRole::Cache | LogRole::Records | LogRole::Groups => {
+                self.cache.settle(committed.end, cx.unix_ms)
+            }
         }
         if let Some(log) = self.log_mut(role) {
-            log.settled(end, cx);
+            log.commit(committed, cx.out);
         }
     }
 
     /// One of its logs has room again: what waits for it goes on.
     pub fn log_has_room(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
         if let Some(log) = self.log_mut(role) {
-            log.has_room();
+            log.set_full(false);
         }
-        while let Some(Parked { requester, request, since }) = self.log_mut(role).and_then(ShardLog::unpark) {
+        while let Some(Parked { asker: requester, ask: request, since }) =
+            self.log_mut(role).and_then(ShardLog::unpark)
+        {
             if let Err(request) = self.write(requester, request, None, cx)
                 && let Some(log) = self.log_mut(role)
             {
-                log.park_first(Parked { requester, request, since });
+                log.park_first(Parked { asker: requester, ask: request, since });
             }
         }
     }
@@ -555,54 +543,25 @@ impl CacheShard {
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.stop(),
         };
         if let Some(log) = self.log_mut(role) {
-            log.stop(cx);
+            log.stop(Failure::Stopped, cx);
         }
     }
 
-    /// What has waited too long: for room `room`, for the disk `confirm`. And values that have expired.
-    pub fn handle_timeout(&mut self, (room, confirm): (Duration, Duration), cx: &mut ShardCx<'_>) {
-        if let Some((cache, counters)) = &mut self.logs {
-            for log in [cache, counters] {
-                log.retry_read(cx);
-                log.expire_parked(room, cx);
-                log.give_up_late(confirm, cx);
-            }
-        }
+    /// Fails requests that have waited too long, and removes expired values.
+    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+        self.logs.iter_mut().flatten().for_each(|log| log.handle_timeout(timeouts, cx));
         if !self.is_replaying() && self.cache.next_sweep_ms().is_some_and(|at| at <= cx.unix_ms) {
             self.cache.sweep(cx.unix_ms);
         }
     }
 
-    /// Answers everything; it is dropped afterwards.
+    /// Replies to everything that waits. Drop the shard afterwards.
     pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         self.end_watches(why, cx);
-        let answer = match why {
-            Ending::Deleted => RequestRefused::NotWritten(NotWritten::Deleted),
-            Ending::Moved => RequestRefused::Unknown(Doubt::Moved),
-        };
-        let mut parked = Vec::new();
-        if let Some((cache, counters)) = &mut self.logs {
-            for log in [cache, counters] {
-                log.end(&answer, cx);
-                parked.extend(log.take_parked().into_iter().map(|parked| (parked.requester, parked.request)));
-            }
+        self.logs.iter_mut().flatten().for_each(|log| log.stop(Failure::Closed(why), cx));
+        for reading in self.reads.drain() {
+            self.instance.give_back(reading.requester, reading.request, cx.out);
         }
-        parked.extend(self.reads.drain().map(|reading| (reading.requester, reading.request)));
-        for (requester, request) in parked {
-            self.give_back(requester, request, cx);
-        }
-    }
-
-    fn give_back(&self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        self.send(requester, ShardOutput::AskBack { token: requester.token, ask: request }, cx);
-    }
-
-    fn answer(&self, requester: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
-        self.send(requester, ShardOutput::Answered { token: requester.token, reply }, cx);
-    }
-
-    fn send(&self, requester: Requester, what: ShardOutput, cx: &mut ShardCx<'_>) {
-        cx.out.push((requester.core, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }
 

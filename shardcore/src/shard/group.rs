@@ -21,12 +21,13 @@ use felix_wire::limits::GROUP_LIST_MAX;
 use slab::Slab;
 
 use super::ShardCx;
-use super::log::ShardLog;
-use super::mail::{Doubt, Ending, FromShard, NotWritten, PageLoss, ShardOutput};
+use super::instance::Instance;
+use super::log::{Committed, Failure, ShardLog, Timeouts, Writer};
+use super::mail::PageLoss;
 use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRefused};
-use crate::id::{LogRole, RequestToken, Requester, ShardId};
+use crate::id::{RequestToken, Requester};
 use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
-use crate::store::{LogAt, REPAIR_HINT, Store};
+use crate::store::LogAt;
 use ahead::Ahead;
 use fetch::Fetching;
 use unsaved::{Saved, Unsaved};
@@ -54,12 +55,9 @@ pub struct RecordsAt {
 /// See the module.
 #[derive(Debug)]
 pub struct GroupShard {
-    id: ShardId,
-    generation: Generation,
-    life: u64,
+    instance: Instance,
     groups: GroupsCore,
     log: ShardLog,
-    settled_end: Offset,
     records: LogAt,
     polls: BTreeMap<PollId, OpenPoll>,
     poll_of: BTreeMap<(CoreId, RequestToken), PollId>,
@@ -70,30 +68,18 @@ pub struct GroupShard {
     /// What is not told yet.
     answers: Vec<(Requester, Reply)>,
     outputs: Vec<GroupOutput>,
-    broken: Option<Arc<str>>,
 }
 
 impl GroupShard {
-    /// The groups of a shard over their log; none while something of it is in flight. `life` is another one each time.
-    /// Afterwards `read_on`.
-    pub fn open(
-        (id, generation, life): (ShardId, Generation, u64),
-        settings: GroupSettings,
-        store: &Store,
-        log: LogAt,
-        records: RecordsAt,
-    ) -> Option<GroupShard> {
-        let (log, _) = ShardLog::open((id, generation, life), LogRole::Groups, store, log)?;
+    /// The groups stored in `log`. Call `read_on` next.
+    pub fn open(log: ShardLog, settings: GroupSettings, records: RecordsAt) -> GroupShard {
         let mut groups = GroupsCore::new(settings, records.start, records.end);
         if !log.is_replaying() {
             groups.replayed();
         }
-        Some(GroupShard {
-            id,
-            generation,
-            life,
+        GroupShard {
+            instance: log.instance(),
             groups,
-            settled_end: log.found_end(),
             log,
             records: records.at,
             polls: BTreeMap::new(),
@@ -104,18 +90,17 @@ impl GroupShard {
             unsaved: Unsaved::default(),
             answers: Vec::new(),
             outputs: Vec::new(),
-            broken: None,
-        })
+        }
     }
 
     /// The generation it serves.
     pub fn generation(&self) -> Generation {
-        self.generation
+        self.instance.generation
     }
 
     /// What tells it from earlier ones over the same log.
     pub fn life(&self) -> u64 {
-        self.life
+        self.instance.number
     }
 
     /// Where the log of the groups is.
@@ -135,7 +120,7 @@ impl GroupShard {
 
     /// Whether they are not served because of a log that cannot be read, or takes no more.
     pub fn is_unread(&self) -> bool {
-        self.broken.is_some() || self.log.is_unread()
+        self.log.is_unread()
     }
 
     /// Whether its log is still being read.
@@ -156,13 +141,13 @@ impl GroupShard {
 
     /// A request.
     pub fn request(&mut self, requester: Requester, request: GroupRequest, cx: &mut ShardCx<'_>) {
-        if let Some(why) = &self.broken {
+        if let Some(why) = self.log.broken() {
             let reply = Reply::Refused(RequestRefused::Broken(Arc::clone(why)));
-            return self.answer(requester, reply, cx);
+            return self.instance.reply(requester, reply, cx.out);
         }
         let request = Request::Group(Box::new(request));
         if self.log.is_replaying() {
-            return self.give_back(requester, request, cx);
+            return self.instance.give_back(requester, request, cx.out);
         }
         if self.log.is_backed_up() || self.unsaved.holds_up() {
             return self.log.park(requester, request, cx);
@@ -249,7 +234,7 @@ impl GroupShard {
     pub fn cancel(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
         let Some(poll) = self.poll_of.get(&(requester.core, requester.token)).copied() else {
             if self.log.take_parked_of(requester).is_some() {
-                self.answer(requester, Reply::Polled(Vec::new()), cx);
+                self.instance.reply(requester, Reply::Polled(Vec::new()), cx.out);
             }
             return;
         };
@@ -292,68 +277,37 @@ impl GroupShard {
         }
         let after = self.groups.claimed_end();
         for (requester, reply) in std::mem::take(&mut self.answers) {
-            self.log.owe((after, self.settled_end), requester, reply, cx);
+            self.log.reply_after(after, requester, reply, cx);
         }
     }
 
-    fn doubt(&mut self, why: Doubt, cx: &mut ShardCx<'_>) {
-        for (requester, _) in std::mem::take(&mut self.answers) {
-            self.answer(requester, Reply::Refused(RequestRefused::Unknown(why)), cx);
+    fn fail_answers(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
+        for (requester, _) in self.answers.drain(..) {
+            Writer::Request(requester).fail(&self.instance, failure, cx.out);
         }
     }
 
-    /// A page of its log, from the start on.
+    /// Applies a page of the replay.
     pub fn replay_page(&mut self, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
-        let batches = match read {
-            Ok(batches) => batches,
-            Err(PageLoss::TooOld(start)) => {
-                self.log.skip_to(*start);
-                return self.went_on(cx);
-            }
-            Err(PageLoss::Damaged { from, next }) => {
-                return self.break_down(format!(
-                    "offsets {from} to {next} of the groups' log are damaged; {REPAIR_HINT}"
-                ));
-            }
-            Err(PageLoss::Unreadable) => {
-                let pause = self.log.read_failed(cx.now);
-                tracing::error!(?pause, "cannot read a group log; retrying");
-                return;
-            }
-        };
-        for batch in batches {
-            if let Err(error) = self.groups.replay(batch) {
-                return self.break_down(error.to_string());
-            }
+        if let Err(error) = read.unwrap_or_default().iter().try_for_each(|batch| self.groups.replay(batch)) {
+            return self.log.break_down(error.to_string());
         }
-        self.log.took_page(batches);
-        self.went_on(cx);
-    }
-
-    fn went_on(&mut self, cx: &mut ShardCx<'_>) {
-        match self.log.is_replaying() {
-            true => self.log.read_on(cx),
-            false => {
-                self.groups.replayed();
-                self.flush(cx);
-            }
+        self.log.page_read(read, cx.now);
+        self.log.read_on(cx);
+        if !self.log.is_replaying() {
+            self.groups.replayed();
+            self.flush(cx);
         }
     }
 
-    fn break_down(&mut self, why: String) {
-        tracing::error!(why, "cannot serve a shard's consumer groups");
-        self.broken.get_or_insert(why.into());
-    }
-
-    /// The log of the groups has settled everything below `end`.
-    pub fn settled(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
-        self.settled_end = self.settled_end.max(end);
-        self.log.settled(end, cx);
+    /// Replies to the committed changes.
+    pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
+        self.log.commit(committed, cx.out);
     }
 
     /// It has room again.
     pub fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
-        self.log.has_room();
+        self.log.set_full(false);
         self.go_on(cx);
     }
 
@@ -361,24 +315,17 @@ impl GroupShard {
     fn go_on(&mut self, cx: &mut ShardCx<'_>) {
         self.flush(cx);
         while !self.unsaved.holds_up()
-            && let Some(Parked { requester, request, .. }) = self.log.unpark()
+            && let Some(Parked { asker: requester, ask: request, .. }) = self.log.unpark()
         {
             self.carry_out(requester, request, cx);
             self.flush(cx);
         }
     }
 
-    /// It takes no more: nothing of the groups is served until the next start.
+    /// Takes the groups out of service until the next start.
     pub fn log_stopped(&mut self, cx: &mut ShardCx<'_>) {
-        self.log.stop(cx);
-        self.doubt(Doubt::LogFailed, cx);
-        self.broken
-            .get_or_insert("the group log is read-only after a failed write; restart the broker".into());
-        // A poll that was not answered has claimed nothing.
-        self.poll_of.clear();
-        for (_, OpenPoll { requester, .. }) in std::mem::take(&mut self.polls) {
-            self.answer(requester, Reply::Polled(Vec::new()), cx);
-        }
+        self.stop(Failure::Stopped, cx);
+        self.log.break_down("the group log is read-only after a failed write; restart the broker".into());
     }
 
     /// Records up to `end` can be read.
@@ -413,18 +360,11 @@ impl GroupShard {
         }
     }
 
-    /// What has waited too long: for room `room`, for the disk `confirm`. `end`: where the records end.
-    pub fn handle_timeout(
-        &mut self,
-        (room, confirm): (Duration, Duration),
-        end: Offset,
-        cx: &mut ShardCx<'_>,
-    ) {
+    /// Fails requests that have waited too long and retries unsaved changes. The stream's records end at `end`.
+    pub fn handle_timeout(&mut self, timeouts: Timeouts, end: Offset, cx: &mut ShardCx<'_>) {
         self.ahead.rest();
-        self.log.retry_read(cx);
-        self.log.expire_parked(room, cx);
-        self.log.give_up_late(confirm, cx);
-        if self.broken.is_none() && !self.log.is_replaying() {
+        self.log.handle_timeout(timeouts, cx);
+        if self.log.broken().is_none() && !self.log.is_replaying() {
             if !self.unsaved.is_empty() && !self.log.is_full() {
                 self.go_on(cx);
             }
@@ -433,34 +373,14 @@ impl GroupShard {
         }
     }
 
-    /// Answers everything; it is dropped afterwards.
-    pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
-        let answer = match why {
-            Ending::Deleted => RequestRefused::NotWritten(NotWritten::Deleted),
-            Ending::Moved => RequestRefused::Unknown(Doubt::Moved),
-        };
-        self.log.end(&answer, cx);
-        for (requester, _) in std::mem::take(&mut self.answers) {
-            self.answer(requester, Reply::Refused(answer.clone()), cx);
-        }
-        // A poll that was not answered has claimed nothing.
+    /// Replies to everything that waits.
+    pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
+        self.log.stop(failure, cx);
+        self.fail_answers(failure, cx);
+        // An open poll has claimed nothing.
+        self.poll_of.clear();
         for (_, OpenPoll { requester, .. }) in std::mem::take(&mut self.polls) {
-            self.answer(requester, Reply::Polled(Vec::new()), cx);
+            self.instance.reply(requester, Reply::Polled(Vec::new()), cx.out);
         }
-        for Parked { requester, request, .. } in self.log.take_parked() {
-            self.give_back(requester, request, cx);
-        }
-    }
-
-    fn give_back(&self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        self.send(requester, ShardOutput::AskBack { token: requester.token, ask: request }, cx);
-    }
-
-    fn answer(&self, requester: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
-        self.send(requester, ShardOutput::Answered { token: requester.token, reply }, cx);
-    }
-
-    fn send(&self, requester: Requester, what: ShardOutput, cx: &mut ShardCx<'_>) {
-        cx.out.push((requester.core, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }

@@ -12,6 +12,7 @@ use crate::projection::stream::ring::Page;
 
 // Released paths.
 pub use crate::id::{JobToken, SubToken};
+pub use crate::store::{NotWritten, NumberRefusal};
 
 /// Where a publish stands in its lane. The owner takes a run from its beginning (`seq` 0) without a hole, so that what
 /// was sent behind a publish that came back comes back too, whoever sent that one back.
@@ -114,29 +115,6 @@ pub enum Bounce {
     Moved,
 }
 
-/// Why a publish was refused for good. Nothing was claimed for it, or what was is gone unseen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotWritten {
-    /// The volume of the log is nearly full.
-    NoSpace,
-    /// The folder of the log's volume is not there any more.
-    VolumeGone,
-    /// The log needs another file, and none can be made.
-    NoFile,
-    /// The log failed and takes no writes until the process has started again.
-    Stopped,
-    /// More than a batch of the log can hold.
-    TooLarge,
-    /// What the log says of producers cannot be read.
-    Unreadable,
-    /// Offsets below this one are damaged, and batches of the producer may be among them.
-    Damaged { next: Offset },
-    /// Its number does not fit what the shard knows of its producer.
-    Number(NumberRefusal),
-    /// The stream was deleted, and the log with all that is in it.
-    Deleted,
-}
-
 /// Why nobody can say whether a publish is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
@@ -148,15 +126,6 @@ pub enum Doubt {
     NoSpace,
     /// The shard is led elsewhere, or at a later generation.
     Moved,
-}
-
-/// Why a numbered publish was refused (client-protocol 10.8).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NumberRefusal {
-    Gap { expected: Sequence },
-    Expired,
-    Reused,
-    Unknown,
 }
 
 /// Why a page below the ring could not be read.

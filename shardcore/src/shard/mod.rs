@@ -6,10 +6,10 @@
 //! Not here: which core asks for what (`turn`), subscribers (`projection::stream`).
 
 pub mod cache;
-mod claimer;
+pub mod durable;
 pub mod group;
+pub mod instance;
 pub mod log;
-pub mod logged;
 pub mod mail;
 pub mod membership;
 mod numbers;
@@ -20,25 +20,24 @@ mod snapshots;
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::num::NonZeroU32;
-use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Generation, Offset};
+use logged::Write;
 use smallvec::SmallVec;
 
 use crate::id::{ShardId, SubToken};
-use crate::projection::producer::{Numbered, OwnIds};
+use crate::projection::producer::Numbered;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
-use crate::store::{LogAt, PageFor, PageReader, Store};
-use claimer::Claimer;
+use crate::store::{LogAt, PageReader, Store};
+use durable::{Claimed, Gap};
 use group::RecordsAt;
-use log::NoClaim;
-use logged::{Logged, Write};
-use mail::{
-    Bounce, Doubt, Ending, FromShard, Job, LanePos, NotWritten, Reader, ShardInput, ShardOutput, Start,
-};
+use instance::Instance;
+use log::{Failure, NoClaim, ShardLog, Writer};
+use mail::{Bounce, Ending, FromShard, Job, LanePos, Reader, ShardInput, ShardOutput, Start};
 use numbers::{Content, Numbering, Numbers, Sent};
 use records::Requests;
 use snapshots::Snapshots;
@@ -75,7 +74,7 @@ struct Sender {
 
 /// What came of looking at the number of a publish.
 enum Checked {
-    Append(Numbered),
+    Append(Option<Numbered>),
     /// What the log says of its producer is not known yet.
     Wait,
     Answered,
@@ -100,13 +99,14 @@ pub struct ShardCx<'a> {
 /// See the module.
 #[derive(Debug)]
 pub struct Shard {
-    id: ShardId,
-    generation: Generation,
+    instance: Instance,
     ring: Ring,
     links: SmallVec<[Link; 4]>,
     senders: SmallVec<[Sender; 4]>,
     /// The shard of a durable stream; its ring holds the newest of what was settled while somebody reads.
-    logged: Option<Logged>,
+    log: Option<ShardLog>,
+    claimed: VecDeque<Claimed>,
+    gap: Option<Gap>,
     numbers: Numbers,
     snapshots: Snapshots,
     /// Requests about its records, once there was one.
@@ -119,51 +119,27 @@ impl Shard {
         let ring = Ring::new(Offset(0), limits);
         let (links, senders) = (SmallVec::new(), SmallVec::new());
         Shard {
-            id,
-            generation,
+            instance: Instance { id, generation, number: 0 },
             ring,
             links,
             senders,
-            logged: None,
+            log: None,
+            claimed: VecDeque::new(),
+            gap: None,
             numbers: Numbers::in_memory(),
             snapshots: Snapshots::default(),
             requests: None,
         }
     }
 
-    /// The shard of a durable stream. None while something of its log is in flight.
-    pub fn open_logged(
-        id: ShardId,
-        generation: Generation,
-        limits: RingLimits,
-        (store, at): (&Store, LogAt),
-        own_ids: OwnIds,
-    ) -> Option<Shard> {
-        let (logged, next) = Logged::open(store, at)?;
-        let found_end = store.log(at).map_or(next, |log| log.found_end());
-        let ring = Ring::new(next, limits);
-        let (links, senders) = (SmallVec::new(), SmallVec::new());
-        Some(Shard {
-            id,
-            generation,
-            ring,
-            links,
-            senders,
-            logged: Some(logged),
-            numbers: Numbers::in_log(found_end, own_ids),
-            snapshots: Snapshots::default(),
-            requests: None,
-        })
-    }
-
     /// Where its log is, if it has one.
     pub fn log(&self) -> Option<LogAt> {
-        self.logged.as_ref().map(Logged::at)
+        self.log.as_ref().map(ShardLog::at)
     }
 
     /// The generation it serves.
     pub fn generation(&self) -> Generation {
-        self.generation
+        self.instance.generation
     }
 
     /// Bytes its ring holds.
@@ -184,14 +160,14 @@ impl Shard {
 
     /// Where its records are and which can be read, when it has a log.
     pub fn records(&self, store: &Store) -> Option<RecordsAt> {
-        let logged = self.logged.as_ref()?;
-        Some(RecordsAt { at: logged.at(), start: logged.start(store), end: self.records_end() })
+        let log = self.log.as_ref()?;
+        Some(RecordsAt { at: log.at(), start: log.start(store), end: self.records_end() })
     }
 
     /// One past the last record: offsets at the end that no record will have are not counted.
     pub fn records_end(&self) -> Offset {
         let end = self.ring.end();
-        self.logged.as_ref().map_or(end, |logged| logged.records_end(end))
+        self.gap.as_ref().filter(|gap| gap.offsets.end == end).map_or(end, |gap| gap.records_end)
     }
 
     /// Gives up its oldest slot for the sake of the core's budget; the bytes freed, 0 when it is pinned or empty.
@@ -210,15 +186,13 @@ impl Shard {
         }
         // A bounce takes it back.
         sender_of(&mut self.senders, from).next = Some(at.behind(1));
-        let numbered = match job.producer {
-            None => None,
-            Some(_) => match self.check_number(from, &job, cx) {
-                Checked::Append(numbered) => Some(numbered),
-                Checked::Wait => return self.bounce(from, job, cx.out),
-                Checked::Answered => return,
-            },
+        let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
+        let numbered = match self.check_sequence(Writer::Publish(from, job.token), sent, cx) {
+            Checked::Append(numbered) => numbered,
+            Checked::Wait => return self.bounce(from, job, cx.out),
+            Checked::Answered => return,
         };
-        let base = match self.logged.is_some() {
+        let base = match self.log.is_some() {
             true => self.append_logged(from, job, cx),
             false => self.append(from, job, cx),
         };
@@ -230,7 +204,7 @@ impl Shard {
     /// Whether a run of publishes without numbers that begins at `at` can be appended at once: the shard is in memory, and they
     /// are what it expects of the sender. Each is given to `append_records` then, and `appended_at_once` ends the run.
     pub fn takes_at_once(&mut self, from: CoreId, at: LanePos) -> bool {
-        self.logged.is_none() && (at.seq == 0 || sender_of(&mut self.senders, from).next == Some(at))
+        self.log.is_none() && (at.seq == 0 || sender_of(&mut self.senders, from).next == Some(at))
     }
 
     /// What the sender sends next begins at `next`.
@@ -255,22 +229,24 @@ impl Shard {
         Ok(self.ring.append(claim, records, pin).base())
     }
 
-    /// Decides a numbered publish.
-    fn check_number(&mut self, from: CoreId, job: &Job, cx: &mut ShardCx<'_>) -> Checked {
-        let held = (self.start(cx.store.as_deref()), self.ring.end());
-        let claimer = Claimer::Publish(job.token);
-        let sent = Sent { claimer, producer: job.producer, content: Content::Records(&job.records) };
-        let what = match self.numbers.check((from, cx.now), sent, held) {
-            Numbering::Append(numbered) => return Checked::Append(numbered),
+    /// Checks the sequence number of an idempotent write, and replies to duplicates.
+    fn check_sequence(&mut self, writer: Writer, sent: Sent<'_>, cx: &mut ShardCx<'_>) -> Checked {
+        if sent.producer.is_none() {
+            return Checked::Append(None);
+        }
+        let readable = self.start(cx.store.as_deref())..self.ring.end();
+        match self.numbers.check(cx.now, sent, readable) {
+            Numbering::Append(numbered) => return Checked::Append(Some(numbered)),
             waits @ (Numbering::Read | Numbering::Wait) => {
                 self.wait_for_producers(&waits, cx);
                 return Checked::Wait;
             }
-            Numbering::WithFirst => return Checked::Answered,
-            Numbering::Settled(base) => claimer.written(base, self.logged.is_some()),
-            Numbering::Refused(why) => claimer.refused(why),
-        };
-        self.send(from, what, cx.out);
+            Numbering::InFlight(offsets) => {
+                self.log.as_mut().expect("only a log has writes in flight").ack_after(offsets, writer, cx);
+            }
+            Numbering::Settled(base) => writer.ack(&self.instance, base, self.log.is_some(), cx.out),
+            Numbering::Refused(why) => writer.refuse(&self.instance, why, cx.out),
+        }
         Checked::Answered
     }
 
@@ -279,7 +255,7 @@ impl Shard {
         let Job { token, records, producer } = job;
         match self.append_records(records, cx.free_bytes) {
             Ok(base) => {
-                self.send(from, ShardOutput::Published { token, base, logged: false }, cx.out);
+                self.instance.send(from, ShardOutput::Published { token, base, logged: false }, cx.out);
                 Some(base)
             }
             Err(records) => {
@@ -289,48 +265,36 @@ impl Shard {
         }
     }
 
-    /// Claims and appends in the log. Gives the first offset, if it was claimed; it is answered when it is settled.
+    /// Appends to the log and returns the first offset, if any was claimed. The ack follows the commit.
     fn append_logged(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
-        let (Some(logged), Some(store)) = (&mut self.logged, cx.store.as_deref_mut()) else {
-            self.bounce(from, job, cx.out);
-            return None;
-        };
-        let Job { token, records, producer } = job;
-        let claimer = Claimer::Publish(token);
-        let write = Write { records, commit: None, producer };
-        let when = (self.generation, cx.unix_ms, cx.now);
-        let (why, write) = match logged.write(store, (from, claimer), write, when) {
-            Ok(base) => return Some(base),
-            Err(not) => not,
-        };
-        let job = Job { token, records: write.records, producer };
-        let what = match why {
-            NoClaim::Full => {
-                self.bounce(from, job, cx.out);
-                return None;
-            }
-            NoClaim::Gone => {
+        let writer = Writer::Publish(from, job.token);
+        let write = Write { records: job.records, commit: None, producer: job.producer };
+        let appended = self.append_to_log(&write, cx);
+        match appended {
+            Ok(base) => self.await_commit(writer, base, write, cx),
+            Err(NoClaim::Full) => self.bounce(from, Job { records: write.records, ..job }, cx.out),
+            Err(NoClaim::Gone) => {
                 sender_of(&mut self.senders, from).next = None;
-                ShardOutput::Bounced { job, why: Bounce::Moved }
+                let job = Job { records: write.records, ..job };
+                self.instance.send(from, ShardOutput::Bounced { job, why: Bounce::Moved }, cx.out);
             }
-            NoClaim::Refused(why) => claimer.refused(why),
-        };
-        self.send(from, what, cx.out);
-        None
+            Err(NoClaim::Refused(why)) => writer.refuse(&self.instance, why, cx.out),
+        }
+        appended.ok()
     }
 
     /// Retention moved the start of its log.
     pub fn log_start_moved(&mut self, start: Offset) {
         self.numbers.forget_below(start);
         if let Some(requests) = &mut self.requests {
-            requests.log_starts(start);
+            requests.state.log_starts(start);
         }
     }
 
     /// The first offset that can be read.
     fn start(&self, store: Option<&Store>) -> Offset {
-        match self.logged.as_ref().zip(store) {
-            Some((logged, store)) => logged.start(store),
+        match self.log.as_ref().zip(store) {
+            Some((log, store)) => log.start(store),
             None => self.ring.start(),
         }
     }
@@ -340,83 +304,14 @@ impl Shard {
         let sender = sender_of(&mut self.senders, from);
         sender.next = None;
         sender.starved_bytes.get_or_insert(job.records.encoded_len());
-        self.send(from, ShardOutput::Bounced { job, why: Bounce::Full }, out);
-    }
-
-    /// Its log has settled everything below `end`: it can be read, and is answered. Afterwards `flush` must run.
-    pub fn settled(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
-        let free_bytes = cx.free_bytes + self.ring.bytes();
-        let Some(logged) = &mut self.logged else { return };
-        while let Some(claimed) = logged.pop_settled(end) {
-            let Some(count) = NonZeroU32::new(claimed.records.count()) else { continue };
-            if self.links.is_empty() {
-                // Whoever comes to read it begins in the log.
-                assert_eq!(self.ring.pass(count), claimed.base, "the ring goes on where the log does");
-            } else {
-                // What does not fit is read from the log.
-                let bytes = claimed.records.encoded_len();
-                self.ring.make_room(bytes, Offset(u64::MAX));
-                while self.ring.bytes() + bytes > free_bytes && self.ring.evict_oldest(Offset(u64::MAX)) > 0 {
-                }
-                let claim = self.ring.claim(count);
-                let appended = self.ring.append(claim, claimed.records, Offset(u64::MAX));
-                assert_eq!(appended.base(), claimed.base, "the ring goes on where the log does");
-            }
-            if let Some((commit, requests)) = claimed.commit.as_ref().zip(self.requests.as_mut()) {
-                requests.committed(commit, claimed.base);
-            }
-            if claimed.given_up {
-                continue;
-            }
-            let what = claimed.claimer.written(claimed.base, true);
-            let answer = FromShard { shard: self.id, generation: self.generation, what };
-            cx.out.push((claimed.to, answer));
-        }
-        for (to, claimer, base) in self.numbers.settled(end) {
-            self.send(to, claimer.written(base, true), cx.out);
-        }
-        self.tell_mismatched(cx);
-    }
-
-    /// Its log has room again. Afterwards `flush` must run.
-    pub fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
-        if let Some(logged) = &mut self.logged {
-            logged.full = false;
-        }
-        self.retry_parked(cx);
-    }
-
-    /// Its log takes no more: what is claimed is answered "not known".
-    pub fn log_stopped(&mut self, out: &mut Outputs) {
-        self.end_claims(|claimer| claimer.unknown(Doubt::LogFailed), out);
-        self.refuse_waiting(NotWritten::Stopped, out);
-    }
-
-    /// What the disk has not confirmed for `wait` is answered "not known"; it is settled when the disk answers.
-    pub fn give_up_late(&mut self, now: Tick, wait: Duration, out: &mut Outputs) {
-        let (shard, generation) = (self.id, self.generation);
-        let claims = self.logged.iter_mut().flat_map(|logged| logged.give_up(now, wait));
-        for (to, claimer) in claims.chain(self.numbers.give_up(now, wait)) {
-            let what = claimer.unknown(Doubt::Unconfirmed);
-            out.push((to, FromShard { shard, generation, what }));
-        }
-    }
-
-    /// Nothing that is claimed will be settled: it is answered with `answer`.
-    fn end_claims(&mut self, answer: impl Fn(Claimer) -> ShardOutput, out: &mut Outputs) {
-        let (shard, generation) = (self.id, self.generation);
-        let claims =
-            self.logged.iter_mut().flat_map(Logged::stop).map(|claimed| (claimed.to, claimed.claimer));
-        for (to, claimer) in claims.chain(self.numbers.stop()) {
-            out.push((to, FromShard { shard, generation, what: answer(claimer) }));
-        }
+        self.instance.send(from, ShardOutput::Bounced { job, why: Bounce::Full }, out);
     }
 
     /// Everything but a publish. Afterwards `flush` must run.
     pub fn handle(&mut self, from: CoreId, input: ShardInput, cx: &mut ShardCx<'_>) {
         match input {
             ShardInput::Publish { at, job } => self.publish(from, at, job, cx),
-            ShardInput::Subscribe { token, start, hold } => self.subscribe(from, (token, hold), start, cx),
+            ShardInput::Subscribe { token, start, hold } => self.subscribe(from, token, hold, start, cx),
             ShardInput::Pull { reader: Reader::Live, from: next, bytes_max } => {
                 if let Some(link) = self.links.iter_mut().find(|l| l.core == from) {
                     link.next = link.next.max(next);
@@ -424,7 +319,7 @@ impl Shard {
                 }
             }
             ShardInput::Pull { reader: Reader::CatchUp(token), from: next, bytes_max } => {
-                self.catch_up((from, token), next, bytes_max, cx);
+                self.catch_up(from, token, next, bytes_max, cx);
             }
             ShardInput::Release { token } => {
                 if let Some(link) = self.links.iter_mut().find(|l| l.core == from) {
@@ -433,29 +328,34 @@ impl Shard {
             }
             ShardInput::Unlink => self.links.retain(|l| l.core != from),
             // It is handed on by the core (`Shard::ask`).
-            ShardInput::Ask { token, ask } => self.send(from, ShardOutput::AskBack { token, ask }, cx.out),
+            ShardInput::Ask { token, ask } => {
+                self.instance.send(from, ShardOutput::AskBack { token, ask }, cx.out)
+            }
             ShardInput::Cancel { .. } | ShardInput::Watch { .. } => {}
         }
     }
 
     fn catch_up(
         &mut self,
-        (to, token): (CoreId, SubToken),
+        to: CoreId,
+        token: SubToken,
         from: Offset,
         bytes_max: usize,
         cx: &mut ShardCx<'_>,
     ) {
         let reader = Reader::CatchUp(token);
-        if let Some(logged) = &self.logged {
-            if let Some(next) = logged.behind_gap(from) {
+        if let Some(log) = &self.log {
+            if let Some(next) = self.after_gap(from) {
                 let page = Page { slots: Vec::new(), next };
-                return self.send(to, ShardOutput::Page { reader, page }, cx.out);
+                return self.instance.send(to, ShardOutput::Page { reader, page }, cx.out);
             }
-            let below_ring = from < self.ring.start();
-            if let Some(store) = cx.store.as_deref_mut().filter(|_| below_ring) {
-                let reader = PageReader::Subscription { to, token };
-                let page = PageFor { shard: self.id, reader, from, life: 0 };
-                return store.read(logged.at(), page, self.ring.end(), bytes_max);
+            if from < self.ring.start() {
+                return log.read(
+                    PageReader::Subscription { to, token },
+                    from..self.ring.end(),
+                    bytes_max,
+                    cx,
+                );
             }
         }
         let page = self.ring.page(from, bytes_max);
@@ -463,7 +363,7 @@ impl Shard {
         for (_, held) in holds.filter(|(t, _)| *t == token) {
             *held = page.next;
         }
-        self.send(to, ShardOutput::Page { reader, page }, cx.out);
+        self.instance.send(to, ShardOutput::Page { reader, page }, cx.out);
     }
 
     /// Answers the pulls that can be answered and, as far as the core's ring budget has `free_bytes`, tells starved
@@ -475,27 +375,23 @@ impl Shard {
             link.next = page.next;
             link.wanted_bytes = 0;
             let what = ShardOutput::Page { reader: Reader::Live, page };
-            out.push((link.core, FromShard { shard: self.id, generation: self.generation, what }));
+            self.instance.send(link.core, what, out);
         }
         self.wake_starved(free_bytes, out);
     }
 
     /// Ends every subscription, after what the linked cores were not sent when the shard only moves. It is dropped
     /// afterwards.
-    pub fn close(&mut self, why: Ending, out: &mut Outputs) {
-        let answer = |claimer: Claimer| match why {
-            Ending::Deleted => claimer.refused(NotWritten::Deleted),
-            Ending::Moved => claimer.unknown(Doubt::Moved),
-        };
-        self.end_claims(answer, out);
-        self.end_asked(why, out);
+    pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
+        self.stop(Failure::Closed(why), cx);
+        self.end_reads(why, cx.out);
         for link in std::mem::take(&mut self.links) {
             let rest = match why {
                 // What a log holds is read from there.
-                Ending::Moved if self.logged.is_none() => self.ring.page(link.pin(), usize::MAX),
+                Ending::Moved if self.log.is_none() => self.ring.page(link.pin(), usize::MAX),
                 Ending::Moved | Ending::Deleted => Page::default(),
             };
-            self.send(link.core, ShardOutput::Ended { why, rest }, out);
+            self.instance.send(link.core, ShardOutput::Ended { why, rest }, cx.out);
         }
     }
 
@@ -504,15 +400,9 @@ impl Shard {
         self.senders.iter().filter_map(|s| s.starved_bytes).max()
     }
 
-    fn subscribe(
-        &mut self,
-        from: CoreId,
-        (token, hold): (SubToken, bool),
-        start: Start,
-        cx: &mut ShardCx<'_>,
-    ) {
+    fn subscribe(&mut self, from: CoreId, token: SubToken, hold: bool, start: Start, cx: &mut ShardCx<'_>) {
         let out = &mut *cx.out;
-        let logged = self.logged.is_some();
+        let logged = self.log.is_some();
         let (oldest, end) = (self.start(cx.store.as_deref()), self.ring.end());
         let begin = match start {
             Start::Latest => end,
@@ -521,7 +411,7 @@ impl Shard {
                 let too_old = offset < oldest;
                 let available = if too_old { oldest } else { end };
                 let what = ShardOutput::SubscribeRefused { token, too_old, requested: offset, available };
-                return self.send(from, what, out);
+                return self.instance.send(from, what, out);
             }
             Start::At(offset) => offset,
         };
@@ -534,15 +424,15 @@ impl Shard {
             self.links[at].holds.push((token, begin));
         }
         let live = self.records_end().max(begin);
-        self.send(from, ShardOutput::Subscribed { token, start: begin, end, live, logged }, out);
+        self.instance.send(from, ShardOutput::Subscribed { token, start: begin, end, live, logged }, out);
     }
 
     fn wake_starved(&mut self, free_bytes: usize, out: &mut Outputs) {
         let pin = self.pin();
         for i in 0..self.senders.len() {
             let Some(bytes) = self.senders[i].starved_bytes else { continue };
-            let room = match &self.logged {
-                Some(logged) => !logged.full,
+            let room = match &self.log {
+                Some(log) => !log.is_full(),
                 None => self.fits_core(bytes, free_bytes) && self.ring.make_room(bytes, pin),
             };
             if !room {
@@ -550,13 +440,13 @@ impl Shard {
             }
             self.senders[i].starved_bytes = None;
             let core = self.senders[i].core;
-            self.send(core, ShardOutput::Room, out);
+            self.instance.send(core, ShardOutput::Room, out);
         }
     }
 
     /// Nothing at or above this offset may be evicted.
     fn pin(&self) -> Offset {
-        if self.logged.is_some() {
+        if self.log.is_some() {
             return Offset(u64::MAX);
         }
         self.links.iter().map(Link::pin).min().unwrap_or(Offset(u64::MAX))
@@ -565,10 +455,6 @@ impl Shard {
     /// Whether the core's budget has room for a batch; an empty ring may always take one.
     fn fits_core(&self, bytes: usize, free_bytes: usize) -> bool {
         bytes + SLOT_OVERHEAD_BYTES <= free_bytes || self.ring.bytes() == 0
-    }
-
-    fn send(&self, to: CoreId, what: ShardOutput, out: &mut Outputs) {
-        out.push((to, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }
 

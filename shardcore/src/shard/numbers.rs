@@ -7,6 +7,7 @@
 //! Not here: the rules of the numbers (`projection::producer`).
 
 use std::num::NonZeroU32;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,11 +16,10 @@ use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
-use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
+use felix_wire::id::{Offset, ProducerId, Sequence};
 
-use super::claimer::Claimer;
-use super::mail::{NotWritten, NumberRefusal};
 use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Verdict};
+use crate::store::{NotWritten, NumberRefusal};
 
 /// How far the producers of a shard are known.
 #[derive(Debug)]
@@ -63,16 +63,6 @@ impl Damage {
     }
 }
 
-/// A second copy whose first one is on its way.
-#[derive(Debug)]
-struct Waiter {
-    to: CoreId,
-    claimer: Claimer,
-    base: Offset,
-    end: Offset,
-    since: Tick,
-}
-
 /// What a number is of.
 #[derive(Debug, Clone, Copy)]
 pub enum Content<'a> {
@@ -100,7 +90,6 @@ impl Content<'_> {
 /// A numbered write.
 #[derive(Debug, Clone, Copy)]
 pub struct Sent<'a> {
-    pub claimer: Claimer,
     pub producer: Option<(ProducerId, Sequence)>,
     pub content: Content<'a>,
 }
@@ -116,8 +105,8 @@ pub enum Numbering {
     Wait,
     /// It is there, from this offset on.
     Settled(Offset),
-    /// It is answered with its first copy.
-    WithFirst,
+    /// A retry of the uncommitted batch at these offsets.
+    InFlight(Range<Offset>),
     Refused(NotWritten),
 }
 
@@ -127,13 +116,12 @@ pub struct Numbers {
     state: State,
     /// Of a shard with a log; its end is 0 when nothing is damaged.
     damage: Option<Damage>,
-    waiters: Vec<Waiter>,
 }
 
 impl Numbers {
     /// Of a shard in memory, where nobody can have published before.
     pub fn in_memory() -> Numbers {
-        Numbers { state: State::Known(Box::new(ProducerCore::new())), damage: None, waiters: Vec::new() }
+        Numbers { state: State::Known(Box::new(ProducerCore::new())), damage: None }
     }
 
     /// Of a shard with a log, which has to be loaded. What is below `found_end` was in it before this process gave
@@ -143,16 +131,11 @@ impl Numbers {
             return Numbers::in_memory();
         }
         let damage = Damage { end: Offset(0), found_end, own_ids };
-        Numbers { state: State::Unread, damage: Some(damage), waiters: Vec::new() }
+        Numbers { state: State::Unread, damage: Some(damage) }
     }
 
-    /// Decides a numbered publish of core `from`. `held`: what the shard holds, from its start to its settled end.
-    pub fn check(
-        &mut self,
-        (from, now): (CoreId, Tick),
-        job: Sent<'_>,
-        (start, settled_end): (Offset, Offset),
-    ) -> Numbering {
+    /// Decides an idempotent write. `readable` runs from the start of the shard to its committed end.
+    pub fn check(&mut self, now: Tick, job: Sent<'_>, readable: Range<Offset>) -> Numbering {
         let (Some((producer, sequence)), Some(count)) = (job.producer, job.content.count()) else {
             return Numbering::Refused(NotWritten::Number(NumberRefusal::Unknown));
         };
@@ -161,14 +144,14 @@ impl Numbers {
             State::Reading { .. } => return Numbering::Wait,
             State::Lost { again } if now < *again => return Numbering::Refused(NotWritten::Unreadable),
             State::Unread | State::Lost { .. } => {
-                if self.begin_load(start, settled_end) {
+                if self.begin_load(readable.start, readable.end) {
                     return Numbering::Read;
                 }
-                return self.check((from, now), job, (start, settled_end));
+                return self.check(now, job, readable);
             }
         };
         let sent = Numbered { producer, sequence, count, digest: job.content.digest() };
-        let verdict = producers.check(&sent, settled_end);
+        let verdict = producers.check(&sent, readable.end);
         // What the shard has can be answered, and so can what is older than that.
         let open = matches!(verdict, Verdict::Append | Verdict::Gap { .. } | Verdict::Unknown);
         if let Some(damage) = self.damage.as_ref().filter(|damage| open && damage.end > Offset(0))
@@ -179,10 +162,7 @@ impl Numbers {
         match verdict {
             Verdict::Append => Numbering::Append(sent),
             Verdict::Duplicate { base, settled: true, .. } => Numbering::Settled(base),
-            Verdict::Duplicate { base, end, .. } => {
-                self.waiters.push(Waiter { to: from, claimer: job.claimer, base, end, since: now });
-                Numbering::WithFirst
-            }
+            Verdict::Duplicate { base, end, .. } => Numbering::InFlight(base..end),
             Verdict::Gap { expected } => {
                 Numbering::Refused(NotWritten::Number(NumberRefusal::Gap { expected }))
             }
@@ -286,26 +266,6 @@ impl Numbers {
             producers.forget_below(start);
         }
     }
-
-    /// The second copies whose first one lies below `end`: whom to answer, with which offset.
-    pub fn settled(&mut self, end: Offset) -> Vec<(CoreId, Claimer, Offset)> {
-        if self.waiters.is_empty() {
-            return Vec::new();
-        }
-        let settled = self.waiters.extract_if(.., |waiter| waiter.end <= end);
-        settled.map(|waiter| (waiter.to, waiter.claimer, waiter.base)).collect()
-    }
-
-    /// The second copies that have waited for at least `wait`: their outcome is not known yet.
-    pub fn give_up(&mut self, now: Tick, wait: Duration) -> impl Iterator<Item = (CoreId, Claimer)> {
-        let late = self.waiters.extract_if(.., move |waiter| waiter.since + wait <= now);
-        late.map(|waiter| (waiter.to, waiter.claimer))
-    }
-
-    /// All second copies that wait: nobody can say any more whether the first one is there.
-    pub fn stop(&mut self) -> impl Iterator<Item = (CoreId, Claimer)> + use<> {
-        std::mem::take(&mut self.waiters).into_iter().map(|waiter| (waiter.to, waiter.claimer))
-    }
 }
 
 #[cfg(test)]
@@ -313,7 +273,6 @@ mod tests {
     use felix_wire::client::RecordsBuilder;
 
     use super::*;
-    use crate::shard::mail::JobToken;
 
     #[test]
     fn the_golden_snapshot_is_restored_and_written_unchanged() {
@@ -334,11 +293,11 @@ mod tests {
         records.push(b"a");
         let producer = Some((ProducerId(7), Sequence(0)));
         let records = records.finish();
-        let claimer = Claimer::Publish(JobToken(1));
-        let job = Sent { claimer, content: Content::Records(&records), producer };
+
+        let job = Sent { content: Content::Records(&records), producer };
         let held = (Offset(0), Offset(9));
         let mut numbers = Numbers::in_log(Offset(9), OwnIds::new(5, 1));
-        let ask = |numbers: &mut Numbers, at| numbers.check((CoreId(0), at), job, held);
+        let ask = |numbers: &mut Numbers, at| numbers.check(at, job, held.0..held.1);
         assert!(matches!(ask(&mut numbers, Tick::ZERO), Numbering::Read));
         assert_eq!(numbers.restore(None, Offset(0)), Some(held));
         numbers.reading_failed(Tick::ZERO);

@@ -1,19 +1,16 @@
-//! Requests about the records of a durable shard: atomic commits, conditional publishes, the state that commits have put,
-//! pages of the log, offsets by time. Sans-io. Scope: one per shard that was asked, beside its records. Owns: writes that
-//! wait for room, answers that wait for what they tell of, reads under way, the state.
-//! Invariants: a condition is decided against everything claimed before, and what it says is answered when that is settled;
-//! a read is of what is settled; writes that wait keep their order; what waits is bounded in number and bytes.
-//! Not here: publishes of lanes (`super`), what a commit does to keys (`projection::commit`), who asks (`turn::asking`).
+//! Requests about the records of a durable shard: atomic commits, conditional publishes, state reads, pages of the log
+//! and offsets by time. Sans-io. Scope: one per shard that has had such a request. Owns: reads in flight, and the state.
+//! Invariants: a condition is checked against everything appended so far, and its result is sent when that is committed;
+//! reads see only committed records.
+//! Not here: plain publishes (`super`), waiting writes (`log`), what a commit does to keys (`projection::commit`).
 
 mod page;
 mod state;
 mod time;
 
-use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
 use felix_logstore::sidecar::Kind;
@@ -22,35 +19,22 @@ use felix_wire::client::Records;
 use felix_wire::id::Offset;
 use slab::Slab;
 
-use super::claimer::Claimer;
-use super::log::NoClaim;
-use super::logged::{Logged, Write};
-use super::mail::{Ending, FromShard, NotWritten, PageLoss, ShardOutput};
-use super::numbers::{Content, Numbering, Sent};
-use super::request::{Reply, Request, RequestRefused, StreamRequest};
-use super::{Outputs, Shard, ShardCx};
+use super::log::{Failure, NoClaim, ShardLog, Timeouts, Writer};
+use super::logged::Write;
+use super::mail::{Ending, PageLoss};
+use super::numbers::{Content, Sent};
+use super::request::{Parked, Reply, Request, RequestRefused, StreamRequest};
+use super::{Checked, Outputs, Shard, ShardCx};
 use crate::id::Requester;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
-use crate::projection::producer::Numbered;
 use crate::store::{PageFor, PageReader};
 use page::PageRead;
 use state::{Looked, ShardState, StateRead};
 use time::TimeRead;
 
-/// Writes and answers that wait, and their bytes.
-const WAITING_MAX: usize = 4_096;
-const WAITING_BYTES_MAX: usize = 32 << 20;
 /// Reads under way; more are refused.
 const READS_MAX: usize = 1_024;
-
-/// A request that waits.
-#[derive(Debug)]
-struct Waiting {
-    requester: Requester,
-    request: Box<StreamRequest>,
-    since: Tick,
-}
 
 /// A read under way, and for whom.
 #[derive(Debug)]
@@ -80,93 +64,31 @@ enum Step {
 }
 
 /// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// Another one for each life of the shard, so that pages of an earlier one are not taken.
-    life: u64,
-    parked: VecDeque<Waiting>,
-    /// Conditions that did not hold, and the end they met, which is not settled yet.
-    mismatched: VecDeque<(Offset, Waiting)>,
-    waiting_bytes: usize,
     reads: Slab<Reading>,
-    state: ShardState,
-}
-
-impl Requests {
-    fn new(life: u64) -> Requests {
-        Requests {
-            life,
-            parked: VecDeque::new(),
-            mismatched: VecDeque::new(),
-            waiting_bytes: 0,
-            reads: Slab::new(),
-            state: ShardState::default(),
-        }
-    }
-
-    /// A commit is settled.
-    pub(super) fn committed(&mut self, record: &Bytes, at: Offset) {
-        self.state.committed(record, at);
-    }
-
-    /// Nothing below `start` is held any more.
-    pub(super) fn log_starts(&mut self, start: Offset) {
-        self.state.log_starts(start);
-    }
-
-    fn has_room_for(&self, request: &StreamRequest) -> bool {
-        self.parked.len() + self.mismatched.len() < WAITING_MAX
-            && self.waiting_bytes + request.held_bytes() <= WAITING_BYTES_MAX
-    }
-
-    fn pop_parked(&mut self, may: impl FnOnce(&mut Waiting) -> bool) -> Option<Waiting> {
-        let waiting = self.parked.pop_front_if(may)?;
-        self.waiting_bytes -= waiting.request.held_bytes();
-        Some(waiting)
-    }
-
-    fn pop_mismatched(
-        &mut self,
-        may: impl FnOnce(&mut (Offset, Waiting)) -> bool,
-    ) -> Option<(Offset, Waiting)> {
-        let mismatched = self.mismatched.pop_front_if(may)?;
-        self.waiting_bytes -= mismatched.1.request.held_bytes();
-        Some(mismatched)
-    }
-
-    fn take_waiting(&mut self) -> impl Iterator<Item = (Requester, Box<StreamRequest>)> + use<> {
-        self.waiting_bytes = 0;
-        let parked = std::mem::take(&mut self.parked);
-        let mismatched = std::mem::take(&mut self.mismatched).into_iter().map(|(_, waiting)| waiting);
-        parked.into_iter().chain(mismatched).map(|waiting| (waiting.requester, waiting.request))
-    }
+    pub state: ShardState,
 }
 
 impl Shard {
-    /// A request. `life`: a number that was not given before. Afterwards `flush` must run.
-    pub fn request(
-        &mut self,
-        requester: Requester,
-        request: Box<StreamRequest>,
-        life: u64,
-        cx: &mut ShardCx<'_>,
-    ) {
+    /// Handles a request. Afterwards `flush` must run.
+    pub fn request(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
         if *request == StreamRequest::Ends {
             let (start, end) = (self.start(cx.store.as_deref()), self.records_end());
-            return self.answer(requester, Reply::Ends { start, end }, cx.out);
+            return self.instance.reply(requester, Reply::Ends { start, end }, cx.out);
         }
-        if self.logged.is_none() || cx.store.is_none() {
+        if self.log.is_none() || cx.store.is_none() {
             let why = Arc::from("this request needs a durable stream");
-            return self.answer(requester, Reply::Refused(RequestRefused::Invalid(why)), cx.out);
+            return self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);
         }
-        let requests = self.requests.get_or_insert_with(|| Box::new(Requests::new(life)));
+        self.requests.get_or_insert_default();
         match &*request {
             StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => {
-                let waiting = Waiting { requester, request, since: cx.now };
-                let waits =
-                    if requests.parked.is_empty() { self.try_write(waiting, cx) } else { Some(waiting) };
-                if let Some(waiting) = waits {
-                    self.wait_for_room(waiting, cx);
+                let write = Parked { asker: requester, ask: Request::Stream(request), since: cx.now };
+                let queued = self.log.as_ref().is_some_and(ShardLog::has_parked);
+                let waits = if queued { Some(write) } else { self.try_write(write, cx) };
+                if let Some((write, log)) = waits.zip(self.log.as_mut()) {
+                    log.park(requester, write.ask, cx);
                 }
             }
             StreamRequest::State { .. } => self.read_state(requester, request, cx),
@@ -176,109 +98,48 @@ impl Shard {
         }
     }
 
-    fn wait_for_room(&mut self, waiting: Waiting, cx: &mut ShardCx<'_>) {
-        let Some(requests) = &mut self.requests else { return };
-        if !requests.has_room_for(&waiting.request) {
-            return self.answer(waiting.requester, Reply::Refused(RequestRefused::Overloaded), cx.out);
-        }
-        requests.waiting_bytes += waiting.request.held_bytes();
-        requests.parked.push_back(waiting);
-    }
-
-    /// Claims a write, or answers it. Gives it back when it has to wait for room, or for what the log says of producers.
-    fn try_write(&mut self, waiting: Waiting, cx: &mut ShardCx<'_>) -> Option<Waiting> {
-        let (requester, claimer) = (waiting.requester, Claimer::Ask(waiting.requester.token));
-        let (expected, producer, write) = match &*waiting.request {
+    /// Appends a write or replies to it. Returns the write if it must wait for room or for the producers to load.
+    fn try_write(&mut self, parked: Parked, cx: &mut ShardCx<'_>) -> Option<Parked> {
+        let Request::Stream(request) = &parked.ask else { return None };
+        let (expected, write) = match &**request {
             StreamRequest::Commit { record, expected, number } => {
-                let event = event_of(record).unwrap_or_default();
-                let (records, commit) = (Records::from_payloads([event]), Some(record.clone()));
-                (*expected, *number, Write { records, commit, producer: *number })
+                let records = Records::from_payloads([event_of(record).unwrap_or_default()]);
+                (*expected, Write { records, commit: Some(record.clone()), producer: *number })
             }
             StreamRequest::PublishIf { records, expected } => {
-                (Some(*expected), None, Write { records: records.clone(), commit: None, producer: None })
+                (Some(*expected), Write { records: records.clone(), commit: None, producer: None })
             }
             _ => return None,
         };
-        let mut numbered: Option<Numbered> = None;
-        if producer.is_some() {
-            let content = match &write.commit {
-                Some(record) => Content::Commit(record),
-                None => Content::Records(&write.records),
-            };
-            let held = (self.start(cx.store.as_deref()), self.ring.end());
-            match self.numbers.check((requester.core, cx.now), Sent { claimer, producer, content }, held) {
-                Numbering::Append(sent) => numbered = Some(sent),
-                waits @ (Numbering::Read | Numbering::Wait) => {
-                    self.wait_for_producers(&waits, cx);
-                    return Some(waiting);
-                }
-                Numbering::WithFirst => return None,
-                Numbering::Settled(base) => {
-                    self.send(requester.core, claimer.written(base, true), cx.out);
-                    return None;
-                }
-                Numbering::Refused(why) => {
-                    self.send(requester.core, claimer.refused(why), cx.out);
-                    return None;
-                }
-            }
-        }
-        let waiting = match expected {
-            Some(expected) => self.decide(expected, waiting, cx)?,
-            None => waiting,
+        let writer = Writer::Request(parked.asker);
+        let content = write.commit.as_ref().map_or(Content::Records(&write.records), Content::Commit);
+        let numbered = match self.check_sequence(writer, Sent { producer: write.producer, content }, cx) {
+            Checked::Append(numbered) => numbered,
+            Checked::Wait => return Some(parked),
+            Checked::Answered => return None,
         };
-        self.claim_asked(waiting, write, numbered, cx)
-    }
-
-    /// Gives the write back when the next offset is the one it expects; else answers it, when that is settled.
-    fn decide(&mut self, expected: Offset, waiting: Waiting, cx: &mut ShardCx<'_>) -> Option<Waiting> {
-        let (logged, store) = self.logged.as_ref().zip(cx.store.as_deref())?;
-        if logged.is_stopped() {
-            let why = Reply::Refused(RequestRefused::NotWritten(NotWritten::Stopped));
-            self.answer(waiting.requester, why, cx.out);
+        let log = self.log.as_mut()?;
+        let tail = log.next(cx.store.as_deref()?);
+        if expected.is_some_and(|expected| expected != tail) && !log.is_stopped() {
+            match tail <= self.ring.end() {
+                true => self.instance.reply(parked.asker, Reply::OffsetMismatch { tail }, cx.out),
+                false => log.mismatch_after(tail, parked, cx.out),
+            }
             return None;
         }
-        let tail = logged.next(store);
-        if expected == tail {
-            return Some(waiting);
-        }
-        let settled = self.ring.end() >= tail;
-        let requests =
-            self.requests.as_mut().filter(|requests| !settled && requests.has_room_for(&waiting.request));
-        match requests {
-            Some(requests) => {
-                requests.waiting_bytes += waiting.request.held_bytes();
-                requests.mismatched.push_back((tail, waiting));
-            }
-            None if settled => self.answer(waiting.requester, Reply::OffsetMismatch { tail }, cx.out),
-            None => self.answer(waiting.requester, Reply::Refused(RequestRefused::Overloaded), cx.out),
-        }
-        None
-    }
-
-    fn claim_asked(
-        &mut self,
-        waiting: Waiting,
-        write: Write,
-        numbered: Option<Numbered>,
-        cx: &mut ShardCx<'_>,
-    ) -> Option<Waiting> {
-        let (logged, store) = self.logged.as_mut().zip(cx.store.as_deref_mut())?;
-        let requester = waiting.requester;
-        let claimer = Claimer::Ask(requester.token);
-        let when = (self.generation, cx.unix_ms, cx.now);
-        match logged.write(store, (requester.core, claimer), write, when) {
+        match self.append_to_log(&write, cx) {
             Ok(base) => {
-                if matches!(*waiting.request, StreamRequest::Commit { .. }) {
+                if write.commit.is_some() {
                     self.track_state(cx);
                 }
                 if let Some(numbered) = numbered {
                     self.numbers.claimed(&numbered, base);
                 }
+                self.await_commit(writer, base, write, cx);
             }
-            Err((NoClaim::Full, _)) => return Some(waiting),
-            Err((NoClaim::Gone, _)) => self.give_back(requester, waiting.request, cx.out),
-            Err((NoClaim::Refused(why), _)) => self.send(requester.core, claimer.refused(why), cx.out),
+            Err(NoClaim::Full) => return Some(parked),
+            Err(NoClaim::Gone) => self.instance.give_back(parked.asker, parked.ask, cx.out),
+            Err(NoClaim::Refused(why)) => writer.refuse(&self.instance, why, cx.out),
         }
         None
     }
@@ -294,10 +155,10 @@ impl Shard {
     /// Continues loading the state after its snapshot, or from the start of the log.
     pub(super) fn restore_state(&mut self, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
         let held = (self.start(cx.store.as_deref()), self.ring.end());
-        if let Some(range) =
+        if let Some((from, until)) =
             self.requests.as_mut().and_then(|requests| requests.state.restore(snapshot, held))
         {
-            self.read_page(PageReader::State, range, state::PAGE_BYTES, cx);
+            self.read_page(PageReader::State, from..until, state::PAGE_BYTES, cx);
         }
     }
 
@@ -325,70 +186,33 @@ impl Shard {
         }
     }
 
-    /// Writes that wait for room are tried, in their order.
-    pub(super) fn retry_parked(&mut self, cx: &mut ShardCx<'_>) {
-        let is_full = |shard: &Shard| shard.logged.as_ref().is_none_or(|logged| logged.full);
-        while !is_full(self)
-            && let Some(waiting) = self.requests.as_mut().and_then(|requests| requests.pop_parked(|_| true))
-        {
-            if let Some(waiting) = self.try_write(waiting, cx)
-                && let Some(requests) = &mut self.requests
-            {
-                requests.waiting_bytes += waiting.request.held_bytes();
-                requests.parked.push_front(waiting);
-                return;
+    /// Retries the writes that waited for room, in order.
+    pub fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
+        if let Some(log) = &mut self.log {
+            log.set_full(false);
+        }
+        while let Some(parked) = self.log.as_mut().and_then(ShardLog::unpark) {
+            if let Some((parked, log)) = self.try_write(parked, cx).zip(self.log.as_mut()) {
+                return log.park_first(parked);
             }
         }
     }
 
-    /// Conditions that did not hold are answered as far as what they met is settled.
-    pub(super) fn tell_mismatched(&mut self, cx: &mut ShardCx<'_>) {
-        let end = self.ring.end();
-        while let Some((tail, waiting)) =
-            self.requests.as_mut().and_then(|requests| requests.pop_mismatched(|(tail, _)| *tail <= end))
-        {
-            self.answer(waiting.requester, Reply::OffsetMismatch { tail }, cx.out);
+    /// Fails writes that have waited too long, and unloads state that is not in use.
+    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+        if let Some(log) = &mut self.log {
+            log.handle_timeout(timeouts, cx);
+        }
+        if let Some(requests) = &mut self.requests {
+            requests.state.rest(cx.now);
         }
     }
 
-    /// What has waited for room, or for what it met to be settled, for at least `wait` is refused: nothing of it was written.
-    pub fn expire_asked(&mut self, now: Tick, wait: Duration, out: &mut Outputs) {
-        let Some(requests) = &mut self.requests else { return };
-        requests.state.rest(now);
-        let late = |waiting: &Waiting| waiting.since + wait <= now;
-        let mut expired = Vec::new();
-        while let Some(waiting) = requests.pop_parked(|waiting| late(waiting)) {
-            expired.push(waiting.requester);
-        }
-        while let Some((_, waiting)) = requests.pop_mismatched(|(_, waiting)| late(waiting)) {
-            expired.push(waiting.requester);
-        }
-        for requester in expired {
-            self.answer(requester, Reply::Refused(RequestRefused::Overloaded), out);
-        }
-    }
-
-    /// Nothing is written any more: what waits to be is refused.
-    pub(super) fn refuse_waiting(&mut self, why: NotWritten, out: &mut Outputs) {
-        let Some(requests) = &mut self.requests else { return };
-        for (requester, _) in requests.take_waiting() {
-            self.answer(requester, Reply::Refused(RequestRefused::NotWritten(why)), out);
-        }
-    }
-
-    /// The shard ends: what is not claimed is asked again elsewhere, or is of no use any more.
-    pub(super) fn end_asked(&mut self, why: Ending, out: &mut Outputs) {
-        let Some(mut requests) = self.requests.take() else { return };
-        let reads =
-            std::mem::take(&mut requests.reads).into_iter().map(|(_, read)| (read.requester, read.request));
-        for (requester, request) in requests.take_waiting().chain(reads) {
-            match why {
-                Ending::Moved => self.give_back(requester, request, out),
-                Ending::Deleted => {
-                    let reply = Reply::Refused(RequestRefused::NotWritten(NotWritten::Deleted));
-                    self.answer(requester, reply, out);
-                }
-            }
+    /// Fails the reads in flight, because the shard is closing.
+    pub(super) fn end_reads(&mut self, why: Ending, out: &mut Outputs) {
+        let Some((requests, log)) = self.requests.take().zip(self.log.as_ref()) else { return };
+        for (_, read) in requests.reads {
+            log.reject(read.requester, Request::Stream(read.request), Failure::Closed(why), out);
         }
     }
 
@@ -396,7 +220,7 @@ impl Shard {
     fn begin_read(&mut self, reading: Reading, step: Step, cx: &mut ShardCx<'_>) {
         let Some(requests) = self.requests.as_mut().filter(|requests| requests.reads.len() < READS_MAX)
         else {
-            return self.answer(reading.requester, Reply::Refused(RequestRefused::Overloaded), cx.out);
+            return self.instance.refuse(reading.requester, RequestRefused::Overloaded, cx.out);
         };
         let slot = requests.reads.insert(reading);
         self.go_on(slot, step, cx);
@@ -405,34 +229,33 @@ impl Shard {
     fn go_on(&mut self, slot: usize, step: Step, cx: &mut ShardCx<'_>) {
         match step {
             Step::Read { from, until, bytes_max } => {
-                self.read_page(PageReader::Asked { slot }, (from, until), bytes_max, cx);
+                self.read_page(PageReader::Asked { slot }, from..until, bytes_max, cx);
             }
             Step::Done(reply) => {
                 let reading = self.requests.as_mut().and_then(|requests| requests.reads.try_remove(slot));
                 if let Some(reading) = reading {
-                    self.answer(reading.requester, reply, cx.out);
+                    self.instance.reply(reading.requester, reply, cx.out);
                 }
             }
         }
     }
 
-    fn read_page(
-        &mut self,
+    pub(super) fn read_page(
+        &self,
         reader: PageReader,
-        (from, until): (Offset, Offset),
+        range: Range<Offset>,
         bytes_max: usize,
         cx: &mut ShardCx<'_>,
     ) {
-        let life = self.requests.as_ref().map_or(0, |requests| requests.life);
-        if let Some((logged, store)) = self.logged.as_ref().zip(cx.store.as_deref_mut()) {
-            store.read(logged.at(), PageFor { shard: self.id, reader, from, life }, until, bytes_max);
+        if let Some(log) = &self.log {
+            log.read(reader, range, bytes_max, cx);
         }
     }
 
     /// A page that a request needs was read, or cannot be. Afterwards `flush` must run.
     pub fn asked_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
         let end = self.ring.end();
-        let Some(requests) = self.requests.as_mut().filter(|requests| requests.life == page.life) else {
+        let Some(requests) = self.requests.as_mut().filter(|_| self.instance.number == page.life) else {
             return;
         };
         let slot = match page.reader {
@@ -440,7 +263,7 @@ impl Shard {
             _ => {
                 self.snapshots.state.replayed(read.as_deref().unwrap_or_default());
                 if let Some((from, until)) = requests.state.take_page(page.from, read, end, cx.now) {
-                    self.read_page(PageReader::State, (from, until), state::PAGE_BYTES, cx);
+                    self.read_page(PageReader::State, from..until, state::PAGE_BYTES, cx);
                 }
                 return;
             }
@@ -448,7 +271,7 @@ impl Shard {
         let Some(reading) = requests.reads.get_mut(slot) else { return };
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
-            What::Time(time) => match time.use_index(self.logged.as_ref().map(Logged::at), cx) {
+            What::Time(time) => match time.use_index(self.log.as_ref().map(ShardLog::at), cx) {
                 true => time.step(),
                 false => time.take(read, end),
             },
@@ -461,12 +284,12 @@ impl Shard {
         let held = (self.start(cx.store.as_deref()), self.ring.end());
         let (Some(requests), StreamRequest::State { key }) = (&mut self.requests, &*request) else { return };
         match requests.state.get(key, held, cx.now) {
-            Looked::Done(reply) => self.answer(requester, reply, cx.out),
+            Looked::Done(reply) => self.instance.reply(requester, reply, cx.out),
             // It is asked again in a moment.
-            Looked::Wait => self.give_back(requester, request, cx.out),
+            Looked::Wait => self.instance.give_back(requester, Request::Stream(request), cx.out),
             Looked::Begin => {
                 self.request_snapshot(Kind::State, cx);
-                self.give_back(requester, request, cx.out);
+                self.instance.give_back(requester, Request::Stream(request), cx.out);
             }
             Looked::InLog(read) => {
                 let step = read.step();
@@ -484,40 +307,26 @@ impl Shard {
             let too_old = *from < start;
             let available = if too_old { start } else { held_end };
             let reply = Reply::Cursor { too_old, requested: *from, available };
-            return self.answer(requester, reply, cx.out);
+            return self.instance.reply(requester, reply, cx.out);
         }
-        let from = self.logged.as_ref().and_then(|logged| logged.behind_gap(*from)).unwrap_or(*from);
+        let from = self.after_gap(*from).unwrap_or(*from);
         let until = end.map_or(held_end, |end| end.min(held_end));
         let page = PageRead::new((from, until), *records_max, *bytes_max, *record_bytes_max);
         match page.step() {
-            Step::Done(reply) => self.answer(requester, reply, cx.out),
+            Step::Done(reply) => self.instance.reply(requester, reply, cx.out),
             step => self.begin_read(Reading { requester, request, what: What::Page(page) }, step, cx),
         }
     }
 
     fn find_time(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
         let StreamRequest::TimeOf { at_ms } = &*request else { return };
-        let log =
-            self.logged.as_ref().zip(cx.store.as_deref()).and_then(|(logged, store)| store.log(logged.at()));
+        let log = self.log.as_ref().zip(cx.store.as_deref()).and_then(|(log, store)| store.log(log.at()));
         let Some(log) = log else { return };
         let mut time = TimeRead::new(*at_ms, log, self.ring.end());
         time.use_index(self.log(), cx);
         match time.step() {
-            Step::Done(reply) => self.answer(requester, reply, cx.out),
+            Step::Done(reply) => self.instance.reply(requester, reply, cx.out),
             step => self.begin_read(Reading { requester, request, what: What::Time(time) }, step, cx),
         }
-    }
-
-    fn give_back(&self, requester: Requester, request: Box<StreamRequest>, out: &mut Outputs) {
-        self.send(
-            requester.core,
-            ShardOutput::AskBack { token: requester.token, ask: Request::Stream(request) },
-            out,
-        );
-    }
-
-    fn answer(&self, requester: Requester, reply: Reply, out: &mut Outputs) {
-        let what = ShardOutput::Answered { token: requester.token, reply };
-        out.push((requester.core, FromShard { shard: self.id, generation: self.generation, what }));
     }
 }

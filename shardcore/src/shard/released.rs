@@ -15,3 +15,9 @@ pub mod ask {
 pub mod journal {
     pub use crate::shard::log::{NoClaim, ShardLog as Journal, compact as shorten};
 }
+
+#[doc(hidden)]
+pub mod logged {
+    pub use crate::shard::durable::{Claimed, Write, page_of};
+    pub use crate::shard::log::ShardLog as Logged;
+}

@@ -13,12 +13,13 @@ use felix_wire::client::Records;
 use felix_wire::client::group::status::ShardStatus;
 use felix_wire::id::{LeaseId, Offset, ProducerId, Sequence};
 
-use super::mail::{Doubt, NotWritten};
+use super::mail::Doubt;
 use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
 use crate::access::ManagedGroups;
 use crate::id::Requester;
 use crate::projection::cache::Condition;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Seek};
+use crate::store::NotWritten;
 
 /// What a request takes in memory beside its key and value.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
@@ -342,7 +343,7 @@ pub enum RequestRefused {
 /// A request that waits at the owner.
 #[derive(Debug)]
 pub struct Parked {
-    pub requester: Requester,
-    pub request: Request,
+    pub asker: Requester,
+    pub ask: Request,
     pub since: Tick,
 }

@@ -1,7 +1,7 @@
 //! Loads a durable shard's producers, and decides when its snapshots are due. Sans-io. Scope: one per shard.
 //! Owns: the backlog of each snapshot, which is the bytes of the log that a restart would replay after it.
 //! Invariants: loading starts with the snapshot and replays the rest; without a usable snapshot it replays the whole log.
-//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `asked`), pacing a core (`turn::loading`).
+//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `records`), pacing a core (`turn::loading`).
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
+use super::log::ShardLog;
 use super::mail::PageLoss;
 use super::numbers::Numbering;
 use super::{Shard, ShardCx};
@@ -29,8 +30,6 @@ const BACKLOG_PER_SNAPSHOT_BYTE: u64 = 32;
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// Distinguishes this shard's reads from those of an earlier shard over the same log.
-    life: u64,
     producers: Backlog,
     pub state: Backlog,
 }
@@ -69,9 +68,8 @@ impl Backlog {
 }
 
 impl Shard {
-    /// Starts loading the producers of a shard that was just opened. `life` must be unique on the core.
-    pub fn load(&mut self, life: u64, cx: &mut ShardCx<'_>) {
-        self.snapshots.life = life;
+    /// Starts loading the producers of a shard that was just opened.
+    pub fn load(&mut self, cx: &mut ShardCx<'_>) {
         if self.numbers.begin_load(self.start(cx.store.as_deref()), self.ring.end()) {
             self.request_snapshot(Kind::Producers, cx);
         }
@@ -84,8 +82,8 @@ impl Shard {
 
     /// Holds back the sender of a write until the producers are loaded, and restarts a load that failed.
     pub(super) fn wait_for_producers(&mut self, numbering: &Numbering, cx: &mut ShardCx<'_>) {
-        if let Some(logged) = &mut self.logged {
-            logged.full = true;
+        if let Some(log) = &mut self.log {
+            log.set_full(true);
         }
         if matches!(numbering, Numbering::Read) {
             self.request_snapshot(Kind::Producers, cx);
@@ -95,16 +93,12 @@ impl Shard {
     pub(super) fn request_snapshot(&self, kind: Kind, cx: &mut ShardCx<'_>) {
         let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) else { return };
         let reader = if kind == Kind::State { PageReader::State } else { PageReader::Numbers };
-        store.load_snapshot(
-            at,
-            PageFor { shard: self.id, reader, from: Offset(0), life: self.snapshots.life },
-            kind,
-        );
+        store.load_snapshot(at, self.instance.page(reader, Offset(0)), kind);
     }
 
     /// Takes a requested snapshot, or `None` if there is no usable one. Afterwards `flush` must run.
     pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
-        if page.life != self.snapshots.life {
+        if page.life != self.instance.number {
             return;
         }
         if matches!(page.reader, PageReader::State) {
@@ -118,7 +112,7 @@ impl Shard {
 
     /// Takes a page that was read to load the producers. Afterwards `flush` must run.
     pub fn producers_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
-        if page.life != self.snapshots.life {
+        if page.life != self.instance.number {
             return;
         }
         let left = match read {
@@ -141,17 +135,13 @@ impl Shard {
     /// Reads the next page of `left` or, if nothing is left, resumes the writes that waited.
     fn replay_producers(&mut self, left: Option<(Offset, Offset)>, cx: &mut ShardCx<'_>) {
         let Some((from, until)) = left else { return self.log_has_room(cx) };
-        if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) {
-            let page =
-                PageFor { shard: self.id, reader: PageReader::Numbers, from, life: self.snapshots.life };
-            store.read(at, page, until, PAGE_BYTES);
-        }
+        self.read_page(PageReader::Numbers, from..until, PAGE_BYTES, cx);
     }
 
     /// The backlog in bytes, if a snapshot of `kind` is due at `now`. `None` for `now` means at shutdown.
     pub fn snapshot_due(&mut self, kind: Kind, now: Option<Tick>, store: &mut Store) -> Option<u64> {
-        let logged = self.logged.as_mut().filter(|logged| !logged.is_stopped())?;
-        let (at, appended) = (logged.at(), std::mem::take(&mut logged.appended_bytes));
+        let log = self.log.as_mut().filter(|log| !log.is_stopped())?;
+        let (at, appended) = (log.at(), log.take_appended_bytes());
         self.snapshots.producers.bytes += appended;
         self.snapshots.state.bytes += appended;
         let loaded =
@@ -168,7 +158,7 @@ impl Shard {
     pub fn save_snapshot(&mut self, kind: Kind, store: &mut Store) {
         let Some((at, log)) = self.log().and_then(|at| Some((at, store.log(at)?))) else { return };
         let snapshot = if kind == Kind::State {
-            let end = self.ring.end().min(log.settled_end());
+            let end = self.log.as_ref().map_or(Offset(0), ShardLog::committed_end);
             self.savable_state().map(|state| Snapshot { end, body: state.encode().into() })
         } else {
             self.numbers.snapshot(log.claimed_end())

@@ -7,7 +7,7 @@ use felix_wire::client::Records;
 use felix_wire::id::ShardIndex;
 use proptest::prelude::*;
 
-use super::logged::page_of;
+use super::durable::page_of;
 use super::*;
 use crate::id::{JobToken, StreamUid};
 use crate::projection::commit::record::{CommitRecord, StateChange};
@@ -311,7 +311,7 @@ fn a_closed_shard_tells_each_linked_core_once_with_what_it_was_not_sent() {
         subscribe(&mut shard, THERE, Start::Latest, false);
         publish(&mut shard, HERE, 0, 1).unwrap();
         let mut out = Vec::new();
-        shard.close(why, &mut out);
+        shard.close(why, &mut cx(0, &mut out));
         let told: Vec<_> = out
             .iter()
             .map(|(core, o)| match &o.what {

@@ -12,10 +12,13 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::core::Core;
+use super::storage::open_log;
 use crate::count::counters::Counter;
 use crate::id::{LogRole, RequestToken, Requester, ShardId};
 use crate::shard::ShardCx;
 use crate::shard::cache::CacheShard;
+use crate::shard::instance::Instance;
+use crate::shard::log::{Committed, Timeouts};
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
 use crate::shard::request::Request;
 use crate::store::{LogAt, LogSource, PageFor, PageReader};
@@ -109,11 +112,12 @@ impl Core {
             });
             let [Some(cache_log), Some(counter_log)] = at else { return true };
             *lives += 1;
-            let life = (*id, wanted.generation, *lives);
-            let Some(cache) = CacheShard::over_logs(life, store, (cache_log, counter_log), SHARD_BYTES_MIN)
-            else {
+            let instance = Instance { id: *id, generation: wanted.generation, number: *lives };
+            let Some(values) = open_log(instance, LogRole::Cache, store, cache_log) else { return true };
+            let Some(counters) = open_log(instance, LogRole::Counters, store, counter_log) else {
                 return true;
             };
+            let cache = CacheShard::over_logs(values, counters, store, SHARD_BYTES_MIN);
             store.serve(cache_log, *id, LogRole::Cache);
             store.serve(counter_log, *id, LogRole::Counters);
             caches.insert(*id, cache);
@@ -161,7 +165,7 @@ impl Core {
 
     /// The log of a shard of a cache has settled everything below `end`.
     pub(super) fn cache_settled(&mut self, now: Tick, (id, role): (ShardId, LogRole), end: Offset) {
-        self.with_cache(now, id, |cache, cx| cache.settled(role, end, cx));
+        self.with_cache(now, id, |cache, cx| cache.committed(role, Committed { end }, cx));
     }
 
     /// It has room again.
@@ -239,7 +243,8 @@ impl Core {
     /// What has waited too long, and values that have expired.
     pub(super) fn sweep_caches(&mut self, now: Tick) {
         self.open_caches(now);
-        let waits = (self.limits.publish_queue_wait, self.limits.publish_confirm_wait);
+        let waits =
+            Timeouts { room: self.limits.publish_queue_wait, commit: self.limits.publish_confirm_wait };
         let mut cx = ShardCx {
             free_bytes: 0,
             store: self.store.as_mut(),

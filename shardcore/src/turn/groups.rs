@@ -9,10 +9,13 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::{Generation, Offset};
 
 use super::core::Core;
+use super::storage::open_log;
 use crate::count::counters::Counter;
 use crate::id::{LogRole, Requester, ShardId};
 use crate::projection::group::{GroupRefused, Notice};
 use crate::shard::group::GroupShard;
+use crate::shard::instance::Instance;
+use crate::shard::log::{Committed, Failure, Timeouts};
 use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
 use crate::shard::request::{GroupRequest, Reply, Request, RequestRefused};
 use crate::shard::{Shard, ShardCx};
@@ -96,10 +99,9 @@ impl Core {
         });
         let Some((log, records)) = log.zip(shard.records(store)) else { return false };
         self.lives += 1;
-        let life = (id, generation, self.lives);
-        let Some(groups) = GroupShard::open(life, self.limits.groups, store, log, records) else {
-            return false;
-        };
+        let instance = Instance { id, generation, number: self.lives };
+        let Some(client) = open_log(instance, LogRole::Groups, store, log) else { return false };
+        let groups = GroupShard::open(client, self.limits.groups, records);
         store.serve(log, id, LogRole::Groups);
         self.groups.insert(id, groups);
         self.with_groups(now, id, |groups, cx| groups.read_on(cx));
@@ -156,7 +158,7 @@ impl Core {
 
     /// The log of groups has settled everything below `end`.
     pub(super) fn groups_settled(&mut self, now: Tick, id: ShardId, end: Offset) {
-        self.with_groups(now, id, |groups, cx| groups.settled(end, cx));
+        self.with_groups(now, id, |groups, cx| groups.committed(Committed { end }, cx));
     }
 
     /// It has room again.
@@ -193,7 +195,7 @@ impl Core {
             now,
             out: &mut self.shard_out,
         };
-        groups.close(why, &mut cx);
+        groups.stop(Failure::Closed(why), &mut cx);
     }
 
     /// Claims, delays and waits of groups whose time has come end.
@@ -211,7 +213,8 @@ impl Core {
 
     /// What has waited too long.
     pub(super) fn sweep_groups(&mut self, now: Tick) {
-        let waits = (self.limits.publish_queue_wait, self.limits.publish_confirm_wait);
+        let waits =
+            Timeouts { room: self.limits.publish_queue_wait, commit: self.limits.publish_confirm_wait };
         let ids: Vec<ShardId> = self.groups.keys().copied().collect();
         for id in ids {
             let Some(end) = self.shards.get(&id).map(Shard::records_end) else { continue };

@@ -29,9 +29,7 @@ impl Core {
 
     /// Starts loading the producers of a shard that was just opened, and its groups if it has any.
     pub(super) fn load_shard(&mut self, now: Tick, id: ShardId, generation: Generation) {
-        self.lives += 1;
-        let life = self.lives;
-        self.with_shard(now, id, |shard, cx| shard.load(life, cx));
+        self.with_shard(now, id, |shard, cx| shard.load(cx));
         let key = self.routes.route(id.stream).map(|route| route.log_key(LogRole::Groups, id.shard));
         if let Some((_, LogSource::Recovered(_))) = key.and_then(|key| self.granted.get(&key)) {
             self.open_groups(now, id, generation);

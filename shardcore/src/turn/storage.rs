@@ -21,6 +21,8 @@ use super::core::Core;
 use crate::count::counters::Counter;
 use crate::id::{LogRole, ShardId};
 use crate::projection::producer::OwnIds;
+use crate::shard::instance::Instance;
+use crate::shard::log::{Committed, Failure, ShardLog, Timeouts};
 use crate::shard::logged::page_of;
 use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardOutput};
 use crate::shard::{Shard, ShardCx};
@@ -212,7 +214,11 @@ impl Core {
                 store.bring(volume, wanted.key, source, config)
             });
             let Some(at) = at else { return true };
-            let Some(shard) = Shard::open_logged(*id, wanted.generation, ring, (store, at), own_ids) else {
+            self.lives += 1;
+            let instance = Instance { id: *id, generation: wanted.generation, number: self.lives };
+            let Some(shard) = open_log(instance, LogRole::Records, store, at)
+                .and_then(|log| Shard::open_logged(log, store, ring, own_ids))
+            else {
                 return true;
             };
             store.serve(at, *id, LogRole::Records);
@@ -266,7 +272,7 @@ impl Core {
                 match self.served_beside(at(log)) {
                     Some((id, LogRole::Groups)) => self.groups_log_stopped(now, id),
                     Some(served) => self.cache_log_stopped(now, served),
-                    None => self.with_logged(now, at(log), |shard, cx| shard.log_stopped(cx.out)),
+                    None => self.with_logged(now, at(log), |shard, cx| shard.stop(Failure::Stopped, cx)),
                 }
             }
             Event::Page { log, read, batches } => self.page_read(now, at(log), read, &batches),
@@ -424,7 +430,7 @@ impl Core {
             Some((id, LogRole::Groups)) => self.groups_settled(now, id, end),
             Some(served) => self.cache_settled(now, served, end),
             None => {
-                self.with_logged(now, at, |shard, cx| shard.settled(end, cx));
+                self.with_logged(now, at, |shard, cx| shard.committed(Committed { end }, cx));
                 self.tell_groups_of(now, at, None);
             }
         }
@@ -494,11 +500,12 @@ impl Core {
     pub(super) fn close_shard(&mut self, now: Tick, id: ShardId, why: Ending) {
         self.close_groups(now, id, why);
         self.close_leases(id);
-        if let Some(mut shard) = self.shards.remove(&id) {
+        self.with_shard(now, id, |shard, cx| shard.close(why, cx));
+        if let Some(shard) = self.shards.remove(&id) {
             if let Some((at, store)) = shard.log().zip(self.store.as_mut()) {
                 store.unserve(at);
             }
-            shard.close(why, &mut self.shard_out);
+
             self.rings_bytes -= shard.ring_bytes();
             self.rings_moved = true;
         }
@@ -533,8 +540,9 @@ impl Core {
         let (room, wait) = (self.limits.publish_queue_wait, self.limits.publish_confirm_wait);
         let (mut state_bytes, mut largest) = (0, (false, 0, None));
         for (id, shard) in self.shards.iter_mut().filter(|(_, shard)| shard.log().is_some()) {
-            shard.give_up_late(now, wait, &mut self.shard_out);
-            shard.expire_asked(now, room, &mut self.shard_out);
+            let mut cx =
+                ShardCx { free_bytes: 0, store: None, unix_ms: self.unix_ms, now, out: &mut self.shard_out };
+            shard.handle_timeout(Timeouts { room, commit: wait }, &mut cx);
             let bytes = shard.state_memory_bytes();
             state_bytes += bytes;
             // State that nobody reads goes first.
@@ -604,4 +612,10 @@ impl Core {
         self.counters.set(Counter::LogFreeBytes, free);
         self.counters.set(Counter::LogWritable, u64::from(writable));
     }
+}
+
+/// A client of a log that has nothing in flight.
+pub(super) fn open_log(shard: Instance, role: LogRole, store: &Store, at: LogAt) -> Option<ShardLog> {
+    let log = store.at_rest(at)?;
+    Some(ShardLog::open(shard, role, at, log, Committed { end: log.settled_end() }))
 }

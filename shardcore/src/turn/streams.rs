@@ -27,9 +27,8 @@ impl Core {
             let what = ShardOutput::AskBack { token: asker.token, ask: Request::Stream(ask) };
             return self.shard_out.push((asker.core, FromShard { shard: id, generation, what }));
         }
-        self.lives += 1;
-        let life = self.lives;
-        self.with_shard(now, id, |shard, cx| shard.request(asker, ask, life, cx));
+
+        self.with_shard(now, id, |shard, cx| shard.request(asker, ask, cx));
     }
 
     /// A page that such a request needs was read, or cannot be.

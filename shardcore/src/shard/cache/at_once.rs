@@ -44,6 +44,6 @@ impl CacheShard {
     }
 
     fn is_served(&self) -> bool {
-        self.broken.is_none() && !self.is_replaying()
+        self.broken().is_none() && !self.is_replaying()
     }
 }

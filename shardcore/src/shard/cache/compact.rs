@@ -13,7 +13,7 @@ use crate::projection::counter::CounterStep;
 use crate::shard::ShardCx;
 use crate::shard::log::compact::{COPY_BATCH_BYTES, LOG_BYTES_MIN, ShortenFigures, Shortened};
 use crate::shard::mail::PageLoss;
-use crate::store::{PageFor, PageReader};
+use crate::store::PageReader;
 
 /// Bytes of the log per record beside its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
@@ -22,8 +22,8 @@ impl CacheShard {
     /// To be called from time to time: which of its logs may be too long.
     pub fn look_at_logs(&mut self, cx: &mut ShardCx<'_>) -> [Option<LogRole>; 2] {
         let (cache_bytes, counter_bytes) = (self.cache.live_bytes(), self.counters.live_bytes());
-        let serves = self.broken.is_none() && !self.is_replaying();
-        let Some((cache, counters)) = self.logs.as_mut().filter(|_| serves) else {
+        let serves = self.broken().is_none() && !self.is_replaying();
+        let Some([cache, counters]) = self.logs.as_mut().filter(|_| serves) else {
             return [None; 2];
         };
         let cache = cache.look(cache_bytes, cx).then_some(LogRole::Cache);
@@ -32,7 +32,7 @@ impl CacheShard {
 
     /// One step towards a shorter log.
     pub fn shorten(&mut self, role: LogRole, cx: &mut ShardCx<'_>) -> Shortened {
-        if self.broken.is_some() {
+        if self.broken().is_some() {
             return Shortened::Done;
         }
         if self.is_role_replaying(role) {
@@ -50,7 +50,7 @@ impl CacheShard {
     fn shorten_cache(&mut self, shape: LogShape, cx: &mut ShardCx<'_>) -> Shortened {
         let haste = shape.haste(self.cache.live_bytes(), LOG_BYTES_MIN);
         let step = self.cache.compact(shape, LOG_BYTES_MIN);
-        let Some((log, _)) = &mut self.logs else { return Shortened::Done };
+        let Some([log, _]) = &mut self.logs else { return Shortened::Done };
         match step {
             CompactStep::Idle => Shortened::Done,
             CompactStep::Reading => Shortened::Waits,
@@ -59,9 +59,7 @@ impl CacheShard {
                 Shortened::Waits
             }
             CompactStep::Read { from, until, bytes_max } => {
-                let Some(store) = cx.store.as_deref_mut() else { return Shortened::Done };
-                let page = PageFor { shard: self.id, reader: PageReader::Compact, from, life: self.life };
-                store.read(log.at(), page, until, bytes_max);
+                log.read(PageReader::Compact, from..until, bytes_max, cx);
                 Shortened::Moved { bytes: bytes_max as u64 / haste }
             }
             CompactStep::Trim { start } => {
@@ -81,7 +79,7 @@ impl CacheShard {
                 return self.cache.compaction_failed();
             }
         };
-        if self.logs.as_ref().is_none_or(|(log, _)| log.is_backed_up()) {
+        if self.logs.as_ref().is_none_or(|[log, _]| log.is_backed_up()) {
             return self.cache.copies_put_off(from);
         }
         let end = batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end());
@@ -107,7 +105,7 @@ impl CacheShard {
                 records.push(record);
                 batch.push(copy);
             }
-            let base = self.logs.as_mut().and_then(|(log, _)| log.append_copies(&records, cx));
+            let base = self.logs.as_mut().and_then(|[log, _]| log.append_copies(&records, cx));
             let Some(base) = base else { return self.cache.copies_put_off(from) };
             batch.into_iter().zip(base.0..).for_each(|(copy, at)| self.cache.claimed(copy, Offset(at)));
         }
@@ -116,7 +114,7 @@ impl CacheShard {
 
     fn shorten_counters(&mut self, shape: LogShape, cx: &mut ShardCx<'_>) -> Shortened {
         let haste = shape.haste(self.counters.live_bytes(), LOG_BYTES_MIN);
-        let Some((_, log)) = &mut self.logs else { return Shortened::Done };
+        let Some([_, log]) = &mut self.logs else { return Shortened::Done };
         if log.is_backed_up() {
             return Shortened::Waits;
         }

@@ -2,7 +2,7 @@
 //! Owns: what was read and not taken yet.
 //! Invariants: while a page is taken the next one is read, and no more than that; a page is taken in steps, so that nobody else
 //! on the core waits for a whole one; nothing is served before everything is taken.
-//! Not here: what a record does (`projection`), where reading stands (`journal`).
+//! Not here: what a record does (`projection`), where reading stands (`log`).
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,6 @@ use super::{CacheShard, ShardLog};
 use crate::id::LogRole;
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
-use crate::store::REPAIR_HINT;
 
 /// Bytes of batches that are taken in one step.
 const STEP_BYTES: usize = 512 << 10;
@@ -50,9 +49,7 @@ impl Replay {
 impl CacheShard {
     /// Whether its logs are still being read.
     pub fn is_replaying(&self) -> bool {
-        let reads =
-            |(cache, counters): &(ShardLog, ShardLog)| cache.is_replaying() || counters.is_replaying();
-        self.logs.as_ref().is_some_and(reads) || self.has_pages()
+        self.logs.as_ref().is_some_and(|logs| logs.iter().any(ShardLog::is_replaying) || self.has_pages())
     }
 
     /// Whether one of them is.
@@ -65,43 +62,21 @@ impl CacheShard {
         !self.replay.is_empty()
     }
 
-    /// A page of one of its logs, from the start on. Afterwards [`Self::replay_on`] while it has pages.
+    /// Queues a page for [`Self::replay_on`].
     pub fn replay_page(&mut self, role: LogRole, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
-        let batches = match read {
-            Ok(batches) => batches,
-            Err(PageLoss::TooOld(start)) => {
-                if let Some(log) = self.log_mut(role) {
-                    log.skip_to(*start);
-                    log.read_on(cx);
-                }
-                return;
-            }
-            Err(PageLoss::Damaged { from, next }) => {
-                return self
-                    .break_down(format!("offsets {from} to {next} of its log are damaged; {REPAIR_HINT}"));
-            }
-            Err(PageLoss::Unreadable) => {
-                if let Some(log) = self.log_mut(role) {
-                    let pause = log.read_failed(cx.now);
-                    tracing::error!(?pause, "cannot read a cache shard's log; retrying");
-                }
-                return;
-            }
-        };
-        if self.broken.is_some() {
+        if self.broken().is_some() {
             return;
         }
         let pages = self.replay.of(role);
-        if !batches.is_empty() {
+        if let Ok(batches @ [_, ..]) = read {
             pages.waiting.push_back(batches.iter().cloned().collect());
         }
         pages.withheld = pages.waiting.len() >= PAGES_MAX;
-        let goes_on = !pages.withheld;
-        if let Some(log) = self.log_mut(role) {
-            log.took_page(batches);
-            if goes_on {
-                log.read_on(cx);
-            }
+        let withheld = pages.withheld;
+        let Some(log) = self.log_mut(role) else { return };
+        log.page_read(read, cx.now);
+        if !withheld {
+            log.read_on(cx);
         }
     }
 
@@ -121,8 +96,12 @@ impl CacheShard {
                     LogRole::Counters => self.counters.replay(&batch),
                     LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.replay(&batch),
                 };
-                if let Err(error) = taken {
-                    return self.break_down(error.to_string());
+                if let Err(error) = taken
+                    && let Some(log) = self.log_mut(role)
+                {
+                    log.break_down(error.to_string());
+                    self.replay = Replay::default();
+                    return;
                 }
             }
         }
@@ -136,11 +115,5 @@ impl CacheShard {
         {
             log.read_on(cx);
         }
-    }
-
-    fn break_down(&mut self, why: String) {
-        tracing::error!(why, "cannot serve a cache shard");
-        self.broken.get_or_insert(why.into());
-        self.replay = Replay::default();
     }
 }

@@ -19,8 +19,8 @@ use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
 use crate::projection::record::BadRecord;
 use crate::shard::ShardCx;
-use crate::shard::mail::{Ending, FromShard, PageLoss, ShardOutput};
-use crate::store::{PageFor, PageReader};
+use crate::shard::mail::{Ending, PageLoss, ShardOutput};
+use crate::store::PageReader;
 
 /// Bound of the queue of a watch while the core has memory for it.
 pub const QUEUE_LIMITS: WatchLimits = WatchLimits { events_max: 1_024, bytes_max: 256 << 10 };
@@ -154,7 +154,7 @@ impl CacheShard {
         from: WatchFrom,
         cx: &mut ShardCx<'_>,
     ) {
-        if let Some(why) = &self.broken {
+        if let Some(why) = self.broken() {
             let no = WatchTold::Refused(WatchNo::Broken(Arc::clone(why)));
             return self.tell_watch((core, token), no, cx);
         }
@@ -296,7 +296,7 @@ impl CacheShard {
     }
 
     fn read_for_watches(&mut self, cx: &mut ShardCx<'_>) {
-        let Some(((cache, _), store)) = self.logs.as_ref().zip(cx.store.as_deref_mut()) else { return };
+        let Some([log, _]) = &self.logs else { return };
         while self.watchers.reads < READS_MAX
             && self.cache.watch_bytes() <= self.watchers.bytes_max
             && let Some(watch) = self.watchers.line.pop_front()
@@ -304,11 +304,10 @@ impl CacheShard {
             let Some(watcher) = self.watchers.all.get_mut(&watch) else { continue };
             watcher.in_line = false;
             let Some(from) = self.cache.wants_page(watch) else { continue };
-            let until = self.cache.settled_end();
+            let until = log.committed_end();
             let reader = PageReader::Watch { watch, until };
-            let page = PageFor { shard: self.id, reader, from, life: self.life };
             let bytes = PAGE_BYTES.min(self.watchers.limits.bytes_max / 2);
-            store.read(cache.at(), page, until, bytes.max(1));
+            log.read(reader, from..until, bytes.max(1), cx);
             self.watchers.reads += 1;
         }
     }
@@ -354,6 +353,6 @@ impl CacheShard {
 
     fn tell_watch(&self, (core, token): (CoreId, SubToken), told: WatchTold, cx: &mut ShardCx<'_>) {
         let what = ShardOutput::Watch { token, told };
-        cx.out.push((core, FromShard { shard: self.id, generation: self.generation, what }));
+        self.instance.send(core, what, cx.out);
     }
 }

@@ -12,12 +12,12 @@ use crate::shard::log::compact::{LOG_BYTES_MIN, ShortenFigures, Shortened};
 impl GroupShard {
     /// To be called from time to time: whether its log may be too long.
     pub fn look_at_log(&mut self, cx: &mut ShardCx<'_>) -> bool {
-        self.broken.is_none() && self.log.look(self.groups.live_bytes(), cx)
+        self.log.broken().is_none() && self.log.look(self.groups.live_bytes(), cx)
     }
 
     /// One step towards a shorter log.
     pub fn shorten(&mut self, cx: &mut ShardCx<'_>) -> Shortened {
-        if self.broken.is_some() {
+        if self.log.broken().is_some() {
             return Shortened::Done;
         }
         self.flush(cx);

@@ -18,7 +18,7 @@ use crate::projection::group::{Fetch, PollId};
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
-use crate::store::{PageFor, PageReader};
+use crate::store::PageReader;
 
 /// Payload bytes of an answer, unless a single record is larger (client-protocol 14).
 const ANSWER_BYTES: usize = 4 << 20;
@@ -262,12 +262,7 @@ impl GroupShard {
                 Plan::Ahead { bytes } => (self.groups.records_end().max(until), bytes),
                 Plan::Apart { bytes } => (until, bytes.min(left)),
             };
-            let page = PageFor {
-                shard: self.id,
-                reader: PageReader::Poll { slot: Some(slot) },
-                from,
-                life: self.life,
-            };
+            let page = self.instance.page(PageReader::Poll { slot: Some(slot) }, from);
             return store.read(self.records, page, until, bytes_max);
         }
     }
@@ -278,7 +273,7 @@ impl GroupShard {
         let Some(store) = cx.store.as_deref_mut() else { return };
         if let Some((from, bytes)) = self.ahead.next(end) {
             let reader = PageReader::Poll { slot: None };
-            let page = PageFor { shard: self.id, reader, from, life: self.life };
+            let page = self.instance.page(reader, from);
             store.read(self.records, page, end, bytes);
         }
     }

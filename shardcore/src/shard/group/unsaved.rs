@@ -3,14 +3,16 @@
 //! log has no space, polls and questions go on until `UNSAVED_MAX` changes wait, and writes are refused with nothing changed.
 //! Not here: what changes (`projection::group`).
 
+use felix_logstore::record::BatchKind;
 use felix_wire::id::Offset;
 
 use super::GroupShard;
 use crate::projection::group::Draft;
 use crate::shard::ShardCx;
-use crate::shard::log::NoClaim;
-use crate::shard::mail::{Doubt, NotWritten};
+use crate::shard::log::{BatchInfo, Failure, NoClaim};
+use crate::shard::mail::{Doubt, Ending};
 use crate::shard::request::{GroupWhat, Reply, RequestRefused};
+use crate::store::NotWritten;
 
 /// Changes that may wait for space while records are handed out: claims that lapse, attempts that count. What is not written
 /// when the process ends is forgotten, and happens again.
@@ -91,9 +93,10 @@ impl GroupShard {
                 record
             })
             .collect();
-        let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
+        let payload_bytes = records.iter().map(Vec::len).sum();
+        let batch = BatchInfo { kind: BatchKind::Data, count: records.len(), payload_bytes, producer: None };
         self.unsaved.short = false;
-        match self.log.append_all(&records, cx) {
+        match self.log.append_batch(batch, records.iter().map(Vec::as_slice), cx) {
             Ok(base) => {
                 self.groups.claimed(Offset(base.0 + records.len() as u64));
                 self.unsaved.drafts.clear();
@@ -101,8 +104,8 @@ impl GroupShard {
             }
             Err(NoClaim::Full) => {}
             // What changed is written when the log takes it again, or forgotten with it.
-            Err(NoClaim::Gone) => self.doubt(Doubt::Moved, cx),
-            Err(NoClaim::Refused(NotWritten::Stopped)) => self.doubt(Doubt::LogFailed, cx),
+            Err(NoClaim::Gone) => self.fail_answers(Failure::Closed(Ending::Moved), cx),
+            Err(NoClaim::Refused(NotWritten::Stopped)) => self.fail_answers(Failure::Stopped, cx),
             Err(NoClaim::Refused(_)) => {
                 self.unsaved.short = true;
                 return Saved::Short;
@@ -119,7 +122,7 @@ impl GroupShard {
         let (doubted, rest): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, reply)| writes(reply));
         self.answers = rest;
         for (requester, _) in doubted {
-            self.answer(requester, Reply::Refused(RequestRefused::Unknown(Doubt::NoSpace)), cx);
+            self.instance.refuse(requester, RequestRefused::Unknown(Doubt::NoSpace), cx.out);
         }
     }
 }

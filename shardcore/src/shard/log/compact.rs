@@ -6,7 +6,6 @@
 use std::num::NonZeroU32;
 
 use felix_logstore::id::Fsync;
-use felix_logstore::log::AppendMeta;
 use felix_wire::id::Offset;
 
 use super::ShardLog;
@@ -43,16 +42,9 @@ pub struct ShortenFigures {
 pub(super) struct Shortening {
     /// A new start is being made durable.
     moves_start: bool,
-    /// Bytes appended since the last look, and at most in one of the looks before, fading.
-    appended_bytes: u64,
+    /// A decaying maximum of the bytes appended between two looks.
     lately_bytes: u64,
     figures: ShortenFigures,
-}
-
-impl Shortening {
-    pub fn note_append(&mut self, bytes: usize) {
-        self.appended_bytes += bytes as u64;
-    }
 }
 
 impl ShardLog {
@@ -76,7 +68,7 @@ impl ShardLog {
     /// To be called from time to time: sees to segments that fit a log in which `live_bytes` are in use. True when the log may
     /// be too long.
     pub fn look(&mut self, live_bytes: u64, cx: &mut ShardCx<'_>) -> bool {
-        let appended = std::mem::take(&mut self.shortening.appended_bytes);
+        let appended = self.take_appended_bytes();
         self.shortening.lately_bytes = appended.max(self.shortening.lately_bytes / 2);
         let Some(shape) = self.shape(false, cx) else { return false };
         let fits = (live_bytes / SEGMENTS_PER_LIVE).max(self.shortening.lately_bytes);
@@ -92,16 +84,17 @@ impl ShardLog {
     /// Claims offsets for copies, one at least, and appends them as one batch, unless requests wait for room. Gives the first
     /// offset; none when there is no room now.
     pub fn append_copies(&mut self, records: &[Vec<u8>], cx: &mut ShardCx<'_>) -> Option<Offset> {
-        if self.stopped || self.is_backed_up() {
+        if self.is_backed_up() {
             return None;
         }
-        let engine = cx.store.as_deref_mut()?.engine(self.at)?;
+        let meta = self.meta(None, cx);
+        let engine = self.engine(cx).ok()?;
         let bytes = records.iter().map(Vec::len).sum();
         let count = u32::try_from(records.len()).ok().and_then(NonZeroU32::new)?;
         let claim = engine.claim_freeing(self.at.log, count, bytes).ok()?;
         let base = claim.base();
-        let meta = AppendMeta { generation: self.generation, timestamp_ms: cx.unix_ms, producer: None };
-        let records = records.iter().map(|record| (cx.unix_ms, &record[..]));
+
+        let records = records.iter().map(|record| (meta.timestamp_ms, &record[..]));
         let batch = engine.append(self.at.log, claim, meta, records);
         assert!(batch.is_some(), "a log that gave a claim is there for its append");
         self.shortening.figures.copied_bytes += bytes as u64;

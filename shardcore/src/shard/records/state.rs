@@ -51,7 +51,7 @@ enum Known {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct ShardState {
+pub struct ShardState {
     known: Known,
     /// Every damaged range lies between these offsets.
     damage: Option<(Offset, Offset)>,
@@ -197,7 +197,7 @@ impl ShardState {
     }
 
     /// A commit is settled. What is being read from the log comes from there.
-    pub(super) fn committed(&mut self, record: &Bytes, at: Offset) {
+    pub fn committed(&mut self, record: &Bytes, at: Offset) {
         let Known::Yes(core) = &mut self.known else { return };
         if !core.has_room(record.len()) {
             return self.refuse(too_many());
@@ -209,7 +209,7 @@ impl ShardState {
     }
 
     /// Nothing below `start` is held any more.
-    pub(super) fn log_starts(&mut self, start: Offset) {
+    pub fn log_starts(&mut self, start: Offset) {
         self.damage = self.damage.filter(|(_, next)| *next > start);
         if let Known::Yes(core) | Known::Reading { core, .. } = &mut self.known {
             core.log_starts(start);

@@ -34,11 +34,10 @@ use crate::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
 use crate::projection::producer::ProducerIds;
 use crate::session::refusal::Refusal;
 use crate::shard::mail::{
-    Bounce, Doubt, Job, LanePos, NotWritten, NumberRefusal, PageLoss, Reader, ShardInput, ShardOutput, Start,
-    ToShard,
+    Bounce, Doubt, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard,
 };
 use crate::snapshot::{CoreLimits, FromCore, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore};
-use crate::store::{LogSource, StoreSettings, VolumeStart};
+use crate::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
 
 const CORES: u16 = 3;
 /// The core that is not there: the test speaks for it.

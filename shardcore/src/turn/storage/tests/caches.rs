@@ -7,8 +7,8 @@ use super::*;
 use crate::count::counters::Counter;
 use crate::id::RequestToken;
 use crate::projection::cache::Condition;
-use crate::shard::mail::NumberRefusal;
 use crate::shard::request::{KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused};
+use crate::store::NumberRefusal;
 
 pub(super) const CACHE: ShardId = ShardId { stream: StreamUid(77), shard: ShardIndex(0) };
 

@@ -1,0 +1,151 @@
+//! The writes of a durable stream shard, from append to commit. Scope: part of [`Shard`].
+//! Invariants: records become readable only when committed, in offset order.
+//! Not here: holding their acks (`log`).
+
+use std::num::NonZeroU32;
+use std::ops::Range;
+
+use bytes::Bytes;
+use felix_logstore::record::{Batch, BatchKind, Record};
+use felix_wire::client::{Records, RecordsBuilder};
+use felix_wire::id::{Offset, ProducerId, Sequence};
+
+use super::log::{BatchInfo, Committed, Failure, NoClaim, ShardLog, Writer};
+use super::numbers::Numbers;
+use super::{Shard, ShardCx};
+use crate::projection::commit::record::event_of;
+use crate::projection::producer::OwnIds;
+use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
+use crate::store::Store;
+
+/// A batch to write.
+#[derive(Debug, Clone)]
+pub struct Write {
+    /// What readers see.
+    pub records: Records,
+    /// The record of an atomic commit, which is stored in place of its event in `records`.
+    pub commit: Option<Bytes>,
+    pub producer: Option<(ProducerId, Sequence)>,
+}
+
+/// A batch that is appended but not committed.
+#[derive(Debug)]
+pub struct Claimed {
+    offsets: Range<Offset>,
+    write: Write,
+}
+
+/// Offsets that recovery skipped and that no record will ever have.
+#[derive(Debug)]
+pub(super) struct Gap {
+    pub offsets: Range<Offset>,
+    /// Where the records before it end. This is below the gap if earlier starts skipped offsets too.
+    pub records_end: Offset,
+}
+
+impl Shard {
+    /// The shard of a durable stream. Call `load` next.
+    pub fn open_logged(log: ShardLog, store: &Store, limits: RingLimits, own_ids: OwnIds) -> Option<Shard> {
+        let (instance, stored, next) = (log.instance(), store.log(log.at())?, log.next(store));
+        Some(Shard {
+            instance,
+            ring: Ring::new(next, limits),
+            numbers: Numbers::in_log(stored.found_end(), own_ids),
+            gap: Some(Gap { offsets: log.committed_end()..next, records_end: stored.records_end() }),
+            log: Some(log),
+            ..Shard::open(instance.id, instance.generation, limits)
+        })
+    }
+
+    /// Where reading continues if `from` lies in the gap.
+    pub(super) fn after_gap(&self, from: Offset) -> Option<Offset> {
+        self.gap.as_ref().filter(|gap| gap.offsets.contains(&from)).map(|gap| gap.offsets.end)
+    }
+
+    /// Appends a batch to the log and returns its first offset. `await_commit` must follow.
+    pub(super) fn append_to_log(&mut self, write: &Write, cx: &mut ShardCx<'_>) -> Result<Offset, NoClaim> {
+        let log = self.log.as_mut().ok_or(NoClaim::Gone)?;
+        let Write { records, commit, producer } = write;
+        let count = records.count() as usize;
+        let info = |kind, payload_bytes| BatchInfo { kind, count, payload_bytes, producer: *producer };
+        match commit {
+            Some(commit) => {
+                log.append_batch(info(BatchKind::Commit, commit.len()), std::iter::once(&commit[..]), cx)
+            }
+            None => log.append_batch(info(BatchKind::Data, records.payload_bytes()), records.iter(), cx),
+        }
+    }
+
+    /// Keeps an appended batch for readers, and its ack for the writer, until it is committed.
+    pub(super) fn await_commit(&mut self, writer: Writer, base: Offset, write: Write, cx: &mut ShardCx<'_>) {
+        let offsets = base..Offset(base.0 + u64::from(write.records.count()));
+        if let Some(log) = &mut self.log {
+            log.ack_after(offsets.clone(), writer, cx);
+        }
+        self.claimed.push_back(Claimed { offsets, write });
+    }
+
+    /// Makes the committed batches readable and acknowledges them.
+    pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
+        let bytes_max = cx.free_bytes + self.ring.bytes();
+        while let Some(Claimed { offsets, write }) =
+            self.claimed.pop_front_if(|claimed| claimed.offsets.end <= committed.end)
+        {
+            let Some(count) = NonZeroU32::new(write.records.count()) else { continue };
+            // Later subscribers, and those that miss an evicted batch, read the log.
+            let base = if self.links.is_empty() {
+                self.ring.pass(count)
+            } else {
+                let (bytes, pin) = (write.records.encoded_len(), self.pin());
+                self.ring.make_room(bytes, pin);
+                while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
+                let claim = self.ring.claim(count);
+                self.ring.append(claim, write.records, pin).base()
+            };
+            assert_eq!(base, offsets.start, "the ring follows the log");
+            if let Some((commit, requests)) = write.commit.as_ref().zip(self.requests.as_mut()) {
+                requests.state.committed(commit, base);
+            }
+        }
+        if let Some(log) = &mut self.log {
+            log.commit(committed, cx.out);
+        }
+    }
+
+    /// Fails every write that is not committed.
+    pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
+        self.claimed.clear();
+        if let Some(log) = &mut self.log {
+            log.stop(failure, cx);
+        }
+    }
+}
+
+/// The records of batches as a page that ends at `next` or where the last batch does.
+pub fn page_of(batches: &[Batch], from: Offset) -> Page {
+    let mut page = Page { slots: Vec::with_capacity(batches.len()), next: from };
+    for batch in batches {
+        let head = batch.head();
+        page.next = page.next.max(head.end());
+        if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
+            continue;
+        }
+        let mut run = RecordsBuilder::with_capacity(batch.bytes().len());
+        for record in batch.records() {
+            match head.kind {
+                BatchKind::Commit => run.push(&event_seen(&record)),
+                _ => run.push(&record.payload),
+            }
+        }
+        page.slots.push(Slot { base: head.base, records: run.finish() });
+    }
+    page
+}
+
+/// What readers see of a commit. One that cannot be read, though its checksum is right, keeps its place and is empty.
+fn event_seen(record: &Record) -> Bytes {
+    event_of(&record.payload).unwrap_or_else(|fault| {
+        tracing::error!(offset = %record.offset, %fault, "the event of a commit cannot be read");
+        Bytes::new()
+    })
+}

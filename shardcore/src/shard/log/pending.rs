@@ -1,0 +1,268 @@
+//! Replies that wait for a commit, and requests that wait for room in the log. Scope: part of [`ShardLog`].
+//! Invariants: everything that waits gets exactly one reply, which says whether the write may have happened; parked
+//! requests keep their order and are bounded in number and bytes.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+use felix_runtime::planted::{self, Defect};
+use felix_wire::id::{CoreId, Offset};
+
+use super::{Committed, ShardLog};
+use crate::id::{JobToken, LogRole, Requester};
+use crate::shard::instance::Instance;
+use crate::shard::mail::{Doubt, Ending, ShardOutput};
+use crate::shard::request::{Parked, Reply, Request, RequestRefused};
+use crate::shard::{Outputs, ShardCx};
+use crate::store::NotWritten;
+
+/// Requests that may wait without having been written, and their bytes.
+const PARKED_MAX: usize = 4_096;
+const PARKED_BYTES_MAX: usize = 32 << 20;
+
+/// How long a request may wait.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    pub room: Duration,
+    pub commit: Duration,
+}
+
+/// Why a wait ends without a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    TimedOut,
+    Stopped,
+    Closed(Ending),
+}
+
+/// The sender of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writer {
+    Publish(CoreId, JobToken),
+    Request(Requester),
+}
+
+impl Writer {
+    /// Acknowledges a write at `base`.
+    pub fn ack(self, shard: &Instance, base: Offset, logged: bool, out: &mut Outputs) {
+        match self {
+            Writer::Publish(to, token) => shard.send(to, ShardOutput::Published { token, base, logged }, out),
+            Writer::Request(to) => shard.reply(to, Reply::Placed(base), out),
+        }
+    }
+
+    /// Reports that nothing was written.
+    pub fn refuse(self, shard: &Instance, why: NotWritten, out: &mut Outputs) {
+        match self {
+            Writer::Publish(to, token) => shard.send(to, ShardOutput::Refused { token, why }, out),
+            Writer::Request(to) => shard.refuse(to, RequestRefused::NotWritten(why), out),
+        }
+    }
+
+    /// Reports on a write that was accepted but not committed.
+    pub fn fail(self, shard: &Instance, failure: Failure, out: &mut Outputs) {
+        let why = match failure {
+            Failure::TimedOut => Doubt::Unconfirmed,
+            Failure::Stopped => Doubt::LogFailed,
+            Failure::Closed(Ending::Moved) => Doubt::Moved,
+            Failure::Closed(Ending::Deleted) => return self.refuse(shard, NotWritten::Deleted, out),
+        };
+        match self {
+            Writer::Publish(to, token) => shard.send(to, ShardOutput::Unknown { token, why }, out),
+            Writer::Request(to) => shard.refuse(to, RequestRefused::Unknown(why), out),
+        }
+    }
+}
+
+/// A reply that waits until everything below `end` is committed.
+#[derive(Debug)]
+struct Held {
+    end: Offset,
+    since: Tick,
+    reply: HeldReply,
+}
+
+#[derive(Debug)]
+enum HeldReply {
+    Ack(Writer, Offset),
+    Other(Requester, Reply),
+}
+
+impl HeldReply {
+    fn writer(&self) -> Writer {
+        match self {
+            HeldReply::Ack(writer, _) => *writer,
+            HeldReply::Other(requester, _) => Writer::Request(*requester),
+        }
+    }
+}
+
+/// A conditional write that expected another offset than `tail`, which is not committed yet.
+#[derive(Debug)]
+struct Mismatch {
+    tail: Offset,
+    parked: Parked,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    held: VecDeque<Held>,
+    parked: VecDeque<Parked>,
+    mismatches: VecDeque<Mismatch>,
+    /// Of `parked` and `mismatches`.
+    bytes: usize,
+}
+
+impl ShardLog {
+    /// Sends the replies that the commit releases. The machine applies the records first.
+    pub fn commit(&mut self, committed: Committed, out: &mut Outputs) {
+        self.committed_end = self.committed_end.max(committed.end);
+        while let Some(held) = self.pending.held.pop_front_if(|held| held.end <= committed.end) {
+            match held.reply {
+                HeldReply::Ack(writer, base) => writer.ack(&self.shard, base, true, out),
+                HeldReply::Other(requester, reply) => self.shard.reply(requester, reply, out),
+            }
+        }
+        while let Some(Mismatch { tail, parked }) =
+            self.pending.mismatches.pop_front_if(|m| m.tail <= committed.end)
+        {
+            self.pending.bytes -= parked.ask.bytes();
+            self.shard.reply(parked.asker, Reply::OffsetMismatch { tail }, out);
+        }
+    }
+
+    /// Acknowledges the uncommitted `offsets` when they are committed.
+    pub fn ack_after(&mut self, offsets: Range<Offset>, writer: Writer, cx: &mut ShardCx<'_>) {
+        if self.stopped {
+            return writer.fail(&self.shard, Failure::Stopped, cx.out);
+        }
+        let ack = Held { end: offsets.end, since: cx.now, reply: HeldReply::Ack(writer, offsets.start) };
+        let held = &mut self.pending.held;
+        if held.back().is_some_and(|last| last.end > ack.end) {
+            // A retry is acknowledged with the original.
+            return held.insert(held.partition_point(|other| other.end <= ack.end), ack);
+        }
+        held.push_back(ack);
+    }
+
+    /// Sends `reply` as soon as everything below `end` is committed.
+    pub fn reply_after(&mut self, end: Offset, to: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
+        if end <= self.committed_end || planted::is(Defect::AnswerBeforeSettled) {
+            self.shard.reply(to, reply, cx.out);
+        } else if self.stopped {
+            Writer::Request(to).fail(&self.shard, Failure::Stopped, cx.out);
+        } else {
+            self.pending.held.push_back(Held { end, since: cx.now, reply: HeldReply::Other(to, reply) });
+        }
+    }
+
+    /// Reports a failed offset condition when the uncommitted `tail` is committed.
+    pub fn mismatch_after(&mut self, tail: Offset, parked: Parked, out: &mut Outputs) {
+        if self.reserve(&parked, out) {
+            self.pending.mismatches.push_back(Mismatch { tail, parked });
+        }
+    }
+
+    /// Whether a new write has to queue.
+    pub fn is_backed_up(&self) -> bool {
+        self.full || self.has_parked()
+    }
+
+    /// Whether requests wait for room.
+    pub fn has_parked(&self) -> bool {
+        !self.pending.parked.is_empty()
+    }
+
+    /// Queues a request until there is room, or refuses it if the queue is full.
+    pub fn park(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        let parked = Parked { asker: requester, ask: request, since: cx.now };
+        if self.reserve(&parked, cx.out) {
+            self.pending.parked.push_back(parked);
+        }
+    }
+
+    /// The next request to retry, if there is room.
+    pub fn unpark(&mut self) -> Option<Parked> {
+        let parked = self.pending.parked.pop_front_if(|_| !self.full)?;
+        self.pending.bytes -= parked.ask.bytes();
+        Some(parked)
+    }
+
+    /// Puts back an unparked request that found no room.
+    pub fn park_first(&mut self, parked: Parked) {
+        self.pending.bytes += parked.ask.bytes();
+        self.pending.parked.push_front(parked);
+    }
+
+    /// Removes a parked request without replying.
+    pub fn take_parked_of(&mut self, requester: Requester) -> Option<Parked> {
+        let at = self.pending.parked.iter().position(|parked| parked.asker == requester)?;
+        self.pending.parked.remove(at).inspect(|parked| self.pending.bytes -= parked.ask.bytes())
+    }
+
+    /// Fails what has waited too long, and retries a failed replay. A write that timed out may still commit.
+    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+        self.retry_read(cx);
+        self.fail_older(timeouts, Failure::TimedOut, cx);
+    }
+
+    /// Fails everything that waits, and refuses further appends.
+    pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
+        self.stopped = true;
+        self.fail_older(Timeouts { room: Duration::ZERO, commit: Duration::ZERO }, failure, cx);
+    }
+
+    /// Whether nothing waits.
+    #[cfg(any(test, feature = "sim"))]
+    pub fn is_idle(&self) -> bool {
+        self.pending.held.is_empty() && self.pending.bytes == 0
+    }
+
+    /// Fails a request that had no effect.
+    pub fn reject(&self, to: Requester, request: Request, failure: Failure, out: &mut Outputs) {
+        let why = match failure {
+            Failure::TimedOut => RequestRefused::Overloaded,
+            Failure::Stopped => RequestRefused::NotWritten(NotWritten::Stopped),
+            Failure::Closed(Ending::Deleted) if self.role == LogRole::Records => {
+                RequestRefused::NotWritten(NotWritten::Deleted)
+            }
+            Failure::Closed(_) => return self.shard.give_back(to, request, out),
+        };
+        self.shard.refuse(to, why, out);
+    }
+
+    fn fail_older(&mut self, ages: Timeouts, failure: Failure, cx: &mut ShardCx<'_>) {
+        let now = cx.now;
+        self.pending.held.retain(|held| {
+            let late = now.saturating_since(held.since) >= ages.commit;
+            if late {
+                held.reply.writer().fail(&self.shard, failure, cx.out);
+            }
+            !late
+        });
+        let late = |parked: &mut Parked| now.saturating_since(parked.since) >= ages.room;
+        while let Some(parked) = self
+            .pending
+            .parked
+            .pop_front_if(late)
+            .or_else(|| Some(self.pending.mismatches.pop_front_if(|m| late(&mut m.parked))?.parked))
+        {
+            self.pending.bytes -= parked.ask.bytes();
+            self.reject(parked.asker, parked.ask, failure, cx.out);
+        }
+    }
+
+    /// Counts a request against the bounds, or refuses it and returns false.
+    fn reserve(&mut self, parked: &Parked, out: &mut Outputs) -> bool {
+        let bytes = self.pending.bytes + parked.ask.bytes();
+        if self.pending.parked.len() + self.pending.mismatches.len() >= PARKED_MAX || bytes > PARKED_BYTES_MAX
+        {
+            self.shard.refuse(parked.asker, RequestRefused::Overloaded, out);
+            return false;
+        }
+        self.pending.bytes = bytes;
+        true
+    }
+}
