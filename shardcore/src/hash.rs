@@ -6,3 +6,6 @@
 pub type HashState = foldhash::fast::RandomState;
 #[cfg(any(test, feature = "sim"))]
 pub type HashState = foldhash::fast::FixedState;
+
+/// A map with that hasher.
+pub type Map<K, V> = std::collections::HashMap<K, V, HashState>;

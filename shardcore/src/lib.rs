@@ -1,10 +1,11 @@
-//! The broker. One core: sessions of its connections, the shards it owns, the loop that runs them.
-//! A request goes down once (`session` -> `access` -> `route` -> `shard`) and its answer comes up once.
-//! Read `turn::core` first, then `session`, then `shard`.
+//! The broker. A request goes down once (`session`, `access`, `route`, `turn`, `host`, `shard`) and its reply comes up once.
+//! Start with `turn::core`, or with `docs/life-of-a-publish.md` in the repository.
 
 pub mod access;
 pub mod count;
+pub mod env;
 mod hash;
+pub mod host;
 pub mod id;
 pub mod node;
 pub mod projection;

@@ -299,6 +299,13 @@ pub struct CoreLimits {
     pub has_logs: bool,
 }
 
+impl CoreLimits {
+    /// The part of the subscriber queues' memory that watches may hold at their shards, and again at their connections.
+    pub fn watch_bytes_max(&self) -> usize {
+        self.subscriber_queues_bytes_max / 4
+    }
+}
+
 impl Default for CoreLimits {
     fn default() -> CoreLimits {
         const MIB: usize = 1 << 20;

@@ -2,7 +2,7 @@
 //! Scope: one per core that has volumes. Owns: the engines, which shard each open log serves, the reads under way.
 //! Invariants: a log is open in one engine only; a log is made only when the admin thread said that it never was; every
 //! operation of an engine is handed out once, in order.
-//! Not here: what a shard does with what is settled (`shard::logged`), carrying out operations (`turn::run`).
+//! Not here: what a shard does with what is settled (`shard::log`), carrying out operations (`turn::run`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -406,11 +406,11 @@ impl Store {
         Some(page)
     }
 
-    /// Lets retention move the starts of the `selected` logs that serve a shard.
-    pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, selected: impl Fn(&Log) -> bool) {
+    /// Applies retention to the served logs. `limit` gives the offset that it must not pass, or `None` to skip a log.
+    pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, limit: impl Fn(&Log) -> Option<Offset>) {
         for at in self.serving.keys() {
             let Some(engine) = self.engines.get_mut(usize::from(at.volume)) else { continue };
-            let Some(end) = engine.log(at.log).filter(|log| selected(log)).map(Log::settled_end) else {
+            let Some(end) = engine.log(at.log).and_then(&limit) else {
                 continue;
             };
             engine.retain_on(timeline, at.log, now_ms, end);

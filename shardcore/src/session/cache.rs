@@ -1,7 +1,7 @@
 //! Requests about caches and counters (client-protocol 12), and what they are answered. Scope: functions of a session.
 //! Invariants: a key's right is checked before anything is looked up; every request that is handed on has a place in the
 //! stream's order of answers; a cache request is never answered with the message `not_leader`.
-//! Not here: the caches (`shard::cache`), where a request goes (`turn::asking`).
+//! Not here: the caches (`shard::cache`), where a request goes (`turn::pending`).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -29,7 +29,9 @@ use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Place, Placing, RouteError, place};
+use crate::shard::cache::KeyReply;
 use crate::shard::cache::Seen;
+use crate::shard::mail::Served;
 use crate::shard::request::{Reply, Request};
 use crate::snapshot::{StreamName, StreamRoute};
 
@@ -165,7 +167,7 @@ fn take_again(stream: &mut Stream, memo: &mut CacheMemo, piece: &mut Bytes, cx: 
     let granted = memo.granted(&request);
     let Some(Ok(place)) = granted.map(|granted| placed(granted, &memo.route, &request)) else { return false };
     let value = || Bytes::copy_from_slice(request.value);
-    if !answer_at_once(stream, (&request, value), &place, cx)
+    if !reply_now(stream, &request, &place, cx)
         && ask(stream, (&request, value()), (place, &memo.route), cx).is_err()
     {
         return false;
@@ -204,42 +206,28 @@ fn hand_on(
     let place = placed(granted, route, request).map_err(|error| Refusal::from_route(&error))?;
     let form = stream.asked.form;
     let value = || value.map_or_else(Bytes::new, |value| kept(value, form));
-    if answer_at_once(stream, (request, value), &place, cx) {
+    if reply_now(stream, request, &place, cx) {
         return Ok(());
     }
     ask(stream, (request, value()), (place, route), cx)
 }
 
-/// Carries out a get or a put and answers it, when nothing before it is unanswered and its shard is on this core and has to wait
-/// for nothing: without an action and a job. False when nothing was done.
-fn answer_at_once(
-    stream: &mut Stream,
-    (request, value): (&KeyRequest<'_>, impl FnOnce() -> Bytes),
-    place: &Granted<Place>,
-    cx: &mut Cx<'_>,
-) -> bool {
-    let (place, key) = (place.get(), request.key.as_bytes());
+/// Writes the reply if the host has one now and no earlier request is pending. Returns false if nothing was done.
+fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Place>, cx: &mut Cx<'_>) -> bool {
     let Some(request_id) = request.request_id else { return false };
-    if place.core != cx.core || !stream.asked.is_empty() || stream.asked.form != Form::Binary {
+    if !stream.asked.is_empty() || stream.asked.form != Form::Binary {
         return false;
     }
-    let cache = cx.caches.get_mut(&place.shard).filter(|cache| cache.generation() == place.generation);
-    let Some(cache) = cache else { return false };
-    match request.what {
-        KeyWhat::Get => {
-            let Some(Seen { value, version }) = cache.get_at_once(key, cx.now_ms) else { return false };
-            // Of large ones only so many may be unread, which is looked at when they are answered.
-            if value.is_some_and(|value| value.len() > AGAIN_BYTES_MAX) {
-                return false;
-            }
-            let told = stream.features.contains(Features::CACHE_CONDITIONAL);
-            let version = version.filter(|_| told).map(|version| version.0);
+    match cx.hosts.key_now(place, request, cx.env) {
+        // Large values take the queued path, which bounds unread replies.
+        Served::Now(KeyReply::Value(Seen { value, version }))
+            if value.is_none_or(|value| value.len() <= AGAIN_BYTES_MAX) =>
+        {
+            let versions = stream.features.contains(Features::CACHE_CONDITIONAL);
+            let version = version.filter(|_| versions).map(|version| version.0);
             encode_value((request_id, version), value.map(|value| &**value), stream.answer_at_once());
         }
-        KeyWhat::Put { ttl_ms } => {
-            if !cache.put_at_once(key, (request.value.len(), value), ttl_ms, cx.now_ms) {
-                return false;
-            }
+        Served::Now(KeyReply::Written) => {
             Message::CacheOk(CacheOk { request_id }).encode_frame_as(Form::Binary, stream.answer_at_once());
         }
         _ => return false,

@@ -1,7 +1,7 @@
 //! Requests about consumer groups (client-protocol 14), and what they are answered. Scope: functions of a session.
 //! Invariants: a group's right is checked before anything is looked up; a member is named by who asks and the name it gives
 //! itself, so nobody can take the place of another.
-//! Not here: the groups (`shard::group`), where a request goes (`turn::asking`).
+//! Not here: the groups (`shard::group`), where a request goes (`turn::pending`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Listing the keys of a cache and the counters beside it. Scope: functions of a session.
 //! Invariants: a list is shown to whoever may read every key that begins with its prefix.
-//! Not here: which keys there are (`shard::cache::list`), where a request goes (`turn::asking`).
+//! Not here: which keys there are (`shard::cache::list`), where a request goes (`turn::pending`).
 
 use bytes::Bytes;
 use felix_wire::client::{KeyList, KeyListPage, KeyPlace, KeyView, Message};

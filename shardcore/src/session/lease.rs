@@ -1,7 +1,7 @@
 //! Requests about the members of a consumer group and the shards that are leased to them. Scope: functions of a session.
 //! Invariants: the right to consume the group is checked before anything is looked up, to manage it for who looks at its
 //! members; a request goes to whoever leads shard 0 of the stream.
-//! Not here: the members (`crate::shard::membership`), where a request goes (`turn::asking`).
+//! Not here: the members (`crate::shard::membership`), where a request goes (`turn::pending`).
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! Scope: functions of a session.
 //! Invariants: a stream's right is checked before anything is looked up: to publish for what writes, to subscribe for what
 //! reads; a write is never handed on to another node.
-//! Not here: what a request does (`shard::records`), where it goes (`turn::asking`).
+//! Not here: what a request does (`shard::records`), where it goes (`turn::pending`).
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{

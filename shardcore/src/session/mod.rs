@@ -37,14 +37,14 @@ use felix_wire::id::{CoreId, Generation, ProducerId, RequestId, Sequence};
 use crate::access::{Access, Granted, Principal};
 use crate::count::counters::{CoreCounters, Counter};
 use crate::count::tenants::{TenantSlot, Tenants};
+use crate::env::Env;
 use crate::hash::HashState;
-use crate::id::ShardId;
+use crate::host::Hosts;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::WatchFrom;
 use crate::projection::group::ConnectionId;
 use crate::projection::producer::ProducerIds;
 use crate::route::Place;
-use crate::shard::cache::CacheShard;
 use crate::shard::mail::Start;
 use crate::shard::request::{Reply, Request};
 use crate::snapshot::{CoreLimits, Keys, Routes};
@@ -107,9 +107,9 @@ pub struct Cx<'a> {
     pub producer_ids: &'a mut ProducerIds,
     pub scratch: &'a mut String,
     pub actions: &'a mut Vec<Action>,
-    /// The shards of caches of the core, for what is answered where it is read, and their time: milliseconds since 1970.
-    pub caches: &'a mut HashMap<ShardId, CacheShard, HashState>,
-    pub now_ms: u64,
+    /// For requests that a host can serve while they are still in the receive buffer.
+    pub hosts: &'a mut Hosts,
+    pub env: &'a Env,
 }
 
 /// What a session asks of its core.
@@ -391,21 +391,23 @@ impl Session {
         Pumped { bytes, again }
     }
 
-    /// So many publishes of the stream, of so many bytes together, ended, and how those that are to be answered did. True
-    /// when the stream may be read again, or its half of ours ended.
+    /// Completes publishes of a stream, with `acks` for those that want one. Returns whether the stream needs a flush.
     pub fn settle(
         &mut self,
         id: StreamId,
-        (publishes, bytes): (usize, usize),
-        answers: impl IntoIterator<Item = (AckSlot, Outcome)>,
+        publishes: usize,
+        bytes: usize,
+        acks: impl IntoIterator<Item = (AckSlot, Outcome)>,
     ) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else { return false };
         stream.unsettled -= publishes;
         stream.unsettled_bytes -= bytes;
-        for (slot, outcome) in answers {
+        let mut flush = stream.held || (stream.read_done && stream.unsettled == 0);
+        for (slot, outcome) in acks {
             stream.acks.settle(slot, outcome);
+            flush = true;
         }
-        stream.held || (stream.read_done && stream.unsettled == 0)
+        flush
     }
 
     /// The answer of a subscription.

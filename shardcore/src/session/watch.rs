@@ -1,6 +1,6 @@
 //! `cache_watch` (client-protocol 13). Scope: functions of a session.
 //! Invariants: a watch is handed on only when its caller may read every key that it could ever tell of.
-//! Not here: the watch itself (`shard::cache::watch`), its event stream (`turn::watching`).
+//! Not here: the watch itself (`shard::cache::watch`), its event stream (`turn::readers`).
 
 use felix_wire::client::CacheWatch;
 use felix_wire::control::Action as Right;

@@ -4,9 +4,9 @@
 //! the logs were read to their ends, and nothing at all when they say what cannot be.
 //! Not here: what a write does (`projection`), which core asks (`turn`).
 
-mod at_once;
 mod compact;
 mod list;
+mod now;
 mod replay;
 pub mod watch;
 
@@ -31,7 +31,7 @@ use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use replay::Replay;
 use watch::Watchers;
 
-pub use at_once::Seen;
+pub use now::{KeyReply, Seen};
 
 /// A value is looked for again so often when the log lets go of it meanwhile.
 const LOOKS_MAX: u8 = 4;
@@ -107,14 +107,9 @@ impl CacheShard {
         }
     }
 
-    /// The generation it serves.
-    pub fn generation(&self) -> Generation {
-        self.instance.generation
-    }
-
-    /// What tells it from earlier ones over the same logs.
-    pub fn life(&self) -> u64 {
-        self.instance.number
+    /// Which opening of which shard this is.
+    pub fn instance(&self) -> &Instance {
+        &self.instance
     }
 
     /// Its logs, if it has any.
@@ -160,13 +155,6 @@ impl CacheShard {
 
     /// A request.
     pub fn request(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        if let Some(why) = self.broken() {
-            let reply = Reply::Refused(RequestRefused::Broken(Arc::clone(why)));
-            return self.instance.reply(requester, reply, cx.out);
-        }
-        if self.is_replaying() {
-            return self.instance.give_back(requester, request, cx.out);
-        }
         match request {
             Request::CacheGet { .. } => self.get(requester, request, 0, cx),
             Request::CounterGet { key } => {

@@ -11,12 +11,13 @@ use felix_wire::client::{Records, RecordsBuilder};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use super::log::{BatchInfo, Committed, Failure, NoClaim, ShardLog, Writer};
+use super::mail::{PageLoss, Reader, ShardOutput};
 use super::numbers::Numbers;
 use super::{Shard, ShardCx};
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::OwnIds;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
-use crate::store::Store;
+use crate::store::{PageFor, PageReader, Store};
 
 /// A batch to write.
 #[derive(Debug, Clone)]
@@ -109,6 +110,24 @@ impl Shard {
         }
         if let Some(log) = &mut self.log {
             log.commit(committed, cx.out);
+        }
+    }
+
+    /// Takes a page that this shard requested from its log.
+    pub fn page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+        match page.reader {
+            PageReader::Subscription { to, token } => {
+                let output = match read {
+                    Ok(batches) => ShardOutput::Page {
+                        reader: Reader::CatchUp(token),
+                        page: page_of(batches, page.from),
+                    },
+                    Err(why) => ShardOutput::PageLost { token, why },
+                };
+                self.instance.send(to, output, cx.out);
+            }
+            PageReader::Numbers => self.producers_page(read, cx),
+            _ => self.request_page(page, read, cx),
         }
     }
 

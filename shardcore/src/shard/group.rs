@@ -3,7 +3,7 @@
 //! the groups, its log, the polls that wait and the records being read for them.
 //! Invariants: an answer leaves when every change it tells of is settled in the log of groups; what is handed out was
 //! settled in the log of the stream.
-//! Not here: what a request does (`projection::group`), who asks (`turn::groups`).
+//! Not here: what a request does (`projection::group`), who asks (`host`).
 
 mod ahead;
 mod compact;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
-use felix_wire::id::{CoreId, Generation, LeaseId, Offset};
+use felix_wire::id::{CoreId, LeaseId, Offset};
 use felix_wire::limits::GROUP_LIST_MAX;
 use slab::Slab;
 
@@ -93,14 +93,14 @@ impl GroupShard {
         }
     }
 
-    /// The generation it serves.
-    pub fn generation(&self) -> Generation {
-        self.instance.generation
+    /// Which opening of which shard this is.
+    pub fn instance(&self) -> &Instance {
+        &self.instance
     }
 
-    /// What tells it from earlier ones over the same log.
-    pub fn life(&self) -> u64 {
-        self.instance.number
+    /// Why the groups cannot be served until their log is repaired.
+    pub fn broken(&self) -> Option<&Arc<str>> {
+        self.log.broken()
     }
 
     /// Where the log of the groups is.
@@ -140,15 +140,8 @@ impl GroupShard {
     }
 
     /// A request.
-    pub fn request(&mut self, requester: Requester, request: GroupRequest, cx: &mut ShardCx<'_>) {
-        if let Some(why) = self.log.broken() {
-            let reply = Reply::Refused(RequestRefused::Broken(Arc::clone(why)));
-            return self.instance.reply(requester, reply, cx.out);
-        }
-        let request = Request::Group(Box::new(request));
-        if self.log.is_replaying() {
-            return self.instance.give_back(requester, request, cx.out);
-        }
+    pub fn request(&mut self, requester: Requester, request: Box<GroupRequest>, cx: &mut ShardCx<'_>) {
+        let request = Request::Group(request);
         if self.log.is_backed_up() || self.unsaved.holds_up() {
             return self.log.park(requester, request, cx);
         }

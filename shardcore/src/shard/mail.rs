@@ -226,3 +226,11 @@ pub enum ShardOutput {
         rest: Page,
     },
 }
+
+/// Whether a call on the shard's own core produced its reply.
+#[derive(Debug)]
+pub enum Served<T, Unused = ()> {
+    Now(T),
+    /// The request has to wait. Carries any input that was not consumed.
+    Later(Unused),
+}

@@ -22,6 +22,7 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
+use std::ops::Range;
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
@@ -29,7 +30,7 @@ use felix_wire::id::{CoreId, Generation, Offset};
 use logged::Write;
 use smallvec::SmallVec;
 
-use crate::id::{ShardId, SubToken};
+use crate::id::{Requester, ShardId, SubToken};
 use crate::projection::producer::Numbered;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
 use crate::store::{LogAt, PageReader, Store};
@@ -37,9 +38,10 @@ use durable::{Claimed, Gap};
 use group::RecordsAt;
 use instance::Instance;
 use log::{Failure, NoClaim, ShardLog, Writer};
-use mail::{Bounce, Ending, FromShard, Job, LanePos, Reader, ShardInput, ShardOutput, Start};
+use mail::{Bounce, Ending, FromShard, Job, LanePos, Reader, Served, ShardInput, ShardOutput, Start};
 use numbers::{Content, Numbering, Numbers, Sent};
 use records::Requests;
+use request::Request;
 use snapshots::Snapshots;
 
 pub use released::*;
@@ -137,9 +139,9 @@ impl Shard {
         self.log.as_ref().map(ShardLog::at)
     }
 
-    /// The generation it serves.
-    pub fn generation(&self) -> Generation {
-        self.instance.generation
+    /// Which opening of which shard this is.
+    pub fn instance(&self) -> &Instance {
+        &self.instance
     }
 
     /// Bytes its ring holds.
@@ -179,9 +181,7 @@ impl Shard {
     /// Takes a batch, or bounces it. In memory exactly one output is added; with a log at most one, and none when the
     /// answer comes with what is settled.
     pub fn publish(&mut self, from: CoreId, at: LanePos, job: Job, cx: &mut ShardCx<'_>) {
-        let sender = sender_of(&mut self.senders, from);
-        let in_order = at.seq == 0 || sender.next == Some(at);
-        if !in_order {
+        if !self.is_next(from, at) {
             return self.bounce(from, job, cx.out);
         }
         // A bounce takes it back.
@@ -201,15 +201,29 @@ impl Shard {
         }
     }
 
-    /// Whether a run of publishes without numbers that begins at `at` can be appended at once: the shard is in memory, and they
-    /// are what it expects of the sender. Each is given to `append_records` then, and `appended_at_once` ends the run.
-    pub fn takes_at_once(&mut self, from: CoreId, at: LanePos) -> bool {
-        self.log.is_none() && (at.seq == 0 || sender_of(&mut self.senders, from).next == Some(at))
+    /// Appends the records of the plain publishes at the lane positions `run`, if the shard is in memory and has room.
+    pub fn append_now(
+        &mut self,
+        from: CoreId,
+        run: Range<LanePos>,
+        records: Records,
+        cx: &mut ShardCx<'_>,
+    ) -> Served<Offset, Records> {
+        if self.log.is_some() || !self.is_next(from, run.start) {
+            return Served::Later(records);
+        }
+        match self.append_records(records, cx.free_bytes) {
+            Ok(base) => {
+                sender_of(&mut self.senders, from).next = Some(run.end);
+                Served::Now(base)
+            }
+            Err(records) => Served::Later(records),
+        }
     }
 
-    /// What the sender sends next begins at `next`.
-    pub fn appended_at_once(&mut self, from: CoreId, next: LanePos) {
-        sender_of(&mut self.senders, from).next = Some(next);
+    /// Whether `at` starts a run or continues the sender's current run.
+    fn is_next(&mut self, from: CoreId, at: LanePos) -> bool {
+        at.seq == 0 || sender_of(&mut self.senders, from).next == Some(at)
     }
 
     /// Appends to the ring of a shard in memory, and gives the first offset. When there is no room the records come back, and
@@ -327,11 +341,11 @@ impl Shard {
                 }
             }
             ShardInput::Unlink => self.links.retain(|l| l.core != from),
-            // It is handed on by the core (`Shard::ask`).
-            ShardInput::Ask { token, ask } => {
-                self.instance.send(from, ShardOutput::AskBack { token, ask }, cx.out)
+            ShardInput::Ask { token, ask: Request::Stream(request) } => {
+                self.request(Requester { core: from, token }, request, cx);
             }
-            ShardInput::Cancel { .. } | ShardInput::Watch { .. } => {}
+            // The host sends these to other machines.
+            ShardInput::Ask { .. } | ShardInput::Cancel { .. } | ShardInput::Watch { .. } => {}
         }
     }
 

@@ -253,9 +253,9 @@ impl Shard {
     }
 
     /// A page that a request needs was read, or cannot be. Afterwards `flush` must run.
-    pub fn asked_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+    pub fn request_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
         let end = self.ring.end();
-        let Some(requests) = self.requests.as_mut().filter(|_| self.instance.number == page.life) else {
+        let Some(requests) = self.requests.as_mut() else {
             return;
         };
         let slot = match page.reader {

@@ -2,7 +2,7 @@
 //! mailbox between two. Scope: values.
 //! Invariants: a request gets exactly one answer, `ShardOutput::Answered` or `ShardOutput::AskBack`; one that comes back
 //! changed nothing.
-//! Not here: who asked and how the answer is written (`session`), when it is asked again (`turn::asking`).
+//! Not here: who asked and how the answer is written (`session`), when it is asked again (`turn::pending`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Loads a durable shard's producers, and decides when its snapshots are due. Sans-io. Scope: one per shard.
 //! Owns: the backlog of each snapshot, which is the bytes of the log that a restart would replay after it.
 //! Invariants: loading starts with the snapshot and replays the rest; without a usable snapshot it replays the whole log.
-//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `records`), pacing a core (`turn::loading`).
+//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`, `records`), pacing a core (`host::timers`).
 
 use std::time::Duration;
 
@@ -98,9 +98,6 @@ impl Shard {
 
     /// Takes a requested snapshot, or `None` if there is no usable one. Afterwards `flush` must run.
     pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
-        if page.life != self.instance.number {
-            return;
-        }
         if matches!(page.reader, PageReader::State) {
             self.snapshots.state = Backlog::after(snapshot);
             return self.restore_state(snapshot, cx);
@@ -111,10 +108,7 @@ impl Shard {
     }
 
     /// Takes a page that was read to load the producers. Afterwards `flush` must run.
-    pub fn producers_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
-        if page.life != self.instance.number {
-            return;
-        }
+    pub fn producers_page(&mut self, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
         let left = match read {
             Ok(batches) => {
                 self.snapshots.producers.replayed(batches);

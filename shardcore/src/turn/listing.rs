@@ -1,23 +1,23 @@
-//! The subscriptions of all cores, for an operator who asks one of them. Scope: functions of a core.
-//! Invariants: each core is asked once and answers once; how many such requests are under way is bounded, and so is what each
-//! answers; a subscription is shown only to whoever may inspect its stream.
-//! Not here: what an operator may ask (`session::inspect`).
+//! Lists the subscriptions of all cores for an operator. Scope: one [`Listings`] per core.
+//! Invariants: each core replies once; listings in flight and their rows are bounded; a subscription is shown only to a
+//! caller who may inspect its stream.
+//! Not here: parsing the query (`session::inspect`).
 
 use std::sync::Arc;
 
-use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::client::inspect::SubscriptionView;
 use felix_wire::client::{Message, SubscriptionsListInfo};
 use felix_wire::id::{CoreId, Offset, RequestId, SubscriptionId};
+use slab::Slab;
 
-use super::core::{Core, Mail};
-use super::subscribing::Sub;
-use crate::projection::stream::subscription::Subscription;
+use super::context::Context;
+use super::readers::Readers;
 use crate::session::ListAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::refusal::Refusal;
 use crate::snapshot::SlowSubscriber;
+use crate::turn::core::Mail;
 
 // Released paths.
 pub use crate::session::inspect::{ListPlace, ListQuery};
@@ -25,20 +25,20 @@ pub use crate::session::inspect::{ListPlace, ListQuery};
 /// Requests under way that one core has taken.
 const LISTINGS_MAX: usize = 16;
 
-/// A subscription as it is told.
+/// One subscription.
 #[derive(Debug)]
 pub struct ListRow {
-    place: ListPlace,
-    id: Option<SubscriptionId>,
-    connection: u64,
-    peer: Option<String>,
-    subject: Arc<str>,
-    depth: u64,
-    capacity: u64,
-    dropped: u64,
-    position: Option<Offset>,
-    tail: Offset,
-    age_ms: u64,
+    pub(super) place: ListPlace,
+    pub(super) id: Option<SubscriptionId>,
+    pub(super) connection: u64,
+    pub(super) peer: Option<String>,
+    pub(super) subject: Arc<str>,
+    pub(super) depth: u64,
+    pub(super) capacity: u64,
+    pub(super) dropped: u64,
+    pub(super) position: Option<Offset>,
+    pub(super) tail: Offset,
+    pub(super) age_ms: u64,
 }
 
 /// Between cores.
@@ -61,88 +61,46 @@ pub struct Listing {
     rows: Vec<ListRow>,
 }
 
-impl Core {
+/// The listings that wait for other cores.
+#[derive(Default)]
+pub struct Listings {
+    listings: Slab<Listing>,
+}
+
+impl Listings {
     /// Asks all cores for their subscriptions.
-    pub(super) fn list(&mut self, now: Tick, conn: ConnKey, action: ListAction) {
+    pub(super) fn list(&mut self, conn: ConnKey, action: ListAction, readers: &Readers, cx: &mut Context) {
         let ListAction { stream, slot, request_id, query } = action;
         if self.listings.len() >= LISTINGS_MAX {
             let refusal = Refusal::too_many_asks();
-            if let Some(session) = self.sessions.get_mut(&conn) {
+            if let Some(session) = cx.clients.get(conn) {
                 session.answer_list((stream, slot), Err(&refusal));
             }
-            return self.touched.push((conn, stream));
+            return cx.clients.touch(conn, stream);
         }
-        let (query, unanswered, rows) = (Arc::new(query), self.cores, Vec::new());
+        let (query, unanswered, rows) = (Arc::new(query), cx.env.cores, Vec::new());
         let listing = Listing { conn, stream, slot, request_id, query: Arc::clone(&query), unanswered, rows };
         let listing = self.listings.insert(listing);
-        let here = self.id;
-        for core in (0..self.cores).map(CoreId).filter(|core| *core != here) {
-            self.send_list(core, ListMail::Ask { listing, query: Arc::clone(&query) });
+        let here = cx.env.core;
+        for core in (0..cx.env.cores).map(CoreId).filter(|core| *core != here) {
+            cx.post(core, Mail::List(ListMail::Ask { listing, query: Arc::clone(&query) }));
         }
-        let rows = self.list_rows(now, &query);
-        self.take_rows(listing, rows);
+        let rows = list_rows(&query, readers, cx);
+        self.take_rows(listing, rows, cx);
     }
 
     /// A message of another core.
-    pub(super) fn handle_list(&mut self, now: Tick, from: CoreId, mail: ListMail) {
+    pub(super) fn handle(&mut self, from: CoreId, mail: ListMail, readers: &Readers, cx: &mut Context) {
         match mail {
             ListMail::Ask { listing, query } => {
-                let rows = self.list_rows(now, &query);
-                self.send_list(from, ListMail::Rows { listing, rows });
+                let rows = list_rows(&query, readers, cx);
+                cx.post(from, Mail::List(ListMail::Rows { listing, rows }));
             }
-            ListMail::Rows { listing, rows } => self.take_rows(listing, rows),
+            ListMail::Rows { listing, rows } => self.take_rows(listing, rows, cx),
         }
     }
 
-    /// The first subscriptions of this core that are wanted, one more than fits the answer.
-    fn list_rows(&self, now: Tick, query: &ListQuery) -> Vec<ListRow> {
-        let wanted = |row: &ListRow| {
-            query.shard.is_none_or(|shard| shard == row.place.shard)
-                && query.subject.as_ref().is_none_or(|subject| **subject == *row.subject)
-                && query.dropping.is_none_or(|dropping| dropping == (row.dropped > 0))
-                && query.after.as_ref().is_none_or(|after| row.place > *after)
-        };
-        let rows = self.subs.iter().filter_map(|(_, sub)| self.list_row(now, sub, query));
-        let mut rows: Vec<ListRow> = rows.filter(wanted).collect();
-        rows.sort_unstable_by(|a, b| a.place.cmp(&b.place));
-        rows.truncate(query.rows_max + 1);
-        rows
-    }
-
-    fn list_row(&self, now: Tick, sub: &Sub, query: &ListQuery) -> Option<ListRow> {
-        let name = &self.routes.route(sub.shard.stream).filter(|route| query.wants_stream(&route.name))?.name;
-        let (connection, subject) = self.sessions.get(&sub.conn)?.names(sub.identity);
-        let cursor = sub.live.as_ref().map(|live| &live.cursor);
-        let age = now.saturating_since(sub.since);
-        Some(ListRow {
-            place: ListPlace {
-                tenant: Arc::clone(&name.tenant),
-                namespace: Arc::clone(&name.namespace),
-                stream: Arc::clone(&name.stream),
-                shard: sub.shard.shard,
-                // Tokens are counted by each core.
-                subscriber: (u64::from(self.id.0) << 48) | (sub.token.0 >> 20),
-            },
-            id: sub.live.as_ref().map(|live| live.id),
-            connection,
-            peer: self.quic.remote_address(sub.conn).map(|address| address.to_string()),
-            subject,
-            depth: cursor.map_or(0, |cursor| cursor.depth() as u64),
-            capacity: sub.queue.frames_max as u64,
-            dropped: cursor.map_or(0, Subscription::dropped),
-            position: cursor.map(Subscription::undelivered),
-            tail: self.feed_end(sub),
-            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-        })
-    }
-
-    fn send_list(&mut self, to: CoreId, mail: ListMail) {
-        if let Some(outbox) = self.outbox.get_mut(usize::from(to.0)) {
-            outbox.push_back(Mail::List(mail));
-        }
-    }
-
-    fn take_rows(&mut self, listing: usize, rows: Vec<ListRow>) {
+    fn take_rows(&mut self, listing: usize, rows: Vec<ListRow>, cx: &mut Context) {
         let Some(entry) = self.listings.get_mut(listing) else { return };
         entry.rows.extend(rows);
         entry.rows.sort_unstable_by(|a, b| a.place.cmp(&b.place));
@@ -154,7 +112,7 @@ impl Core {
         let Listing { conn, stream, slot, request_id, query, mut rows, .. } = self.listings.remove(listing);
         let more = rows.len() > query.rows_max;
         rows.truncate(query.rows_max);
-        let policy = match self.limits.slow_subscriber {
+        let policy = match cx.env.limits.slow_subscriber {
             SlowSubscriber::Block => "block",
             SlowSubscriber::DropNew => "drop_new",
             SlowSubscriber::DropOld => "drop_old",
@@ -165,9 +123,9 @@ impl Core {
             next_cursor: rows.last().filter(|_| more).map(|row| row.place.cursor()),
             request_id,
         };
-        if let Some(session) = self.sessions.get_mut(&conn) {
+        if let Some(session) = cx.clients.get(conn) {
             session.answer_list((stream, slot), Ok(&Message::SubscriptionsListInfo(Box::new(info))));
-            self.touched.push((conn, stream));
+            cx.clients.touch(conn, stream);
         }
     }
 }
@@ -193,4 +151,19 @@ impl ListRow {
             age_ms: self.age_ms,
         }
     }
+}
+
+/// The first subscriptions of this core that are wanted, one more than fits the answer.
+fn list_rows(query: &ListQuery, readers: &Readers, cx: &mut Context) -> Vec<ListRow> {
+    let wanted = |row: &ListRow| {
+        query.shard.is_none_or(|shard| shard == row.place.shard)
+            && query.subject.as_ref().is_none_or(|subject| **subject == *row.subject)
+            && query.dropping.is_none_or(|dropping| dropping == (row.dropped > 0))
+            && query.after.as_ref().is_none_or(|after| row.place > *after)
+    };
+    let mut rows = readers.list(query, cx);
+    rows.retain(wanted);
+    rows.sort_unstable_by(|a, b| a.place.cmp(&b.place));
+    rows.truncate(query.rows_max + 1);
+    rows
 }

@@ -1,26 +1,16 @@
-//! What runs on a core. `core` is the state machine, `run` the one loop around it.
+//! What runs on a core. `core` orders a turn, `run` is the loop around it, and the other modules each own part of its state.
 
-mod asking;
-mod caches;
-mod compacting;
+mod clients;
+mod context;
 pub mod core;
 pub(crate) mod disks;
-mod groups;
-#[cfg(any(test, feature = "sim"))]
-mod held;
 pub mod lane;
-mod leases;
 pub mod listing;
-mod loading;
-mod publishing;
+mod pending;
+mod publishes;
+mod readers;
 mod ready;
 mod run;
-mod storage;
-mod streams;
-mod subscribing;
-#[cfg(test)]
-mod tests;
-mod watching;
 
 pub use self::disks::CoreStorage;
 pub use self::run::{CoreArgs, CoreStart, run_core};

@@ -3,7 +3,7 @@
 //! Invariants: nothing goes before all that lived in it is on the device elsewhere; only what is neither overwritten nor
 //! deleted by anything claimed is copied, so a copy never lies behind the write that ended its value; a copy keeps the
 //! version; oldest first, so the delete of a key goes after every older value of it.
-//! Not here: the pace (`turn::compacting`); reading, appending and removing (`shard`); which segments there are
+//! Not here: the pace (`host::compaction`); reading, appending and removing (`shard`); which segments there are
 //! (`felix_logstore`).
 
 use felix_logstore::record::{Batch, BatchKind};

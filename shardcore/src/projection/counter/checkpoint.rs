@@ -2,7 +2,7 @@
 //! end, then those segments go. Sans-io. Scope: one [`Checkpointing`] per counter shard with a log.
 //! Invariants: nothing goes before every counter has a record elsewhere on the device, and so have the producers and the
 //! answers of their adds.
-//! Not here: the pace (`turn::compacting`), removing segments (`shard`).
+//! Not here: the pace (`host::compaction`), removing segments (`shard`).
 
 use felix_wire::id::Offset;
 

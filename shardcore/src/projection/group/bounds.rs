@@ -1,7 +1,7 @@
 //! Keeps groups within the bounds of their shard's log. Sans-io. Scope: functions of [`GroupsCore`].
 //! Invariants: unfinished records that retention removes are counted exactly once; after replay no group has state at or
 //! past the end of the log, where new records will be written.
-//! Not here: logging and metrics (`turn::groups`).
+//! Not here: logging and metrics (`host`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;

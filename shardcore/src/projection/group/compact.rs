@@ -1,6 +1,6 @@
 //! Making the log of groups shorter: every group is written to its end as it is, then the sealed segments go. Sans-io.
 //! Scope: one [`Compacting`] per log of groups. Invariants: nothing goes before every group lies behind it on the device.
-//! Not here: the pace (`turn::compacting`), removing segments (`shard`).
+//! Not here: the pace (`host::compaction`), removing segments (`shard`).
 
 use felix_wire::id::Offset;
 

@@ -1,6 +1,6 @@
 //! Making the logs of a cache and of its counters shorter. Scope: part of [`CacheShard`].
 //! Invariants: what is copied was not overwritten by anything claimed; a page whose copies find no room is read again.
-//! Not here: what is copied (`projection`), the pace (`turn::compacting`).
+//! Not here: what is copied (`projection`), the pace (`host::compaction`).
 
 use felix_logstore::limits::BATCH_RECORDS_MAX;
 use felix_logstore::record::Batch;

@@ -3,7 +3,7 @@
 //! Invariants: a watch is answered once that it has begun or why not, and nothing comes before that; events are sent only
 //! to who has asked for them, so that one who does not read is sent no more; watches read a few pages at a time, so that
 //! other reads do not wait behind all of them.
-//! Not here: which events there are (`projection::cache::watch`), the streams they are written to (`turn::watching`).
+//! Not here: which events there are (`projection::cache::watch`), the streams they are written to (`turn::readers`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -154,14 +154,6 @@ impl CacheShard {
         from: WatchFrom,
         cx: &mut ShardCx<'_>,
     ) {
-        if let Some(why) = self.broken() {
-            let no = WatchTold::Refused(WatchNo::Broken(Arc::clone(why)));
-            return self.tell_watch((core, token), no, cx);
-        }
-        if self.is_replaying() {
-            let back = WatchTold::Back(WatchRequest::Begin { interest, from });
-            return self.tell_watch((core, token), back, cx);
-        }
         match self.cache.watch(interest, from, self.watchers.limits) {
             Ok(watch) => {
                 let watcher = Watcher { core, token, begun: false, wanted: None, in_line: false, lost: None };
@@ -315,7 +307,8 @@ impl CacheShard {
     /// A page that a watch wanted, read up to `until` or the end of its last batch. Afterwards `tell_watches`.
     pub fn watch_page(
         &mut self,
-        (watch, until): (WatchId, Offset),
+        watch: WatchId,
+        until: Offset,
         read: Result<&[Batch], &PageLoss>,
         cx: &mut ShardCx<'_>,
     ) {

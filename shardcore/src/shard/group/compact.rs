@@ -1,6 +1,6 @@
 //! Making the log of the groups of a shard shorter. Scope: part of [`GroupShard`].
 //! Invariants: a group is written as it is when every change of it has an offset.
-//! Not here: what is written (`projection::group`), the pace (`turn::compacting`).
+//! Not here: what is written (`projection::group`), the pace (`host::compaction`).
 
 use felix_wire::id::Offset;
 

@@ -1,7 +1,7 @@
 //! What making a log shorter needs of it: how long it is, copies at its end, letting its beginning go, segments of a size
 //! that fits what lives in it. Scope: part of [`ShardLog`].
 //! Invariants: only whole segments go; requests that wait for room come before copies; one start is moved at a time.
-//! Not here: what is to be copied (`projection`), the pace (`turn::compacting`).
+//! Not here: what is to be copied (`projection`), the pace (`host::compaction`).
 
 use std::num::NonZeroU32;
 

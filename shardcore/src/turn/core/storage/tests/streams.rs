@@ -150,8 +150,8 @@ fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
             assert!(value.starts_with(&format!("{number} v")) && value.len() > 20_000, "{}", value.len());
             assert_eq!((version, as_of), (Some(number), Some(299)), "more than is held in memory");
         }
-        let at = world.cores[0].shards[&SHARD].log().expect("a log");
-        let store = world.cores[0].store.as_mut().expect("logs");
+        let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
+        let store = world.cores[0].cx.hosts.store_mut().expect("logs");
         store.engine(at).expect("there").move_start(at.log, Offset(250));
         world.run(MS * 20);
         assert_eq!(state(&mut world, "k49"), (None, None, Some(299)));
@@ -250,8 +250,15 @@ fn pages_are_bounded_and_cursors_outside_are_told() {
     let mut world = world.restart(Fsync::OnCommit);
     let next = read(&mut world, page(0, None, 0, 0));
     assert_eq!(next.0, all, "from the files");
-    let at = world.cores[0].shards[&SHARD].log().expect("a log");
-    world.cores[0].store.as_mut().expect("logs").engine(at).expect("there").move_start(at.log, Offset(5));
+    let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
+    world.cores[0]
+        .cx
+        .hosts
+        .store_mut()
+        .expect("logs")
+        .engine(at)
+        .expect("there")
+        .move_start(at.log, Offset(5));
     world.run(MS * 20);
     assert_eq!(ask(&mut world, page(4, None, 0, 0)), cursor(true, 4, 5));
 }
@@ -297,8 +304,8 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
             );
         }
         assert_eq!(ask(world, StreamRequest::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
-        let at = world.cores[0].shards[&SHARD].log().expect("a log");
-        assert!(world.cores[0].store.as_ref().expect("logs").log(at).expect("there").sealed().count() > 1);
+        let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
+        assert!(world.cores[0].cx.hosts.store().expect("logs").log(at).expect("there").sealed().count() > 1);
     }
 }
 
@@ -420,12 +427,12 @@ fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() 
     world.run(MS * 30);
     answers(&mut world);
     assert_eq!(state(&mut world, "none"), (None, None, Some(201)));
-    let all = Arc::clone(&world.cores[0].limits);
-    world.cores[0].limits = Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
+    let all = Arc::clone(&world.cores[0].cx.env.limits);
+    world.cores[0].cx.env.limits = Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
     world.run(MS * 100);
     let read = || StreamRequest::State { key: Bytes::from_static(b"k1") };
     assert!(matches!(ask(&mut world, read()), Reply::Refused(RequestRefused::Limit(_))));
-    world.cores[0].limits = all;
+    world.cores[0].cx.env.limits = all;
     world.run(Duration::from_secs(31));
     assert!(matches!(ask(&mut world, read()), Reply::State { value: Some(_), .. }));
 }

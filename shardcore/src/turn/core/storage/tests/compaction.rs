@@ -1,6 +1,6 @@
 //! Logs of caches, counters and groups that become shorter while they are written, through kills and losses of power.
 
-use super::caches::{CACHE, answers, ask, delete, get, key, put, send, serve};
+use super::caches::{answers, ask, delete, get, key, put, send, serve};
 use super::*;
 use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
@@ -115,9 +115,16 @@ impl History {
 
 /// Files of the logs of the first core, and where they begin.
 fn disk_use(world: &World) -> (u64, [u64; 2]) {
-    let store = world.cores[0].store.as_ref().expect("there is a disk");
+    let store = world.cores[0].cx.hosts.store().expect("there is a disk");
     let bytes = store.engines().map(|engine| engine.disk_use().1).sum();
-    let starts = world.cores[0].caches[&CACHE].logs().map(|at| store.log(at).expect("open").start().0);
+    let starts = world.cores[0]
+        .cx
+        .hosts
+        .caches()
+        .next()
+        .unwrap()
+        .logs()
+        .map(|at| store.log(at).expect("open").start().0);
     (bytes, starts.collect::<Vec<_>>().try_into().expect("two logs"))
 }
 
@@ -184,7 +191,7 @@ fn a_log_that_is_rewritten_for_long_stays_short_in_every_policy() {
         world.run(Duration::from_secs(3));
         let (bytes, starts) = disk_use(&world);
         assert!(bytes < 5 * MIB && starts.iter().all(|start| *start > 10_000), "{bytes} from {starts:?}");
-        let counted = |counter| world.cores[0].counters.get(counter);
+        let counted = |counter| world.cores[0].cx.env.counters.get(counter);
         assert!(counted(Counter::LogCompactedSegments) > 10);
         let copied = counted(Counter::LogCompactedBytes);
         assert!((20 * KIB..8 * MIB).contains(&copied), "{copied} bytes copied");
@@ -351,8 +358,8 @@ fn a_log_of_groups_stays_short_and_what_was_acked_does_not_come_again() {
 
 /// Bytes of the files of the log of groups, and where it begins.
 fn groups_log(world: &World) -> (u64, u64) {
-    let store = world.cores[0].store.as_ref().expect("there is a disk");
-    let at = world.cores[0].groups.values().next().expect("they were asked for").log();
+    let store = world.cores[0].cx.hosts.store().expect("there is a disk");
+    let at = world.cores[0].cx.hosts.groups().next().expect("they were asked for").log();
     let log = store.log(at).expect("it is open");
     (log.disk_bytes(), log.start().0)
 }

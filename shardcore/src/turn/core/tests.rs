@@ -12,16 +12,17 @@ use felix_wire::control::{Action, Claims, Grants};
 use felix_wire::id::{CoreId, Generation, Incarnation, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
-use super::core::{Core, CoreParts};
-use super::publishing::Origin;
 use crate::access::{Granted, Principal};
 use crate::count::counters::{CoreCounters, Counter};
 use crate::count::tenants::TenantCount;
 use crate::id::{Resource, ShardId, StreamUid, SubToken};
 use crate::route::Place;
 use crate::session::Publish;
+use crate::shard::Shard;
 use crate::shard::mail::{ShardInput, Start, ToShard};
 use crate::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
+use crate::turn::context::Mail;
+use crate::turn::core::{Core, CoreParts};
 
 fn quic(core: u16, cores: u16) -> Quic {
     let settings = QuicSettings {
@@ -45,8 +46,14 @@ pub(super) fn bare_core(id: u16, cores: u16, limits: &Arc<CoreLimits>) -> Core {
     })
 }
 
+impl Core {
+    pub(super) fn stream(&self, id: ShardId) -> Option<&Shard> {
+        self.cx.hosts.streams().find(|shard| shard.instance().id == id)
+    }
+}
+
 /// A key that names no connection of the core under test.
-pub(super) fn conn_key() -> ConnKey {
+pub fn conn_key() -> ConnKey {
     static KEY: OnceLock<ConnKey> = OnceLock::new();
     *KEY.get_or_init(|| {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
@@ -119,31 +126,30 @@ impl Node {
         let place = Place { shard: shard(stream), core: CoreId(owner), generation: Generation(1) };
         let id = StreamId::new(Side::Client, Dir::Bi, 0);
         let records = Records::from_payloads([vec![0; bytes]]);
-        let tenant = self.cores[core].tenants.slot(&"t".into());
-        let origin = Origin { conn: self.conn, stream: id, tenant };
+        let tenant = self.cores[core].cx.clients.tenants().slot(&"t".into());
         let place = granted(place);
-        let Origin { stream, tenant, .. } = origin;
-        let publish = Publish { stream, tenant, place, records, producer: None, ack: None };
-        self.cores[core].publish(self.now, origin, publish);
+        let publish = Publish { stream: id, tenant, place, records, producer: None, ack: None };
+        self.cores[core].carry_out(self.conn, crate::session::Action::Publish(publish));
     }
 
     /// What the core counted for the tenant of the publishes.
     fn tenant_count(&mut self, core: usize, count: TenantCount) -> u64 {
-        self.cores[core].tenants.slot(&"t".into());
-        self.cores[core].tenants.rows()[1].counts[count as usize]
+        self.cores[core].cx.clients.tenants().slot(&"t".into());
+        self.cores[core].cx.clients.tenants().rows()[1].counts[count as usize]
     }
 
     /// A reader on `core` that never asks for anything pins the shard.
     fn pin(&mut self, core: u16, owner: usize, stream: u64) {
         let what = ShardInput::Subscribe { token: SubToken(1), start: Start::Latest, hold: false };
         let to = ToShard { shard: shard(stream), generation: Generation(1), what };
-        self.cores[owner].handle_ask(self.now, CoreId(core), to);
-        self.cores[owner].shard_out.clear();
+        let cx = &mut self.cores[owner].cx;
+        cx.hosts.handle(CoreId(core), to, &cx.env);
+        cx.hosts.outputs().clear();
     }
 
     fn unpin(&mut self, core: u16, owner: usize, stream: u64) {
         let to = ToShard { shard: shard(stream), generation: Generation(1), what: ShardInput::Unlink };
-        self.cores[owner].handle_ask(self.now, CoreId(core), to);
+        self.cores[owner].handle_mail(self.now, CoreId(core), Mail::ToShard(to));
     }
 
     /// Delivers mail and runs turns until nothing moves.
@@ -172,7 +178,7 @@ impl Node {
     }
 
     fn end(&self, core: usize, stream: u64) -> u64 {
-        self.cores[core].shards[&shard(stream)].end().0
+        self.cores[core].stream(shard(stream)).unwrap().end().0
     }
 }
 
@@ -196,8 +202,8 @@ fn a_batch_larger_than_the_slack_of_the_ring_budget_is_taken_and_nothing_spins()
         node.publish(0, 1, 0, 15_000);
         node.settle();
     }
-    assert_eq!((node.end(0, 1), node.cores[0].jobs.len()), (100, 0));
-    assert!(node.cores[0].rings_bytes <= 20_000);
+    assert_eq!((node.end(0, 1), node.cores[0].publishes.len()), (100, 0));
+    assert!(node.cores[0].cx.hosts.ring_bytes() <= 20_000);
 }
 
 #[test]
@@ -224,10 +230,10 @@ fn a_shard_starved_by_another_shards_pin_goes_on_when_that_is_gone() {
     node.publish(0, 2, 0, 3_000);
     node.publish(0, 2, 0, 9_000);
     node.settle();
-    assert_eq!((node.end(0, 2), node.cores[0].jobs.len()), (1, 1));
+    assert_eq!((node.end(0, 2), node.cores[0].publishes.len()), (1, 1));
     node.unpin(1, 0, 1);
     node.settle();
-    assert_eq!((node.end(0, 2), node.cores[0].jobs.len()), (2, 0));
+    assert_eq!((node.end(0, 2), node.cores[0].publishes.len()), (2, 0));
 }
 
 #[test]
@@ -239,10 +245,10 @@ fn many_parked_publishes_go_on_without_one_stack_frame_each() {
         node.publish(0, 1, 0, 10);
     }
     node.settle();
-    assert!(node.cores[0].jobs.len() > 90_000);
+    assert!(node.cores[0].publishes.len() > 90_000);
     node.unpin(1, 0, 1);
     node.settle();
-    assert_eq!((node.end(0, 1), node.cores[0].jobs.len()), (100_000, 0));
+    assert_eq!((node.end(0, 1), node.cores[0].publishes.len()), (100_000, 0));
 }
 
 #[test]
@@ -268,8 +274,8 @@ fn one_busy_shard_does_not_keep_the_credit_of_the_pair_from_another() {
         assert!(rounds < 10, "it still waits, {} of the busy one are through", node.end(1, 1));
     }
     node.settle();
-    assert_eq!((node.end(1, 1), node.cores[0].jobs.len()), (1_000, 0));
-    assert_eq!(node.cores[0].credits[1].outstanding(), 0);
+    assert_eq!((node.end(1, 1), node.cores[0].publishes.len()), (1_000, 0));
+    assert_eq!(node.cores[0].publishes.credits()[1].outstanding(), 0);
 }
 
 #[test]
@@ -284,7 +290,7 @@ fn a_core_without_connections_still_tells_how_many_shards_it_serves() {
             node.now = at;
             node.settle();
         }
-        assert_eq!(node.cores[0].counters.get(Counter::Shards), owners.len() as u64);
+        assert_eq!(node.cores[0].cx.env.counters.get(Counter::Shards), owners.len() as u64);
     }
 }
 
@@ -299,12 +305,12 @@ fn publishes_of_a_deleted_stream_are_refused_and_those_on_their_way_too() {
     for _ in 0..3 {
         node.sweep();
     }
-    assert_eq!(node.cores[0].jobs.len(), 0, "nobody would ever have answered");
-    assert_eq!(node.cores[0].counters.get(Counter::PublishesDropped), 10);
+    assert_eq!(node.cores[0].publishes.len(), 0, "nobody would ever have answered");
+    assert_eq!(node.cores[0].cx.env.counters.get(Counter::PublishesDropped), 10);
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 10);
-    assert_eq!(node.cores[0].credits[1].outstanding(), 0);
+    assert_eq!(node.cores[0].publishes.credits()[1].outstanding(), 0);
     node.sweep();
-    assert!(node.cores[0].lanes.is_empty());
+    assert!(node.cores[0].publishes.lanes().is_empty());
 }
 
 #[test]
@@ -322,9 +328,9 @@ fn a_moved_shard_takes_what_was_parked_at_its_old_core() {
     for _ in 0..3 {
         node.sweep();
     }
-    assert_eq!((old + node.end(2, 1), node.cores[0].jobs.len()), (50, 0));
-    assert!(!node.cores[1].shards.contains_key(&shard(1)));
-    assert_eq!(node.cores[1].rings_bytes, 0);
+    assert_eq!((old + node.end(2, 1), node.cores[0].publishes.len()), (50, 0));
+    assert!(node.cores[1].stream(shard(1)).is_none());
+    assert_eq!(node.cores[1].cx.hosts.ring_bytes(), 0);
 }
 
 #[test]
@@ -337,11 +343,11 @@ fn shedding_drops_what_is_behind_a_stalled_publish_and_only_when_it_is_on() {
             node.publish(0, 1, 0, 100);
         }
         node.settle();
-        let lost = node.cores[0].counters.get(Counter::PublishesShed);
+        let lost = node.cores[0].cx.env.counters.get(Counter::PublishesShed);
         assert_eq!(lost > 0, shed);
         assert_eq!(node.tenant_count(0, TenantCount::Shed), lost);
         assert_eq!(node.tenant_count(0, TenantCount::PublishedRecords), node.end(0, 1));
-        assert_eq!(node.end(0, 1) + lost + node.cores[0].jobs.len() as u64, 50);
+        assert_eq!(node.end(0, 1) + lost + node.cores[0].publishes.len() as u64, 50);
     }
 }
 
@@ -367,6 +373,6 @@ fn publishes_given_up_while_they_wait_are_counted_for_their_tenant_and_an_idle_c
     }
     assert_eq!(node.tenant_count(0, TenantCount::Expired), 20 - written);
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 20 - written);
-    assert_eq!(told.unwrap().rows.as_ref(), node.cores[0].tenants.rows());
-    assert!(!node.cores[0].tenants.is_untold());
+    assert_eq!(told.unwrap().rows.as_ref(), node.cores[0].cx.clients.tenants().rows());
+    assert!(!node.cores[0].cx.clients.tenants().is_untold());
 }

@@ -28,8 +28,6 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{CoreId, Generation, Incarnation, Offset, ProducerId, Sequence, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
-use super::super::core::{Core, Mail};
-use super::super::tests::bare_core;
 use crate::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
 use crate::projection::producer::ProducerIds;
 use crate::session::refusal::Refusal;
@@ -38,6 +36,8 @@ use crate::shard::mail::{
 };
 use crate::snapshot::{CoreLimits, FromCore, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore};
 use crate::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
+use crate::turn::core::tests::bare_core;
+use crate::turn::core::{Core, Mail};
 
 const CORES: u16 = 3;
 /// The core that is not there: the test speaks for it.
@@ -82,7 +82,7 @@ struct World {
 impl World {
     /// No log becomes shorter from now on.
     fn keeps_logs(&mut self) {
-        self.cores.iter_mut().for_each(|core| core.compacting.end());
+        self.cores.iter_mut().for_each(|core| core.cx.hosts.stop_compaction());
     }
 
     fn new(policy: Fsync) -> World {
@@ -380,7 +380,7 @@ fn a_publish_is_answered_when_its_bytes_are_durable_and_not_before() {
         world.turn();
     }
     assert_eq!(world.settled(), [], "the disk has not answered");
-    assert_eq!(world.cores[0].shards[&SHARD].end(), Offset(0), "and nothing can be read");
+    assert_eq!(world.cores[0].stream(SHARD).unwrap().end(), Offset(0), "and nothing can be read");
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled(), [(0, Some(0)), (1, Some(1)), (2, Some(2))]);
     assert_eq!(world.read(0, 1), [1, 2]);
@@ -447,7 +447,7 @@ fn a_log_that_could_not_be_made_is_made_when_the_disk_works_again() {
     });
     world.serve(0, LogSource::New);
     world.run(Duration::from_millis(20));
-    assert!(!world.cores[0].shards.contains_key(&SHARD), "there is no log");
+    assert!(world.cores[0].stream(SHARD).is_none(), "there is no log");
     world.disk.choose_faults(|_| None);
     world.run(Duration::from_millis(500));
     world.publish(0, 1, None);
@@ -468,7 +468,7 @@ fn a_reader_below_the_ring_is_served_from_the_log() {
     }
     world.run(Duration::from_millis(20));
     assert_eq!(world.settled().len(), 300);
-    assert!(world.cores[0].shards[&SHARD].ring_bytes() <= 64 << 10, "the ring holds the newest only");
+    assert!(world.cores[0].stream(SHARD).unwrap().ring_bytes() <= 64 << 10, "the ring holds the newest only");
     assert_eq!(world.read(0, 0), (0..300).collect::<Vec<_>>());
 }
 
@@ -772,8 +772,8 @@ fn a_numbered_publish_to_a_damaged_log_is_refused_only_where_its_batches_may_be_
     assert_eq!(world.stored(11, of(own, 1)), 11);
     assert_eq!(world.stored(11, of(own, 1)), 11);
     // Retention removes what is damaged.
-    let at = world.cores[0].shards[&SHARD].log().expect("a log");
-    let store = world.cores[0].store.as_mut().expect("logs");
+    let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
+    let store = world.cores[0].cx.hosts.store_mut().expect("logs");
     store.engine(at).expect("there").move_start(at.log, Offset(5));
     world.run(Duration::from_millis(20));
     assert_eq!(world.stored(12, of(77, 0)), 12);

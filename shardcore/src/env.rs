@@ -1,0 +1,28 @@
+//! What every part of a core may read: its identity, limits, routes, metrics and the time. Scope: one per core.
+//! Invariants: only `turn::core` changes it, between inputs.
+
+use std::sync::Arc;
+
+use felix_runtime::clock::{Tick, Timeline};
+use felix_wire::id::CoreId;
+
+use crate::count::counters::CoreCounters;
+use crate::snapshot::{CoreLimits, Routes};
+
+/// See the module.
+pub struct Env {
+    pub core: CoreId,
+    pub cores: u16,
+    /// Random per process. In-memory positions from another boot are meaningless.
+    pub boot: u64,
+    pub limits: Arc<CoreLimits>,
+    pub counters: CoreCounters,
+    pub routes: Arc<Routes>,
+    pub now: Tick,
+    /// Wall time in milliseconds since 1970. It stamps stream records and validates tokens.
+    pub unix_ms: u64,
+    /// Wall time without clock steps. It measures TTLs and retention ages, and seeds numbers that must keep rising across
+    /// restarts.
+    pub steady_ms: u64,
+    pub timeline: Timeline,
+}

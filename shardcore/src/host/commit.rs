@@ -1,0 +1,47 @@
+//! Decides what is committed, for every kind of log. Scope: part of [`Hosts`].
+//! Invariants: no other code makes a [`Committed`] or reads a log's settled end. Acks, readers and retention follow it.
+
+use felix_logstore::log::Log;
+use felix_runtime::planted::{self, Defect};
+use felix_wire::id::Offset;
+
+use super::{Hosts, Machine};
+use crate::env::Env;
+use crate::id::LogRole;
+use crate::shard::log::Committed;
+use crate::store::LogAt;
+
+/// A shard has one replica, so what its log has settled is committed.
+fn decide(settled_end: Offset) -> Committed {
+    Committed { end: settled_end }
+}
+
+/// What is committed in `log` now.
+pub(super) fn committed_in(log: &Log) -> Committed {
+    decide(log.settled_end())
+}
+
+impl Hosts {
+    /// Handles the engine's report that everything below `end` is as durable as the log's `fsync` policy requires.
+    pub(super) fn log_settled(&mut self, at: LogAt, mut end: Offset, env: &Env) {
+        if planted::is(Defect::UnsettledServed) {
+            end = self.store().and_then(|store| store.log(at)).map_or(end, Log::claimed_end);
+        }
+        let committed = decide(end);
+        self.with_log_owner(at, |machine, role, shared| match machine {
+            Machine::Stream { groups: Some(groups), .. } if role == LogRole::Groups => {
+                shared.groups(groups, env, |groups, cx| groups.committed(committed, cx));
+            }
+            Machine::Stream { records, groups } => {
+                shared.stream(records, env, |records, cx| records.committed(committed, cx));
+                if let Some(groups) = groups {
+                    shared.groups(groups, env, |groups, cx| groups.shard_ends(records.records_end(), cx));
+                }
+            }
+            Machine::Cache(cache) => {
+                shared.cache(cache, env, |cache, cx| cache.committed(role, committed, cx))
+            }
+            Machine::Closed => {}
+        });
+    }
+}

@@ -1,0 +1,299 @@
+//! Opens and closes hosts as the routes and the admin thread direct. Scope: part of [`Hosts`].
+//! Invariants: a durable shard opens only over logs that the admin thread granted and that have nothing in flight; a log
+//! is deleted only on the admin thread's order; closing a host replies to everything that it holds.
+
+use std::sync::Arc;
+
+use felix_logstore::id::ShardKey;
+use felix_wire::id::{Generation, Offset, ShardIndex};
+
+use super::commit::committed_in;
+use super::memory::CACHE_BYTES_MIN;
+use super::{Grant, Host, Hosts, MEMBERS_SHARD, Machine, Shared};
+use crate::env::Env;
+use crate::id::{LogRole, Resource, ShardId};
+use crate::projection::producer::OwnIds;
+use crate::projection::stream::ring::RingLimits;
+use crate::shard::Shard;
+use crate::shard::cache::CacheShard;
+use crate::shard::group::GroupShard;
+use crate::shard::instance::Instance;
+use crate::shard::log::{Failure, ShardLog};
+use crate::shard::mail::Ending;
+use crate::snapshot::{FromCore, LogOrder, Owner, StreamRoute};
+use crate::store::{LogAt, LogSource};
+
+/// An in-memory cache starts at this many offsets per millisecond since 1970: more than it can write in one, and few
+/// enough for a double to hold until 2039.
+const OFFSETS_PER_MS: u64 = 1 << 12;
+
+impl Hosts {
+    /// Closes the hosts that the new routes no longer name, and opens those that they add.
+    pub fn apply_routes(&mut self, env: &Env) {
+        let stays = |host: &Host| {
+            env.routes.owner(host.id) == Some(&Owner::Here { core: env.core, generation: host.generation })
+        };
+        let leaving: Vec<ShardId> =
+            self.all.values().filter(|host| !stays(host)).map(|host| host.id).collect();
+        for id in leaving {
+            let why = if env.routes.route(id.stream).is_some() { Ending::Moved } else { Ending::Deleted };
+            self.close(id, why, env);
+            self.all.remove(&id);
+        }
+        self.opening.clear();
+        self.retrying.clear();
+        for route in env.routes.iter() {
+            for (shard, owner) in (0..).map(ShardIndex).zip(&route.owners) {
+                if let Owner::Here { core, generation } = *owner
+                    && core == env.core
+                {
+                    self.assign(ShardId { stream: route.uid, shard }, generation, route);
+                }
+            }
+        }
+        self.open_waiting(env);
+        self.share_cache_memory(env);
+    }
+
+    fn assign(&mut self, id: ShardId, generation: Generation, route: &Arc<StreamRoute>) {
+        let host = self.all.entry(id).or_insert_with(|| {
+            let logs = route.log_keys(id.shard).collect();
+            Host { id, generation, route: Arc::clone(route), logs, machine: Machine::Closed }
+        });
+        host.route = Arc::clone(route);
+        if matches!(host.machine, Machine::Closed) {
+            self.opening.push(id);
+        } else if let Some((at, store)) =
+            host.stream().and_then(|shard| shard.log()).zip(self.shared.store.as_mut())
+        {
+            let config = store.log_config(route.log.unwrap_or_default());
+            if store.log(at).is_some_and(|log| log.config().retention != config.retention)
+                && let Some(engine) = store.engine(at)
+            {
+                engine.configure(at.log, config);
+            }
+        }
+    }
+
+    /// Carries out an order of the admin thread.
+    pub fn apply_order(&mut self, order: LogOrder, env: &Env) {
+        match order {
+            LogOrder::Open { key, volume, source } => {
+                self.shared.granted.insert(key, Grant { volume, source });
+            }
+            LogOrder::Refuse { key, why } => {
+                if let Some(store) = self.store_mut() {
+                    store.refused.insert(key, why);
+                }
+            }
+            LogOrder::Release { key } => {
+                let grant = self.shared.granted.remove(&key);
+                if let Some(at) = self.withdraw(key, Ending::Moved, env)
+                    && let Some(engine) = self.store_mut().and_then(|store| store.engine(at))
+                {
+                    engine.release(at.log);
+                } else if let Some(Grant { volume, source }) = grant {
+                    self.admin.push_back(FromCore::LogReleased { key, volume, source });
+                }
+            }
+            LogOrder::Delete { key, volume, source } => {
+                let source = self.shared.granted.remove(&key).map_or(source, |grant| grant.source);
+                let open = self.withdraw(key, Ending::Deleted, env);
+                let Some(store) = &mut self.shared.store else { return };
+                if open.is_none() && matches!(source, LogSource::New) {
+                    // It was never created.
+                    return self.admin.push_back(FromCore::LogDeleted { key });
+                }
+                if let Some(at) = open.or_else(|| store.bring(volume, key, source, store.whole_config()))
+                    && let Some(engine) = store.engine(at)
+                {
+                    engine.delete(at.log);
+                }
+            }
+        }
+    }
+
+    /// Whether every open shard has loaded its state. A log that cannot be read does not delay this.
+    pub fn is_loaded(&self) -> bool {
+        self.all.values().all(|host| match &host.machine {
+            Machine::Stream { records, groups } => {
+                !records.is_loading()
+                    && groups.as_ref().is_none_or(|groups| !groups.is_replaying() || groups.is_unread())
+            }
+            Machine::Cache(cache) => !cache.is_replaying() || cache.is_unread(),
+            Machine::Closed => true,
+        })
+    }
+
+    /// Opens the hosts whose logs are ready, and returns whether there were any.
+    pub(super) fn open_waiting(&mut self, env: &Env) -> bool {
+        let (waiting, caches) = (self.opening.len(), self.shared.caches);
+        self.opening
+            .retain(|id| self.all.get_mut(id).is_some_and(|host| host.open(&mut self.shared, env).is_none()));
+        if self.shared.caches > caches {
+            self.share_cache_memory(env);
+        }
+        self.opening.len() < waiting
+    }
+
+    /// Closes the machine whose log could not be created. Groups retry on their next request, other machines on a timer.
+    pub(super) fn create_failed(&mut self, at: LogAt, env: &Env) {
+        let Some((id, role)) = self.store().and_then(|store| store.served_by(at)) else { return };
+        self.close_log_owner(at, Ending::Moved, env);
+        let key = self.all.get(&id).and_then(|host| host.log_key(role));
+        self.shared.granted.extend(key.map(|key| (key, Grant { volume: at.volume, source: LogSource::New })));
+        if role.is_vital() {
+            self.retrying.push(id);
+        }
+    }
+
+    /// Closes the machine that uses a log, if any does.
+    pub(super) fn close_log_owner(&mut self, at: LogAt, why: Ending, env: &Env) {
+        match self.store().and_then(|store| store.served_by(at)) {
+            Some((id, role)) if role.is_vital() => self.close(id, why, env),
+            _ => self.with_log_owner(at, |machine, _, shared| shared.close_groups(machine, why, env)),
+        }
+    }
+
+    /// Stops using a log until new routes arrive, and returns it if it is open here.
+    fn withdraw(&mut self, key: ShardKey, why: Ending, env: &Env) -> Option<LogAt> {
+        let at = self.store()?.find(key)?;
+        self.close_log_owner(at, why, env);
+        let needs = |host: &Host| host.logs.contains(&key) && host.log_key(LogRole::Groups) != Some(key);
+        self.opening.retain(|id| !self.all.get(id).is_some_and(needs));
+        Some(at)
+    }
+
+    fn close(&mut self, id: ShardId, why: Ending, env: &Env) {
+        if id.shard == MEMBERS_SHARD {
+            self.with_members(|members, out| members.close(id.stream, out));
+        }
+        let (Some(host), shared) = (self.all.get_mut(&id), &mut self.shared) else { return };
+        shared.close_groups(&mut host.machine, why, env);
+        match std::mem::replace(&mut host.machine, Machine::Closed) {
+            Machine::Stream { mut records, .. } => {
+                records.close(why, &mut shared.cx(env));
+                shared.unserve(records.log());
+                shared.rings.bytes -= records.ring_bytes();
+                shared.rings.changed = true;
+                shared.streams -= 1;
+            }
+            Machine::Cache(mut cache) => {
+                cache.close(why, &mut shared.cx(env));
+                shared.unserve(cache.logs());
+                shared.caches -= 1;
+            }
+            Machine::Closed => {}
+        }
+    }
+}
+
+impl Host {
+    /// Opens the machine. Returns `None` while a log is not ready.
+    fn open(&mut self, shared: &mut Shared, env: &Env) -> Option<()> {
+        let instance = shared.next_instance(self);
+        if self.route.resource == Resource::Cache {
+            self.machine = Machine::Cache(Box::new(self.open_cache(instance, shared, env)?));
+            shared.caches += 1;
+            return Some(());
+        }
+        self.machine =
+            Machine::Stream { records: Box::new(self.open_stream(instance, shared, env)?), groups: None };
+        shared.streams += 1;
+        let grant = self.log_key(LogRole::Groups).and_then(|key| shared.granted.get(&key));
+        if grant.is_some_and(|grant| matches!(grant.source, LogSource::Recovered(_))) {
+            // A refusal is reported to the requests that need the groups.
+            let _ = self.open_groups(shared, env);
+        }
+        Some(())
+    }
+
+    fn open_stream(&self, instance: Instance, shared: &mut Shared, env: &Env) -> Option<Shard> {
+        let ring = RingLimits {
+            records_max: u64::from(env.limits.ring_records_max),
+            bytes_max: env.limits.ring_bytes_max,
+        };
+        if self.logs.is_empty() {
+            return Some(Shard::open(self.id, self.generation, ring));
+        }
+        let log = self.open_log(instance, LogRole::Records, shared)?;
+        let store = shared.store.as_mut()?;
+        store.serve(log.at(), self.id, LogRole::Records);
+        let mut shard = Shard::open_logged(log, store, ring, OwnIds::new(env.boot, env.cores))?;
+        shared.stream(&mut shard, env, Shard::load);
+        Some(shard)
+    }
+
+    fn open_cache(&self, instance: Instance, shared: &mut Shared, env: &Env) -> Option<CacheShard> {
+        if self.logs.is_empty() {
+            let start = Offset(env.steady_ms.saturating_mul(OFFSETS_PER_MS));
+            return Some(CacheShard::in_memory(self.id, self.generation, CACHE_BYTES_MIN, start));
+        }
+        let [values, counters] =
+            [LogRole::Cache, LogRole::Counters].map(|role| self.open_log(instance, role, shared));
+        let (values, counters, store) = (values?, counters?, shared.store.as_mut()?);
+        store.serve(values.at(), self.id, LogRole::Cache);
+        store.serve(counters.at(), self.id, LogRole::Counters);
+        let cache = CacheShard::over_logs(values, counters, store, CACHE_BYTES_MIN);
+        cache.read_on(&mut shared.cx(env));
+        Some(cache)
+    }
+
+    /// Opens a stream's groups if they are closed and their log is ready. Fails if recovery refused that log.
+    pub(super) fn open_groups(&mut self, shared: &mut Shared, env: &Env) -> Result<(), Arc<str>> {
+        if !matches!(self.machine, Machine::Stream { groups: None, .. }) {
+            return Ok(());
+        }
+        let log = self.open_log(shared.next_instance(self), LogRole::Groups, shared);
+        let Some((key, store)) = self.log_key(LogRole::Groups).zip(shared.store.as_mut()) else {
+            return Ok(());
+        };
+        let Some(log) = log else { return store.refused.get(&key).cloned().map_or(Ok(()), Err) };
+        if let Machine::Stream { records, groups } = &mut self.machine
+            && let Some(records) = records.records(store)
+        {
+            store.serve(log.at(), self.id, LogRole::Groups);
+            let groups = groups.insert(Box::new(GroupShard::open(log, env.limits.groups, records)));
+            shared.groups(groups, env, |groups, cx| groups.read_on(cx));
+        }
+        Ok(())
+    }
+
+    /// Creates or adopts a log if necessary, and returns a client once it has nothing in flight.
+    fn open_log(&self, instance: Instance, role: LogRole, shared: &mut Shared) -> Option<ShardLog> {
+        let (key, store) = (self.log_key(role)?, shared.store.as_mut()?);
+        let at = store.find(key).or_else(|| {
+            let Grant { volume, source } = shared.granted.remove(&key)?;
+            let config = if role == LogRole::Records {
+                store.log_config(self.route.log?)
+            } else {
+                store.whole_config()
+            };
+            store.bring(volume, key, source, config)
+        })?;
+        let log = store.at_rest(at)?;
+        Some(ShardLog::open(instance, role, at, log, committed_in(log)))
+    }
+}
+
+impl Shared {
+    fn next_instance(&mut self, host: &Host) -> Instance {
+        self.instances += 1;
+        Instance { id: host.id, generation: host.generation, number: self.instances }
+    }
+
+    fn close_groups(&mut self, machine: &mut Machine, why: Ending, env: &Env) {
+        if let Machine::Stream { groups, .. } = machine
+            && let Some(mut groups) = groups.take()
+        {
+            groups.stop(Failure::Closed(why), &mut self.cx(env));
+            self.unserve([groups.log()]);
+        }
+    }
+
+    fn unserve(&mut self, logs: impl IntoIterator<Item = LogAt>) {
+        if let Some(store) = &mut self.store {
+            logs.into_iter().for_each(|at| store.unserve(at));
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Admits requests to shards. Scope: part of [`Hosts`].
+//! Invariants: every request passes [`admit`], from any core and on any path; a denied request has no effect.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use felix_wire::client::{KeyRequest, Records};
+use felix_wire::id::{CoreId, Generation, Offset};
+
+use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
+use crate::access::Granted;
+use crate::env::Env;
+use crate::id::{Requester, ShardId};
+use crate::projection::group::GroupRefused;
+use crate::route::Place;
+use crate::shard::Shard;
+use crate::shard::cache::CacheShard;
+use crate::shard::cache::KeyReply;
+use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchTold};
+use crate::shard::group::GroupShard;
+use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
+use crate::shard::request::{Reply, Request, RequestRefused};
+
+/// The machine that a request needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Needs {
+    Stream,
+    Members,
+    Groups,
+    Cache,
+}
+
+enum Admission<'h> {
+    Stream(&'h mut Shard),
+    Groups(&'h mut GroupShard),
+    Cache(&'h mut CacheShard),
+    /// The shard is not served here at that generation, or not yet.
+    Retry,
+    /// A log needs repair.
+    Broken(Arc<str>),
+}
+
+/// Decides whether a shard may serve a request.
+#[inline]
+fn admit<'h>(
+    host: Option<&'h mut Host>,
+    generation: Generation,
+    needs: Needs,
+    shared: &mut Shared,
+    env: &Env,
+) -> Admission<'h> {
+    let Some(host) = host.filter(|host| host.generation == generation) else { return Admission::Retry };
+    if needs == Needs::Groups
+        && let Err(why) = host.open_groups(shared, env)
+    {
+        return Admission::Broken(why);
+    }
+    match (&mut host.machine, needs) {
+        (Machine::Stream { records, .. }, Needs::Stream) => Admission::Stream(records),
+        (Machine::Stream { records, .. }, Needs::Members) if host.id.shard == MEMBERS_SHARD => {
+            Admission::Stream(records)
+        }
+        (Machine::Stream { groups: Some(groups), .. }, Needs::Groups) => match groups.broken() {
+            Some(why) => Admission::Broken(Arc::clone(why)),
+            None if groups.is_replaying() => Admission::Retry,
+            None => Admission::Groups(groups),
+        },
+        (Machine::Cache(cache), Needs::Cache) => match cache.broken() {
+            Some(why) => Admission::Broken(Arc::clone(why)),
+            None if cache.is_replaying() => Admission::Retry,
+            None => Admission::Cache(cache),
+        },
+        _ => Admission::Retry,
+    }
+}
+
+impl Hosts {
+    /// Handles a message from core `from`, which may be this core. Replies appear in `outputs`.
+    pub fn handle(&mut self, from: CoreId, to: ToShard, env: &Env) {
+        let ToShard { shard: id, generation, what: input } = to;
+        let needs = match &input {
+            ShardInput::Cancel { token } => {
+                return self.cancel(id, Requester { core: from, token: *token }, env);
+            }
+            ShardInput::Ask { ask: Request::Stream(_), .. } => Needs::Stream,
+            ShardInput::Ask { ask: Request::Lease(_), .. } => Needs::Members,
+            ShardInput::Ask { ask: Request::Group(_), .. } => Needs::Groups,
+            ShardInput::Ask { .. } | ShardInput::Watch { .. } => Needs::Cache,
+            _ => Needs::Stream,
+        };
+        let (shared, requester) = (&mut self.shared, |token| Requester { core: from, token });
+        match (admit(self.all.get_mut(&id), generation, needs, shared, env), input) {
+            (Admission::Stream(shard), ShardInput::Publish { at, job }) => {
+                shared.stream(shard, env, |shard, cx| shard.publish(from, at, job, cx));
+                shared.rings.note_starved(shard);
+            }
+            (Admission::Stream(_), ShardInput::Ask { token, ask: Request::Lease(request) }) => {
+                self.with_members(|members, out| {
+                    members.ask(requester(token), (id.stream, *request), env.now, out)
+                });
+            }
+            (Admission::Stream(shard), input) => {
+                shared.stream(shard, env, |shard, cx| shard.handle(from, input, cx));
+                shared.rings.changed = true;
+            }
+            (Admission::Groups(groups), ShardInput::Ask { token, ask: Request::Group(request) }) => {
+                if request.lease.is_some_and(|lease| !self.members.can_exist(lease, env.now)) {
+                    // A restart with the clock set back makes real leases look like this. The member rejoins.
+                    let stale = RequestRefused::Group(GroupRefused::StaleLease);
+                    return groups.instance().refuse(requester(token), stale, &mut shared.out);
+                }
+                shared.groups(groups, env, |groups, cx| groups.request(requester(token), request, cx));
+            }
+            (Admission::Cache(cache), ShardInput::Ask { token, ask: request }) => {
+                shared.cache(cache, env, |cache, cx| cache.request(requester(token), request, cx));
+            }
+            (Admission::Cache(cache), ShardInput::Watch { token, ask: request }) => {
+                shared.cache(cache, env, |cache, cx| cache.watch((from, token), request, cx));
+            }
+            (denied, input) => {
+                shared.out.extend(
+                    denial(denied, input).map(|what| (from, FromShard { shard: id, generation, what })),
+                );
+            }
+        }
+    }
+
+    /// Handles a publish from this core. Unless it waits for a commit, its outcome is returned rather than queued.
+    pub fn publish(&mut self, to: ToShard, env: &Env) -> Served<FromShard> {
+        let queued = self.shared.out.len();
+        self.handle(env.core, to, env);
+        let replied = self.shared.out.len() > queued;
+        self.shared.out.pop_if(|_| replied).map_or(Served::Later(()), |(_, reply)| Served::Now(reply))
+    }
+
+    /// Appends the records of consecutive publishes from this core, if they need not wait. Returns the first offset.
+    pub fn append_now(
+        &mut self,
+        place: &Place,
+        run: Range<LanePos>,
+        records: Records,
+        env: &Env,
+    ) -> Served<Offset, Records> {
+        match admit(self.all.get_mut(&place.shard), place.generation, Needs::Stream, &mut self.shared, env) {
+            Admission::Stream(shard) => {
+                self.shared.stream(shard, env, |shard, cx| shard.append_now(env.core, run, records, cx))
+            }
+            _ => Served::Later(records),
+        }
+    }
+
+    /// Serves a get or put straight from the receive buffer, if it need not wait. `Later` means that nothing was done.
+    pub fn key_now(
+        &mut self,
+        place: &Granted<Place>,
+        request: &KeyRequest<'_>,
+        env: &Env,
+    ) -> Served<KeyReply<'_>> {
+        let place = place.get();
+        match admit(self.all.get_mut(&place.shard), place.generation, Needs::Cache, &mut self.shared, env) {
+            Admission::Cache(cache) => cache.key_now(request, env.steady_ms),
+            _ => Served::Later(()),
+        }
+    }
+
+    /// Completes all waiting polls and heartbeats, because the broker is shutting down.
+    pub fn cancel_all(&mut self, env: &Env) {
+        for groups in self.all.values_mut().filter_map(Host::groups) {
+            self.shared.groups(groups, env, GroupShard::cancel_all);
+        }
+        self.with_members(|members, out| members.answer_all(env.now, out));
+    }
+
+    /// Completes a poll or heartbeat that was admitted earlier and whose client has gone.
+    fn cancel(&mut self, id: ShardId, requester: Requester, env: &Env) {
+        if id.shard == MEMBERS_SHARD {
+            self.with_members(|members, out| members.cancel(requester, id.stream, env.now, out));
+        }
+        if let Some(groups) = self.all.get_mut(&id).and_then(Host::groups) {
+            self.shared.groups(groups, env, |groups, cx| groups.cancel(requester, cx));
+        }
+    }
+}
+
+/// The reply to a message that was not admitted, if its sender expects one.
+fn denial(denied: Admission<'_>, input: ShardInput) -> Option<ShardOutput> {
+    Some(match (input, denied) {
+        (ShardInput::Publish { job, .. }, _) => ShardOutput::Bounced { job, why: Bounce::Moved },
+        (ShardInput::Subscribe { token, .. }, _) => ShardOutput::SubscribeMoved { token },
+        (ShardInput::Ask { token, .. }, Admission::Broken(why)) => {
+            ShardOutput::Answered { token, reply: Reply::Refused(RequestRefused::Broken(why)) }
+        }
+        (ShardInput::Ask { token, ask }, _) => ShardOutput::AskBack { token, ask },
+        (ShardInput::Watch { token, ask: WatchRequest::Begin { .. } }, Admission::Broken(why)) => {
+            ShardOutput::Watch { token, told: WatchTold::Refused(WatchNo::Broken(why)) }
+        }
+        (ShardInput::Watch { token, ask: begin @ WatchRequest::Begin { .. } }, _) => {
+            ShardOutput::Watch { token, told: WatchTold::Back(begin) }
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,155 @@
+//! Deadlines and periodic work of the hosts: timeouts, retention, snapshots and gauges. Scope: part of [`Hosts`].
+
+use std::time::Duration;
+
+use felix_logstore::sidecar::Kind;
+use felix_runtime::clock::Tick;
+
+use super::commit::committed_in;
+use super::figures::set_log_figures;
+use super::{Host, Hosts, Machine};
+use crate::count::counters::Counter;
+use crate::env::Env;
+use crate::id::ShardId;
+use crate::projection::group::Notice;
+use crate::shard::group::GroupShard;
+use crate::shard::log::Timeouts;
+
+/// How often log statistics are added up, which visits every log.
+const FIGURES_EVERY: Duration = Duration::from_millis(250);
+/// Snapshots saved per sweep, so that their cost does not grow with the number of shards.
+const SNAPSHOTS_PER_SWEEP: usize = 2;
+
+impl Hosts {
+    /// Seeds the lease numbers from the clock. Only the first call has an effect.
+    pub fn seed_leases(&mut self, env: &Env) {
+        self.members.begin(env.now, env.steady_ms);
+    }
+
+    /// Expires the claims, delays, polls and memberships that are due.
+    pub(super) fn run_timers(&mut self, env: &Env) {
+        if self.shared.groups_due.take_if(|due| *due <= env.now).is_some() {
+            for groups in self.all.values_mut().filter_map(Host::groups) {
+                self.shared.groups(groups, env, GroupShard::handle_deadline);
+            }
+        }
+        if self.members.next_deadline().is_some_and(|due| due <= env.now) {
+            self.with_members(|members, out| members.tick(env.now, out));
+        }
+    }
+
+    /// Does the work that needs no exact deadline.
+    pub fn sweep(&mut self, env: &Env) {
+        self.sweep_machines(env);
+        self.bound_state(env);
+        self.bound_caches(env);
+        self.save_snapshots(Some(env.now));
+        self.sweep_logs(env);
+        self.find_logs_to_compact(env);
+    }
+
+    fn sweep_machines(&mut self, env: &Env) {
+        let timeouts =
+            Timeouts { room: env.limits.publish_queue_wait, commit: env.limits.publish_confirm_wait };
+        let (mut group_count, mut polls, mut unread) = (0, 0, 0);
+        for host in self.all.values_mut() {
+            match &mut host.machine {
+                Machine::Stream { records, groups } => {
+                    records.handle_timeout(timeouts, &mut self.shared.cx(env));
+                    let Some(groups) = groups else { continue };
+                    self.shared.groups(groups, env, |groups, cx| {
+                        groups.handle_timeout(timeouts, records.records_end(), cx)
+                    });
+                    for (group, notice) in groups.take_notices() {
+                        report_notice(env, host.id, &group, notice);
+                    }
+                    group_count += groups.counts().0;
+                    polls += groups.counts().1;
+                    unread += u64::from(groups.is_unread());
+                }
+                Machine::Cache(cache) => {
+                    self.shared.cache(cache, env, |cache, cx| cache.handle_timeout(timeouts, cx));
+                    unread += u64::from(cache.is_unread());
+                }
+                Machine::Closed => {}
+            }
+        }
+        let (rosters, members) = self.members.counts();
+        env.counters.set(Counter::Groups, group_count as u64);
+        env.counters.set(Counter::GroupPolls, polls as u64);
+        env.counters.set(Counter::GroupRosters, rosters as u64);
+        env.counters.set(Counter::GroupMembers, members as u64);
+        env.counters.set(Counter::ShardsUnread, unread);
+    }
+
+    fn sweep_logs(&mut self, env: &Env) {
+        let Some(store) = &mut self.shared.store else { return };
+        let check_all = env.now >= self.next_retention;
+        if check_all {
+            self.next_retention = env.now + store.settings().retain_every;
+        } else if env.now < self.next_figures {
+            return;
+        }
+        store.retain(&env.timeline, env.steady_ms, |log| {
+            // A busy log can outgrow its size limit many times over between two retention checks.
+            let due =
+                check_all || log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit);
+            due.then(|| committed_in(log).end)
+        });
+        if env.now >= self.next_figures {
+            self.next_figures = env.now + FIGURES_EVERY;
+            self.opening.append(&mut self.retrying);
+            set_log_figures(store, &env.counters);
+        }
+    }
+
+    /// Saves the due snapshots with the largest backlogs. `None` for `now` means at shutdown, which saves all of them.
+    pub(super) fn save_snapshots(&mut self, now: Option<Tick>) {
+        let Some(store) = &mut self.shared.store else { return };
+        let mut due = Vec::new();
+        for shard in self.all.values_mut().filter_map(Host::stream) {
+            for kind in [Kind::Producers, Kind::State] {
+                due.extend(
+                    shard.snapshot_due(kind, now, store).map(|backlog| (backlog, shard.instance().id, kind)),
+                );
+            }
+        }
+        due.sort_unstable();
+        let count = if now.is_some() { SNAPSHOTS_PER_SWEEP } else { due.len() };
+        for (_, id, kind) in due.into_iter().rev().take(count) {
+            if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {
+                shard.save_snapshot(kind, store);
+            }
+        }
+    }
+}
+
+/// Logs and counts a loss or a rewind.
+fn report_notice(env: &Env, id: ShardId, group: &str, Notice { lost, rewind }: Notice) {
+    let Some(name) = env.routes.route(id.stream).map(|route| &route.name) else { return };
+    let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
+    if !lost.is_empty() {
+        let (records, dead_letters) = (lost.records, lost.dead_letters);
+        env.counters.add(Counter::GroupRecordsLost, records);
+        env.counters.add(Counter::GroupDeadLettersLost, dead_letters);
+        tracing::warn!(
+            stream,
+            shard,
+            group,
+            records,
+            dead_letters,
+            "retention removed records that a group had not finished; raise the limit with `felix stream set`"
+        );
+    }
+    if let Some(rewind) = rewind {
+        env.counters.add(Counter::GroupRewinds, 1);
+        tracing::warn!(
+            stream,
+            shard,
+            group,
+            from = rewind.from,
+            to = rewind.to,
+            "a group was past the end of the log and was moved back; the log was restored or lost records"
+        );
+    }
+}

@@ -1,0 +1,309 @@
+//! The client connections of a core. Sans-io. Scope: one per core.
+//! Owns: the QUIC endpoint, the sessions, their credentials, and the streams that wait to be read or flushed.
+//! Not here: what a frame means (`session`), carrying out a session's actions (`core::dispatch`).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use felix_runtime::quic::{ConnKey, Quic, StreamId, VarInt};
+
+use super::ready::Ready;
+use crate::access::Access;
+use crate::count::counters::Counter;
+use crate::count::tenants::Tenants;
+use crate::env::Env;
+use crate::hash::Map;
+use crate::host::Hosts;
+use crate::projection::group::claims::ConnectionId;
+use crate::projection::producer::ProducerIds;
+use crate::session::{Action, CLOSE_SHUTDOWN, Cx, Pumped, Session};
+use crate::snapshot::{FromCore, Keys};
+
+/// See the module.
+pub struct Clients {
+    quic: Quic,
+    sessions: Map<ConnKey, Session>,
+    /// Connections ever accepted.
+    accepted: u64,
+    draining: bool,
+    access: Access,
+    keys: Arc<Keys>,
+    tenants: Tenants,
+    producer_ids: ProducerIds,
+    /// Receive windows granted to authenticated connections.
+    windows_bytes: usize,
+    ready: Ready,
+    /// Streams with replies to write.
+    touched: Vec<(ConnKey, StreamId)>,
+    scratch: String,
+    actions: Vec<Action>,
+    admin: VecDeque<FromCore>,
+}
+
+/// One read of a stream.
+pub struct Read {
+    pub conn: ConnKey,
+    stream: StreamId,
+    pub pumped: Pumped,
+    pub actions: Vec<Action>,
+}
+
+impl Clients {
+    pub fn new(quic: Quic, env: &Env) -> Clients {
+        Clients {
+            quic,
+            sessions: Map::default(),
+            accepted: 0,
+            draining: false,
+            access: Access::default(),
+            keys: Arc::default(),
+            tenants: Tenants::new(env.limits.tenant_labels_max),
+            producer_ids: ProducerIds::new(env.boot, env.core),
+            windows_bytes: 0,
+            ready: Ready::default(),
+            touched: Vec::new(),
+            scratch: String::new(),
+            actions: Vec::new(),
+            admin: VecDeque::new(),
+        }
+    }
+
+    pub fn quic(&mut self) -> &mut Quic {
+        &mut self.quic
+    }
+
+    pub fn tenants(&mut self) -> &mut Tenants {
+        &mut self.tenants
+    }
+
+    pub fn get(&mut self, conn: ConnKey) -> Option<&mut Session> {
+        self.sessions.get_mut(&conn)
+    }
+
+    pub fn sessions(&self) -> impl ExactSizeIterator<Item = &Session> {
+        self.sessions.values()
+    }
+
+    /// Whether a stream waits to be read or flushed.
+    pub fn has_work(&self) -> bool {
+        !self.ready.is_empty() || !self.touched.is_empty()
+    }
+
+    /// The next message for the admin thread.
+    pub fn poll_admin(&mut self, env: &Env) -> Option<FromCore> {
+        self.admin.pop_front().or_else(|| self.tenants.poll_report(env.core).map(FromCore::Tenants))
+    }
+
+    /// Starts the session of a new connection.
+    pub fn connected(&mut self, conn: ConnKey, env: &Env) {
+        self.accepted += 1;
+        let number = ConnectionId(u64::from(env.core.0) << 48 | self.accepted);
+        self.sessions.insert(conn, Session::new(conn, number, env.now));
+    }
+
+    /// Forgets a closed connection. Returns whether it had a session.
+    pub fn closed(&mut self, conn: ConnKey) -> bool {
+        self.sessions.remove(&conn).map(|session| self.windows_bytes -= session.window_bytes).is_some()
+    }
+
+    /// Queues a stream for reading.
+    pub fn make_ready(&mut self, conn: ConnKey, stream: StreamId) {
+        if let Some(session) = self.sessions.get(&conn) {
+            self.ready.push(session.tenant_of(stream), (conn, stream));
+        }
+    }
+
+    /// Queues a stream for flushing.
+    pub fn touch(&mut self, conn: ConnKey, stream: StreamId) {
+        if self.touched.last() != Some(&(conn, stream)) {
+            self.touched.push((conn, stream));
+        }
+    }
+
+    /// Reads the next ready stream. Carry out the actions, then call `finish_read`.
+    pub fn read(&mut self, hosts: &mut Hosts, env: &Env) -> Option<Read> {
+        loop {
+            let ((conn, stream), budget) = self.ready.pop()?;
+            let Some(pumped) = self.enter(conn, hosts, env, |s, cx| s.pump(stream, budget, cx)) else {
+                continue;
+            };
+            self.ready.charge(self.sessions.get(&conn).and_then(|s| s.tenant_of(stream)), pumped.bytes);
+            return Some(Read { conn, stream, pumped, actions: std::mem::take(&mut self.actions) });
+        }
+    }
+
+    /// Writes the replies that a read produced, and queues the streams that can continue.
+    pub fn finish_read(&mut self, read: Read, hosts: &mut Hosts, env: &Env) {
+        self.actions = read.actions;
+        self.flush_stream(read.conn, read.stream, hosts, env);
+        if read.pumped.again {
+            self.make_ready(read.conn, read.stream);
+        }
+        self.resume(read.conn, env);
+    }
+
+    /// Leaves the ready streams unread.
+    pub fn skip_reads(&mut self) {
+        self.ready = Ready::default();
+    }
+
+    /// Writes the replies of all touched streams.
+    pub fn flush(&mut self, hosts: &mut Hosts, env: &Env) {
+        let mut touched = std::mem::take(&mut self.touched);
+        for (conn, stream) in touched.drain(..) {
+            self.flush_stream(conn, stream, hosts, env);
+        }
+        self.touched = touched;
+    }
+
+    /// Calls a session for anything but a read.
+    pub fn call<R>(
+        &mut self,
+        conn: ConnKey,
+        hosts: &mut Hosts,
+        env: &Env,
+        call: impl FnOnce(&mut Session, &mut Cx<'_>) -> R,
+    ) -> Option<R> {
+        let result = self.enter(conn, hosts, env, call);
+        while let Some(action) = self.actions.pop() {
+            self.control(conn, action, env);
+        }
+        result
+    }
+
+    /// Carries out an action that concerns the connection itself.
+    pub fn control(&mut self, conn: ConnKey, action: Action, env: &Env) {
+        match action {
+            Action::NeedKeys { tenant, kid } => self.admin.push_back(FromCore::NeedKeys { tenant, kid }),
+            Action::Close { code, reason } => {
+                self.quic.close(env.now, conn, VarInt::from_u32(code), Bytes::from_static(reason.as_bytes()));
+            }
+            _ => unreachable!("only a read produces requests"),
+        }
+    }
+
+    /// Replaces the verification keys. Call `retry_auth` next.
+    pub fn set_keys(&mut self, keys: Arc<Keys>) {
+        self.keys = keys;
+        self.access.forget_all();
+    }
+
+    /// Authenticates the streams that waited for keys or routes.
+    pub fn retry_auth(&mut self, hosts: &mut Hosts, env: &Env) {
+        let waiting: Vec<ConnKey> =
+            self.sessions.iter().filter(|(_, s)| s.waits_for_keys()).map(|(conn, _)| *conn).collect();
+        for conn in waiting {
+            for stream in self.call(conn, hosts, env, Session::keys_changed).unwrap_or_default() {
+                self.make_ready(conn, stream);
+            }
+        }
+    }
+
+    /// Enforces deadlines and budgets. Returns the identities whose tokens have expired.
+    pub fn sweep(&mut self, hosts: &mut Hosts, env: &Env) -> Vec<(ConnKey, usize)> {
+        let mut expired = Vec::new();
+        for conn in self.sessions.keys().copied().collect::<Vec<_>>() {
+            let due = self.sessions[&conn].next_timeout(&env.limits, env.unix_ms / 1_000, env.now);
+            if due.is_some_and(|at| at <= env.now) {
+                let identities = self.call(conn, hosts, env, Session::handle_timeout).unwrap_or_default();
+                expired.extend(identities.into_iter().map(|identity| (conn, identity)));
+            }
+            self.resume(conn, env);
+        }
+        self.bound_partial_frames(hosts, env);
+        expired
+    }
+
+    /// Refuses new connections and streams.
+    pub fn drain(&mut self) {
+        self.draining = true;
+        self.quic.refuse_new(true);
+    }
+
+    /// Closes every connection.
+    pub fn close_all(&mut self, env: &Env) {
+        for conn in self.sessions.keys() {
+            self.quic.close(
+                env.now,
+                *conn,
+                VarInt::from_u32(CLOSE_SHUTDOWN),
+                Bytes::from_static(b"shutting down"),
+            );
+        }
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub fn held(&self) -> [(&'static str, usize); 3] {
+        [
+            ("sessions", self.sessions.len()),
+            ("windows", self.windows_bytes),
+            ("connections", self.quic.held_count()),
+        ]
+    }
+
+    fn enter<R>(
+        &mut self,
+        conn: ConnKey,
+        hosts: &mut Hosts,
+        env: &Env,
+        call: impl FnOnce(&mut Session, &mut Cx<'_>) -> R,
+    ) -> Option<R> {
+        let session = self.sessions.get_mut(&conn)?;
+        let mut cx = Cx {
+            now: env.now,
+            now_s: env.unix_ms / 1_000,
+            core: env.core,
+            cores: env.cores,
+            draining: self.draining,
+            quic: &mut self.quic,
+            limits: &env.limits,
+            access: &mut self.access,
+            keys: &self.keys,
+            routes: &env.routes,
+            counters: &env.counters,
+            tenants: &mut self.tenants,
+            windows_bytes: &mut self.windows_bytes,
+            producer_ids: &mut self.producer_ids,
+            scratch: &mut self.scratch,
+            actions: &mut self.actions,
+            hosts,
+            env,
+        };
+        Some(call(session, &mut cx))
+    }
+
+    fn flush_stream(&mut self, conn: ConnKey, stream: StreamId, hosts: &mut Hosts, env: &Env) {
+        if self.call(conn, hosts, env, |s, cx| s.flush(stream, cx)) == Some(true) {
+            self.make_ready(conn, stream);
+        }
+    }
+
+    /// Queues the streams that waited for their connection's budgets and can continue.
+    fn resume(&mut self, conn: ConnKey, env: &Env) {
+        for stream in self.get(conn).map(|s| s.take_waiting(&env.limits, env.now)).unwrap_or_default() {
+            self.make_ready(conn, stream);
+        }
+    }
+
+    /// Drops the oldest partial frames while they exceed the core's budget.
+    fn bound_partial_frames(&mut self, hosts: &mut Hosts, env: &Env) {
+        let max = env.limits.windows_bytes_max.max(2 * env.limits.partial_frame_bytes_max);
+        let mut held: usize = self.sessions().map(Session::partial_bytes).sum();
+        if held <= max {
+            return;
+        }
+        let mut partials: Vec<_> =
+            self.sessions.iter().flat_map(|(conn, s)| s.partials().map(|p| (*conn, p))).collect();
+        partials.sort_unstable_by_key(|(_, (since, ..))| *since);
+        for (conn, (_, stream, bytes)) in partials {
+            if held <= max {
+                break;
+            }
+            held -= bytes;
+            env.counters.add(Counter::FramesGivenUp, 1);
+            self.call(conn, hosts, env, |s, cx| s.give_up(stream, cx));
+            self.resume(conn, env);
+        }
+    }
+}

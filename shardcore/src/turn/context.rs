@@ -1,0 +1,94 @@
+//! The two ends of every request: the client it came from, and the shard it goes to on this core or another.
+//! Scope: one per core. Invariants: a core touches only its own shards; anything for another core becomes [`Mail`].
+
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
+
+use bytes::BytesMut;
+use felix_runtime::quic::ConnKey;
+use felix_wire::id::CoreId;
+
+use super::clients::Clients;
+use super::listing::ListMail;
+use crate::env::Env;
+use crate::host::Hosts;
+use crate::id::{Resource, ShardId};
+use crate::route::Place;
+use crate::session::refusal::Refusal;
+use crate::session::{Cx, Session};
+use crate::shard::mail::{FromShard, ShardInput, ToShard};
+use crate::snapshot::Owner;
+
+/// One datagram as received.
+#[derive(Debug)]
+pub struct Datagram {
+    pub remote: SocketAddr,
+    pub local_ip: Option<IpAddr>,
+    pub ecn: Option<u8>,
+    pub data: BytesMut,
+}
+
+/// From one core to another.
+#[derive(Debug)]
+pub enum Mail {
+    ToShard(ToShard),
+    FromShard(FromShard),
+    /// A datagram of a connection that the receiver owns.
+    Stray(Datagram),
+    List(ListMail),
+}
+
+/// What publishes, pending requests and readers act on.
+pub struct Context {
+    pub env: Env,
+    pub clients: Clients,
+    pub hosts: Hosts,
+    /// Unsent mail, by destination core.
+    pub outbox: Vec<VecDeque<Mail>>,
+}
+
+impl Context {
+    /// Sends to a shard. Its reply is always delivered later, even if the shard is local.
+    pub fn send(&mut self, place: &Place, what: ShardInput) {
+        let to = ToShard { shard: place.shard, generation: place.generation, what };
+        if place.core == self.env.core {
+            self.hosts.handle(place.core, to, &self.env);
+        } else {
+            self.post(place.core, Mail::ToShard(to));
+        }
+    }
+
+    /// Queues mail for another core.
+    pub fn post(&mut self, to: CoreId, mail: Mail) {
+        if let Some(outbox) = self.outbox.get_mut(usize::from(to.0)) {
+            outbox.push_back(mail);
+        }
+    }
+
+    /// Calls a session, if its connection is still open.
+    pub fn session<R>(
+        &mut self,
+        conn: ConnKey,
+        call: impl FnOnce(&mut Session, &mut Cx<'_>) -> R,
+    ) -> Option<R> {
+        self.clients.call(conn, &mut self.hosts, &self.env, call)
+    }
+
+    /// Where to retry a request that a host gave back.
+    ///
+    /// # Errors
+    /// It has `expired`, or this broker no longer serves the shard.
+    pub fn retry_place(&self, shard: ShardId, resource: Resource, expired: bool) -> Result<Place, Refusal> {
+        Err(match self.env.routes.owner(shard) {
+            Some(&Owner::Here { core, generation }) if !expired => {
+                return Ok(Place { shard, core, generation });
+            }
+            Some(Owner::Here { .. }) => Refusal::unavailable("not_ready"),
+            Some(Owner::Node { .. }) => Refusal::other_node(),
+            Some(Owner::Nobody { reason }) => Refusal::unavailable(reason),
+            Some(Owner::NoLog { why }) => Refusal::no_log(why),
+            None if resource == Resource::Stream => Refusal::unknown_stream(),
+            None => Refusal::unknown_cache(),
+        })
+    }
+}

@@ -1,0 +1,77 @@
+//! The graceful shutdown of a core's connections. Scope: part of [`Core`].
+
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+
+use super::Core;
+use crate::session::Session;
+use crate::snapshot::FromCore;
+use crate::turn::context::Context;
+
+/// How long the last replies get to reach their clients.
+const LEAVE: Duration = Duration::from_millis(250);
+
+/// The phases of a shutdown, with their deadlines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Drain {
+    No,
+    /// New connections and streams are refused while accepted requests finish.
+    Settling(Tick),
+    /// The last replies are in flight.
+    Leaving(Tick),
+    /// CONNECTION_CLOSE was sent.
+    Closing(Tick),
+    Done,
+    /// The admin thread knows.
+    Reported,
+}
+
+impl Drain {
+    pub fn allows_reads(self) -> bool {
+        matches!(self, Drain::No | Drain::Settling(_))
+    }
+}
+
+impl Core {
+    /// Whether a drain has ended.
+    pub fn is_drained(&self) -> bool {
+        matches!(self.drain, Drain::Done | Drain::Reported)
+    }
+
+    pub(super) fn begin_drain(&mut self) {
+        if self.drain == Drain::No {
+            self.drain = Drain::Settling(self.cx.env.now + self.cx.env.limits.drain_timeout / 2);
+            self.cx.clients.drain();
+            self.cx.hosts.cancel_all(&self.cx.env);
+        }
+    }
+
+    pub(super) fn advance_drain(&mut self) {
+        let Context { env, clients, .. } = &mut self.cx;
+        self.drain = match self.drain {
+            Drain::Settling(until)
+                if env.now >= until
+                    || self.publishes.len() == 0 && clients.sessions().all(Session::is_settled) =>
+            {
+                let wait = if clients.sessions().len() == 0 { Duration::ZERO } else { LEAVE };
+                Drain::Leaving(env.now + wait.min(env.limits.close_wait))
+            }
+            Drain::Leaving(until) if env.now >= until => {
+                clients.close_all(env);
+                Drain::Closing(env.now + env.limits.close_wait)
+            }
+            Drain::Closing(until) if env.now >= until || clients.quic().connection_count() == 0 => {
+                Drain::Done
+            }
+            unchanged => unchanged,
+        };
+    }
+
+    pub(super) fn poll_drained(&mut self) -> Option<FromCore> {
+        (self.drain == Drain::Done).then(|| {
+            self.drain = Drain::Reported;
+            FromCore::Drained { core: self.cx.env.core }
+        })
+    }
+}

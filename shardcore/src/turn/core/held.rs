@@ -1,0 +1,52 @@
+//! What a core holds, for tests and the simulator: everything here is zero once the work is done. Scope: functions of a
+//! core.
+
+use super::Core;
+use crate::count::counters::Counter;
+use crate::turn::lane::Lane;
+
+impl Core {
+    /// One of the core's numbers.
+    pub fn count(&self, counter: Counter) -> u64 {
+        self.cx.env.counters.get(counter)
+    }
+
+    /// Bytes that watches hold, at their shards and on their way to their streams.
+    pub fn watch_bytes(&self) -> usize {
+        self.cx.hosts.caches().map(|cache| cache.watches().1).sum::<usize>() + self.readers.watch_bytes()
+    }
+
+    /// Whether a log of this core has failed and takes no writes until the next start.
+    pub fn has_stopped_log(&self) -> bool {
+        self.cx.hosts.store().is_some_and(|store| store.engines().any(|engine| engine.stopped_logs() > 0))
+    }
+
+    /// What is unfinished, by name. With `connections` also what an idle connection holds.
+    pub fn held(&self, connections: bool) -> Vec<(&'static str, u64)> {
+        let rings: usize = self.cx.hosts.streams().map(|s| s.ring_bytes()).sum();
+        let sessions = || self.cx.clients.sessions();
+        let mut held = vec![
+            ("jobs", self.publishes.len()),
+            ("groups at work", self.cx.hosts.groups().filter(|groups| !groups.is_idle()).count()),
+            ("caches at work", self.cx.hosts.caches().filter(|cache| !cache.is_idle()).count()),
+            ("parked", self.publishes.lanes().values().map(Lane::queued).sum()),
+            ("credit", self.publishes.credits().iter().map(|c| c.outstanding() as usize).sum()),
+            ("credit bytes", self.publishes.credits().iter().map(|c| c.outstanding_bytes() as usize).sum()),
+            ("starved", self.cx.hosts.streams().filter(|s| s.starved_bytes().is_some()).count()),
+            ("outbox", usize::from(self.has_mail())),
+            ("rings not counted", self.cx.hosts.ring_bytes().abs_diff(rings)),
+            ("partial bytes", sessions().map(|s| s.partial_bytes()).sum()),
+            ("unsettled sessions", sessions().filter(|s| !s.is_settled()).count()),
+        ];
+        held.extend(self.requests.held());
+        if connections {
+            held.extend(self.cx.clients.held());
+            held.extend(self.readers.held());
+            held.extend([
+                ("watches of caches", self.cx.hosts.caches().map(|cache| cache.watches().0).sum()),
+                ("links", self.cx.hosts.streams().map(|s| s.links()).sum()),
+            ]);
+        }
+        held.into_iter().map(|(name, n)| (name, n as u64)).collect()
+    }
+}

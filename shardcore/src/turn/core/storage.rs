@@ -1,0 +1,65 @@
+//! What the driver of a core needs to run its logs. Scope: part of [`Core`].
+
+#[cfg(test)]
+mod tests;
+
+use felix_runtime::clock::Tick;
+use felix_runtime::file::{BufPool, Done, Op, Token};
+
+use super::Core;
+use crate::store::{Store, StoreSettings, VolumeStart};
+
+impl Core {
+    /// Opens the log engines. Call it once, before the first order about a log.
+    ///
+    /// # Errors
+    /// Names the setting that conflicts with the others.
+    pub fn open_store(
+        &mut self,
+        settings: StoreSettings,
+        volumes: &[VolumeStart],
+        pool: &BufPool,
+        now: Tick,
+    ) -> Result<(), &'static str> {
+        self.cx.hosts.open_store(Store::open(settings, self.cx.env.core, volumes, pool, now)?, now);
+        Ok(())
+    }
+
+    /// Whether the core has routes and has loaded the producers, groups, caches and counters of its shards. Call it after
+    /// a turn, which opens every recovered log that the routes name.
+    pub fn is_loaded(&self) -> bool {
+        self.cx.env.routes.is_known() && self.cx.hosts.is_loaded()
+    }
+
+    /// The next disk operation to run.
+    pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
+        self.cx.hosts.store_mut()?.poll_op()
+    }
+
+    /// Takes the completion of a disk operation. A turn is due afterwards.
+    pub fn complete_disk(&mut self, now: Tick, done: Done) {
+        if let Some(store) = self.cx.hosts.store_mut() {
+            store.complete(now, done);
+        }
+    }
+
+    /// Bytes to receive before the next turn: about one large batch, so that the disk writes it while the next arrives, or
+    /// many small ones.
+    pub fn receive_bytes(&self) -> usize {
+        match self.cx.hosts.store() {
+            None => 1 << 20,
+            Some(store) if store.takes_large_batches() => 256 << 10,
+            Some(_) => 512 << 10,
+        }
+    }
+
+    /// Starts closing all logs. Keep running turns until `is_store_closed`.
+    pub fn close_store(&mut self) {
+        self.cx.hosts.close_store();
+    }
+
+    /// Whether all logs are closed.
+    pub fn is_store_closed(&self) -> bool {
+        self.cx.hosts.store().is_none_or(Store::is_closed)
+    }
+}

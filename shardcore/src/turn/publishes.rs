@@ -1,0 +1,380 @@
+//! Publishes in flight between sessions and shards. Scope: one per core. Owns: the lanes and the credit at other cores.
+//! Invariants: a lane keeps submit order; a publish to another core holds credit until it is answered; every publish is
+//! completed once, even after its connection closes; only acked publishes time out, and only `shed` drops the others.
+
+use std::collections::VecDeque;
+
+use felix_runtime::clock::Tick;
+use felix_runtime::mailbox::Credit;
+use felix_runtime::quic::{ConnKey, StreamId};
+use felix_wire::client::Records;
+use felix_wire::id::{CoreId, Offset};
+use slab::Slab;
+
+use super::context::{Context, Mail};
+use super::lane::Lane;
+use crate::count::counters::Counter;
+use crate::count::tenants::{TenantCount, TenantSlot};
+use crate::env::Env;
+use crate::hash::Map;
+use crate::id::{JobToken, Resource, ShardId};
+use crate::route::Place;
+use crate::session::acks::{AckSlot, Outcome};
+use crate::session::refusal::Refusal;
+use crate::session::{Part, Publish, PublishRun};
+use crate::shard::mail::{FromShard, Job, Served, ShardInput, ShardOutput, ToShard};
+use crate::snapshot::Owner;
+
+/// See the module.
+pub struct Publishes {
+    in_flight: Slab<InFlight>,
+    lanes: Map<ShardId, Lane>,
+    /// Lanes that hold publishes back.
+    blocked: Vec<ShardId>,
+    /// By destination core: the credit, and the lanes that wait for it.
+    credits: Vec<Credit>,
+    credit_queues: Vec<VecDeque<ShardId>>,
+}
+
+/// Where some publishes came from, and their size.
+#[derive(Clone, Copy, Debug)]
+struct Receipt {
+    conn: ConnKey,
+    stream: StreamId,
+    tenant: TenantSlot,
+    publishes: usize,
+    records: u32,
+    bytes: usize,
+    payload_bytes: usize,
+}
+
+#[derive(Debug)]
+struct InFlight {
+    receipt: Receipt,
+    ack: Option<AckSlot>,
+    /// When it stops waiting in its lane, if it is acked or its connection has closed.
+    deadline: Tick,
+    /// The core whose credit it holds.
+    credit_of: Option<CoreId>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sent {
+    One,
+    /// The lane is empty or closed.
+    Nothing,
+    /// The lane is now queued for credit.
+    NoCredit,
+}
+
+impl Receipt {
+    fn new(conn: ConnKey, stream: StreamId, tenant: TenantSlot, records: &Records) -> Receipt {
+        let (bytes, payload_bytes) = (records.encoded_len(), records.payload_bytes());
+        Receipt { conn, stream, tenant, publishes: 1, records: records.count(), bytes, payload_bytes }
+    }
+
+    fn count_written(&self, cx: &mut Context) {
+        cx.env.counters.add(Counter::PublishesWritten, self.publishes as u64);
+        cx.clients.tenants().add(self.tenant, TenantCount::PublishedRecords, u64::from(self.records));
+        cx.clients.tenants().add(self.tenant, TenantCount::PublishedBytes, self.payload_bytes as u64);
+    }
+
+    /// Completes the publishes at their session.
+    fn complete(&self, acks: impl Iterator<Item = (AckSlot, Outcome)>, cx: &mut Context) {
+        let Some(session) = cx.clients.get(self.conn) else { return };
+        if session.settle(self.stream, self.publishes, self.bytes, acks) {
+            cx.clients.touch(self.conn, self.stream);
+        }
+    }
+}
+
+impl Publishes {
+    pub fn new(env: &Env) -> Publishes {
+        let credit = |_| Credit::new(env.limits.pair_credit_items, env.limits.pair_credit_bytes as u64);
+        Publishes {
+            in_flight: Slab::new(),
+            lanes: Map::default(),
+            blocked: Vec::new(),
+            credits: (0..env.cores).map(credit).collect(),
+            credit_queues: vec![VecDeque::new(); usize::from(env.cores)],
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// Takes a granted publish.
+    pub fn publish(&mut self, conn: ConnKey, mut publish: Publish, cx: &mut Context) {
+        if publish.producer.is_none() {
+            let receipt = Receipt::new(conn, publish.stream, publish.tenant, &publish.records);
+            let part = Part { records: receipt.records, ack: publish.ack };
+            let Served::Later(records) =
+                self.append_now(receipt, publish.place.get(), publish.records, &[part], cx)
+            else {
+                return;
+            };
+            publish.records = records;
+        }
+        self.submit(conn, publish, cx);
+    }
+
+    /// Takes consecutive publishes to one shard.
+    pub fn publish_run(&mut self, conn: ConnKey, run: PublishRun, cx: &mut Context) {
+        let PublishRun { stream, tenant, place, records, parts } = run;
+        let receipt = Receipt { publishes: parts.len(), ..Receipt::new(conn, stream, tenant, &records) };
+        let Served::Later(mut rest) = self.append_now(receipt, place.get(), records, &parts, cx) else {
+            return;
+        };
+        for Part { records, ack } in parts {
+            let (records, after) = rest.split_at_record(records);
+            rest = after;
+            self.submit(conn, Publish { stream, tenant, place, records, producer: None, ack }, cx);
+        }
+    }
+
+    /// Takes a shard's reply to a publish, or its notice of room, and resumes the lane.
+    pub fn handle(&mut self, reply: FromShard, cx: &mut Context) {
+        let shard = reply.shard;
+        self.take_reply(reply, cx);
+        if self.lanes.get(&shard).is_some_and(|lane| lane.queued() > 0) {
+            self.run_lane(shard, cx);
+        }
+    }
+
+    /// Gives returned credit to the waiting lanes, one publish each in turn.
+    pub fn serve_credit(&mut self, cx: &mut Context) {
+        for owner in 0..self.credit_queues.len() {
+            while let Some(shard) = self.credit_queues[owner].pop_front() {
+                let Some(lane) = self.lanes.get_mut(&shard) else { continue };
+                lane.queued_for_credit = false;
+                match self.send_one(shard, cx) {
+                    Sent::One => self.wait_for_credit(shard),
+                    // The lane queued itself again. For the same owner, it keeps its place.
+                    Sent::NoCredit if self.credit_queues[owner].back() == Some(&shard) => {
+                        self.credit_queues[owner].rotate_right(1);
+                        break;
+                    }
+                    Sent::NoCredit | Sent::Nothing => {}
+                }
+            }
+        }
+    }
+
+    /// Points every lane at its shard's current owner.
+    pub fn reroute(&mut self, cx: &mut Context) {
+        for shard in self.lanes.keys().copied().collect::<Vec<_>>() {
+            self.reroute_lane(shard, cx);
+        }
+    }
+
+    /// Expires and retries what the lanes hold back.
+    pub fn sweep(&mut self, cx: &mut Context) {
+        let mut parked = 0;
+        for shard in std::mem::take(&mut self.blocked) {
+            let Some(lane) = self.lanes.get_mut(&shard) else { continue };
+            lane.listed = false;
+            let due = lane.next_timeout().is_some_and(|at| at <= cx.env.now);
+            self.expire_lane(shard, cx);
+            if due {
+                self.reroute_lane(shard, cx);
+            } else {
+                self.run_lane(shard, cx);
+            }
+            parked += self.lanes.get(&shard).map_or(0, Lane::queued);
+        }
+        cx.env.counters.set(Counter::PublishesParked, parked as u64);
+        self.lanes.retain(|_, lane| !lane.is_idle());
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub fn lanes(&self) -> &Map<ShardId, Lane> {
+        &self.lanes
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub fn credits(&self) -> &[Credit] {
+        &self.credits
+    }
+
+    fn lane(&mut self, place: &Place) -> &mut Lane {
+        let lane = self.lanes.entry(place.shard).or_insert_with(|| Lane::new(place.core, place.generation));
+        lane.reroute(place.core, place.generation);
+        lane
+    }
+
+    /// Completes publishes without tracking them, if their lane holds nothing back and the host appends them now.
+    fn append_now(
+        &mut self,
+        receipt: Receipt,
+        place: &Place,
+        records: Records,
+        parts: &[Part],
+        cx: &mut Context,
+    ) -> Served<(), Records> {
+        if place.core != cx.env.core {
+            return Served::Later(records);
+        }
+        let (lane, count) = (self.lane(place), parts.len() as u32);
+        let Some(at) = lane.at_once() else { return Served::Later(records) };
+        let mut next = match cx.hosts.append_now(place, at..at.behind(count), records, &cx.env) {
+            Served::Now(base) => base,
+            Served::Later(records) => return Served::Later(records),
+        };
+        lane.passed(count);
+        let acks = parts.iter().filter_map(|part| {
+            let base = next;
+            next = Offset(base.0 + u64::from(part.records));
+            part.ack.map(|slot| (slot, Outcome::Written { base, logged: false }))
+        });
+        receipt.count_written(cx);
+        receipt.complete(acks, cx);
+        Served::Now(())
+    }
+
+    fn submit(&mut self, conn: ConnKey, publish: Publish, cx: &mut Context) {
+        let Publish { stream, tenant, place, records, producer, ack } = publish;
+        let receipt = Receipt::new(conn, stream, tenant, &records);
+        let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
+        let token =
+            JobToken(self.in_flight.insert(InFlight { receipt, ack, deadline, credit_of: None }) as u64);
+        let lane = self.lane(place.get());
+        if cx.env.limits.shed && ack.is_none() && !lane.is_open() {
+            cx.env.counters.add(Counter::PublishesShed, 1);
+            cx.clients.tenants().add(tenant, TenantCount::Shed, 1);
+            return self.complete(token, None, cx);
+        }
+        lane.submit(Job { token, records, producer });
+        self.run_lane(place.get().shard, cx);
+    }
+
+    /// Sends what the lane and the credit allow.
+    fn run_lane(&mut self, shard: ShardId, cx: &mut Context) {
+        if self.lanes.get(&shard).is_some_and(|lane| !lane.queued_for_credit) {
+            while self.send_one(shard, cx) == Sent::One {}
+        }
+        if let Some(lane) = self.lanes.get_mut(&shard)
+            && lane.queued() > 0
+            && !std::mem::replace(&mut lane.listed, true)
+        {
+            self.blocked.push(shard);
+        }
+    }
+
+    fn send_one(&mut self, shard: ShardId, cx: &mut Context) -> Sent {
+        let Some(lane) = self.lanes.get_mut(&shard) else { return Sent::Nothing };
+        let Some(bytes) = lane.next_bytes() else { return Sent::Nothing };
+        let remote = lane.owner != cx.env.core;
+        if remote && !self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
+            self.wait_for_credit(shard);
+            return Sent::NoCredit;
+        }
+        let Some((at, job)) = lane.send() else { return Sent::Nothing };
+        let token = job.token;
+        let to = ToShard { shard, generation: lane.generation, what: ShardInput::Publish { at, job } };
+        if remote {
+            cx.env.counters.add(Counter::CrossCorePublishes, 1);
+            self.in_flight[token.0 as usize].credit_of = Some(lane.owner);
+            cx.post(lane.owner, Mail::ToShard(to));
+        } else if let Served::Now(reply) = cx.hosts.publish(to, &cx.env) {
+            // A bounce must close the lane before the rest of its queue is sent.
+            self.take_reply(reply, cx);
+        }
+        Sent::One
+    }
+
+    fn wait_for_credit(&mut self, shard: ShardId) {
+        let Some(lane) = self.lanes.get_mut(&shard) else { return };
+        if lane.next_bytes().is_some() && !std::mem::replace(&mut lane.queued_for_credit, true) {
+            self.credit_queues[usize::from(lane.owner.0)].push_back(shard);
+        }
+    }
+
+    fn take_reply(&mut self, reply: FromShard, cx: &mut Context) {
+        match reply.what {
+            ShardOutput::Published { token, base, logged } => {
+                self.complete(token, Some(Outcome::Written { base, logged }), cx)
+            }
+            ShardOutput::Refused { token, why } => self.refuse(token, Refusal::not_written(why), cx),
+            ShardOutput::Unknown { token, why } => {
+                cx.env.counters.add(Counter::PublishesUnknown, 1);
+                self.complete(token, Some(Outcome::Refused(Box::new(Refusal::outcome_unknown(why)))), cx);
+            }
+            ShardOutput::Bounced { job, why } => {
+                cx.env.counters.add(Counter::PublishesBounced, 1);
+                self.return_credit(job.token);
+                return match self.lanes.get_mut(&reply.shard) {
+                    Some(lane) => lane.bounced(job, why, cx.env.now),
+                    None => self.refuse(job.token, Refusal::unavailable("moving"), cx),
+                };
+            }
+            ShardOutput::Room => return self.lanes.get_mut(&reply.shard).map_or((), Lane::room),
+            _ => unreachable!("not a reply to a publish"),
+        }
+        if let Some(lane) = self.lanes.get_mut(&reply.shard) {
+            lane.published(cx.env.now);
+        }
+    }
+
+    /// Resumes a lane at the shard's current owner, or refuses what it holds. Publishes in flight bounce and are refused then.
+    fn reroute_lane(&mut self, shard: ShardId, cx: &mut Context) {
+        let Some(lane) = self.lanes.get_mut(&shard) else { return };
+        let refusal = match cx.retry_place(shard, Resource::Stream, false) {
+            Ok(place) => {
+                lane.reroute(place.core, place.generation);
+                lane.handle_timeout(cx.env.now);
+                return self.run_lane(shard, cx);
+            }
+            Err(_) if matches!(cx.env.routes.owner(shard), Some(Owner::Node { .. })) => {
+                Refusal::unavailable("stale")
+            }
+            Err(refusal) => refusal,
+        };
+        for job in lane.expire(|_| true) {
+            self.refuse(job.token, refusal.clone(), cx);
+        }
+    }
+
+    fn expire_lane(&mut self, shard: ShardId, cx: &mut Context) {
+        let Some(lane) = self.lanes.get_mut(&shard) else { return };
+        let expired = lane.expire(|token| {
+            let InFlight { receipt, ack, deadline, .. } = &self.in_flight[token.0 as usize];
+            *deadline <= cx.env.now && (ack.is_some() || cx.clients.get(receipt.conn).is_none())
+        });
+        let wait_ms = u64::try_from(cx.env.limits.publish_queue_wait.as_millis()).unwrap_or(u64::MAX);
+        for Job { token, .. } in expired {
+            cx.env.counters.add(Counter::PublishesExpired, 1);
+            cx.clients.tenants().add(
+                self.in_flight[token.0 as usize].receipt.tenant,
+                TenantCount::Expired,
+                1,
+            );
+            self.refuse(token, Refusal::overloaded(wait_ms / 4), cx);
+        }
+    }
+
+    fn refuse(&mut self, token: JobToken, refusal: Refusal, cx: &mut Context) {
+        let Some(InFlight { receipt, ack, .. }) = self.in_flight.get(token.0 as usize) else { return };
+        cx.clients.tenants().add(receipt.tenant, TenantCount::Refused, 1);
+        cx.env
+            .counters
+            .add(if ack.is_some() { Counter::PublishesRefused } else { Counter::PublishesDropped }, 1);
+        self.complete(token, Some(Outcome::Refused(Box::new(refusal))), cx);
+    }
+
+    fn complete(&mut self, token: JobToken, outcome: Option<Outcome>, cx: &mut Context) {
+        self.return_credit(token);
+        let Some(InFlight { receipt, ack, .. }) = self.in_flight.try_remove(token.0 as usize) else { return };
+        if matches!(outcome, Some(Outcome::Written { .. })) {
+            receipt.count_written(cx);
+        }
+        receipt.complete(ack.zip(outcome).into_iter(), cx);
+    }
+
+    fn return_credit(&mut self, token: JobToken) {
+        let Some(publish) = self.in_flight.get_mut(token.0 as usize) else { return };
+        if let Some(core) = publish.credit_of.take() {
+            self.credits[usize::from(core.0)].give(publish.receipt.bytes as u64);
+        }
+    }
+}

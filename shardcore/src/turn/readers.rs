@@ -1,0 +1,323 @@
+//! The subscriptions and watches of a core's connections, and what the two have in common. Scope: one per core.
+//! Invariants: the response precedes any event; an event stream starts with its hello; a reader ends with its connection,
+//! its stream, its identity or its shard.
+
+mod subscriptions;
+mod watches;
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use felix_runtime::quic::{ConnKey, StreamId, WriteState};
+use felix_wire::client::{EventStreamHello, Message, ShardMoved, SubscribeCursorError};
+use felix_wire::id::{Offset, SubscriptionId};
+use slab::Slab;
+
+use super::context::Context;
+use crate::count::counters::Counter;
+use crate::env::Env;
+use crate::hash::Map;
+use crate::id::SubToken;
+use crate::projection::stream::feed::Feed;
+use crate::route::Place;
+use crate::session::Session;
+use crate::session::answers::AnswerSlot;
+use crate::session::refusal::Refusal;
+use crate::shard::cache::watch::WatchRequest;
+use crate::shard::mail::PageLoss;
+use crate::snapshot::{CoreLimits, Owner};
+use subscriptions::{FeedKey, Sub};
+use watches::Watch;
+
+/// Bytes written to one reader before the next has its turn.
+const WRITE_QUANTUM_BYTES: usize = 1 << 20;
+/// A token is a serial number above a slab key. Its top bit marks a watch.
+const KEY_BITS: u32 = 20;
+const WATCH_BIT: u64 = 1 << 63;
+
+/// See the module.
+#[derive(Default)]
+pub struct Readers {
+    subs: Table<Sub>,
+    feeds: Map<FeedKey, Feed>,
+    watches: Table<Watch>,
+    /// Bytes of the watches' keys and prefixes.
+    watched_bytes: usize,
+    /// Watches to retry because their shard was not served.
+    retries: Vec<(SubToken, WatchRequest)>,
+    serial: u64,
+    by_stream: Map<(ConnKey, StreamId), SubToken>,
+    /// Readers with something to write.
+    active: VecDeque<SubToken>,
+}
+
+/// The client's end of a subscription or watch.
+#[derive(Debug)]
+struct Outlet {
+    token: SubToken,
+    conn: ConnKey,
+    identity: usize,
+    place: Place,
+    answer_on: (StreamId, AnswerSlot),
+    /// The event stream, once the shard has confirmed.
+    stream: Option<StreamId>,
+    reads_moved: bool,
+    reads_codes: bool,
+}
+
+/// Readers of one kind. A stale token finds nothing.
+struct Table<T>(Slab<(Outlet, T)>);
+
+/// Why writing to an event stream stopped.
+#[derive(PartialEq, Eq)]
+enum Wrote {
+    /// There is nothing left, or no flow-control credit.
+    Enough,
+    Quantum,
+    Closed,
+}
+
+impl Readers {
+    pub fn subscription_count(&self) -> usize {
+        self.subs.0.len()
+    }
+
+    pub fn watch_count(&self) -> usize {
+        self.watches.0.len()
+    }
+
+    /// Whether a reader has something to write.
+    pub fn has_work(&self) -> bool {
+        !self.active.is_empty()
+    }
+
+    /// The reader that writes to a stream, if it is an event stream.
+    pub fn of_stream(&self, conn: ConnKey, stream: StreamId) -> Option<SubToken> {
+        self.by_stream.get(&(conn, stream)).copied()
+    }
+
+    /// Queues a reader for writing.
+    pub fn wake(&mut self, token: SubToken) {
+        self.active.push_back(token);
+    }
+
+    /// Gives every active reader one turn to write.
+    pub fn write(&mut self, cx: &mut Context) {
+        for _ in 0..self.active.len() {
+            match self.active.pop_front() {
+                Some(token) if is_watch(token) => self.write_watch(token, cx),
+                Some(token) => self.write_subscription(token, cx),
+                None => return,
+            }
+        }
+    }
+
+    /// Ends a reader without telling its client.
+    pub fn end(&mut self, token: SubToken, cx: &mut Context) {
+        let outlet =
+            if is_watch(token) { self.remove_watch(token, cx) } else { self.remove_subscription(token, cx) };
+        let Some(Outlet { conn, stream, .. }) = outlet else { return };
+        if let Some(session) = cx.clients.get(conn) {
+            session.subscriptions -= 1;
+        }
+        if let Some(stream) = stream {
+            self.by_stream.remove(&(conn, stream));
+        }
+    }
+
+    /// Ends the readers of a closed connection.
+    pub fn end_connection(&mut self, conn: ConnKey, cx: &mut Context) {
+        for token in self.select(|outlet| outlet.conn == conn) {
+            self.end(token, cx);
+        }
+    }
+
+    /// Ends the readers of an expired identity, telling them where to resume with a new token.
+    pub fn expire(&mut self, conn: ConnKey, identity: usize, cx: &mut Context) {
+        for token in self.select(|outlet| outlet.conn == conn && outlet.identity == identity) {
+            match self.outlet(token).and_then(|outlet| outlet.stream) {
+                None => self.refuse(token, &Refusal::unauthenticated(), cx),
+                Some(_) if is_watch(token) => self.expire_watch(token, cx),
+                Some(_) => self.expire_subscription(token, cx),
+            }
+        }
+    }
+
+    /// Retries watches and enforces the memory budgets.
+    pub fn sweep(&mut self, cx: &mut Context) {
+        self.sweep_subscriptions(&cx.env);
+        self.retry_watches(cx);
+        self.bound_watches(cx);
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub fn held(&self) -> [(&'static str, usize); 4] {
+        [
+            ("subscriptions", self.subscription_count()),
+            ("watches", self.watch_count()),
+            ("feeds", self.feeds.len()),
+            ("event streams", self.by_stream.len()),
+        ]
+    }
+
+    fn outlet(&mut self, token: SubToken) -> Option<&mut Outlet> {
+        Some(if is_watch(token) { &mut self.watches.get(token)?.0 } else { &mut self.subs.get(token)?.0 })
+    }
+
+    fn select(&self, wanted: impl Fn(&Outlet) -> bool) -> Vec<SubToken> {
+        let outlets =
+            self.subs.iter().map(|(outlet, _)| outlet).chain(self.watches.iter().map(|(outlet, _)| outlet));
+        outlets.filter(|outlet| wanted(outlet)).map(|outlet| outlet.token).collect()
+    }
+
+    fn is_full(&self, session: &Session, limits: &CoreLimits) -> bool {
+        self.subscription_count() + self.watch_count() >= limits.subscriptions_max as usize
+            || session.subscriptions >= limits.subscriptions_per_connection
+    }
+
+    fn next_token(&mut self, key: usize) -> SubToken {
+        self.serial += 1;
+        SubToken(self.serial << KEY_BITS | key as u64)
+    }
+
+    /// Opens the event stream, sends `response` and returns the stream's first frame. Refuses the reader if it gets no stream.
+    fn start(
+        &mut self,
+        token: SubToken,
+        response: &Message<'_>,
+        incarnation: Option<u64>,
+        cx: &mut Context,
+    ) -> Option<Bytes> {
+        let outlet = self.outlet(token)?;
+        let (conn, subscription_id) = (outlet.conn, outlet.id(&cx.env));
+        let Some(stream) = cx.clients.quic().open_uni(conn) else {
+            self.refuse(token, &Refusal::limit("the client allows no more event streams"), cx);
+            return None;
+        };
+        outlet.stream = Some(stream);
+        cx.session(conn, |session, cx| session.start_events(outlet.answer_on, response, incarnation, cx));
+        self.by_stream.insert((conn, stream), token);
+        self.wake(token);
+        Some(encode(&Message::EventStreamHello(EventStreamHello { subscription_id })))
+    }
+
+    /// Fails a reader that has not started.
+    fn refuse(&mut self, token: SubToken, refusal: &Refusal, cx: &mut Context) {
+        let Some(outlet) = self.outlet(token) else { return };
+        cx.session(outlet.conn, |session, cx| session.answer_refusal(outlet.answer_on, refusal, cx));
+        self.end(token, cx);
+    }
+
+    /// Fails a reader whose start offset is out of range.
+    fn refuse_cursor(&mut self, token: SubToken, error: SubscribeCursorError, cx: &mut Context) {
+        let Some(outlet) = self.outlet(token) else { return };
+        cx.session(outlet.conn, |session, cx| {
+            session.answer(outlet.answer_on, &Message::SubscribeCursorError(error), cx)
+        });
+        self.end(token, cx);
+    }
+}
+
+impl Outlet {
+    fn serial(&self) -> u64 {
+        (self.token.0 & !WATCH_BIT) >> KEY_BITS
+    }
+
+    fn id(&self, env: &Env) -> SubscriptionId {
+        SubscriptionId(u64::from(env.core.0) << 40 | self.serial())
+    }
+
+    /// Writes the chunks of `source` to the event stream.
+    fn write<S>(
+        &self,
+        source: &mut S,
+        next: impl Fn(&mut S) -> Option<&mut Bytes>,
+        cx: &mut Context,
+    ) -> Wrote {
+        let mut written = 0;
+        while written < WRITE_QUANTUM_BYTES {
+            let Some((stream, chunk)) = self.stream.zip(next(source)) else { return Wrote::Enough };
+            let outcome = cx.clients.quic().write(self.conn, stream, chunk);
+            written += outcome.written;
+            cx.env.counters.add(Counter::EventBytes, outcome.written as u64);
+            match outcome.state {
+                WriteState::All => {}
+                WriteState::Blocked => return Wrote::Enough,
+                WriteState::Stopped(_) | WriteState::Gone => return Wrote::Closed,
+            }
+        }
+        Wrote::Quantum
+    }
+
+    fn finish(&self, cx: &mut Context) {
+        if let Some(stream) = self.stream {
+            cx.clients.quic().finish(self.conn, stream);
+        }
+    }
+
+    /// The last frame for a client that can resume elsewhere or with a new token. If it is empty, the stream just ends.
+    fn moved_frame(&self, resume_from: Option<Offset>, env: &Env) -> Bytes {
+        if !self.reads_moved || resume_from.is_none() {
+            return Bytes::new();
+        }
+        let generation = match env.routes.owner(self.place.shard) {
+            Some(Owner::Here { generation, .. } | Owner::Node { generation, .. }) => *generation,
+            _ => self.place.generation,
+        };
+        encode(&Message::ShardMoved(ShardMoved {
+            subscription_id: self.id(env),
+            resume_from,
+            node_id: None,
+            addr: None,
+            generation,
+        }))
+    }
+
+    /// The last frame when the log cannot be read.
+    fn loss_frame(&self, loss: PageLoss) -> Bytes {
+        let refusal = match loss {
+            PageLoss::Damaged { from, next } => Refusal::damaged(from, next),
+            PageLoss::TooOld(_) | PageLoss::Unreadable => Refusal::unreadable(),
+        };
+        encode(&refusal.to_message(self.reads_codes))
+    }
+}
+
+impl<T> Default for Table<T> {
+    fn default() -> Table<T> {
+        Table(Slab::new())
+    }
+}
+
+impl<T> Table<T> {
+    fn peek(&self, token: SubToken) -> Option<&T> {
+        self.0.get(key_of(token)).filter(|(outlet, _)| outlet.token == token).map(|(_, reader)| reader)
+    }
+
+    fn get(&mut self, token: SubToken) -> Option<&mut (Outlet, T)> {
+        self.0.get_mut(key_of(token)).filter(|(outlet, _)| outlet.token == token)
+    }
+
+    fn remove(&mut self, token: SubToken) -> Option<(Outlet, T)> {
+        self.peek(token)?;
+        self.0.try_remove(key_of(token))
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &(Outlet, T)> {
+        self.0.iter().map(|(_, entry)| entry)
+    }
+}
+
+fn key_of(token: SubToken) -> usize {
+    (token.0 % (1 << KEY_BITS)) as usize
+}
+
+fn is_watch(token: SubToken) -> bool {
+    token.0 & WATCH_BIT != 0
+}
+
+fn encode(message: &Message<'_>) -> Bytes {
+    let mut out = BytesMut::new();
+    message.encode_frame(&mut out);
+    out.freeze()
+}

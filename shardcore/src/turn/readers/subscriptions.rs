@@ -1,0 +1,354 @@
+//! Subscriptions, and the one feed per shard that they share. Scope: part of [`Readers`].
+//! Invariants: a feed ends with its last subscription.
+//! Not here: a subscription's queue and its slow-reader policy (`projection::stream`).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use felix_runtime::clock::Tick;
+use felix_runtime::quic::ConnKey;
+use felix_wire::client::{
+    CursorErrorReason, Message, StreamDeleted, SubscribeCursorError, Subscribed, SubscriptionLagged,
+};
+use felix_wire::id::{Generation, Offset};
+
+use super::{Outlet, Readers, Wrote, encode};
+use crate::count::counters::Counter;
+use crate::count::tenants::{TenantCount, TenantSlot};
+use crate::env::Env;
+use crate::id::{ShardId, SubToken};
+use crate::projection::stream::feed::{Feed, PULL_BYTES};
+use crate::projection::stream::frame::{Frame, FrameLimits};
+use crate::projection::stream::ring::Page;
+use crate::projection::stream::subscription::{
+    PageLimits, QueueLimits, SlowSubscriber, Subscription, SubscriptionKind,
+};
+use crate::route::Place;
+use crate::session::SubscribeAction;
+use crate::session::inspect::{ListPlace, ListQuery};
+use crate::session::refusal::Refusal;
+use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardInput, ShardOutput};
+use crate::snapshot::{CoreLimits, StreamName};
+use crate::turn::context::Context;
+use crate::turn::listing::ListRow;
+
+/// What a subscriber's queue may always hold.
+const QUEUE_BYTES_MIN: usize = 256 << 10;
+
+/// A moved shard has two feeds until its old owner has closed it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct FeedKey {
+    shard: ShardId,
+    generation: Generation,
+}
+
+impl FeedKey {
+    fn of(place: &Place) -> FeedKey {
+        FeedKey { shard: place.shard, generation: place.generation }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Sub {
+    request: SubscribeAction,
+    since: Tick,
+    tenant: TenantSlot,
+    queue: QueueLimits,
+    /// Set once the shard has confirmed.
+    cursor: Option<Subscription>,
+}
+
+impl Readers {
+    /// Sends a granted subscription to its shard.
+    pub fn subscribe(&mut self, conn: ConnKey, request: SubscribeAction, cx: &mut Context) {
+        let SubscribeAction { identity, start, reads_moved, reads_codes, .. } = request;
+        let (place, answer_on, limits) =
+            (*request.place.get(), (request.stream, request.slot), &cx.env.limits);
+        let Some(session) = cx.clients.get(conn) else { return };
+        if self.is_full(session, limits) {
+            cx.session(conn, |s, cx| {
+                s.answer_refusal(answer_on, &Refusal::limit("too many subscriptions"), cx)
+            });
+            return;
+        }
+        session.subscriptions += 1;
+        let frames = request.queue_frames.filter(|n| *n > 0).unwrap_or(limits.subscriber_queue_frames);
+        let queue = QueueLimits {
+            frames_max: frames.min(limits.subscriber_queue_frames_max) as usize,
+            bytes_max: limits.subscriber_queue_bytes,
+        };
+        let token = self.next_token(self.subs.0.vacant_key());
+        self.subs.0.insert((
+            Outlet { token, conn, identity, place, answer_on, stream: None, reads_moved, reads_codes },
+            Sub { request, since: cx.env.now, tenant: session.tenant_slot(identity), queue, cursor: None },
+        ));
+        self.feeds
+            .entry(FeedKey::of(&place))
+            .or_insert_with(|| Feed::new(place.core))
+            .subscribers
+            .push(token);
+        let hold = limits.slow_subscriber == SlowSubscriber::Block;
+        cx.send(&place, ShardInput::Subscribe { token, start, hold });
+    }
+
+    /// Takes a shard's output for a subscription or a feed.
+    pub fn handle(&mut self, output: FromShard, cx: &mut Context) {
+        let key = FeedKey { shard: output.shard, generation: output.generation };
+        match output.what {
+            ShardOutput::Subscribed { token, start, end, live, logged } => {
+                self.confirm(token, start..end, live, logged, cx)
+            }
+            ShardOutput::SubscribeRefused { token, too_old, requested, available } => {
+                let reason = if too_old { CursorErrorReason::TooOld } else { CursorErrorReason::InFuture };
+                self.refuse_cursor(token, SubscribeCursorError { reason, requested, available }, cx);
+            }
+            ShardOutput::SubscribeMoved { token } => {
+                self.refuse(token, &Refusal::unavailable("not_ready"), cx)
+            }
+            ShardOutput::Page { reader: Reader::Live, page } => self.live_page(key, &page, cx),
+            ShardOutput::Page { reader: Reader::CatchUp(token), page } => {
+                self.catch_up_page(token, &page, cx)
+            }
+            ShardOutput::PageLost { token, why } => self.page_lost(token, why, cx),
+            ShardOutput::Ended { why, rest } => self.end_feed(key, why, &rest, cx),
+            _ => unreachable!("not an output for subscriptions"),
+        }
+    }
+
+    /// Describes the subscriptions to the streams that `query` selects.
+    pub fn list(&self, query: &ListQuery, cx: &mut Context) -> Vec<ListRow> {
+        let rows = self.subs.iter().filter_map(|(outlet, sub)| {
+            let ShardId { stream, shard } = outlet.place.shard;
+            let route = cx.env.routes.route(stream).filter(|route| query.wants_stream(&route.name))?;
+            let StreamName { tenant, namespace, stream } = route.name.clone();
+            let subscriber = u64::from(cx.env.core.0) << 48 | outlet.serial();
+            let (connection, subject) = cx.clients.get(outlet.conn)?.names(outlet.identity);
+            let cursor = sub.cursor.as_ref();
+            Some(ListRow {
+                place: ListPlace { tenant, namespace, stream, shard, subscriber },
+                id: cursor.map(|_| outlet.id(&cx.env)),
+                connection,
+                peer: cx.clients.quic().remote_address(outlet.conn).map(|address| address.to_string()),
+                subject,
+                depth: cursor.map_or(0, |cursor| cursor.depth() as u64),
+                capacity: sub.queue.frames_max as u64,
+                dropped: cursor.map_or(0, Subscription::dropped),
+                position: cursor.map(Subscription::undelivered),
+                tail: self.feeds.get(&FeedKey::of(&outlet.place)).map_or(Offset(0), Feed::end),
+                age_ms: u64::try_from(cx.env.now.saturating_since(sub.since).as_millis()).unwrap_or(u64::MAX),
+            })
+        });
+        rows.collect()
+    }
+
+    pub(super) fn write_subscription(&mut self, token: SubToken, cx: &mut Context) {
+        let Some((outlet, Sub { cursor: Some(cursor), tenant, .. })) = self.subs.get(token) else { return };
+        let key = FeedKey::of(&outlet.place);
+        let wrote = outlet.write(cursor, Subscription::chunk, cx);
+        let delivered = cursor.take_delivered();
+        cx.env.counters.add(Counter::EventFrames, delivered.frames);
+        cx.clients.tenants().add(*tenant, TenantCount::DeliveredRecords, delivered.records);
+        cx.clients.tenants().add(*tenant, TenantCount::DeliveredBytes, delivered.payload_bytes);
+        match wrote {
+            Wrote::Closed => return self.end(token, cx),
+            Wrote::Quantum => self.wake(token),
+            Wrote::Enough if cursor.is_done() => {
+                outlet.finish(cx);
+                return self.end(token, cx);
+            }
+            Wrote::Enough => {
+                if let Some((from, bytes_max)) = cursor.wants_page() {
+                    self.send(key, ShardInput::Pull { reader: Reader::CatchUp(token), from, bytes_max }, cx);
+                }
+            }
+        }
+        self.pull(key, cx);
+    }
+
+    pub(super) fn remove_subscription(&mut self, token: SubToken, cx: &mut Context) -> Option<Outlet> {
+        let (outlet, sub) = self.subs.remove(token)?;
+        cx.env.counters.add(Counter::SubscriberDisconnects, 1);
+        cx.env
+            .counters
+            .add(Counter::SubscribeDropped, sub.cursor.map_or(0, |mut cursor| cursor.take_dropped()));
+        let key = FeedKey::of(&outlet.place);
+        let Some(feed) = self.feeds.get_mut(&key) else { return Some(outlet) };
+        feed.subscribers.retain(|other| *other != token);
+        if feed.subscribers.is_empty() {
+            self.send(key, ShardInput::Unlink, cx);
+            self.feeds.remove(&key);
+        } else {
+            self.release(key, token, cx);
+        }
+        Some(outlet)
+    }
+
+    pub(super) fn expire_subscription(&mut self, token: SubToken, cx: &mut Context) {
+        let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(token) else { return };
+        cursor.end(outlet.moved_frame(Some(cursor.undelivered()), &cx.env), false);
+        let key = FeedKey::of(&outlet.place);
+        self.wake(token);
+        self.release(key, token, cx);
+    }
+
+    /// Counts dropped records and, over the core's budget, gives each feed an equal share. A feed counts as its longest queue,
+    /// since its subscriptions share frames.
+    pub(super) fn sweep_subscriptions(&mut self, env: &Env) {
+        let queued = |token: &SubToken| Some(self.subs.peek(*token)?.cursor.as_ref()?.queue_bytes());
+        let held: usize =
+            self.feeds.values().filter_map(|feed| feed.subscribers.iter().filter_map(queued).max()).sum();
+        let max = env.limits.subscriber_queues_bytes_max;
+        let share = if held > max { max / self.feeds.len() } else { usize::MAX };
+        for cursor in self.subs.0.iter_mut().filter_map(|(_, (_, sub))| sub.cursor.as_mut()) {
+            cursor.set_queue_bytes_max(share.max(QUEUE_BYTES_MIN).min(env.limits.subscriber_queue_bytes));
+            env.counters.add(Counter::SubscribeDropped, cursor.take_dropped());
+        }
+    }
+
+    /// Starts a subscription that first has to catch up on `backlog`.
+    fn confirm(
+        &mut self,
+        token: SubToken,
+        backlog: Range<Offset>,
+        live: Offset,
+        logged: bool,
+        cx: &mut Context,
+    ) {
+        let Some((outlet, sub)) = self.subs.get(token) else { return };
+        let SubscribeAction { offsets, skips, queue_frames, .. } = sub.request;
+        let (key, env) = (FeedKey::of(&outlet.place), &cx.env);
+        let kind = SubscriptionKind {
+            limits: sub.queue,
+            policy: env.limits.slow_subscriber,
+            logged,
+            offsets,
+            skips,
+        };
+        let response = Message::Subscribed(Subscribed {
+            subscription_id: outlet.id(env),
+            start_offset: offsets.then_some(backlog.start),
+            live_offset: offsets.then_some(live),
+            queue_capacity: queue_frames.map(|_| u32::try_from(sub.queue.frames_max).unwrap_or(u32::MAX)),
+            // Offsets of a log survive restarts.
+            boot: (offsets && !logged).then_some(env.boot ^ (key.shard.stream.0 << 32) ^ key.generation.0),
+        });
+        let incarnation =
+            env.routes.route(key.shard.stream).filter(|_| logged).map(|route| route.incarnation.0);
+        let Some((hello, (_, sub))) = self.start(token, &response, incarnation, cx).zip(self.subs.get(token))
+        else {
+            return;
+        };
+        sub.cursor = Some(Subscription::new(backlog.start, backlog.end, kind, hello));
+        if let Some(feed) = self.feeds.get_mut(&key) {
+            feed.confirmed(backlog.end);
+        }
+        self.pull(key, cx);
+    }
+
+    fn live_page(&mut self, key: FeedKey, page: &Page, cx: &mut Context) {
+        let Some(mut feed) = self.feeds.remove(&key) else { return };
+        let subscribers = std::mem::take(&mut feed.subscribers);
+        feed.take_page(page, page_limits(&cx.env.limits).live, |frame| self.offer(&subscribers, &frame));
+        feed.subscribers = subscribers;
+        self.feeds.insert(key, feed);
+        self.pull(key, cx);
+    }
+
+    fn offer(&mut self, subscribers: &[SubToken], frame: &Arc<Frame>) {
+        for token in subscribers {
+            let Some((_, Sub { cursor: Some(cursor), .. })) = self.subs.get(*token) else { continue };
+            let idle = cursor.is_idle();
+            if cursor.offer(frame) && idle {
+                self.wake(*token);
+            }
+        }
+    }
+
+    fn catch_up_page(&mut self, token: SubToken, page: &Page, cx: &mut Context) {
+        let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(token) else { return };
+        let key = FeedKey::of(&outlet.place);
+        let Some(feed) = self.feeds.get(&key) else { return };
+        match cursor.take_page(page, feed.end(), page_limits(&cx.env.limits)) {
+            true => self.release(key, token, cx),
+            false => self.pull(key, cx),
+        }
+        self.wake(token);
+    }
+
+    fn page_lost(&mut self, token: SubToken, loss: PageLoss, cx: &mut Context) {
+        let Some((outlet, Sub { cursor: Some(cursor), request, .. })) = self.subs.get(token) else { return };
+        match loss {
+            PageLoss::TooOld(_) if request.reads_lagged && request.offsets => {
+                let last =
+                    SubscriptionLagged { subscription_id: outlet.id(&cx.env), resume_from: cursor.next() };
+                cursor.end(encode(&Message::SubscriptionLagged(last)), true);
+            }
+            PageLoss::TooOld(oldest) => cursor.lose_until(oldest),
+            loss => cursor.end(outlet.loss_frame(loss), true),
+        }
+        self.wake(token);
+    }
+
+    fn end_feed(&mut self, key: FeedKey, why: Ending, rest: &Page, cx: &mut Context) {
+        let Some(mut feed) = self.feeds.remove(&key) else { return };
+        let (subscribers, limits) = (std::mem::take(&mut feed.subscribers), page_limits(&cx.env.limits));
+        for token in &subscribers {
+            if let Some((_, Sub { cursor: Some(cursor), .. })) = self.subs.get(*token) {
+                cursor.take_rest(rest, limits);
+            }
+        }
+        feed.take_rest(rest, limits.live, |frame| self.offer(&subscribers, &frame));
+        for token in subscribers {
+            let Some((outlet, Sub { cursor: Some(cursor), request, .. })) = self.subs.get(token) else {
+                self.refuse(token, &Refusal::unavailable("moving"), cx);
+                continue;
+            };
+            let last = match why {
+                Ending::Moved if cursor.is_logged() => outlet.moved_frame(Some(cursor.next()), &cx.env),
+                // In memory, a new generation counts from 0 again.
+                Ending::Moved => outlet.moved_frame(Some(Offset(0)), &cx.env),
+                Ending::Deleted if request.reads_deleted => {
+                    encode(&Message::StreamDeleted(StreamDeleted { subscription_id: outlet.id(&cx.env) }))
+                }
+                Ending::Deleted => Bytes::new(),
+            };
+            cursor.end(last, true);
+            self.wake(token);
+        }
+    }
+
+    /// Unpins what the shard kept for a subscription that has caught up or ended, and resumes the feed.
+    fn release(&mut self, key: FeedKey, token: SubToken, cx: &mut Context) {
+        if cx.env.limits.slow_subscriber == SlowSubscriber::Block {
+            self.send(key, ShardInput::Release { token }, cx);
+        }
+        self.pull(key, cx);
+    }
+
+    /// Requests the feed's next page, unless a request is in flight or a subscriber blocks it.
+    fn pull(&mut self, key: FeedKey, cx: &mut Context) {
+        let blocks = |token| {
+            self.subs.peek(token).and_then(|sub| sub.cursor.as_ref()).is_some_and(Subscription::blocks)
+        };
+        if let Some(from) = self.feeds.get_mut(&key).and_then(|feed| feed.wants_pull(blocks)) {
+            self.send(key, ShardInput::Pull { reader: Reader::Live, from, bytes_max: PULL_BYTES }, cx);
+        }
+    }
+
+    fn send(&self, key: FeedKey, input: ShardInput, cx: &mut Context) {
+        if let Some(feed) = self.feeds.get(&key) {
+            cx.send(&Place { shard: key.shard, core: feed.owner, generation: key.generation }, input);
+        }
+    }
+}
+
+fn page_limits(limits: &CoreLimits) -> PageLimits {
+    PageLimits {
+        live: FrameLimits { records_max: limits.live_frame_records, bytes_max: limits.live_frame_bytes },
+        history: FrameLimits {
+            records_max: limits.history_frame_records,
+            bytes_max: limits.history_frame_bytes,
+        },
+    }
+}
