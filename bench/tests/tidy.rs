@@ -27,9 +27,21 @@ const OPTIONAL_EDGES: &[(&str, &str)] = &[
     ("shardcore", "ctrl"),
 ];
 
+/// The top-level modules of shardcore. Each may import only those before it, which rules out cycles.
+const MODULE_ORDER: &str =
+    "hash id count projection store snapshot env access route shard host session turn node sim bin lib";
+
+/// Code that makes a decision, and the only file of shardcore that may contain it.
+const DECISIONS: &[(&str, &str)] = &[
+    ("Committed { end", "host/commit.rs"),
+    (".settled_end()", "host/commit.rs"),
+    ("::settled_end", "host/commit.rs"),
+    ("Admission", "host/serve.rs"),
+];
+
 /// Parts of shardcore that get time and bytes as arguments. In `turn`, the one loop and its disks are apart.
 const SANS_IO: &[&str] = &[
-    "shardcore/src/lease/",
+    "shardcore/src/host/",
     "shardcore/src/session/",
     "shardcore/src/shard/",
     "shardcore/src/projection/",
@@ -66,6 +78,8 @@ enum Rule {
     Unsafe,
     Glommio,
     Edge,
+    ModuleOrder,
+    Decision,
     SansIo,
     LeftOver,
     Name,
@@ -298,6 +312,45 @@ fn crates_depend_on_those_below_them_only() {
         }
     }
     settle(Rule::Edge, found);
+}
+
+#[test]
+fn modules_of_the_broker_import_only_those_below_them() {
+    let rank = |path: &str| {
+        let module = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+        MODULE_ORDER.split(' ').position(|name| Some(name) == module)
+    };
+    let mut found = Vec::new();
+    for source in sources() {
+        let Some(path) = source.path.strip_prefix("shardcore/src/") else { continue };
+        let own = rank(path).unwrap_or_else(|| panic!("add the module of {path} to MODULE_ORDER"));
+        let root = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
+        for import in source.shipped().replace(&root, "crate::").split("crate::").skip(1) {
+            if rank(import).is_none_or(|imported| imported > own) {
+                found.push((
+                    source.path.clone(),
+                    format!("imports {}", import.lines().next().unwrap_or_default()),
+                ));
+            }
+        }
+    }
+    settle(Rule::ModuleOrder, found);
+}
+
+#[test]
+fn commits_and_admission_are_each_decided_in_one_file() {
+    let mut found = Vec::new();
+    for source in sources() {
+        let Some(path) = source.path.strip_prefix("shardcore/src/") else { continue };
+        let mut banned: Vec<&str> =
+            DECISIONS.iter().filter(|(_, file)| *file != path).map(|(code, _)| *code).collect();
+        if path.starts_with("session/") || path.starts_with("turn/") {
+            banned.extend(["CacheShard", "GroupShard", "ShardCx", "ShardLog"]);
+        }
+        banned.retain(|code| !lines_with(source.shipped(), code).is_empty());
+        found.extend(banned.iter().map(|code| (source.path.clone(), format!("contains `{code}`"))));
+    }
+    settle(Rule::Decision, found);
 }
 
 #[test]
