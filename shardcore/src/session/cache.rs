@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
-use felix_runtime::quic::StreamId;
 use felix_wire::client::{
     CacheCondition, CacheConditionResult, CacheOk, CacheShards, CacheShardsView, CacheValue, CounterValue,
     Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, encode_value,
@@ -22,21 +21,20 @@ use super::group::{RecordTold, group_answer, write_polled, write_status};
 use super::lease::lease_answer;
 use super::log::{LogAnswer, write_log_answer, write_log_refusal};
 use super::refusal::Refusal;
-use super::stream::{CacheMemo, Phase, Stream};
-use super::{Action, Cx, RequestAction, Session, take_whole, write_error};
+use super::stream::{CacheMemo, Stream};
+use super::{Cx, is_full, queue_request, write_error};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::record::KEY_BYTES_MAX;
-use crate::route::{Place, Placing, RouteError, place};
-use crate::shard::cache::KeyReply;
-use crate::shard::cache::Seen;
+use crate::route::{Place, Placing, place};
+use crate::shard::cache::{KeyReply, Seen};
 use crate::shard::mail::Served;
 use crate::shard::request::{Reply, Request};
 use crate::snapshot::{StreamName, StreamRoute};
 
 /// Frames with larger payloads are not taken in place.
-const AGAIN_BYTES_MAX: usize = 32 << 10;
+const IN_PLACE_BYTES_MAX: usize = 32 << 10;
 
 /// How the answer of a request is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,14 +90,6 @@ pub struct Wording {
     pub form: Form,
 }
 
-/// What the client reads of answers.
-#[derive(Clone, Copy)]
-struct Reads {
-    form: Form,
-    versions: bool,
-    reused: bool,
-}
-
 /// Hands a request about a cache or counter on, or refuses it. Gives back what is none.
 pub(super) fn cache_request(
     stream: &mut Stream,
@@ -109,77 +99,57 @@ pub(super) fn cache_request(
 ) -> bool {
     let Some((request, value)) = KeyRequest::of(message) else { return false };
     if stream.can_answer()
-        && let Err(refusal) = hand_on(stream, principal, (&request, value), cx)
+        && let Err(refusal) = authorize(stream, principal, &request, value, cx)
     {
         write_error(stream, &refusal);
     }
     true
 }
 
-impl Session {
-    /// Takes the requests in our form that lie whole in the next piece of the stream and are about the cache that was asked
-    /// about last, with the same rights: in place, without looking anything up. False when there is none, or when what comes
-    /// next has to be decided in the general way, which would decide these the same.
-    pub(super) fn ask_again(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
-        let Some(stream) = self.streams.get_mut(&id) else { return false };
-        let Phase::Open { identity } = stream.phase else { return false };
-        let Some(identity) = self.identities.get(identity).filter(|identity| !identity.expired) else {
-            return false;
-        };
-        let able = stream.can_answer() && stream.reader.knows(Flags::BINARY_MESSAGE);
-        let holds = |memo: &mut CacheMemo| able && memo.holds(&identity.principal, cx.routes.version);
-        let Some(mut memo) = stream.cache_memo.take_if(holds) else { return false };
-        stream.asked.form = Form::Binary;
-        let limits = cx.limits;
-        let take = |stream: &mut Stream, piece: &mut Bytes| take_again(stream, &mut memo, piece, cx);
-        let taken = take_whole(stream, &mut self.partial_bytes, limits, take);
-        stream.cache_memo = Some(memo);
-        if taken == 0 {
-            return false;
-        }
-        stream.frame_since = None;
-        if self.partial_owner == Some(id) {
-            self.partial_owner = None;
-        }
-        cx.counters.add(Counter::FramesIn, taken as u64);
-        true
-    }
-}
-
-/// Takes one request that lies whole at the beginning of `piece` and is about the cache of the memo. False when there is none.
-fn take_again(stream: &mut Stream, memo: &mut CacheMemo, piece: &mut Bytes, cx: &mut Cx<'_>) -> bool {
-    let max = stream.reader.max_payload().min(AGAIN_BYTES_MAX);
-    let Some((flags, payload)) = whole_frame(piece, max) else { return false };
-    if Flags(flags) != Flags::BINARY_MESSAGE {
-        return false;
-    }
-    let request = match memo.heads.read(payload) {
-        Some(request) => request,
-        None => {
-            let Some(Ok(request)) = KeyRequest::read(payload) else { return false };
-            if !memo.is_named(&request) {
-                return false;
-            }
-            memo.heads.learn(payload);
-            request
-        }
-    };
-    let granted = memo.granted(&request);
-    let Some(Ok(place)) = granted.map(|granted| placed(granted, &memo.route, &request)) else { return false };
-    let value = || Bytes::copy_from_slice(request.value);
-    if !reply_now(stream, &request, &place, cx)
-        && ask(stream, (&request, value()), (place, &memo.route), cx).is_err()
-    {
-        return false;
-    }
-    piece.advance(HEADER_LEN + payload.len());
-    true
-}
-
-fn hand_on(
+/// Takes the binary requests for the memoized cache from the start of `piece`, and returns how many there were.
+pub(super) fn take_in_place(
     stream: &mut Stream,
     principal: &Arc<Principal>,
-    (request, value): (&KeyRequest<'_>, Option<&Bytes>),
+    piece: &mut Bytes,
+    cx: &mut Cx<'_>,
+) -> u64 {
+    let able = stream.can_answer() && stream.reader.knows(Flags::BINARY_MESSAGE);
+    let Some(mut memo) = stream.cache_memo.take_if(|memo| able && memo.holds(principal, cx.routes.version))
+    else {
+        return 0;
+    };
+    stream.asked.form = Form::Binary;
+    let (max, mut taken) = (stream.reader.max_payload().min(IN_PLACE_BYTES_MAX), 0);
+    while !is_full(stream, cx.limits)
+        && let Some((flags, payload)) = whole_frame(piece, max)
+        && Flags(flags) == Flags::BINARY_MESSAGE
+    {
+        let request = match memo.heads.read(payload) {
+            Some(request) => request,
+            None => match KeyRequest::read(payload) {
+                Some(Ok(request)) if memo.is_named(&request) => {
+                    memo.heads.learn(payload);
+                    request
+                }
+                _ => break,
+            },
+        };
+        let Some(granted) = memo.granted(&request) else { break };
+        if submit(stream, &request, None, granted.map(|()| &*memo.route), cx).is_err() {
+            break;
+        }
+        piece.advance(HEADER_LEN + payload.len());
+        taken += 1;
+    }
+    stream.cache_memo = Some(memo);
+    taken
+}
+
+fn authorize(
+    stream: &mut Stream,
+    principal: &Arc<Principal>,
+    request: &KeyRequest<'_>,
+    value: Option<&Bytes>,
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
     let name = (request.tenant, request.namespace, request.cache);
@@ -203,13 +173,8 @@ fn hand_on(
             heads: KeyHeads::default(),
         });
     }
-    let place = placed(granted, route, request).map_err(|error| Refusal::from_route(&error))?;
-    let form = stream.asked.form;
-    let value = || value.map_or_else(Bytes::new, |value| kept(value, form));
-    if reply_now(stream, request, &place, cx) {
-        return Ok(());
-    }
-    ask(stream, (request, value()), (place, route), cx)
+    let decoded = value.filter(|_| stream.asked.form == Form::Json);
+    submit(stream, request, decoded, granted.map(|()| &**route), cx)
 }
 
 /// Writes the reply if the host has one now and no earlier request is pending. Returns false if nothing was done.
@@ -221,7 +186,7 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
     match cx.hosts.key_now(place, request, cx.env) {
         // Large values take the queued path, which bounds unread replies.
         Served::Now(KeyReply::Value(Seen { value, version }))
-            if value.is_none_or(|value| value.len() <= AGAIN_BYTES_MAX) =>
+            if value.is_none_or(|value| value.len() <= IN_PLACE_BYTES_MAX) =>
         {
             let versions = stream.features.contains(Features::CACHE_CONDITIONAL);
             let version = version.filter(|_| versions).map(|version| version.0);
@@ -236,31 +201,22 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
     true
 }
 
-/// Where a granted request goes.
-fn placed<'r>(
-    granted: Granted<()>,
-    route: &'r StreamRoute,
-    request: &KeyRequest<'_>,
-) -> Result<Granted<Place>, RouteError<'r>> {
-    let by = Placing::Key { key: Some(request.key.as_bytes()), declared: None };
-    place(route, by).map(|place| granted.map(|()| place))
-}
-
-/// Asks the shard.
-fn ask(
+/// Routes a granted request, then replies now or queues it for its shard. `decoded` is a value that has its own buffer.
+fn submit(
     stream: &mut Stream,
-    (request, value): (&KeyRequest<'_>, Bytes),
-    (place, route): (Granted<Place>, &StreamRoute),
+    request: &KeyRequest<'_>,
+    decoded: Option<&Bytes>,
+    route: Granted<&StreamRoute>,
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
-    let reads = Reads {
-        form: stream.asked.form,
-        versions: stream.features.contains(Features::CACHE_CONDITIONAL),
-        reused: stream.features.contains(Features::SEQUENCE_REUSED),
-    };
-    let (ask, answering) = understood(request, value, route, reads)?;
-    let slot = stream.asked.open();
-    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
+    let by = Placing::Key { key: Some(request.key.as_bytes()), declared: None };
+    let place = route.try_map(|route| place(route, by)).map_err(|error| Refusal::from_route(&error))?;
+    if !reply_now(stream, request, &place, cx) {
+        // A slice of the receive buffer would keep all of it alive.
+        let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
+        let (request, answering) = understood(request, value, route.get(), stream)?;
+        queue_request(stream, place, request, answering, cx);
+    }
     Ok(())
 }
 
@@ -269,14 +225,17 @@ fn understood(
     request: &KeyRequest<'_>,
     value: Bytes,
     route: &StreamRoute,
-    reads: Reads,
+    stream: &Stream,
 ) -> Result<(Request, Answering), Refusal> {
     let key = Bytes::copy_from_slice(request.key.as_bytes());
-    let names = || (reads.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
+    let names =
+        || (stream.asked.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
     let named = || request.request_id.ok_or_else(|| Refusal::invalid("the request id is missing"));
     let told = |version| Answering::Value { names: names(), request_id: request.request_id, version };
     Ok(match request.what {
-        KeyWhat::Get => (Request::CacheGet { key }, told(reads.versions)),
+        KeyWhat::Get => {
+            (Request::CacheGet { key }, told(stream.features.contains(Features::CACHE_CONDITIONAL)))
+        }
         KeyWhat::Put { ttl_ms } => {
             let condition = Condition::Always;
             (Request::CachePut { key, value, ttl_ms, condition }, Answering::Ok { request_id: named()? })
@@ -302,22 +261,14 @@ fn understood(
                 (None, None) => None,
                 _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
             };
-            let answering = Answering::Sum { request_id: named()?, reads_reused: reads.reused };
+            let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
+            let answering = Answering::Sum { request_id: named()?, reads_reused };
             (Request::CounterAdd { key, delta, number }, answering)
         }
         KeyWhat::CounterGet => {
             (Request::CounterGet { key }, Answering::Sum { request_id: named()?, reads_reused: false })
         }
     })
-}
-
-/// A value as it may be held: one that is a slice of a receive buffer would hold all of it.
-fn kept(value: &Bytes, form: Form) -> Bytes {
-    match form {
-        Form::Binary => Bytes::copy_from_slice(value),
-        // Decoded into a buffer of its own.
-        Form::Json => value.clone(),
-    }
 }
 
 /// Writes the refusal of a request.

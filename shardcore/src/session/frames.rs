@@ -11,7 +11,7 @@ use felix_wire::frame::{DecodeError, Frame};
 use super::acks::{AckForm, Outcome};
 use super::refusal::Refusal;
 use super::stream::Phase;
-use super::{Cx, Session, TRICKLE_CHECK, UNREAD_BYTES_MAX, is_full, write_error};
+use super::{Cx, Session, TRICKLE_CHECK, UNREAD_BYTES_MAX, cache, is_full, publish, write_error};
 use crate::count::counters::Counter;
 
 impl Session {
@@ -45,7 +45,7 @@ impl Session {
                 self.held_streams -= 1;
                 stream.restart_frame(cx.now);
             }
-            if self.publish_again(id, cx) || self.ask_again(id, cx) {
+            if self.take_in_place(id, cx) {
                 continue;
             }
             let Some(stream) = self.streams.get_mut(&id) else { return false };
@@ -76,6 +76,30 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Decodes small frames straight from the receive buffer while they name the stream or cache that was used last. Only
+    /// the decoding differs from `take_frame`, which gets every frame that would be refused. Returns whether any was taken.
+    fn take_in_place(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
+        let Some(stream) = self.streams.get_mut(&id) else { return false };
+        let Phase::Open { identity } = stream.phase else { return false };
+        let Some(identity) = self.identities.get(identity).filter(|identity| !identity.expired) else {
+            return false;
+        };
+        let Some(mut piece) = stream.reader.lend() else { return false };
+        let bytes = piece.len();
+        let frames = match publish::take_in_place(stream, identity, &mut piece, cx) {
+            0 => cache::take_in_place(stream, &identity.principal, &mut piece, cx),
+            frames => frames,
+        };
+        self.partial_bytes -= bytes - piece.len();
+        stream.reader.give_back(piece);
+        if frames > 0 {
+            stream.frame_since = None;
+            self.partial_owner.take_if(|owner| *owner == id);
+            cx.counters.add(Counter::FramesIn, frames);
+        }
+        frames > 0
     }
 
     fn take_frame(&mut self, id: StreamId, frame: Frame, cx: &mut Cx<'_>) {

@@ -21,7 +21,7 @@ use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use super::cache::Answering;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, Cx, RequestAction, not_leader, write_error};
+use super::{Cx, not_leader, queue_request, write_error};
 use crate::access::Principal;
 use crate::projection::group::{ConnectionId, GroupPage, Seek, check_member_name};
 use crate::route::{Placing, RouteError, place};
@@ -255,10 +255,8 @@ fn hand_on(
         | GroupWhat::Discard { .. }
         | GroupWhat::Redrive { .. } => Answering::Ok { request_id },
     };
-    let slot = stream.asked.open();
     let ask = Request::Group(Box::new(GroupRequest { group: group.into(), lease, what }));
-    let place = granted.map(|()| placed);
-    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
+    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
 }
 
 /// Writes the response to `group_status`.

@@ -15,7 +15,7 @@ use super::cache::Answering;
 use super::log::LogAnswer;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, Cx, ListAction, RequestAction, Session, write_error};
+use super::{Action, Cx, ListAction, Session, queue_request, write_error};
 use crate::access::Principal;
 use crate::route::{Placing, place};
 use crate::shard::request::{Request, StreamRequest};
@@ -53,15 +53,8 @@ pub(super) fn shard_inspect(
     let shards = route.shards();
     if let (false, Ok(placed)) = (is_cache, place(route, Placing::Shard(m.shard))) {
         let answering = Answering::Log(LogAnswer::inspect(m.request_id, shards, placed.generation));
-        let slot = stream.asked.open();
-        let (place, ask) = (granted.map(|()| placed), Request::Stream(Box::new(StreamRequest::Ends)));
-        cx.actions.push(Action::Ask(Box::new(RequestAction {
-            stream: stream.id,
-            place,
-            slot,
-            ask,
-            answering,
-        })));
+        let ask = Request::Stream(Box::new(StreamRequest::Ends));
+        queue_request(stream, granted.map(|()| placed), ask, answering, cx);
         return;
     }
     let view = owner_view(owner, shards);

@@ -11,7 +11,7 @@ use super::cache::Answering;
 use super::log::LogAnswer;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, Cx, RequestAction, write_error};
+use super::{Cx, queue_request, write_error};
 use crate::access::Principal;
 use crate::route::{Placing, place};
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Request};
@@ -38,8 +38,7 @@ fn hand_on(
     let from = m.from.map(|place| (place.life, place.slot));
     let ask = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
     let (ask, answering) = (Request::Keys(Box::new(ask)), Answering::Log(LogAnswer::keys(m.request_id)));
-    let (slot, place) = (stream.asked.open(), granted.map(|()| placed));
-    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
+    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use felix_wire::id::{RequestId, ShardIndex};
 use super::cache::Answering;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, Cx, RequestAction, not_leader, write_error};
+use super::{Cx, not_leader, queue_request, write_error};
 use crate::access::Principal;
 use crate::projection::group::check_group_name;
 use crate::route::{Placing, RouteError, place};
@@ -96,9 +96,7 @@ fn hand_on(
         LeaseWhat::Join(_) | LeaseWhat::Heartbeat(_) | LeaseWhat::Members => Answering::Lease { request_id },
     };
     let ask = Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.shards(), what }));
-    let slot = stream.asked.open();
-    let place = granted.map(|()| placed);
-    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
+    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
     Ok(())
 }
 

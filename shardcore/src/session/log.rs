@@ -20,7 +20,7 @@ use super::inspect::inspected;
 use super::keys::listed;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Action, Cx, RequestAction, not_leader, write_error};
+use super::{Cx, not_leader, queue_request, write_error};
 use crate::access::Principal;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
 use crate::projection::record::KEY_BYTES_MAX;
@@ -148,9 +148,7 @@ fn hand_on(
     let ask = Request::Stream(Box::new(understood(message, stream.features)?));
     let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
     let answering = Answering::Log(LogAnswer { request_id, of, reads_reused });
-    let slot = stream.asked.open();
-    let place = granted.map(|()| placed);
-    cx.actions.push(Action::Ask(Box::new(RequestAction { stream: stream.id, place, slot, ask, answering })));
+    queue_request(stream, granted.map(|()| placed), ask, answering, cx);
     Ok(())
 }
 

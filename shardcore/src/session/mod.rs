@@ -722,24 +722,6 @@ fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
         || stream.out_bytes() >= OUT_BYTES_MAX
 }
 
-/// Has `take` take whole frames off the piece of the stream that comes next, while it does and the stream may go on; what it
-/// takes counts as unfinished no more. Gives how many.
-fn take_whole(
-    stream: &mut Stream,
-    partial_bytes: &mut usize,
-    limits: &CoreLimits,
-    mut take: impl FnMut(&mut Stream, &mut Bytes) -> bool,
-) -> usize {
-    let Some(mut piece) = stream.reader.lend() else { return 0 };
-    let (held, mut taken) = (piece.len(), 0);
-    while !is_full(stream, limits) && take(stream, &mut piece) {
-        taken += 1;
-    }
-    *partial_bytes -= held - piece.len();
-    stream.reader.give_back(piece);
-    taken
-}
-
 /// Writes an `error` with as much as the client reads, in the form of the request that was read last, after the answers of the requests before it.
 fn write_error(stream: &mut Stream, refusal: &Refusal) {
     if !stream.can_answer() {
@@ -749,6 +731,19 @@ fn write_error(stream: &mut Stream, refusal: &Refusal) {
     let form = stream.asked.form;
     refusal.to_message(stream.dialect.codes).encode_frame_as(form, stream.answers());
     stream.keep_order(written);
+}
+
+/// Hands a granted request to the core, and reserves the place of its response.
+fn queue_request(
+    stream: &mut Stream,
+    place: Granted<Place>,
+    request: Request,
+    answering: Answering,
+    cx: &mut Cx<'_>,
+) {
+    let action =
+        RequestAction { stream: stream.id, place, slot: stream.asked.open(), ask: request, answering };
+    cx.actions.push(Action::Ask(Box::new(action)));
 }
 
 /// Says which node serves a shard.

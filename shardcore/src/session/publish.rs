@@ -18,15 +18,15 @@ use smallvec::SmallVec;
 
 use super::acks::{AckForm, AckSlot, Outcome};
 use super::refusal::Refusal;
-use super::stream::{Declared, Memo, Phase, Stream};
-use super::{Action, Cx, Part, Publish, PublishRun, Session, is_full, write_error};
+use super::stream::{Declared, Memo, Stream};
+use super::{Action, Cx, Identity, Part, Publish, PublishRun, Session, is_full, write_error};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::route::{Place, Placing, RouteError, place};
 
 /// Frames with larger payloads are not copied out of the piece they arrived in.
-const AGAIN_BYTES_MAX: usize = 2 << 10;
+const IN_PLACE_BYTES_MAX: usize = 2 << 10;
 
 /// A publish in either encoding.
 pub(super) struct Incoming<'a> {
@@ -80,64 +80,34 @@ impl Session {
         self.publish(id, identity, incoming, cx);
     }
 
-    /// Decides a publish: handed on, or refused with nothing written.
+    /// Hands a publish to the core, or refuses it with nothing written.
     pub(super) fn publish(&mut self, id: StreamId, identity: usize, incoming: Incoming<'_>, cx: &mut Cx<'_>) {
-        cx.counters.add(Counter::PublishRequests, 1);
-        cx.counters.add(Counter::PublishRecords, u64::from(incoming.records.count()));
-        cx.counters.add(Counter::PublishBytes, incoming.records.payload_bytes() as u64);
         let decided = self.decide(id, identity, &incoming, cx);
         let tenant = self.tenant_slot(identity);
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let ack = incoming.ack.filter(|_| id.dir() == Dir::Bi);
-        let slot = ack.map(|(request_id, form)| stream.acks.open(request_id, form));
+        let Incoming { records, producer, ack, .. } = incoming;
+        let ack = receive(stream, ack, records.count(), records.payload_bytes(), cx);
         match decided {
             Ok(place) => {
-                stream.unsettled += 1;
-                stream.unsettled_bytes += incoming.records.encoded_len();
-                let Incoming { records, producer, .. } = incoming;
-                let publish = Publish { stream: id, tenant, place, records, producer, ack: slot };
-                cx.actions.push(Action::Publish(publish));
+                stream.begin_publish(records.encoded_len());
+                cx.actions.push(Action::Publish(Publish {
+                    stream: id,
+                    tenant,
+                    place,
+                    records,
+                    producer,
+                    ack,
+                }));
             }
             Err(refusal) => {
                 cx.counters.add(Counter::PublishesRefused, 1);
                 cx.tenants.add(tenant, TenantCount::Refused, 1);
-                match slot {
+                match ack {
                     Some(slot) => stream.acks.settle(slot, Outcome::Refused(Box::new(refusal))),
                     None => cx.counters.add(Counter::PublishesDropped, 1),
                 }
             }
         }
-    }
-
-    /// Takes the publishes that lie whole in the next piece of the stream and go to the stream that was published to last,
-    /// with the same right: in place, without looking anything up. False when there is none, or when what comes next has to
-    /// be decided in the general way, which would decide these the same.
-    pub(super) fn publish_again(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
-        let Some(stream) = self.streams.get_mut(&id) else { return false };
-        let Phase::Open { identity } = stream.phase else { return false };
-        let Some(identity) = self.identities.get(identity).filter(|identity| !identity.expired) else {
-            return false;
-        };
-        let holds = |m: &mut Memo| {
-            m.routes_version == cx.routes.version && Arc::ptr_eq(&m.principal, &identity.principal)
-        };
-        let Some(memo) = stream.memo.take_if(holds) else { return false };
-        let taken = take_again(stream, &memo, identity.tenant, cx);
-        self.partial_bytes -= taken.bytes;
-        stream.memo = Some(memo);
-        let taken = taken.publishes;
-        if taken == 0 {
-            return false;
-        }
-        stream.publishes = true;
-        stream.frame_since = None;
-        stream.asked.form = Form::Json;
-        if self.partial_owner == Some(id) {
-            self.partial_owner = None;
-        }
-        cx.counters.add(Counter::FramesIn, taken as u64);
-        cx.counters.add(Counter::PublishRequests, taken as u64);
-        true
     }
 
     /// The declaration of the width that keyed batches are routed by (client-protocol 10.6). Never answered.
@@ -167,109 +137,108 @@ impl Session {
         let Some((identity, stream)) = identity.zip(self.streams.get_mut(&id)) else {
             return Err(Refusal::unauthenticated());
         };
-        if incoming.records.is_empty() {
-            return Err(Refusal::invalid("the batch is empty"));
-        }
-        if incoming.records.count() > BATCH_RECORDS_MAX {
-            return Err(Refusal::limit("too many records in a batch"));
-        }
+        check_count(incoming.records.count())?;
         publish_route(&mut stream.memo, &identity.principal, incoming.name, cx)?;
         let Some(memo) = &stream.memo else { return Err(Refusal::unauthenticated()) };
-        let by = match incoming.shard {
-            Some(index) => Placing::Shard(index),
-            None => Placing::Key { key: incoming.key.as_deref(), declared: stream.declared_width(memo) },
-        };
         let refuse = |error: RouteError<'_>| match incoming.producer {
             Some(_) => Refusal::of_numbered(&error),
             None => Refusal::from_route(&error),
         };
-        memo.granted.try_map(|route| place(route, by)).map_err(refuse)
+        place_publish(stream, memo, incoming.shard, incoming.key.as_deref()).map_err(refuse)
     }
 }
 
-/// What was taken off a piece in place.
-#[derive(Default)]
-struct Taken {
-    publishes: usize,
-    bytes: usize,
+fn check_count(records: u32) -> Result<(), Refusal> {
+    match records {
+        0 => Err(Refusal::invalid("the batch is empty")),
+        1..=BATCH_RECORDS_MAX => Ok(()),
+        _ => Err(Refusal::limit("too many records in a batch")),
+    }
 }
 
-/// Takes the publishes that lie whole at the beginning of the next piece and go to the stream of the memo, as long as the
-/// stream may go on.
-fn take_again(stream: &mut Stream, memo: &Memo, tenant: TenantSlot, cx: &mut Cx<'_>) -> Taken {
-    let Some(mut piece) = stream.reader.lend() else { return Taken::default() };
-    let taken = take_from(stream, memo, (&piece, tenant), cx);
-    piece.advance(taken.bytes);
-    stream.reader.give_back(piece);
-    taken
+/// The shard of a publish to the memoized stream.
+fn place_publish<'m>(
+    stream: &Stream,
+    memo: &'m Memo,
+    shard: Option<ShardIndex>,
+    key: Option<&[u8]>,
+) -> Result<Granted<Place>, RouteError<'m>> {
+    let by = match (shard, key, memo.unkeyed) {
+        (None, None, Some(place)) => return Ok(place),
+        (Some(index), ..) => Placing::Shard(index),
+        (None, ..) => Placing::Key { key, declared: stream.declared_width(memo) },
+    };
+    memo.granted.try_map(|route| place(route, by))
 }
 
-fn take_from(
+/// Counts a publish and reserves the place of its ack.
+fn receive(
     stream: &mut Stream,
-    memo: &Memo,
-    (piece, tenant): (&Bytes, TenantSlot),
+    ack: Option<(RequestId, AckForm)>,
+    records: u32,
+    payload_bytes: usize,
+    cx: &Cx<'_>,
+) -> Option<AckSlot> {
+    cx.counters.add(Counter::PublishRequests, 1);
+    cx.counters.add(Counter::PublishRecords, u64::from(records));
+    cx.counters.add(Counter::PublishBytes, payload_bytes as u64);
+    let (request_id, form) = ack.filter(|_| stream.id.dir() == Dir::Bi)?;
+    Some(stream.acks.open(request_id, form))
+}
+
+/// Takes the publishes to the memoized stream from the start of `piece`, and returns how many there were.
+pub(super) fn take_in_place(
+    stream: &mut Stream,
+    identity: &Identity,
+    piece: &mut Bytes,
     cx: &mut Cx<'_>,
-) -> Taken {
-    let mut taken = Taken::default();
+) -> u64 {
+    let Some(memo) = stream.memo.take_if(|memo| memo.holds(&identity.principal, cx.routes.version)) else {
+        return 0;
+    };
+    let (tenant, max) = (identity.tenant, stream.reader.max_payload().min(IN_PLACE_BYTES_MAX));
     let mut run = Run { stream: stream.id, tenant, place: None, parts: SmallVec::new() };
-    let mut rest: &[u8] = piece;
+    let (mut rest, mut taken): (&[u8], u64) = (piece, 0);
     while !is_full(stream, cx.limits)
-        && let Some(next) = read_again(stream, memo, rest, cx)
+        && let Some((flags, payload)) = whole_frame(rest, max)
+        && let Some(publish) = PublishAgain::decode(flags, payload, &memo.names)
+        && let Ok(records) = RecordRun::read(publish.count, publish.run)
+        && check_count(publish.count).is_ok()
+        && let Ok(place) = place_publish(stream, &memo, None, publish.key)
     {
-        let logged = memo.granted.get().log.is_some();
-        if logged || run.place.is_some_and(|place| place.get() != next.place.get()) {
-            run.hand_on(cx.actions);
-        }
-        let (records, ack) = (next.records, next.ack);
-        if logged {
-            // A log copies what it takes, and each publish is a batch of it.
-            let (place, records) = (next.place, records.shared(piece));
-            let publish = Publish { stream: stream.id, tenant, place, records, producer: None, ack };
-            cx.actions.push(Action::Publish(publish));
+        let ack = publish.request_id.map(|request_id| (request_id, AckForm::Binary));
+        let ack = receive(stream, ack, publish.count, records.payload_bytes(), cx);
+        stream.begin_publish(records.encoded_len());
+        if memo.granted.get().is_durable() {
+            // A log copies what it takes, and stores each publish as its own batch.
+            let records = records.shared(piece);
+            cx.actions.push(Action::Publish(Publish {
+                stream: stream.id,
+                tenant,
+                place,
+                records,
+                producer: None,
+                ack,
+            }));
         } else {
-            run.place = Some(next.place);
+            if run.place.is_some_and(|last| last.get() != place.get()) {
+                run.hand_on(cx.actions);
+            }
+            run.place = Some(place);
             run.parts.push((records, ack));
         }
-        rest = rest.get(next.len..).unwrap_or_default();
-        taken.publishes += 1;
+        rest = &rest[HEADER_LEN + payload.len()..];
+        taken += 1;
     }
     run.hand_on(cx.actions);
-    taken.bytes = piece.len() - rest.len();
-    taken
-}
-
-/// A publish that was read where it lies.
-struct Again<'p> {
-    place: Granted<Place>,
-    records: RecordRun<'p>,
-    ack: Option<AckSlot>,
-    /// Bytes of its frame.
-    len: usize,
-}
-
-/// Reads the publish that lies whole at the beginning of `bytes` and goes to the stream of the memo. It counts as read then.
-fn read_again<'p>(stream: &mut Stream, memo: &Memo, bytes: &'p [u8], cx: &mut Cx<'_>) -> Option<Again<'p>> {
-    let max = stream.reader.max_payload().min(AGAIN_BYTES_MAX);
-    let (flags, payload) = whole_frame(bytes, max)?;
-    let PublishAgain { key, request_id, count, run } = PublishAgain::decode(flags, payload, &memo.names)?;
-    let records = RecordRun::read(count, run).ok()?;
-    if count > BATCH_RECORDS_MAX {
-        return None;
+    drop(run);
+    piece.advance(piece.len() - rest.len());
+    stream.memo = Some(memo);
+    if taken > 0 {
+        stream.publishes = true;
+        stream.asked.form = Form::Json;
     }
-    let place = match (key, memo.unkeyed) {
-        (None, Some(place)) => place,
-        _ => {
-            let by = Placing::Key { key, declared: stream.declared_width(memo) };
-            memo.granted.try_map(|route| place(route, by)).ok()?
-        }
-    };
-    let request_id = request_id.filter(|_| stream.id.dir() == Dir::Bi);
-    let ack = request_id.map(|request_id| stream.acks.open(request_id, AckForm::Binary));
-    stream.unsettled += 1;
-    stream.unsettled_bytes += records.encoded_len();
-    cx.counters.add(Counter::PublishRecords, u64::from(count));
-    cx.counters.add(Counter::PublishBytes, records.payload_bytes() as u64);
-    Some(Again { place, records, ack, len: HEADER_LEN + payload.len() })
+    taken
 }
 
 /// Publishes that lie behind one another and go to the same shard in memory: a ring keeps their records together, and not
@@ -311,7 +280,7 @@ fn publish_route(
     let holds = |memo: &Memo| {
         let route = memo.granted.get();
         let same = (&*route.name.tenant, &*route.name.namespace, &*route.name.stream) == name;
-        same && memo.routes_version == version && Arc::ptr_eq(&memo.principal, principal)
+        same && memo.holds(principal, version)
     };
     if memo.as_ref().is_some_and(holds) {
         return Ok(());

@@ -74,6 +74,13 @@ pub struct Memo {
     pub unkeyed: Option<Granted<Place>>,
 }
 
+impl Memo {
+    /// Whether a lookup for `principal` would give the same result.
+    pub fn holds(&self, principal: &Arc<Principal>, routes_version: u64) -> bool {
+        self.routes_version == routes_version && Arc::ptr_eq(&self.principal, principal)
+    }
+}
+
 /// The cache last asked about, so that the next request about it needs no look-up.
 #[derive(Debug)]
 pub struct CacheMemo {
@@ -191,6 +198,12 @@ impl Stream {
         let name = &memo.granted.get().name;
         let declared = self.declared.as_ref();
         declared.filter(|d| *d.namespace == *name.namespace && *d.stream == *name.stream).map(|d| d.width)
+    }
+
+    /// Counts a publish against the stream's window until `Session::settle`.
+    pub fn begin_publish(&mut self, bytes: usize) {
+        self.unsettled += 1;
+        self.unsettled_bytes += bytes;
     }
 
     /// A frame is incomplete; its time begins at `now`, unless it has begun.

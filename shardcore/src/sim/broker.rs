@@ -19,8 +19,8 @@ use super::storage::{Phase, Storage};
 use super::storage_plan::End;
 use super::trace::Trace;
 use super::wall::WallClock;
+use crate::count::counters::Counter;
 use crate::snapshot::ToCore;
-use crate::turn::counters::Counter;
 
 /// The first boot id of the first broker. The top byte differs between brokers.
 const BOOT: u64 = 0xfe11_0b00_7000_0000;

@@ -7,7 +7,8 @@ use felix_wire::routing::KeyMapping;
 
 use super::credentials::{NAMESPACE, TENANT};
 use super::plan::Plan;
-use crate::snapshot::{Owner, Resource, StreamName, StreamRoute, StreamUid};
+use crate::id::{Resource, StreamUid};
+use crate::snapshot::{Owner, StreamName, StreamRoute};
 
 pub struct Placement {
     core: u16,

@@ -21,7 +21,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use super::plan::{ClientPlan, Plan, PublisherPlan};
 use super::storage_plan::StoragePlan;
 use super::world::World;
-use crate::turn::counters::Counter;
+use crate::count::counters::Counter;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

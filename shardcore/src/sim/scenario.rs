@@ -10,7 +10,6 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::{Delivery, Faults, SimNet, SimRng};
 
 use self::durable::Durable;
-pub use self::durable::{DOWN, Excuses};
 use super::broker::{Broker, Machine};
 use super::catalog::{Catalog, Change};
 use super::check::Model;
@@ -19,8 +18,11 @@ use super::history::Histories;
 use super::plan::{Happening, Plan};
 use super::trace::Trace;
 use super::world::Report;
-use crate::snapshot::{Resource, SlowSubscriber};
-use crate::turn::counters::Counter;
+use crate::count::counters::Counter;
+use crate::id::Resource;
+use crate::snapshot::SlowSubscriber;
+
+pub use self::durable::{DOWN, Excuses};
 
 /// State that a scenario's clients share.
 pub struct Shared {

@@ -48,7 +48,7 @@ impl CacheCore {
         from: WatchFrom,
         limits: WatchLimits,
     ) -> Result<WatchId, WatchRefused> {
-        let tail = self.settled_end();
+        let tail = self.settled_end;
         let oldest = match self.keeping {
             Keeping::Logged { .. } => self.log_start,
             Keeping::Memory { .. } => self.watches.recent_start(),

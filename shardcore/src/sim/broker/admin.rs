@@ -8,9 +8,10 @@ use felix_wire::id::ShardIndex;
 
 use super::Broker;
 use super::cores::Delayed;
+use crate::id::{LogRole, Resource};
 use crate::sim::catalog::Change;
 use crate::sim::credentials::{Credentials, TENANT};
-use crate::snapshot::{FromCore, LogRole, Owner, Resource, Routes, StreamRoute, ToCore};
+use crate::snapshot::{FromCore, Owner, Routes, StreamRoute, ToCore};
 
 impl Broker {
     /// Changes the catalog and sends new routes. Returns false if the change does not apply.

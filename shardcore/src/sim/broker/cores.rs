@@ -13,13 +13,13 @@ use felix_runtime::sim::{Delivery, OpKind, SimNet, SimRng};
 use felix_wire::id::CoreId;
 
 use super::{BOOT, Broker, Machine, UNIX_S};
+use crate::count::counters::{CoreCounters, Counter};
 use crate::sim::credentials::Credentials;
 use crate::sim::plan::Plan;
 use crate::sim::storage::Storage;
 use crate::sim::trace::{Trace, kind_of};
 use crate::snapshot::ToCore;
 use crate::turn::core::{Core, CoreParts, Datagram, Mail};
-use crate::turn::counters::{CoreCounters, Counter};
 
 /// A core with mail that found no room tries again after this.
 const MAIL_RETRY: Duration = Duration::from_micros(200);

@@ -9,14 +9,14 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 
 use super::Scenario;
+use crate::count::counters::Counter;
+use crate::id::Resource;
 use crate::sim::ask_plan::last_askers;
 use crate::sim::catalog::Change;
 use crate::sim::client::Client;
 use crate::sim::log_check::{self, Facts, Life};
 use crate::sim::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
 use crate::sim::storage_plan::{End, ReadFaults, StorageHappening};
-use crate::snapshot::Resource;
-use crate::turn::counters::Counter;
 
 /// Processes that may be needed after healing because a log had failed.
 const RESTARTS_MAX: u32 = 4;

@@ -63,7 +63,7 @@ pub fn conn_key() -> ConnKey {
     })
 }
 
-fn granted(place: Place) -> Granted<Place> {
+pub(super) fn granted(place: Place) -> Granted<Place> {
     let claims = Claims {
         iss: String::new(),
         aud: String::new(),

@@ -7,6 +7,8 @@ use super::*;
 use crate::count::counters::Counter;
 use crate::id::RequestToken;
 use crate::projection::cache::Condition;
+use crate::route::Place;
+use crate::shard::mail::Served;
 use crate::shard::request::{KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused};
 use crate::store::NumberRefusal;
 
@@ -578,4 +580,40 @@ fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_g
     }
     world.run(Duration::from_millis(100));
     assert_eq!(ask(&mut world, put(taken, b"v")), Reply::Written);
+}
+
+#[test]
+fn immediate_and_queued_gets_are_admitted_alike() {
+    use felix_wire::client::{KeyRequest, KeyWhat};
+
+    let served = |world: &mut World| {
+        let place = crate::turn::core::tests::granted(Place {
+            shard: CACHE,
+            core: CoreId(0),
+            generation: Generation(1),
+        });
+        let (request_id, what) = (None, KeyWhat::Get);
+        let request =
+            KeyRequest { tenant: "t", namespace: "n", cache: "c", key: "k2", request_id, value: &[], what };
+        let cx = &mut world.cores[0].cx;
+        let now = matches!(cx.hosts.key_now(&place, &request, &cx.env), Served::Now(_));
+        send(world, 1, get(2));
+        world.turn();
+        [now, answers(world)[0].1.is_some()]
+    };
+    let mut world = open(Fsync::OnCommit);
+    ask(&mut world, put(1, b"one"));
+    world.disk.kill();
+    let (mut world, logs) = World::over(world.disk, Fsync::OnCommit, 1);
+    assert_eq!(served(&mut world), [false; 2], "before it is assigned");
+    serve(&mut world, logs);
+    assert_eq!(served(&mut world), [false; 2], "while it replays");
+    world.run(Duration::from_millis(50));
+    assert_eq!(served(&mut world), [true; 2]);
+
+    let owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];
+    let route = Arc::new(StreamRoute { owners, ..(*cache_route()).clone() });
+    world.cores[0].handle_admin(world.now, ToCore::Routes(Arc::new(Routes::new(2, [route], []))));
+    world.run(Duration::from_millis(50));
+    assert_eq!(served(&mut world), [false; 2], "at an old generation");
 }
