@@ -75,3 +75,10 @@ pub struct Requester {
     pub core: CoreId,
     pub token: RequestToken,
 }
+
+/// The reader of a watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Recipient {
+    pub core: CoreId,
+    pub token: SubToken,
+}

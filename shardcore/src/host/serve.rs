@@ -10,13 +10,12 @@ use felix_wire::id::{CoreId, Generation, Offset};
 use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
 use crate::access::Granted;
 use crate::env::Env;
-use crate::id::{Requester, ShardId};
+use crate::id::{Recipient, Requester, ShardId};
 use crate::projection::group::GroupRefused;
 use crate::route::Place;
 use crate::shard::Shard;
-use crate::shard::cache::CacheShard;
-use crate::shard::cache::KeyReply;
 use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchTold};
+use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Reply, Request, RequestRefused};
@@ -115,7 +114,8 @@ impl Hosts {
                 shared.cache(cache, env, |cache, cx| cache.request(requester(token), request, cx));
             }
             (Admission::Cache(cache), ShardInput::Watch { token, ask: request }) => {
-                shared.cache(cache, env, |cache, cx| cache.watch((from, token), request, cx));
+                shared
+                    .cache(cache, env, |cache, cx| cache.watch(Recipient { core: from, token }, request, cx));
             }
             (denied, input) => {
                 shared.out.extend(

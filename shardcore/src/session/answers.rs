@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
+use felix_runtime::quic::StreamId;
 use felix_wire::client::Form;
 
 /// Names an unanswered request of a stream.
@@ -15,6 +16,13 @@ pub struct AnswerSlot {
     number: u64,
     /// The form the request came in, which its answer goes out in.
     pub form: Form,
+}
+
+/// Where a response goes.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplyTo {
+    pub stream: StreamId,
+    pub slot: AnswerSlot,
 }
 
 /// See the module.

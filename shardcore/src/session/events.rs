@@ -1,10 +1,9 @@
 //! The response that starts a subscription or a watch. Scope: functions of a session.
 
-use felix_runtime::quic::StreamId;
 use felix_wire::client::Message;
 use felix_wire::features::Features;
 
-use super::answers::AnswerSlot;
+use super::answers::ReplyTo;
 use super::{Cx, Session};
 
 impl Session {
@@ -12,7 +11,7 @@ impl Session {
     /// that pauses.
     pub fn start_events(
         &mut self,
-        (id, slot): (StreamId, AnswerSlot),
+        ReplyTo { stream: id, slot }: ReplyTo,
         message: &Message<'_>,
         incarnation: Option<u64>,
         cx: &mut Cx<'_>,

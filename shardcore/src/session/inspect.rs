@@ -5,12 +5,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use felix_runtime::quic::StreamId;
 use felix_wire::client::inspect::{AssignmentView, ShardView, SubscriptionCursor, SubscriptionFilter};
 use felix_wire::client::{Message, ShardInspect, ShardInspectInfo, ShardKind, SubscriptionsList};
 use felix_wire::id::{Generation, Offset, RequestId, ShardIndex};
 
-use super::answers::AnswerSlot;
+use super::answers::ReplyTo;
 use super::cache::Answering;
 use super::log::LogAnswer;
 use super::refusal::Refusal;
@@ -169,7 +168,7 @@ impl Session {
     /// The answer to a question about subscriptions. Afterwards the stream is to be flushed.
     pub fn answer_list(
         &mut self,
-        (id, slot): (StreamId, AnswerSlot),
+        ReplyTo { stream: id, slot }: ReplyTo,
         answer: Result<&Message<'_>, &Refusal>,
     ) {
         let Some(stream) = self.streams.get_mut(&id) else { return };

@@ -49,7 +49,7 @@ use crate::shard::mail::Start;
 use crate::shard::request::{Reply, Request};
 use crate::snapshot::{CoreLimits, Keys, Routes};
 use acks::{AckSlot, Outcome};
-use answers::AnswerSlot;
+use answers::{AnswerSlot, ReplyTo};
 use cache::{Answering, Wording, write_answer};
 use inspect::ListQuery;
 use refusal::Refusal;
@@ -411,7 +411,7 @@ impl Session {
     }
 
     /// The answer of a subscription.
-    pub fn answer(&mut self, (id, slot): (StreamId, AnswerSlot), message: &Message<'_>, cx: &mut Cx<'_>) {
+    pub fn answer(&mut self, ReplyTo { stream: id, slot }: ReplyTo, message: &Message<'_>, cx: &mut Cx<'_>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.awaiting = stream.awaiting.saturating_sub(1);
             stream.answer(slot, |out| {
@@ -422,9 +422,14 @@ impl Session {
     }
 
     /// The coded refusal of one.
-    pub fn answer_refusal(&mut self, (id, slot): (StreamId, AnswerSlot), refusal: &Refusal, cx: &mut Cx<'_>) {
+    pub fn answer_refusal(
+        &mut self,
+        ReplyTo { stream: id, slot }: ReplyTo,
+        refusal: &Refusal,
+        cx: &mut Cx<'_>,
+    ) {
         let codes = self.streams.get(&id).is_some_and(|stream| stream.dialect.codes);
-        self.answer((id, slot), &refusal.to_message(codes), cx);
+        self.answer(ReplyTo { stream: id, slot }, &refusal.to_message(codes), cx);
     }
 
     /// Whether the records or value in `reply` can be queued for the client.
@@ -436,7 +441,8 @@ impl Session {
     pub fn answer_ask(
         &mut self,
         id: StreamId,
-        (slot, answering): (AnswerSlot, &Answering),
+        slot: AnswerSlot,
+        answering: &Answering,
         answer: Result<&Reply, &Refusal>,
     ) {
         let unread = Refusal::unread_answers();

@@ -231,9 +231,7 @@ impl CacheShard {
         cx: &mut ShardCx<'_>,
     ) -> Result<(), Request> {
         let made = match request {
-            Request::CachePut { key, value, ttl_ms, condition } => {
-                self.put(requester, (key, value), (ttl_ms, condition), cx)
-            }
+            Request::CachePut { .. } => self.put(requester, request, cx),
             Request::CacheDelete { ref key, condition } => {
                 match self.delete(requester, key, condition, known, cx) {
                     Ok(None) => Ok(()),
@@ -245,7 +243,7 @@ impl CacheShard {
                 }
             }
             Request::CounterAdd { ref key, delta, number } => {
-                self.add(requester, (key, delta), number, cx).map_err(|why| (why, request))
+                self.add(requester, key, delta, number, cx).map_err(|why| (why, request))
             }
             Request::CacheGet { .. }
             | Request::CounterGet { .. }
@@ -272,10 +270,10 @@ impl CacheShard {
     fn put(
         &mut self,
         requester: Requester,
-        (key, value): (Bytes, Bytes),
-        (ttl_ms, condition): (Option<u64>, Condition),
+        request: Request,
         cx: &mut ShardCx<'_>,
     ) -> Result<(), (NotMade, Request)> {
+        let Request::CachePut { key, value, ttl_ms, condition } = request else { return Ok(()) };
         let decided = Expiry::after(cx.unix_ms, ttl_ms)
             .map_err(|why| RequestRefused::Invalid(why.to_string().into()))
             .and_then(|expiry| {
@@ -370,7 +368,8 @@ impl CacheShard {
     fn add(
         &mut self,
         requester: Requester,
-        (key, delta): (&Bytes, i64),
+        key: &Bytes,
+        delta: i64,
         number: Option<(ProducerId, Sequence)>,
         cx: &mut ShardCx<'_>,
     ) -> Result<(), NotMade> {

@@ -161,7 +161,7 @@ impl GroupShard {
         let (now, out) = (cx.now, &mut self.outputs);
         let done = |done: Result<(), GroupRefused>| done.map(|()| Reply::Written);
         let reply = match what {
-            GroupWhat::Poll { .. } => return self.poll(requester, (group, lease), what, cx),
+            GroupWhat::Poll { .. } => return self.poll(requester, group, lease, what, cx),
             GroupWhat::Ack { offset, count } => done(self.groups.ack(&group, (offset, count), now, out)),
             GroupWhat::Nack { offset, attempts, delay, unread } => {
                 done(self.groups.nack(&group, (offset, attempts), (delay, unread), now, out))
@@ -201,7 +201,8 @@ impl GroupShard {
     fn poll(
         &mut self,
         requester: Requester,
-        (group, lease): (Box<str>, Option<LeaseId>),
+        group: Box<str>,
+        lease: Option<LeaseId>,
         what: GroupWhat,
         cx: &mut ShardCx<'_>,
     ) {

@@ -14,7 +14,7 @@ use slab::Slab;
 use super::context::Context;
 use super::readers::Readers;
 use crate::session::ListAction;
-use crate::session::answers::AnswerSlot;
+use crate::session::answers::{AnswerSlot, ReplyTo};
 use crate::session::refusal::Refusal;
 use crate::snapshot::SlowSubscriber;
 use crate::turn::core::Mail;
@@ -74,7 +74,7 @@ impl Listings {
         if self.listings.len() >= LISTINGS_MAX {
             let refusal = Refusal::too_many_asks();
             if let Some(session) = cx.clients.get(conn) {
-                session.answer_list((stream, slot), Err(&refusal));
+                session.answer_list(ReplyTo { stream, slot }, Err(&refusal));
             }
             return cx.clients.touch(conn, stream);
         }
@@ -124,7 +124,8 @@ impl Listings {
             request_id,
         };
         if let Some(session) = cx.clients.get(conn) {
-            session.answer_list((stream, slot), Ok(&Message::SubscriptionsListInfo(Box::new(info))));
+            session
+                .answer_list(ReplyTo { stream, slot }, Ok(&Message::SubscriptionsListInfo(Box::new(info))));
             cx.clients.touch(conn, stream);
         }
     }

@@ -48,7 +48,7 @@ impl InFlight {
             cx.env.counters.add(Counter::AsksRefused, 1);
         }
         if let Some(session) = cx.clients.get(self.conn) {
-            session.answer_ask(self.stream, (self.slot, answering), response);
+            session.answer_ask(self.stream, self.slot, answering, response);
             cx.clients.touch(self.conn, self.stream);
         }
     }

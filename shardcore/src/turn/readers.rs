@@ -21,7 +21,7 @@ use crate::id::SubToken;
 use crate::projection::stream::feed::Feed;
 use crate::route::Place;
 use crate::session::Session;
-use crate::session::answers::AnswerSlot;
+use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
 use crate::shard::cache::watch::WatchRequest;
 use crate::shard::mail::PageLoss;
@@ -58,7 +58,7 @@ struct Outlet {
     conn: ConnKey,
     identity: usize,
     place: Place,
-    answer_on: (StreamId, AnswerSlot),
+    reply_to: ReplyTo,
     /// The event stream, once the shard has confirmed.
     stream: Option<StreamId>,
     reads_moved: bool,
@@ -195,7 +195,7 @@ impl Readers {
             return None;
         };
         outlet.stream = Some(stream);
-        cx.session(conn, |session, cx| session.start_events(outlet.answer_on, response, incarnation, cx));
+        cx.session(conn, |session, cx| session.start_events(outlet.reply_to, response, incarnation, cx));
         self.by_stream.insert((conn, stream), token);
         self.wake(token);
         Some(encode(&Message::EventStreamHello(EventStreamHello { subscription_id })))
@@ -204,7 +204,7 @@ impl Readers {
     /// Fails a reader that has not started.
     fn refuse(&mut self, token: SubToken, refusal: &Refusal, cx: &mut Context) {
         let Some(outlet) = self.outlet(token) else { return };
-        cx.session(outlet.conn, |session, cx| session.answer_refusal(outlet.answer_on, refusal, cx));
+        cx.session(outlet.conn, |session, cx| session.answer_refusal(outlet.reply_to, refusal, cx));
         self.end(token, cx);
     }
 
@@ -212,7 +212,7 @@ impl Readers {
     fn refuse_cursor(&mut self, token: SubToken, error: SubscribeCursorError, cx: &mut Context) {
         let Some(outlet) = self.outlet(token) else { return };
         cx.session(outlet.conn, |session, cx| {
-            session.answer(outlet.answer_on, &Message::SubscribeCursorError(error), cx)
+            session.answer(outlet.reply_to, &Message::SubscribeCursorError(error), cx)
         });
         self.end(token, cx);
     }

@@ -9,11 +9,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use felix_logstore::record::Batch;
-use felix_wire::id::{CoreId, Offset};
+use felix_wire::id::Offset;
 
 use super::CacheShard;
 use crate::hash::HashState;
-use crate::id::SubToken;
+use crate::id::Recipient;
 use crate::projection::cache::event::KeyEvent;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
@@ -82,8 +82,7 @@ pub enum WatchEnd {
 /// Who gets the events of a watch.
 #[derive(Debug)]
 struct Watcher {
-    core: CoreId,
-    token: SubToken,
+    to: Recipient,
     begun: bool,
     /// How much it has asked for and not got.
     wanted: Option<usize>,
@@ -96,7 +95,7 @@ struct Watcher {
 #[derive(Debug)]
 pub struct Watchers {
     all: HashMap<WatchId, Watcher, HashState>,
-    by_token: HashMap<(CoreId, SubToken), WatchId, HashState>,
+    by_token: HashMap<Recipient, WatchId, HashState>,
     line: VecDeque<WatchId>,
     reads: usize,
     limits: WatchLimits,
@@ -122,14 +121,14 @@ impl Watchers {
 
     fn remove(&mut self, watch: WatchId) -> Option<Watcher> {
         let watcher = self.all.remove(&watch)?;
-        self.by_token.remove(&(watcher.core, watcher.token));
+        self.by_token.remove(&watcher.to);
         Some(watcher)
     }
 }
 
 impl CacheShard {
     /// Something about a watch of `from`. Afterwards `tell_watches`.
-    pub fn watch(&mut self, from: (CoreId, SubToken), request: WatchRequest, cx: &mut ShardCx<'_>) {
+    pub fn watch(&mut self, from: Recipient, request: WatchRequest, cx: &mut ShardCx<'_>) {
         match request {
             WatchRequest::Begin { interest, from: start } => self.begin_watch(from, interest, start, cx),
             WatchRequest::Pull { bytes_max } => {
@@ -147,21 +146,15 @@ impl CacheShard {
         }
     }
 
-    fn begin_watch(
-        &mut self,
-        (core, token): (CoreId, SubToken),
-        interest: Interest,
-        from: WatchFrom,
-        cx: &mut ShardCx<'_>,
-    ) {
+    fn begin_watch(&mut self, to: Recipient, interest: Interest, from: WatchFrom, cx: &mut ShardCx<'_>) {
         match self.cache.watch(interest, from, self.watchers.limits) {
             Ok(watch) => {
-                let watcher = Watcher { core, token, begun: false, wanted: None, in_line: false, lost: None };
+                let watcher = Watcher { to, begun: false, wanted: None, in_line: false, lost: None };
                 self.watchers.all.insert(watch, watcher);
-                self.watchers.by_token.insert((core, token), watch);
+                self.watchers.by_token.insert(to, watch);
             }
             Err(why) => {
-                self.tell_watch((core, token), WatchTold::Refused(WatchNo::Refused(why)), cx);
+                self.tell_watch(to, WatchTold::Refused(WatchNo::Refused(why)), cx);
             }
         }
     }
@@ -225,7 +218,7 @@ impl CacheShard {
     /// Tells one watch that it has begun, and sends it what it has asked for.
     fn serve_watch(&mut self, watch: WatchId, cx: &mut ShardCx<'_>) {
         let Some(watcher) = self.watchers.all.get_mut(&watch) else { return self.cache.unwatch(watch) };
-        let to = (watcher.core, watcher.token);
+        let to = watcher.to;
         match self.cache.take_started(watch) {
             Some(Ok(started)) => {
                 watcher.begun = true;
@@ -247,7 +240,7 @@ impl CacheShard {
         self.watchers.skew_ms = skew_ms;
     }
 
-    fn send_events(&mut self, watch: WatchId, to: (CoreId, SubToken), cx: &mut ShardCx<'_>) {
+    fn send_events(&mut self, watch: WatchId, to: Recipient, cx: &mut ShardCx<'_>) {
         let Some(watcher) = self.watchers.all.get_mut(&watch) else { return };
         let Some(bytes_max) = watcher.wanted else { return };
         let (mut events, mut bytes) = (Vec::new(), 0);
@@ -334,7 +327,7 @@ impl CacheShard {
         for (watch, watcher) in std::mem::take(&mut self.watchers.all) {
             self.cache.unwatch(watch);
             let told = WatchTold::Ended(WatchEnd::Shard(why));
-            self.tell_watch((watcher.core, watcher.token), told, cx);
+            self.tell_watch(watcher.to, told, cx);
         }
         self.watchers = Watchers::default();
     }
@@ -344,8 +337,7 @@ impl CacheShard {
         self.cache.unwatch(watch);
     }
 
-    fn tell_watch(&self, (core, token): (CoreId, SubToken), told: WatchTold, cx: &mut ShardCx<'_>) {
-        let what = ShardOutput::Watch { token, told };
-        self.instance.send(core, what, cx.out);
+    fn tell_watch(&self, to: Recipient, told: WatchTold, cx: &mut ShardCx<'_>) {
+        self.instance.send(to.core, ShardOutput::Watch { token: to.token, told }, cx.out);
     }
 }

@@ -26,6 +26,7 @@ use crate::projection::stream::subscription::{
 };
 use crate::route::Place;
 use crate::session::SubscribeAction;
+use crate::session::answers::ReplyTo;
 use crate::session::inspect::{ListPlace, ListQuery};
 use crate::session::refusal::Refusal;
 use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardInput, ShardOutput};
@@ -63,12 +64,12 @@ impl Readers {
     /// Sends a granted subscription to its shard.
     pub fn subscribe(&mut self, conn: ConnKey, request: SubscribeAction, cx: &mut Context) {
         let SubscribeAction { identity, start, reads_moved, reads_codes, .. } = request;
-        let (place, answer_on, limits) =
-            (*request.place.get(), (request.stream, request.slot), &cx.env.limits);
+        let (place, reply_to, limits) =
+            (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
         let Some(session) = cx.clients.get(conn) else { return };
         if self.is_full(session, limits) {
             cx.session(conn, |s, cx| {
-                s.answer_refusal(answer_on, &Refusal::limit("too many subscriptions"), cx)
+                s.answer_refusal(reply_to, &Refusal::limit("too many subscriptions"), cx)
             });
             return;
         }
@@ -80,7 +81,7 @@ impl Readers {
         };
         let token = self.next_token(self.subs.0.vacant_key());
         self.subs.0.insert((
-            Outlet { token, conn, identity, place, answer_on, stream: None, reads_moved, reads_codes },
+            Outlet { token, conn, identity, place, reply_to, stream: None, reads_moved, reads_codes },
             Sub { request, since: cx.env.now, tenant: session.tenant_slot(identity), queue, cursor: None },
         ));
         self.feeds

@@ -17,6 +17,7 @@ use crate::id::{Resource, SubToken};
 use crate::projection::cache::delivery::{Delivery, PULL_BYTES};
 use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::WatchAction;
+use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
 use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchRequest, WatchTold};
 use crate::shard::mail::{Ending, PageLoss, ShardInput};
@@ -44,13 +45,14 @@ impl Readers {
     /// Sends a granted watch to its shard.
     pub fn watch(&mut self, conn: ConnKey, action: WatchAction, cx: &mut Context) {
         let WatchAction { stream, slot, place, interest, from, identity, reads_moved, reads_codes } = action;
-        let (place, answer_on, watched_bytes) = (*place.get(), (stream, slot), interest.bytes().len());
+        let (place, reply_to, watched_bytes) =
+            (*place.get(), ReplyTo { stream, slot }, interest.bytes().len());
         let Some(session) = cx.clients.get(conn) else { return };
         if self.is_full(session, &cx.env.limits)
             || session.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
             || self.watched_bytes + watched_bytes > WATCHED_BYTES_MAX
         {
-            cx.session(conn, |s, cx| s.answer_refusal(answer_on, &Refusal::limit("too many watches"), cx));
+            cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit("too many watches"), cx));
             return;
         }
         session.subscriptions += 1;
@@ -60,7 +62,7 @@ impl Readers {
         let requested = if let WatchFrom::Offset(offset) = from { offset } else { Offset(0) };
         let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
         let outlet =
-            Outlet { token, conn, identity, place, answer_on, stream: None, reads_moved, reads_codes };
+            Outlet { token, conn, identity, place, reply_to, stream: None, reads_moved, reads_codes };
         send(&outlet, WatchRequest::Begin { interest, from }, cx);
         self.watches.0.insert((outlet, Watch { watched_bytes, requested, deadline, delivery: None }));
     }
