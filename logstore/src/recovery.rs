@@ -10,6 +10,7 @@ mod doubt;
 pub(crate) mod evidence;
 pub(crate) mod finish;
 mod look;
+mod merge;
 pub(crate) mod picture;
 mod reclaim;
 mod replay;

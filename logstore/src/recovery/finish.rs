@@ -12,10 +12,10 @@ use felix_wire::id::CoreId;
 use futures::StreamExt;
 
 use super::evidence::{Evidence, Known};
-use super::reclaim;
 use super::shard::{self, Found, Setting};
 use super::slots::{SlotRead, read_slot};
 use super::{Recovered, RecoveryConfig, RecoveryError, Refusal, Refused};
+use super::{merge, reclaim};
 use crate::checksum::Epoch;
 use crate::commit::slot::{RECOVERY_CORE, ROUNDS_AT};
 use crate::commit::{Mark, MarkKind, Round, SlotHead};
@@ -63,8 +63,8 @@ pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recov
     found.sort_by_key(|found| found.state.key);
     refused.sort_by_key(|refused| refused.key);
     let named = slots.iter().filter_map(|slot| names::run_of_slot(slot.path.name())).map(|run| run.0).max();
-    let run = Run(evidence.run.max(named.unwrap_or(0)) + 1);
-    let marks = marks(&found, &refused, &evidence, &keys);
+    let mut run = Run(evidence.run.max(named.unwrap_or(0)) + 1);
+    let marks = all_marks(&found, &refused, &evidence, &keys);
     let mut old: Vec<(FileId, DiskPath)> =
         files.iter().copied().zip(slots.iter().map(|slot| slot.path.clone())).collect();
     match write_slot(desk, &config, run, &marks).await {
@@ -81,7 +81,16 @@ pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recov
     remove_deleted(desk, &config, &evidence, &keys).await?;
     remove_slots(desk, &config, old, &reclaim::slots_to_keep(&slots, &refused)).await?;
     remove_pool(desk, &config).await?;
-    remove_leftovers(desk, &found).await;
+    remove_leftovers(desk, &mut found).await;
+    let mut merged = false;
+    for log in &mut found {
+        merged |= merge::prepare(desk, &config, log).await.is_some();
+    }
+    if merged {
+        run.0 += 1;
+        write_slot(desk, &config, run, &all_marks(&found, &refused, &evidence, &keys)).await?;
+        remove_leftovers(desk, &mut found).await;
+    }
     let torn =
         found.iter().filter(|found| found.torn).map(|found| (found.state.key, found.state.end)).collect();
     let mut logs: Vec<LogState> = found.into_iter().map(|found| found.state).collect();
@@ -168,7 +177,7 @@ async fn make_again(desk: &Desk, config: &RecoveryConfig, key: ShardKey) -> Resu
 }
 
 /// What the slot says that recovery leaves: where each log stands, and which are deleted but may still be named.
-fn marks(found: &[Found], refused: &[Refused], evidence: &Evidence, keys: &[ShardKey]) -> Vec<Mark> {
+fn all_marks(found: &[Found], refused: &[Refused], evidence: &Evidence, keys: &[ShardKey]) -> Vec<Mark> {
     let states = found.iter().map(|found| mark_of(&found.state));
     let known = |key: &ShardKey| evidence.logs.get(key).and_then(|known| known.mark);
     let kept = refused.iter().filter_map(|refused| known(&refused.key));
@@ -352,12 +361,12 @@ async fn remove_pool(desk: &Desk, config: &RecoveryConfig) -> Result<(), Recover
 }
 
 /// Removes segments that are no part of their log any more. What cannot be removed is found again at the next start.
-async fn remove_leftovers(desk: &Desk, found: &[Found]) {
-    for found in found.iter().filter(|found| !found.leftovers.is_empty()) {
-        for path in &found.leftovers {
+async fn remove_leftovers(desk: &Desk, found: &mut [Found]) {
+    for leftovers in found.iter_mut().map(|found| std::mem::take(&mut found.leftovers)) {
+        for path in &leftovers {
             let _ = desk.unlink(path.clone()).await;
         }
-        if let Some(first) = found.leftovers.first() {
+        if let Some(first) = leftovers.first() {
             let _ = desk.sync_dir(first.parent()).await;
         }
     }

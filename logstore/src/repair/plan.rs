@@ -129,7 +129,7 @@ fn find_parts(reader: &Reader<'_>, picture: &Picture<'_>) -> Result<Vec<Part>, R
     let in_slots = picture.known.pieces.iter().map(|(piece, ..)| piece.place.segment);
     let seqs: BTreeSet<SegmentSeq> = picture.all.iter().copied().chain(in_slots).collect();
     let mut parts: Vec<Part> = Vec::new();
-    for seq in seqs {
+    for seq in seqs.into_iter().filter(|seq| !is_superseded(picture, *seq)) {
         let due = parts.last().map(|last| last.end.offset);
         let successor = picture.heads.range(seq..).map(|(_, head)| head).find(|head| head.seq > seq);
         let limit = successor.map_or(Offset(u64::MAX), |head| head.base);
@@ -152,6 +152,13 @@ fn find_parts(reader: &Reader<'_>, picture: &Picture<'_>) -> Result<Vec<Part>, R
         parts.push(Part { source, end, until: end.offset, rewrite, holes });
     }
     Ok(parts)
+}
+
+/// Whether a later segment took over the offsets of segment `seq`, as after an interrupted merge.
+fn is_superseded(picture: &Picture<'_>, seq: SegmentSeq) -> bool {
+    let Some(own) = picture.heads.get(&seq) else { return false };
+    let mut later = picture.heads.range(seq..).skip(1).map(|(_, head)| head);
+    later.any(|head| head.base <= own.base && head.before.is_none_or(|before| before.segment < seq))
 }
 
 /// Reconstructs a lost header from the segment's batches or pieces. `due` is where the previous segment ends.

@@ -8,7 +8,7 @@ use felix_logstore::id::Fsync;
 use felix_logstore::log::LogConfig;
 use felix_logstore::retention::Retention;
 use felix_runtime::file::DiskError;
-use felix_runtime::sim::{Fault, OpKind, SimRng};
+use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
 use felix_wire::id::Offset;
 
 const MIB: u64 = 1 << 20;
@@ -45,7 +45,7 @@ fn assert_bounded(world: &mut World, log: LogId) -> u64 {
 #[test]
 fn restarts_kills_and_power_losses_do_not_inflate_a_log() {
     let mut disk = fresh_disk(1);
-    for run in 1..=24 {
+    for run in 1..=200 {
         let mut world = World::start(disk, 1);
         let log = open(&mut world, LogConfig::default());
         write(&mut world, log, 4);
@@ -54,6 +54,82 @@ fn restarts_kills_and_power_losses_do_not_inflate_a_log() {
         disk = if run % 3 == 0 { world.close() } else { world.disk };
         if run % 2 == 0 { disk.sim().kill() } else { disk.sim().crash(&mut SimRng::new(run)) }
     }
+}
+
+/// A log with enough one-record segments for the next recovery to merge them.
+fn fragmented() -> (DiskImage, Records) {
+    let mut world = World::empty(1);
+    let log = open(&mut world, LogConfig::default());
+    for number in 0..70 {
+        world.engine.roll(log);
+        // The first segment is too full to be merged.
+        world.publish(log, &[vec![number; if number == 0 { 7_000 } else { 4 }]]);
+        world.settle(log);
+    }
+    let records = world.read_log(log).expect("readable");
+    let mut disk = world.close();
+    disk.sim().kill();
+    (disk.sim().image(), records)
+}
+
+/// Starts, checks the records and appends one; then does so again after a power loss.
+fn assert_usable(mut disk: AnyDisk, records: &Records, case: u64) {
+    let mut records = records.clone();
+    for boot in [2, 3] {
+        let mut world = World::start(disk, boot);
+        assert_eq!(world.recovered.refused, [], "case {case}");
+        let log = open(&mut world, LogConfig::default());
+        assert!(world.read_log(log).expect("readable") == records, "case {case}");
+        assert!(bytes_in(&mut world, "shards/") < MIB / 4, "case {case}: not merged");
+        write(&mut world, log, 4);
+        records = world.read_log(log).expect("readable");
+        disk = world.disk;
+        disk.sim().crash(&mut SimRng::new(case));
+    }
+}
+
+#[test]
+fn merging_survives_a_power_loss_at_any_step() {
+    let (image, records) = fragmented();
+    let mut disk = from_image(1, image.clone());
+    recover(&mut disk, 1);
+    let steps = disk.sim().counts().answered;
+    // Everything that a merge writes or removes is within these last steps.
+    for step in steps - 110..=steps {
+        let mut disk = from_image(step, image.clone());
+        recover_some(&mut disk, 1, Some(step));
+        disk.sim().crash(&mut SimRng::new(step));
+        assert_usable(disk, &records, step);
+    }
+}
+
+#[test]
+fn merging_survives_the_failure_of_any_step() {
+    let (image, records) = fragmented();
+    for step in 1..=20 {
+        let mut disk = from_image(step, image.clone());
+        let mut steps = 0;
+        disk.sim().choose_faults(move |asked| {
+            steps += u64::from(steps > 0 || asked.path.is_some_and(|path| path.name() == "partial.tmp"));
+            (steps == step).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+        });
+        recover_some(&mut disk, 1, None);
+        disk.sim().kill();
+        assert_usable(disk, &records, step);
+    }
+}
+
+#[test]
+fn merging_does_not_give_a_damaged_record_a_valid_checksum() {
+    let (mut image, records) = fragmented();
+    let mut segments = image.files().into_iter().filter(|(path, _)| path.as_str().starts_with("shards/"));
+    let (path, _) = segments.nth(30).expect("a segment");
+    let payload_at = 4_096 + 96 + 12;
+    image.flip_bit(&path, 8 * payload_at).expect("it exists");
+    let mut world = World::start(from_image(1, image), 1);
+    let log = open(&mut world, LogConfig::default());
+    let (intact, damaged) = world.read_around(log);
+    assert_eq!((intact.len(), damaged), (records.len() - 1, vec![(30, 31)]));
 }
 
 #[test]

@@ -202,3 +202,30 @@ fn a_sound_volume_a_locked_one_and_a_newer_format_are_left_alone() {
     assert!(matches!(run(&dir, false), Err(RepairError::Inspect(InspectError::InUse { .. }))));
     assert!(dir.contents() == before);
 }
+
+#[test]
+fn a_backup_with_a_merged_segment_and_its_originals_loses_nothing() {
+    let mut world = World::empty(1);
+    let log = world.create(LOG, Fsync::OnCommit);
+    for number in 0..70 {
+        world.engine.roll(log);
+        world.publish(log, &[vec![number]]);
+        world.settle(log);
+    }
+    let records = world.read_log(log).unwrap();
+    let mut disk = world.close();
+    let originals = Dir::of(&disk.sim().image());
+    let mut world = World::start(disk, 1);
+    let merged = world.disk.sim().image();
+    append(&mut world, LOG, 70..71);
+    let dir = Dir::of(&world.close().sim().image());
+    restore(&dir, &merged);
+    assert!(fs::read_dir(log_dir(&dir)).unwrap().count() < 3, "it was merged");
+    for original in fs::read_dir(log_dir(&originals)).unwrap().map(Result::unwrap) {
+        fs::copy(original.path(), log_dir(&dir).join(original.file_name())).unwrap();
+    }
+    assert_eq!(run(&dir, false).unwrap().logs[0].lost, [Offset(70)..Offset(71)]);
+    let mut world = start(&dir);
+    let restored = world.read_log(world.engine.find(LOG).unwrap()).unwrap();
+    assert!(restored.iter().take(70).eq(&records));
+}
