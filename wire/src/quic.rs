@@ -8,6 +8,7 @@
 mod backlog;
 mod close;
 mod crypto;
+mod loss;
 mod split;
 
 pub use backlog::{Backlog, Busy};

@@ -78,6 +78,7 @@ impl Quic {
             }
         };
         let credit_due = chunks.finalize().should_transmit();
+        conn.backlog.consumed(max_bytes - left);
         if end.is_some() {
             conn.read_dry(stream);
         }

@@ -64,6 +64,7 @@ impl FrameRecv {
             }
             match self.read_chunks().await {
                 Ok(Some(count)) => {
+                    self.backlog.consumed(self.chunks.iter().take(count).map(Bytes::len).sum());
                     for chunk in self.chunks.iter_mut().take(count) {
                         self.reader.push(std::mem::take(chunk));
                     }

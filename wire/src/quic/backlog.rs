@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
+use super::loss::LossWindow;
+
 /// Packets that pass unchanged after all streams were last read dry. Each can leave two chunks, its own and the run of
 /// small frames before it. The rest of quinn's 1,024 is for merged chunks, which stay below 1,024 / e.
 const WHOLE_PACKETS_MAX: u32 = 320;
@@ -22,13 +24,20 @@ pub struct Backlog {
     whole_packets: AtomicU32,
     busy_readers: AtomicU32,
     protects_peer: AtomicBool,
+    pub(super) loss: LossWindow,
 }
 
 impl Backlog {
-    /// Reports that no stream has unread bytes, except perhaps the streams of [`Busy`] readers.
+    /// Reports bytes that were read from any stream.
+    #[inline]
+    pub fn consumed(&self, bytes: usize) {
+        self.loss.consumed(bytes as u64);
+    }
+
+    /// Reports that no stream has readable bytes, except perhaps the streams of [`Busy`] readers.
     #[inline]
     pub fn drained(&self) {
-        if self.busy_readers.load(Relaxed) == 0 {
+        if self.busy_readers.load(Relaxed) == 0 && !self.loss.has_unread_bytes() {
             self.whole_packets.store(0, Relaxed);
         }
     }

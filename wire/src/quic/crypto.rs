@@ -15,6 +15,9 @@ use quinn_proto::{ConnectError, ConnectionId, Side, TransportError};
 use super::Backlog;
 use super::split::{DATA_MIN, GROWTH, PADDING, StreamFrame};
 
+/// Set in the first byte of handshake packets, which are numbered separately.
+const LONG_HEADER: u8 = 0x80;
+
 impl Backlog {
     /// Wraps the TLS configuration of the outgoing connection that this backlog belongs to.
     pub fn client(self: &Arc<Self>, config: Arc<dyn ClientConfig>) -> Arc<dyn ClientConfig> {
@@ -66,6 +69,9 @@ impl PacketKey for Wrapped<Key> {
 
     fn decrypt(&self, number: u64, header: &[u8], packet: &mut BytesMut) -> Result<(), CryptoError> {
         self.inner.key.decrypt(number, header, packet)?;
+        if header.first().is_some_and(|first| first & LONG_HEADER == 0) {
+            self.backlog.loss.received(number, packet);
+        }
         if packet.len() > DATA_MIN
             && !self.backlog.admit_whole()
             && let Some(frame) = StreamFrame::filling(packet)

@@ -75,6 +75,16 @@ impl StreamFrame {
     }
 }
 
+/// The bytes of stream data in `packet`, up to the first frame that the parser does not know.
+pub(super) fn stream_bytes(packet: &[u8]) -> u64 {
+    let mut parser = Parser { packet, at: 0 };
+    let next_frame = || match parser.varint()? {
+        kind @ 0x08..=0x0f => parser.stream(kind as u8).map(|frame| frame.data.len() as u64),
+        other => parser.skip_frame(other).map(|()| 0),
+    };
+    std::iter::from_fn(next_frame).sum()
+}
+
 /// Encodes `value` in exactly the 1, 2, 4 or 8 bytes of `field`.
 fn put_varint(field: &mut [u8], value: u64) {
     let width = field.len();

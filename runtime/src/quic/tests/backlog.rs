@@ -53,3 +53,36 @@ fn a_sender_protects_a_receiver_that_does_not_protect_itself() {
         fill_then_read(sizes, true);
     }
 }
+
+#[test]
+fn a_prompt_reader_survives_thousands_of_mixed_writes_behind_a_lost_packet() {
+    let window = 8 * WINDOW as u64;
+    let server = QuicSettings { stream_window: window, conn_window_before_auth: window, ..settings() };
+    let mut pair = Pair::with(settings(), server, 1, Faults::none(100 * MS));
+    let (ours, theirs) = pair.connected();
+    let stream = pair.client.quic.open_bi(ours).unwrap();
+    let all = pattern(1, 5 * WINDOW);
+    let (mut sent, mut received) = (4 * WINDOW, Vec::new());
+    // Opens the congestion window, so that all the writes fit into one round trip.
+    let mut bulk = all.slice(..sent);
+    pair.wait(60 * SECOND, |pair| {
+        pair.client.quic.write(ours, stream, &mut bulk);
+        pair.server.read_all(theirs, stream, &mut received);
+        (received.len() == sent).then_some(())
+    });
+    pair.run_for(SECOND);
+    for (number, size) in [500, 20, 20].into_iter().cycle().take(2_400).enumerate() {
+        sent += pair.client.quic.write(ours, stream, &mut all.slice(sent..sent + size)).written;
+        if number == 0 {
+            let mut nowhere = SimNet::new(0, Faults::none(MS));
+            pair.client.pass(pair.clock.now(), &mut nowhere, |_, _| {});
+        }
+        pair.run_for(MS / 25);
+    }
+    pair.wait(60 * SECOND, |pair| {
+        assert_eq!(pair.server.closed(), None);
+        pair.server.read_all(theirs, stream, &mut received);
+        (received.len() == sent).then_some(())
+    });
+    assert!(received == all[..sent]);
+}
