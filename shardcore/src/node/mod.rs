@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use felix_runtime::Clock;
 use felix_runtime::udp::BindError;
+use felix_wire::control::RegisterNode;
 use felix_wire::id::NodeId;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -180,14 +181,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
         Arc::clone(&status),
         http_ended,
     ));
-    let agent_settings = AgentSettings {
-        node,
-        cores,
-        shards_per_core: u32::try_from(settings.shards_per_core).unwrap_or(u32::MAX),
-        sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
-        registration,
-        default_retention: settings.default_retention(),
-    };
+    let agent_settings = agent_settings(settings, node, cores, registration);
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
     agent.use_volumes(volumes, &roots);
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
@@ -214,6 +208,22 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let _ = end_http.send(());
     let _ = tokio::time::timeout(HTTP_END, http).await;
     outcome
+}
+
+fn agent_settings(
+    settings: &Settings,
+    node: NodeId,
+    cores: u16,
+    registration: RegisterNode,
+) -> AgentSettings {
+    AgentSettings {
+        node,
+        cores,
+        shards_per_core: u32::try_from(settings.shards_per_core).unwrap_or(u32::MAX),
+        sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
+        registration,
+        default_retention: settings.default_retention(),
+    }
 }
 
 /// The certificate to start with, and what to watch for its replacement.
