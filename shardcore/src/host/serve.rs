@@ -150,6 +150,7 @@ impl Hosts {
     }
 
     /// Serves a get or put straight from the receive buffer, if it need not wait. `Later` means that nothing was done.
+    #[inline]
     pub fn key_now(
         &mut self,
         place: &Granted<Place>,

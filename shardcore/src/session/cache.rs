@@ -202,6 +202,7 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
 }
 
 /// Routes a granted request, then replies now or queues it for its shard. `decoded` is a value that has its own buffer.
+#[inline(always)] // The call would add 2 % to the instructions of a get.
 fn submit(
     stream: &mut Stream,
     request: &KeyRequest<'_>,
