@@ -138,10 +138,12 @@ impl Hosts {
 
     /// Closes the machine whose log could not be created. Groups retry on their next request, other machines on a timer.
     pub(super) fn create_failed(&mut self, at: LogAt, env: &Env) {
+        // The machine may have closed already, for example because its other log failed first.
+        if let Some(key) = self.shared.creating.remove(&at) {
+            self.shared.granted.insert(key, Grant { volume: at.volume, source: LogSource::New });
+        }
         let Some((id, role)) = self.store().and_then(|store| store.served_by(at)) else { return };
         self.close_log_owner(at, Ending::Moved, env);
-        let key = self.all.get(&id).and_then(|host| host.log_key(role));
-        self.shared.granted.extend(key.map(|key| (key, Grant { volume: at.volume, source: LogSource::New })));
         if role.is_vital() {
             self.retrying.push(id);
         }
@@ -158,6 +160,7 @@ impl Hosts {
     /// Stops using a log until new routes arrive, and returns it if it is open here.
     fn withdraw(&mut self, key: ShardKey, why: Ending, env: &Env) -> Option<LogAt> {
         let at = self.store()?.find(key)?;
+        self.shared.creating.remove(&at);
         self.close_log_owner(at, why, env);
         let needs = |host: &Host| host.logs.contains(&key) && host.log_key(LogRole::Groups) != Some(key);
         self.opening.retain(|id| !self.all.get(id).is_some_and(needs));
@@ -269,7 +272,10 @@ impl Host {
             } else {
                 store.whole_config()
             };
-            store.bring(volume, key, source, config)
+            let new = matches!(source, LogSource::New);
+            let at = store.bring(volume, key, source, config)?;
+            shared.creating.extend(new.then_some((at, key)));
+            Some(at)
         })?;
         let log = store.at_rest(at)?;
         Some(ShardLog::open(instance, role, at, log, committed_in(log)))

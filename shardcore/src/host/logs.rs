@@ -133,7 +133,10 @@ impl Hosts {
                 );
             }
             Event::DiskTrouble { what, error } => self.disk_trouble(env.now, volume, what, error),
-            Event::Created { .. } | Event::Closed | Event::Cut { .. } | Event::CutFailed { .. } => {}
+            Event::Created { log } => {
+                self.shared.creating.remove(&at(log));
+            }
+            Event::Closed | Event::Cut { .. } | Event::CutFailed { .. } => {}
         }
     }
 

@@ -30,7 +30,7 @@ use crate::shard::instance::Instance;
 use crate::shard::membership::{LeaseAnswer, Leases};
 use crate::shard::{Outputs, Shard, ShardCx};
 use crate::snapshot::{FromCore, StreamRoute};
-use crate::store::{LogSource, Store};
+use crate::store::{LogAt, LogSource, Store};
 use compaction::Compaction;
 use logs::LoggedError;
 use memory::Rings;
@@ -82,6 +82,8 @@ struct Shared {
     store: Option<Store>,
     /// Logs that this core may open.
     granted: BTreeMap<ShardKey, Grant>,
+    /// New logs whose creation may still fail.
+    creating: BTreeMap<LogAt, ShardKey>,
     out: Outputs,
     rings: Rings,
     /// Streams to flush at the end of the turn.

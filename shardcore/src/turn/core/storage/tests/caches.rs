@@ -617,3 +617,16 @@ fn immediate_and_queued_gets_are_admitted_alike() {
     world.run(Duration::from_millis(50));
     assert_eq!(served(&mut world), [false; 2], "at an old generation");
 }
+
+#[test]
+fn a_cache_opens_after_the_creation_of_both_its_logs_failed() {
+    let mut world = World::new(Fsync::OnCommit);
+    world
+        .disk
+        .choose_faults(|op| (op.kind == OpKind::MakeDir).then_some(Fault::Error(DiskError::Io { errno: 5 })));
+    serve(&mut world, Vec::new());
+    world.run(Duration::from_millis(20));
+    world.disk.choose_faults(|_| None);
+    world.run(Duration::from_millis(500));
+    assert_eq!(ask(&mut world, put(1, b"one")), Reply::Written);
+}
