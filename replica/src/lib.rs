@@ -1,2 +1,25 @@
-//! What brokers owe each other for one shard. Not built yet: a shard has one copy, on the node that serves it.
-//! Its place in the dependency order is fixed: it never touches a file, and the shard joins it to the log.
+//! Quorum replication of one shard, as a sans-io state machine. The broker does not use it yet.
+//!
+//! A [`Replica`] takes assignments, peer messages and disk completions, and emits [`Output`]s for its host to carry out.
+//! `docs/replication.md` in the repository explains the protocol.
+
+mod copy;
+mod follower;
+mod history;
+mod host;
+mod leader;
+mod message;
+#[cfg(test)]
+mod model;
+mod planted;
+mod promotion;
+mod replica;
+mod storage;
+
+pub use history::{History, Position};
+pub use host::{Assignment, DiskOp, Halt, Output, Read, ReplicaId, State, Voter};
+pub use message::{Ack, Ballot, Batch, Body, Content, LogAck, LogStatus, Message, Session, Status, Vote};
+pub use replica::Replica;
+
+/// Logs per shard: records and groups, or values and counters. They share a leader, but commit separately.
+pub const LOGS: usize = 2;

@@ -1,0 +1,109 @@
+//! What a replica and its host exchange, and what the host must guarantee. Scope: values.
+
+use felix_wire::id::{NodeId, Offset};
+
+use crate::{Ballot, Batch, LOGS, Message, Position, Session};
+
+/// Random for each set of files, so that a wiped broker does not vote in place of the replica that it lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaId(pub u64);
+
+/// A replica that counts towards a majority.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Voter {
+    pub node: NodeId,
+    pub replica: ReplicaId,
+}
+
+/// The control plane's choice of leader. The voters of a shard cannot change yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Assignment {
+    pub ballot: Ballot,
+    pub leader: NodeId,
+    pub voters: Vec<Voter>,
+}
+
+/// What a replica stores besides its logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct State {
+    pub replica: ReplicaId,
+    pub ballot: Ballot,
+    /// It has lost nothing that it acknowledged. Recovery must clear this durably if settled writes may be gone.
+    pub intact: bool,
+    /// May lag.
+    pub committed: [Offset; LOGS],
+    /// It has never acknowledged an offset at or above these.
+    pub ceilings: [Offset; LOGS],
+}
+
+impl State {
+    /// The state of a replica with empty logs.
+    pub fn new(replica: ReplicaId) -> State {
+        let zero = [Offset(0); LOGS];
+        State { replica, ballot: Ballot::default(), intact: true, committed: zero, ceilings: zero }
+    }
+}
+
+/// Work or news for the host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Messages must arrive in order. If any may be lost, the host calls `link_failed`.
+    Send {
+        to: NodeId,
+        message: Message,
+    },
+    Disk(DiskOp),
+    /// Answered with `page_read`.
+    Read(Read),
+    /// Everything below `end` is committed, and readable from the local log.
+    Committed {
+        log: usize,
+        end: Offset,
+    },
+    /// Replies that waited for this round of `confirm`, or an earlier one, may be sent.
+    Confirmed {
+        round: u64,
+    },
+    /// This replica leads, and may serve once its projections have applied what is committed.
+    Serving,
+    /// It may no longer serve. Uncommitted writes have an unknown outcome, and unconfirmed reads must fail.
+    NotServing,
+    /// The control plane should appoint another leader.
+    Resign,
+    /// A majority lost unsynced writes, so committed records may be gone. Their offsets are skipped.
+    PowerLost,
+    /// The replica takes no further part. Its files must be kept.
+    Halted(Halt),
+}
+
+/// A change to the replica's files. The host applies changes, and reports their completion, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskOp {
+    /// Answered with `settled`.
+    Append { log: usize, batch: Batch },
+    /// Drops everything from `end` on.
+    Truncate { log: usize, end: Offset },
+    /// Atomically empties the log and moves it to `start`.
+    Reset { log: usize, start: Position },
+    /// Drops everything before `start`, and remembers its term.
+    Trim { log: usize, start: Position },
+    /// Makes all earlier changes durable, and then the state. Answered with `synced`.
+    Sync(State),
+}
+
+/// A request for a page of batches. It must include unsettled ones, or a busy leader's follower would never catch up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Read {
+    pub log: usize,
+    pub from: Offset,
+    pub(crate) peer: NodeId,
+    pub(crate) session: Session,
+}
+
+/// Why a replica stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Halt {
+    DiskFailed,
+    /// A peer's log contradicts a committed record, or its batches do not follow this log.
+    Diverged,
+}

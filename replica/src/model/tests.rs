@@ -1,0 +1,132 @@
+use std::time::Duration;
+
+use super::schedule::run;
+use super::*;
+use crate::planted::{Defect, PLANTED};
+use crate::{Position, Session};
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().expect(name))
+}
+
+#[test]
+fn committed_records_survive_every_schedule() {
+    if let Some(seed) = setting("SEED") {
+        return assert_eq!(run(seed).err(), None);
+    }
+    let seeds = setting("FELIX_MODEL_SEEDS").unwrap_or(2_000) as usize;
+    let (mut served, mut confirmed, mut lost) = (0, 0, 0);
+    for seed in 0..seeds as u64 {
+        let world = run(seed).unwrap_or_else(|violation| panic!("{violation}; SEED={seed}"));
+        served += world.served;
+        confirmed += world.confirmed;
+        lost += world.oracles.iter().map(Oracle::lost).sum::<usize>();
+    }
+    println!(
+        "{seeds} seeds: {served} leaders served, {confirmed} reads confirmed, {lost} unsynced batches lost"
+    );
+    assert!(served > 5 * seeds && confirmed > 5 * seeds && lost > 0, "the schedules exercise too little");
+}
+
+#[test]
+fn every_planted_defect_is_found() {
+    use Defect::*;
+    let mut defects = vec![
+        VoteBeforeSync,
+        RestartInSameTerm,
+        LearnerCounted,
+        DamagedVoterCounted,
+        InheritedCommittedByCount,
+        NoTruncation,
+        TruncationToCommit,
+        AckBeforeSettled,
+        LeaderNotInMajority,
+        ServingBeforeCommit,
+        LongestLogIsBest,
+        StaleConfirm,
+        OldBallotAccepted,
+        UncommittedApplied,
+        TrimAboveCommit,
+        TrimWithoutBarrier,
+        RecoveryWithoutAllVoters,
+        NoSkipAfterLoss,
+        IntactBeforeCatchUp,
+        TermNotSynced,
+    ];
+    defects.retain(|defect| {
+        PLANTED.set(Some(*defect));
+        let found = (0..2_000).find_map(|seed| Some((seed, run(seed).err()?)));
+        println!("{defect:?}: {found:?}");
+        found.is_none()
+    });
+    PLANTED.set(None);
+    assert_eq!(defects, [], "not found");
+}
+
+/// Three replicas with one committed batch. The first leads.
+fn serving() -> World {
+    let mut world = World::new(SimRng::new(1), 3, true);
+    world.appoint(0);
+    world.settle().unwrap();
+    world.write(0, 0).unwrap();
+    world.settle().unwrap();
+    world
+}
+
+#[test]
+fn a_leader_without_a_majority_resigns_and_resumes_when_it_returns() {
+    let mut world = serving();
+    let before = world.oracles[0].end();
+    world.isolate(0);
+    world.write(0, 0).unwrap();
+    world.settle().unwrap();
+    assert!(world.nodes[0].replica.is_serving());
+    world.now += Duration::from_secs(5);
+    assert_eq!(world.nodes[0].replica.next_timeout(), Some(world.now));
+    world.settle().unwrap();
+    assert!(!world.nodes[0].replica.is_serving() && world.nodes[0].process.resigned);
+    assert_eq!(world.oracles[0].end(), before);
+    world.heal();
+    world.settle().unwrap();
+    assert!(world.nodes[0].replica.is_serving() && world.oracles[0].end() > before);
+}
+
+#[test]
+fn a_wiped_replica_resigns_when_appointed() {
+    let mut world = serving();
+    world.nodes[1].disk = Disk::new(ReplicaId(9));
+    world.restart(1);
+    world.appoint(1);
+    world.settle().unwrap();
+    assert!(world.nodes[1].process.resigned && !world.nodes[1].replica.is_serving());
+}
+
+#[test]
+fn another_process_cannot_fence_with_the_same_term() {
+    let mut world = serving();
+    let session = Session { ballot: Ballot { term: Generation(1), process: 77 }, number: 0 };
+    let (clone, follower) = (world.voters[0].node.clone(), &mut world.nodes[1].replica);
+    follower.receive(&clone, Message { session, body: Body::Fence });
+    let revoked = Output::Send { to: clone, message: Message { session, body: Body::Revoked } };
+    assert_eq!(follower.poll(world.now).collect::<Vec<_>>(), [revoked]);
+}
+
+#[test]
+fn a_follower_halts_rather_than_drop_a_committed_record_or_leave_a_hole() {
+    let batch = Batch { term: Generation(1), offsets: Offset(50)..Offset(51), content: Content::Start };
+    for body in [
+        Body::Truncate { log: 0, end: Offset(0) },
+        Body::Reset { log: 0, start: Position::default() },
+        Body::Page { log: 0, batches: vec![batch], last: true },
+    ] {
+        let mut world = serving();
+        let session = Session { ballot: world.assignments[0].ballot, number: 1 };
+        for body in [Body::Fence, Body::Attach(Default::default())] {
+            world.links[0][1].queue.push_back(Message { session, body });
+            world.settle().unwrap();
+        }
+        let follower = &mut world.nodes[1].replica;
+        follower.receive(&world.voters[0].node, Message { session, body });
+        assert_eq!(follower.poll(world.now).collect::<Vec<_>>(), [Output::Halted(Halt::Diverged)]);
+    }
+}

@@ -1,0 +1,222 @@
+//! One broker's part in one shard, and its changes of role.
+//! Invariants: its ballot never goes back; it leads only in a new term that names its own process; it sends nothing before
+//! its first assignment or after it halts.
+
+use felix_runtime::clock::Tick;
+use felix_wire::id::{NodeId, Offset};
+
+use crate::copy::send_page;
+use crate::follower::Follower;
+use crate::leader::Leader;
+use crate::planted::Defect;
+use crate::storage::Storage;
+use crate::{Assignment, Batch, Body, Halt, History, LOGS, Message, Output, Read, Session, State, Voter};
+
+#[derive(Debug)]
+enum Role {
+    Idle,
+    Follower(Follower),
+    Leader(Leader),
+    Halted,
+}
+
+#[derive(Debug)]
+struct Fence {
+    from: NodeId,
+    session: Session,
+}
+
+/// The replication state machine. Give it the inputs of a turn, then call [`Replica::poll`].
+#[derive(Debug)]
+pub struct Replica {
+    node: NodeId,
+    process: u64,
+    assignment: Option<Assignment>,
+    /// The newest fence that arrived before its assignment.
+    deferred: Option<Fence>,
+    role: Role,
+    /// The latest confirmation round.
+    round: u64,
+    storage: Storage,
+}
+
+impl Replica {
+    /// A replica with the state and logs that recovery found. `process` must differ at every start.
+    pub fn new(node: NodeId, process: u64, state: State, histories: [History; LOGS]) -> Replica {
+        let storage = Storage::new(state, histories);
+        Replica { node, process, assignment: None, deferred: None, role: Role::Idle, round: 0, storage }
+    }
+
+    /// Takes an assignment. Repeated and stale ones are ignored.
+    pub fn assign(&mut self, assignment: Assignment) {
+        let (ballot, stored) = (assignment.ballot, self.storage.state.ballot);
+        if self.assignment.as_ref().is_some_and(|known| known.ballot.term >= ballot.term) {
+            return;
+        }
+        if matches!(self.role, Role::Leader(_)) {
+            self.set_role(Role::Idle);
+        }
+        // A restarted leader may have lost batches that its followers hold, and must not write their offsets in the same term.
+        let fresh = ballot.process == self.process && ballot.term > stored.term;
+        if assignment.leader == self.node
+            && (fresh || Defect::RestartInSameTerm.planted() && ballot == stored)
+        {
+            let own = Voter { node: self.node.clone(), replica: self.storage.state.replica };
+            if assignment.voters.contains(&own) && !matches!(self.role, Role::Halted) {
+                self.round += 1;
+                self.role = Role::Leader(Leader::new(&assignment, self.round, &mut self.storage));
+            } else {
+                self.storage.out.push(Output::Resign);
+            }
+        }
+        self.assignment = Some(assignment);
+        if let Some(Fence { from, session }) = self.deferred.take() {
+            self.receive(&from, Message { session, body: Body::Fence });
+        }
+    }
+
+    /// Takes a message from an authenticated peer.
+    pub fn receive(&mut self, from: &NodeId, Message { session, body }: Message) {
+        if body.log().is_some_and(|log| log >= LOGS) {
+            return;
+        }
+        let result = match &mut self.role {
+            Role::Halted => return,
+            Role::Follower(follower) if follower.session == session && follower.leader == *from => {
+                follower.receive(body, &mut self.storage)
+            }
+            Role::Leader(leader) if session.ballot == self.storage.state.ballot => {
+                match leader.peer(from, session) {
+                    Some(_) if body == Body::Revoked => return self.set_role(Role::Idle),
+                    Some(peer) => leader.receive(peer, body, &mut self.storage),
+                    None => return,
+                }
+            }
+            _ if body == Body::Fence => return self.fence(Fence { from: from.clone(), session }),
+            _ => return,
+        };
+        if let Err(why) = result {
+            self.halt(why);
+        }
+    }
+
+    /// Reports that messages to or from `peer` may have been lost, for example because it restarted.
+    pub fn link_failed(&mut self, peer: &NodeId) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.link_failed(peer);
+        }
+    }
+
+    /// Whether this replica may accept requests.
+    pub fn is_serving(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.serving)
+    }
+
+    /// One past the last offset that this replica knows to be committed.
+    pub fn committed(&self, log: usize) -> Offset {
+        self.storage.state.committed[log]
+    }
+
+    /// Replicates a batch that the host has appended to its own log.
+    ///
+    /// # Panics
+    /// Unless the replica is serving, and the batch has its term and starts at the end of the log.
+    pub fn appended(&mut self, log: usize, batch: &Batch) {
+        let Role::Leader(leader @ Leader { serving: true, .. }) = &self.role else {
+            panic!("only a serving leader appends")
+        };
+        assert_eq!(
+            (batch.term, batch.offsets.start),
+            (self.storage.state.ballot.term, self.storage.end(log))
+        );
+        self.storage.extend(log, batch.position());
+        leader.ship(log, batch, &mut self.storage);
+    }
+
+    /// Starts confirming that this replica still leads. A value read before the call is current once the returned round is
+    /// [`Output::Confirmed`]. All calls of one turn share a message. Returns `None` unless it is serving.
+    pub fn confirm(&mut self) -> Option<u64> {
+        let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else { return None };
+        self.round += 1;
+        leader.confirm(self.round);
+        Some(self.round)
+    }
+
+    /// Moves the start of a log to the batch boundary `start`, once a majority has synced everything committed so far, such as
+    /// the copies that compaction made. Returns false if it is not serving, `start` is uncommitted or a trim is in progress.
+    pub fn trim(&mut self, log: usize, start: Offset) -> bool {
+        let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else { return false };
+        leader.trim(log, start, &self.storage)
+    }
+
+    /// Reports that everything below `end` is as durable as the `fsync` policy requires.
+    pub fn settled(&mut self, log: usize, end: Offset) {
+        self.storage.settled(log, end);
+    }
+
+    /// Reports that the sync in flight is complete.
+    pub fn synced(&mut self) {
+        self.storage.synced();
+    }
+
+    /// Answers a read with consecutive batches, or with none if the log has no batch at that offset.
+    pub fn page_read(&mut self, read: &Read, batches: Vec<Batch>) {
+        match &mut self.role {
+            Role::Leader(leader) => leader.page_read(read, batches, &mut self.storage),
+            Role::Follower(follower) if follower.session == read.session => {
+                send_page(read, batches, &mut self.storage);
+            }
+            _ => {}
+        }
+    }
+
+    /// Stops the replica until its process restarts.
+    pub fn halt(&mut self, why: Halt) {
+        let resign = matches!(self.role, Role::Leader(_)).then_some(Output::Resign);
+        self.set_role(Role::Halted);
+        self.storage.out.extend(resign.into_iter().chain([Output::Halted(why)]));
+    }
+
+    /// Acts on the inputs so far. The host must take all outputs, in order.
+    pub fn poll(&mut self, now: Tick) -> impl Iterator<Item = Output> {
+        match &mut self.role {
+            Role::Leader(leader) => leader.advance(now, &mut self.storage),
+            Role::Follower(follower) => follower.advance(&mut self.storage),
+            Role::Idle => {}
+            Role::Halted => return self.storage.out.drain(..),
+        }
+        self.storage.start_sync();
+        self.storage.out.drain(..)
+    }
+
+    /// When `poll` is due if there is no input.
+    pub fn next_timeout(&self) -> Option<Tick> {
+        if let Role::Leader(leader) = &self.role { leader.next_timeout() } else { None }
+    }
+
+    fn fence(&mut self, fence: Fence) {
+        let (ballot, stored) = (fence.session.ballot, self.storage.state.ballot);
+        if self.assignment.as_ref().is_none_or(|known| known.ballot.term < ballot.term) {
+            if self.deferred.as_ref().is_none_or(|other| other.session.ballot.term <= ballot.term) {
+                self.deferred = Some(fence);
+            }
+        } else if ballot == stored || ballot.term > stored.term || Defect::OldBallotAccepted.planted() {
+            if let Role::Follower(old) = &self.role
+                && ballot != stored
+            {
+                self.storage.send(&old.leader, old.session, Body::Revoked);
+            }
+            let follower = Follower::new(fence.from, fence.session, &mut self.storage);
+            self.set_role(Role::Follower(follower));
+        } else {
+            self.storage.send(&fence.from, fence.session, Body::Revoked);
+        }
+    }
+
+    fn set_role(&mut self, role: Role) {
+        if self.is_serving() {
+            self.storage.out.push(Output::NotServing);
+        }
+        self.role = role;
+    }
+}
