@@ -35,7 +35,7 @@ test-slow:
 	$(PYTEST) -k '$(SLOW_PYTHON)'
 
 test-long:
-	FELIX_TEST_LONG=1 $(MAKE) test test-slow FELIX_KILLS=100
+	FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
 	.ci/install-test
