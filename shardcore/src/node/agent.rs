@@ -33,9 +33,6 @@ use felix_wire::control::{Heartbeat, Jwks, OrphanOrders, RegisterNode, Registrat
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
 
-pub use self::api::{ApiError, ControlPlane};
-pub use self::credential::Credential;
-
 use self::api::Admission;
 use self::catalog::{Answer, Catalog, FeedAnswer, Kind};
 use self::definitions::Definitions;
@@ -49,7 +46,11 @@ use super::log_names::LogNames;
 use super::status::NodeStatus;
 use super::storage::LogBook;
 use super::volumes::Volumes;
-use crate::snapshot::{Resource, StreamName};
+use crate::id::Resource;
+use crate::snapshot::StreamName;
+
+pub use self::api::{ApiError, ControlPlane};
+pub use self::credential::Credential;
 
 /// Least time between two key snapshots: tokens with made-up key ids must not cost a snapshot each.
 const KEYS_GAP: Duration = Duration::from_millis(20);

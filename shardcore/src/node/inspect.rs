@@ -18,7 +18,7 @@ use felix_logstore::record::BatchKind;
 use felix_wire::id::Offset;
 
 use super::log_names::{self, LogOf};
-use crate::snapshot::LogRole;
+use crate::id::LogRole;
 
 /// Batches shown when no limit is named.
 const BATCH_ROWS: &str = "100";

@@ -15,7 +15,8 @@ use felix_wire::id::{Incarnation, ShardIndex};
 use tokio::task::JoinHandle;
 
 use super::ready_file;
-use crate::snapshot::{LogRole, Resource, Routes, StreamName, log_key};
+use crate::id::{LogRole, Resource};
+use crate::snapshot::{Routes, StreamName, log_key};
 
 /// The file in the folder of a volume; hidden, so that it is none of the log's.
 const FILE: &str = ".stream-names";

@@ -16,8 +16,8 @@ use prometheus_client::registry::Registry;
 
 use super::status::{FAILURE_KINDS, NodeStatus, Readiness};
 use super::tenants::SharedTenants;
-use crate::turn::counters::{Counter, Kind};
-use crate::turn::tenants::TenantCount;
+use crate::count::counters::{Counter, Kind};
+use crate::count::tenants::TenantCount;
 
 /// Media type of the text that `Metrics::text` makes.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::inspect::{Names, Shown, log_role_name};
 use super::log_names;
-use crate::snapshot::LogRole;
+use crate::id::LogRole;
 
 const DETAILS: &str = "Readable records keep their offsets, and lost offsets are skipped. Replaced files are moved to \
 DIR/set-aside; none is deleted.\n\nExit status: 0 success or nothing to repair, 2 wrong usage, in use, or failed";

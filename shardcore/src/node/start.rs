@@ -25,8 +25,8 @@ use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
 use super::transport::{TransportKeys, boot_number};
+use crate::count::counters::Counter;
 use crate::snapshot::FromCore;
-use crate::turn::counters::Counter;
 use crate::turn::{CoreArgs, CoreStorage, run_core};
 
 /// Slots of the lane from each core to the admin thread: requests for keys beyond it are made again by the core.

@@ -13,7 +13,8 @@ use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 
-use crate::snapshot::{LogOrder, LogRole, Owner, RecoveredVolume, Resource, Routes, StreamName, log_key};
+use crate::id::{LogRole, Resource};
+use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key};
 use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
 /// Carries orders about logs to the cores: for each core in the order given, and before routes that are sent later.

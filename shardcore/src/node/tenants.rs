@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::turn::tenants::{SHARED_LABEL, TENANT_COUNTS, TenantReport};
+use crate::count::tenants::{SHARED_LABEL, TENANT_COUNTS, TenantReport};
 
 /// What is exported for one label.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -178,6 +178,7 @@ fn authorize(
 }
 
 /// Writes the reply if the host has one now and no earlier request is pending. Returns false if nothing was done.
+#[inline]
 fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Place>, cx: &mut Cx<'_>) -> bool {
     let Some(request_id) = request.request_id else { return false };
     if !stream.asked.is_empty() || stream.asked.form != Form::Binary {
@@ -202,7 +203,7 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
 }
 
 /// Routes a granted request, then replies now or queues it for its shard. `decoded` is a value that has its own buffer.
-#[inline(always)] // The call would add 2 % to the instructions of a get.
+#[inline]
 fn submit(
     stream: &mut Stream,
     request: &KeyRequest<'_>,

@@ -16,7 +16,7 @@ use felix_wire::control::{
 
 use super::backoff::Backoff;
 use super::feed::{Feed, FeedItem, Taken};
-use crate::snapshot::Resource;
+use crate::id::Resource;
 
 /// How long a question for assignment changes may wait for one.
 pub const LONG_POLL: Duration = Duration::from_secs(20);

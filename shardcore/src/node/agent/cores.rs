@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use felix_wire::id::{CoreId, ShardIndex};
 use felix_wire::routing::key_hash;
 
-use crate::snapshot::{ShardId, StreamName, StreamUid};
+use crate::id::{ShardId, StreamUid};
+use crate::snapshot::StreamName;
 
 /// The shards of one stream that are led here.
 pub struct Led<'a> {

@@ -15,8 +15,9 @@ use felix_wire::id::{Incarnation, ShardIndex};
 
 use super::routes::SHARDS_MAX;
 use super::stream_name;
+use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
-use crate::snapshot::{LogRole, Resource, Routes, log_key};
+use crate::snapshot::{Routes, log_key};
 
 struct Entry {
     orphan: Orphan,

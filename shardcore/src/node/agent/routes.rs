@@ -14,10 +14,9 @@ use felix_wire::routing::KeyMapping;
 
 use super::catalog::Catalog;
 use super::cores::{CorePlan, Led};
+use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::node::storage::LogBook;
-use crate::snapshot::{
-    LogRole, Owner, Resource, Routes, ShardId, StreamName, StreamRoute, StreamUid, log_key,
-};
+use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key};
 
 /// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.
 pub const SHARDS_MAX: u32 = 65_536;

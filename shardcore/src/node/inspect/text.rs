@@ -7,7 +7,8 @@ use std::path::Path;
 use felix_logstore::inspect::{Report, ShardState, What};
 
 use super::{LogOf, Names, Show, kind_name, role_name, severity_name, state_name};
-use crate::snapshot::{LogRole, StreamName};
+use crate::id::LogRole;
+use crate::snapshot::StreamName;
 
 /// All of it, with line ends.
 pub(super) fn render(
