@@ -10,7 +10,7 @@ import pytest
 
 from conftest import connect
 from processes import NAMESPACE, TENANT
-from waiting import Job, until
+from waiting import until
 
 S = (TENANT, NAMESPACE)
 RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
@@ -177,23 +177,26 @@ def test_one_that_does_not_read_holds_nobody_up(face, client, watch_broker, watc
     quick = client.watch_cache(*S, cache, PREFIX(""))
     # More than the client takes unread (64 MiB and 256 events), the queues and what a shard in memory keeps.
     value, count = b"v" * 100_000, 1_000
-    reading = Job(lambda: take(quick, count))
+    # Compaction's copies take offsets too, so the offsets of the changes may have gaps.
+    offsets = []
     for number in range(count):
-        client.cache_put(*S, cache, f"k{number % 3}", value)
-    assert [offset for _, _, offset in reading.result(60)] == list(
-        range(quick.resume_offset, quick.resume_offset + count)
-    )
+        key, numbered = f"k{number % 3}", b"%d" % number + value
+        client.cache_put(*S, cache, key, numbered)
+        change = shown(quick.recv(20))
+        assert change[:2] == (key, numbered)
+        offsets.append(change[2])
+    assert offsets == sorted(set(offsets))
     seen = []
     while len(seen) < count:
         item = slow.recv(20)
         if isinstance(item, felix.CacheWatchLagged):
             # With logs too, when they were compacted meanwhile: three keys are all that lives in 100 MB.
-            assert item.resume_from == slow.resume_offset + len(seen)
+            assert seen == offsets[: len(seen)] and seen[-1] < item.resume_from <= offsets[len(seen)]
             assert slow.recv(20) is None, "nothing comes behind the end"
             return
         seen.append(shown(item)[2])
     assert kept == "with logs", "in memory it must lag"
-    assert seen == list(range(slow.resume_offset, slow.resume_offset + count))
+    assert seen == offsets
 
 
 def test_a_deleted_cache_ends_its_watches(client, watch_broker, cache):
