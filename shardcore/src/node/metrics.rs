@@ -1,7 +1,7 @@
 //! `/metrics`: the cores' counters and the node's status, read at the moment they are asked for. Scope: per process.
 //! Owns: the registry. Invariants: a scrape takes no lock a core could wait for; names are those of semantics 11 where
 //! they exist there, and no label carries a node id.
-//! Not here: counting (`turn::counters`, `status`), HTTP (`http`).
+//! Not here: counting (`count::counters`, `status`), HTTP (`http`).
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! What the admin thread knows about the node: readiness and the numbers that are not a core's. Scope: per process.
 //! Owns: the cells. Written by the admin thread; the metrics listener reads them at any time.
 //! Invariants: ready means that every core serves, the control plane was read and took this node, and no drain began.
-//! Not here: the cores' counters (`turn::counters`), how it is shown (`metrics`, `http`).
+//! Not here: the cores' counters (`count::counters`), how it is shown (`metrics`, `http`).
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
 

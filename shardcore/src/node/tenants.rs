@@ -2,7 +2,7 @@
 //! Owns: the newest report of each core, and which tenants have a label of their own.
 //! Invariants: at most `labels_max` own labels, given at first sight and kept, so every series only grows; nothing is
 //! counted twice, also when a tenant has a row on one core and shares one on another.
-//! Not here: counting (`turn::tenants`), the text (`metrics`).
+//! Not here: counting (`count::tenants`), the text (`metrics`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
