@@ -36,7 +36,7 @@ const DECISIONS: &[(&str, &str)] = &[
     ("Committed { end", "host/commit.rs"),
     (".settled_end()", "host/commit.rs"),
     ("::settled_end", "host/commit.rs"),
-    ("Admission", "host/serve.rs"),
+    ("Admission::", "host/serve.rs"),
 ];
 
 /// Parts of shardcore that get time and bytes as arguments. In `turn`, the one loop and its disks are apart.
