@@ -60,6 +60,8 @@ pub struct Group {
     pub durable: Durable,
     /// Set when this process found the group past the end of the log.
     pub rewound_to: Option<u64>,
+    /// The latest run of offsets without records. The record after it may go to a later poll.
+    gap: Range<u64>,
     claims: Claims,
     /// The first record that was not handed out yet since the group was read from the log.
     next: u64,
@@ -331,13 +333,16 @@ impl Group {
             self.claims.set_run(Run { slot: Slot { attempts, state }, ..run });
             handed.extend((run.start..run.end).map(|at| {
                 let skipped = (1..=at).take_while(|back| gone.binary_search(&Offset(at - back)).is_ok());
-                Handed { offset: Offset(at), attempts, skipped_before: skipped.count() as u64 }
+                let first = at - skipped.count() as u64;
+                let first = if first == self.gap.end { self.gap.start } else { first };
+                Handed { offset: Offset(at), attempts, skipped_before: at - first }
             }));
             left = left.get(run.records() as usize..).unwrap_or_default();
         }
         if let Some(member) = member {
             self.claims.release(member);
         }
+        gone.iter().for_each(|at| self.note_gap(at.0..at.0 + 1));
         self.give_back(id, &std::mem::take(&mut asked.wanted));
         if handed.is_empty() && asked.until > now {
             let place = self.waiting.first_key_value().map_or(0, |(first, _)| first - 1);
@@ -673,7 +678,13 @@ impl Group {
         if (hole.start..end).contains(&self.next) {
             self.finish(self.next, end - self.next, extent);
             self.next = end;
+            self.note_gap(hole.start..end);
         }
+    }
+
+    fn note_gap(&mut self, gap: Range<u64>) {
+        let touches = gap.start <= self.gap.end && self.gap.start <= gap.end;
+        self.gap = if touches { self.gap.start.min(gap.start)..self.gap.end.max(gap.end) } else { gap };
     }
 
     /// Drops all state at or past `end`, where a shortened log will put new records. For a group that was just replayed.

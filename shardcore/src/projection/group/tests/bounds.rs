@@ -54,3 +54,18 @@ fn rejoining_after_a_restart_costs_no_attempt() {
         }
     }
 }
+
+#[test]
+fn a_gap_is_reported_when_the_next_record_goes_to_a_later_poll() {
+    let mut shard = Shard::new(6, GroupSettings::default());
+    let mut poll = |taken: &[Offset], gone: &[Offset]| {
+        let poll = shard.ask(2);
+        let id = poll.id;
+        shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
+        let handed = shard.core.fetched(id, (taken, gone), shard.now, &mut shard.out).unwrap();
+        handed.iter().map(|record| record.skipped_before).collect::<Vec<_>>()
+    };
+    assert_eq!(poll(&[Offset(0)], &[Offset(1)]), [0]);
+    assert!(poll(&[], &[Offset(2), Offset(3)]).is_empty());
+    assert_eq!(poll(&[Offset(4), Offset(5)], &[]), [3, 0]);
+}
