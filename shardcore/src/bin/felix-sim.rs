@@ -77,7 +77,7 @@ fn main() -> ExitCode {
     let (started, count) = (Instant::now(), args.seeds.end.saturating_sub(args.seeds.start));
     let mut failed = 0;
     for seed in args.seeds {
-        if let Err(failure) = sim::check(seed, kind, args.brokers) {
+        if let Err(failure) = sim::check_brokers(seed, kind, args.brokers) {
             failed += 1;
             if !args.keep_going {
                 show(&failure, kind, args.brokers);

@@ -61,11 +61,19 @@ pub fn run_with_sound_reads(seed: u64) -> Result<Report, Box<Failure>> {
     World::new(Plan::of(seed, Kind::Durable).with_sound_reads()).run().map_err(Box::new)
 }
 
-/// Runs one seed with that many brokers. Every 50th seed runs twice to check determinism.
+/// Runs one seed. Every 50th seed runs twice to check determinism.
 ///
 /// # Errors
 /// As `run`, or that the runs differ.
-pub fn check(seed: u64, kind: Kind, brokers: u8) -> Result<Report, Box<Failure>> {
+pub fn check(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
+    check_brokers(seed, kind, 1)
+}
+
+/// Like [`check`], with several brokers on one network.
+///
+/// # Errors
+/// As `check`.
+pub fn check_brokers(seed: u64, kind: Kind, brokers: u8) -> Result<Report, Box<Failure>> {
     let run = || World::with_plans(Plan::several(seed, kind, brokers)).run();
     let report = run()?;
     if seed.is_multiple_of(50) {

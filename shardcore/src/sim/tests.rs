@@ -45,7 +45,7 @@ fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
     let started = Instant::now();
     let mut met = std::collections::BTreeMap::new();
     for seed in 0..seeds {
-        match check(seed, kind, 1) {
+        match check(seed, kind) {
             Ok(report) => {
                 for (what, count) in report.met {
                     *met.entry(what).or_insert(0) += count;
@@ -86,7 +86,7 @@ fn irregular_workloads_keep_every_guarantee() {
     let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 5 };
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
         for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
-            if let Err(failure) = check(seed, kind, 1) {
+            if let Err(failure) = check(seed, kind) {
                 fail(&failure, kind.flag());
             }
         }
@@ -256,7 +256,7 @@ fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
 fn brokers_that_share_a_network_keep_every_guarantee() {
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
         for seed in [0, 3, 6] {
-            if let Err(failure) = check(seed, kind, 3) {
+            if let Err(failure) = super::check_brokers(seed, kind, 3) {
                 fail(&failure, &format!("{} --brokers 3", kind.flag()));
             }
         }
