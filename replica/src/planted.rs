@@ -1,7 +1,16 @@
 //! Defects that tests plant to prove that the model finds them. Other builds compile them out.
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Defect {
+macro_rules! defects {
+    ($($name:ident,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Defect { $($name,)* }
+
+        #[cfg(test)]
+        pub const DEFECTS: &[Defect] = &[$(Defect::$name,)*];
+    };
+}
+
+defects! {
     VoteBeforeSync,
     RestartInSameTerm,
     LearnerCounted,
@@ -26,6 +35,7 @@ pub enum Defect {
 
 #[cfg(test)]
 thread_local! {
+    /// Per thread, so that tests can run in parallel and the state machine needs no test-only field.
     pub static PLANTED: std::cell::Cell<Option<Defect>> = const { std::cell::Cell::new(None) };
 }
 

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::schedule::run;
 use super::*;
-use crate::planted::{Defect, PLANTED};
+use crate::planted::{DEFECTS, PLANTED};
 use crate::{Position, Session};
 
 fn setting(name: &str) -> Option<u64> {
@@ -30,29 +30,7 @@ fn committed_records_survive_every_schedule() {
 
 #[test]
 fn every_planted_defect_is_found() {
-    use Defect::*;
-    let mut defects = vec![
-        VoteBeforeSync,
-        RestartInSameTerm,
-        LearnerCounted,
-        DamagedVoterCounted,
-        InheritedCommittedByCount,
-        NoTruncation,
-        TruncationToCommit,
-        AckBeforeSettled,
-        LeaderNotInMajority,
-        ServingBeforeCommit,
-        LongestLogIsBest,
-        StaleConfirm,
-        OldBallotAccepted,
-        UncommittedApplied,
-        TrimAboveCommit,
-        TrimWithoutBarrier,
-        RecoveryWithoutAllVoters,
-        NoSkipAfterLoss,
-        IntactBeforeCatchUp,
-        TermNotSynced,
-    ];
+    let mut defects = DEFECTS.to_vec();
     defects.retain(|defect| {
         PLANTED.set(Some(*defect));
         let found = (0..2_000).find_map(|seed| Some((seed, run(seed).err()?)));
