@@ -115,7 +115,7 @@ impl Hosts {
         opened
     }
 
-    /// Lets one changed stream feed its readers and wake its senders. Returns false if there is none.
+    /// Flushes one dirty stream: sends new records to readers and wakes blocked senders. Returns false if none is dirty.
     pub fn flush_one(&mut self, env: &Env) -> bool {
         let Some(id) = self.shared.dirty.pop() else { return false };
         if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {

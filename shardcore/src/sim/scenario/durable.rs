@@ -53,7 +53,7 @@ pub struct Durable {
     /// When power was lost.
     pub losses: Vec<Tick>,
     /// Restarts because a log had failed.
-    pub mended: u32,
+    pub failure_restarts: u32,
     pub restarts: u64,
     before_probes: Option<Replies>,
 }
@@ -168,8 +168,8 @@ impl Scenario {
     pub fn restart_if_stuck(&mut self) -> Result<(), String> {
         let stuck = self.shared.excuses.unreadable && self.clients.iter().any(Client::is_stuck);
         if self.broker.has_stopped_log() || stuck {
-            self.durable.mended += 1;
-            if self.durable.mended > RESTARTS_MAX {
+            self.durable.failure_restarts += 1;
+            if self.durable.failure_restarts > RESTARTS_MAX {
                 return Err("a log fails on a sound disk".to_owned());
             }
             self.clients.iter_mut().for_each(Client::unstick);
@@ -270,7 +270,7 @@ impl Scenario {
             ("disk too small", u64::from(storage.has(|what| matches!(what, StorageHappening::Size { .. })))),
             ("reads failed", reads(|reads| reads.error_ppm > 0)),
             ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
-            ("a log failed", u64::from(self.durable.mended)),
+            ("a log failed", u64::from(self.durable.failure_restarts)),
             ("retention", u64::from(self.shared.excuses.retention)),
             ("numbered publisher", numbered as u64),
             ("outcome unknown", self.broker.count(Counter::PublishesUnknown)),

@@ -11,7 +11,7 @@ impl Core {
         self.cx.env.counters.get(counter)
     }
 
-    /// Bytes that watches hold, at their shards and on their way to their streams.
+    /// Bytes queued for watches, at their shards and at their connections.
     pub fn watch_bytes(&self) -> usize {
         self.cx.hosts.caches().map(|cache| cache.watches().1).sum::<usize>() + self.readers.watch_bytes()
     }
