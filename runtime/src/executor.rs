@@ -6,6 +6,7 @@
 //! [`CoreJoin::join`] (release builds abort the process instead).
 //! Not here: what a turn does, and in which order cores are stopped.
 
+mod poller;
 #[cfg(test)]
 mod tests;
 mod wait;
@@ -13,6 +14,7 @@ mod wait;
 use std::any::Any;
 use std::future::Future;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use glommio::{
 use crate::clock::{Clock, Tick};
 use crate::udp::{PortSocket, UdpIo};
 use crate::waker::CoreWaker;
+pub use poller::{Interest, WatchKey};
 use wait::Wait;
 pub use wait::Wake;
 
@@ -111,9 +114,9 @@ impl<T: Send + 'static> Handle<T> {
     fn join(self) -> Result<T, GlommioError<()>> {
         match self {
             Handle::Executor(handle) => handle.join(),
-            Handle::Thread(handle) => handle
-                .join()
-                .map_err(|panic| GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(panic))),
+            Handle::Thread(handle) => handle.join().map_err(|panic| {
+                GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(panic_message(&*panic)))
+            }),
         }
     }
 }
@@ -200,8 +203,7 @@ fn run_without_executor<T>(cpu: Option<usize>, task: impl Future<Output = io::Re
 
 fn open(spec: CoreSpec, socket: PortSocket) -> io::Result<CoreIo> {
     let udp = UdpIo::new(socket, spec.pinned_bytes);
-    let wait = Wait::new(spec.spin);
-    spec.waker.open_event()?;
+    let wait = Wait::new(spec.spin, udp.as_fd(), spec.waker.open_event()?);
     Ok(CoreIo { index: spec.index, udp, clock: spec.clock, waker: spec.waker, wait })
 }
 
@@ -210,8 +212,8 @@ fn describe(core: u16, error: GlommioError<()>) -> ExecutorError {
         GlommioError::ReactorError(ReactorErrorKind::MemLockLimit(limit_bytes, needed_bytes)) => {
             ExecutorError::MemLock { core, limit_bytes, needed_bytes }
         }
-        GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(payload)) => {
-            ExecutorError::Panicked { core, message: panic_message(payload.as_ref()) }
+        GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(message)) => {
+            ExecutorError::Panicked { core, message }
         }
         other => ExecutorError::Start { core, reason: other.to_string() },
     }

@@ -22,8 +22,8 @@ pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
 /// Descriptors an executor opens for itself.
 pub const FILES_PER_EXECUTOR: u64 = 16;
 
-/// Two mappings and one registered buffer for each of an executor's three rings.
-const PAGES_PER_EXECUTOR: u64 = 9;
+/// Two mappings and one registered buffer for each of an executor's three rings, and the ring its core sleeps in.
+const PAGES_PER_EXECUTOR: u64 = 11;
 /// The larger of the two mappings of a core's log ring.
 const RING_MAPPING_BYTES: u64 = 16 * 1024;
 const RAISE_MEMLOCK: &str = "raise the memlock limit, which all processes of this user share \
@@ -115,7 +115,7 @@ fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
 fn memlock(facts: &Facts, needs: &Needs) -> Option<Finding> {
     let limit = facts.memlock_bytes.filter(|_| needs.logs && !facts.cap_ipc_lock)?;
     let ring_bytes = 2 * RING_MAPPING_BYTES.next_multiple_of(facts.page_bytes);
-    // Executors may take the other half.
+    // Executors and the rings that cores sleep in may take the other half.
     let wanted = 2 * ring_bytes * u64::from(needs.cores);
     if limit >= wanted {
         return None;

@@ -62,11 +62,11 @@ impl CoreWaker {
         self.bell.task.register(context.waker());
     }
 
-    /// Makes [`CoreWaker::sleep`] possible.
+    /// Makes [`CoreWaker::sleep`] possible. Returns the event, which becomes readable to end a sleep.
     ///
     /// # Errors
     /// When the process has no descriptor left.
-    pub(crate) fn open_event(&self) -> io::Result<()> {
+    pub(crate) fn open_event(&self) -> io::Result<BorrowedFd<'_>> {
         // SAFETY: no pointers are involved.
         let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
         if fd < 0 {
@@ -75,22 +75,20 @@ impl CoreWaker {
         // SAFETY: the kernel just gave us this descriptor; nobody else has it.
         let event = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
         // A bell that has one keeps it.
-        let _ = self.bell.event.set(event);
-        Ok(())
+        Ok(self.bell.event.get_or_init(|| event).as_fd())
     }
 
-    /// Calls `block`, which may sleep for as long as it likes provided that it returns when the descriptor it is given
-    /// becomes readable: that is what a ring does. Not called when there was a ring already.
+    /// Calls `block` unless the waker has already been rung. `block` must return once the event is readable, and
+    /// returns whether it is.
     ///
     /// # Panics
     /// Without [`CoreWaker::open_event`] before.
-    pub(crate) fn sleep(&self, block: impl FnOnce(BorrowedFd<'_>)) {
+    pub(crate) fn sleep(&self, block: impl FnOnce() -> bool) {
         let mut event = self.bell.event.get().expect("a core opens its event before it sleeps");
         // Either the ringing side sees `asleep` and writes the event, or we see its flag: both are sequentially consistent.
         self.bell.asleep.store(true, Ordering::SeqCst);
-        if !self.bell.rung.load(Ordering::SeqCst) {
-            block(event.as_fd());
-            // Empties the counter; when there is nothing in it that is an error and means nothing.
+        if !self.bell.rung.load(Ordering::SeqCst) && block() {
+            // Resets the counter.
             let _ = event.read(&mut [0u8; 8]);
         }
         self.bell.asleep.store(false, Ordering::SeqCst);
@@ -122,14 +120,14 @@ mod tests {
             if waker.take() {
                 return true;
             }
-            waker.sleep(|event| {
+            waker.sleep(|| {
                 let mut fd = libc::pollfd {
-                    fd: std::os::fd::AsRawFd::as_raw_fd(&event),
+                    fd: std::os::fd::AsRawFd::as_raw_fd(waker.bell.event.get().unwrap()),
                     events: libc::POLLIN,
                     revents: 0,
                 };
                 // SAFETY: the pointer is to one pollfd that lives through the call.
-                unsafe { libc::poll(&raw mut fd, 1, 1_000) };
+                unsafe { libc::poll(&raw mut fd, 1, 1_000) > 0 }
             });
         }
         waker.take()
@@ -168,7 +166,7 @@ mod tests {
         assert!(!waker.take());
         waker.open_event().expect("a descriptor");
         waker.wake();
-        waker.sleep(|_| panic!("there was a ring already"));
+        waker.sleep(|| panic!("there was a ring already"));
         assert!(waker.take() && !waker.take());
     }
 

@@ -267,6 +267,21 @@ fn no_io_uring_is_said_in_one_line_with_its_remedy() {
 }
 
 #[test]
+fn an_idle_core_sleeps_in_io_uring_and_never_in_ppoll() {
+    let trace = tempfile::NamedTempFile::new().unwrap();
+    // -D keeps the broker our own child, and -Y prints thread names.
+    let strace =
+        format!("strace -D -f -Y -e trace=io_uring_enter,/poll,/select -o '{}'", trace.path().display());
+    let (code, said) = fails(&format!("exec {strace} \"$@\""), &[]);
+    assert_eq!(code, None, "{said}");
+    let trace = std::fs::read_to_string(trace).unwrap();
+    let calls: Vec<_> = trace.lines().filter(|line| line.contains("<felix-core")).collect();
+    assert!(!calls.iter().any(|call| call.contains("poll") || call.contains("select")), "{calls:#?}");
+    // The argument before the flags is the number of completions to wait for.
+    assert!(calls.iter().any(|call| call.contains(", 1, IORING_ENTER_GETEVENTS")), "{calls:#?}");
+}
+
+#[test]
 fn a_data_folder_that_cannot_be_written_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");

@@ -1,4 +1,5 @@
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::net::UnixDatagram;
 use std::rc::Rc;
 
 use super::*;
@@ -104,4 +105,56 @@ fn a_wait_beside_disk_operations_hears_every_ring() {
     }
     let slowest = join.join().expect("the core ends");
     assert!(slowest < Duration::from_secs(2), "a ring was heard after {slowest:?}");
+}
+
+#[test]
+fn the_poller_reports_exactly_the_ready_descriptors_with_and_without_a_ring() {
+    for has_ring in [true, false] {
+        let mut poller = poller::Poller::new();
+        if !has_ring {
+            poller.abandon_ring(&io::Error::other("test"));
+        }
+        // More than fit in the ring's submission or completion queue.
+        let pairs: Vec<_> = (0..200).map(|_| UnixDatagram::pair().unwrap()).collect();
+        let keys: Vec<_> =
+            pairs.iter().map(|(ours, _)| poller.add(ours.as_raw_fd(), Interest::Read)).collect();
+        assert_eq!(poller.poll(Some(Duration::from_millis(1))), []);
+        for (_, theirs) in &pairs {
+            theirs.send(b"x").unwrap();
+        }
+        // Both polls have fired, but neither may be reported.
+        pairs[199].0.recv(&mut [0]).unwrap();
+        poller.remove(keys[0]);
+        for _ in 0..2 {
+            let mut ready = poller.poll(None).to_vec();
+            ready.sort_unstable();
+            assert_eq!(ready, keys[1..199]);
+        }
+    }
+}
+
+#[test]
+fn a_watched_descriptor_ends_the_wait_and_is_closed_once_unwatched() {
+    for spin in [Duration::ZERO, Duration::from_secs(60)] {
+        let (spec, socket) = core(spin);
+        let (ours, theirs) = UnixDatagram::pair().unwrap();
+        let join = spawn_core(spec, socket, |mut io| async move {
+            let ours = Rc::new(ours);
+            let key = io.watch(ours.clone(), Interest::Read);
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    std::thread::sleep(Duration::from_millis(20));
+                    theirs.send(b"x").unwrap();
+                });
+                assert_eq!(io.wait(None), Wake::Watched);
+            });
+            assert_eq!(io.ready().collect::<Vec<_>>(), [key]);
+            ours.recv(&mut [0]).unwrap();
+            drop(ours);
+            assert_eq!(io.wait(Some(io.now() + Duration::from_millis(1))), Wake::Deadline);
+            io.unwatch(key);
+            assert!(theirs.send(b"x").is_err(), "the ring keeps the socket open");
+        });
+        join.unwrap().join().unwrap();
+    }
 }

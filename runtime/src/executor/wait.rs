@@ -1,14 +1,16 @@
-//! The one wait of a core: datagram, room to send, answer of a disk, deadline or bell, whichever comes first.
-//! Scope: one per core. Owns: nothing but how long to look before sleeping, and the disks that are heard.
-//! Invariants: looking for work before sleeping never lasts longer than the configured time, and is left out while a disk
-//! has work; the core sleeps in the kernel, on all of its descriptors at once.
-//! Not here: reading the socket, taking answers.
+//! The one wait of a core: for its socket, disks, waker, deadline and any other watched descriptors.
+//! Scope: one per core. Owns: the watched descriptors, which therefore cannot close while they are polled.
+//! Invariants: a core spins for at most the configured time, and not at all while a disk is busy.
+//! Not here: sleeping in the kernel (`poller`), reading the socket, taking completions.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
+use foldhash::HashMap;
+
 use super::CoreIo;
+use super::poller::{Interest, Poller, WatchKey};
 use crate::clock::Tick;
 use crate::file::ring::Answering;
 
@@ -25,30 +27,46 @@ pub enum Wake {
     Deadline,
     /// Somebody rang the core's waker.
     Rung,
+    /// A watched descriptor is ready; see [`CoreIo::ready`].
+    Watched,
 }
 
 pub(super) struct Wait {
     spin: Duration,
-    disks: Option<Rc<dyn Answering>>,
+    poller: Poller,
+    datagram: WatchKey,
+    event: WatchKey,
+    /// Watched only while a send is blocked.
+    writable: Option<WatchKey>,
+    disks: Option<Disks>,
+    others: HashMap<WatchKey, Rc<dyn AsFd>>,
+}
+
+struct Disks {
+    ring: Rc<dyn Answering>,
+    key: WatchKey,
 }
 
 impl Wait {
-    pub(super) fn new(spin: Duration) -> Wait {
-        Wait { spin, disks: None }
+    pub(super) fn new(spin: Duration, socket: BorrowedFd<'_>, event: BorrowedFd<'_>) -> Wait {
+        let mut poller = Poller::new();
+        let datagram = poller.add(socket.as_raw_fd(), Interest::Read);
+        let event = poller.add(event.as_raw_fd(), Interest::Read);
+        Wait { spin, poller, datagram, event, writable: None, disks: None, others: HashMap::default() }
     }
 
     fn disks_are_busy(&self) -> bool {
-        self.disks.as_ref().is_some_and(|disks| disks.is_busy())
+        self.disks.as_ref().is_some_and(|disks| disks.ring.is_busy())
     }
 
     fn disks_have_answers(&self) -> bool {
-        self.disks.as_ref().is_some_and(|disks| disks.has_answers())
+        self.disks.as_ref().is_some_and(|disks| disks.ring.has_answers())
     }
 }
 
 impl CoreIo {
     /// Waits for the first of: something to read, room to send after a blocked send, an answer of a disk, `until`, a ring
-    /// of the core's waker. Returns at once when one of them is already there. Without `until` it may wait for ever.
+    /// of the core's waker, a watched descriptor. Returns at once when one of them is already there.
     ///
     /// Looks for work up to the configured spin time before it sleeps, unless a disk has work: the kernel's threads may
     /// need this processor for it.
@@ -56,13 +74,37 @@ impl CoreIo {
         self.look_around(until).unwrap_or_else(|| self.sleep(until))
     }
 
+    /// Ends every wait for as long as `source` is ready. `source` should be non-blocking, as readiness is only a hint.
+    pub fn watch(&mut self, source: Rc<dyn AsFd>, interest: Interest) -> WatchKey {
+        let key = self.wait.poller.add(source.as_fd().as_raw_fd(), interest);
+        self.wait.others.insert(key, source);
+        key
+    }
+
+    /// Ends a watch and releases its descriptor.
+    pub fn unwatch(&mut self, key: WatchKey) {
+        if self.wait.others.remove(&key).is_some() {
+            self.wait.poller.remove(key);
+        }
+    }
+
+    /// The watches that are ready now. Call it every turn, because a busy core never waits. Does not block.
+    pub fn ready(&mut self) -> impl Iterator<Item = WatchKey> {
+        let Wait { poller, others, .. } = &mut self.wait;
+        let ready = if others.is_empty() { &[] } else { poller.poll(Some(Duration::ZERO)) };
+        ready.iter().copied().filter(|key| others.contains_key(key))
+    }
+
     /// Waits end from now on also when these disks have answered. They take the place of those heard before.
     pub(crate) fn hear(&mut self, disks: Rc<dyn Answering>) {
-        self.wait.disks = Some(disks);
+        let key = self.wait.poller.add(disks.fd().as_raw_fd(), Interest::Read);
+        if let Some(old) = self.wait.disks.replace(Disks { ring: disks, key }) {
+            self.wait.poller.remove(old.key);
+        }
     }
 
     /// Looks once, then again and again for the spin time.
-    fn look_around(&self, until: Option<Tick>) -> Option<Wake> {
+    fn look_around(&mut self, until: Option<Tick>) -> Option<Wake> {
         let spin = if self.wait.disks_are_busy() { Duration::ZERO } else { self.wait.spin };
         let started = self.now();
         let mut now = started;
@@ -76,6 +118,9 @@ impl CoreIo {
             if self.wait.disks_have_answers() {
                 return Some(Wake::Answer);
             }
+            if self.ready().next().is_some() {
+                return Some(Wake::Watched);
+            }
             if until.is_some_and(|until| until <= now) {
                 return Some(Wake::Deadline);
             }
@@ -87,8 +132,13 @@ impl CoreIo {
         }
     }
 
-    fn sleep(&self, until: Option<Tick>) -> Wake {
-        let disks = self.wait.disks.as_deref();
+    fn sleep(&mut self, until: Option<Tick>) -> Wake {
+        let Wait { poller, writable, .. } = &mut self.wait;
+        if self.udp.send_is_blocked() {
+            writable.get_or_insert_with(|| poller.add(self.udp.as_fd().as_raw_fd(), Interest::Write));
+        } else if let Some(key) = writable.take() {
+            poller.remove(key);
+        }
         loop {
             if self.waker.take() {
                 return Wake::Rung;
@@ -97,53 +147,22 @@ impl CoreIo {
             if left == Some(Duration::ZERO) {
                 return Wake::Deadline;
             }
-            let mut ready = Ready::default();
-            self.waker.sleep(|event| {
-                ready = poll((self.udp.as_fd(), self.udp.send_is_blocked()), event, disks, left);
+            let Wait { poller, datagram, event, writable, others, .. } = &mut self.wait;
+            let mut wake = None;
+            self.waker.sleep(|| {
+                let ready = poller.poll(left);
+                wake = ready.iter().find_map(|key| match key {
+                    _ if key == datagram => Some(Wake::Datagram),
+                    _ if Some(*key) == *writable => Some(Wake::Writable),
+                    _ if key == event => None,
+                    _ if others.contains_key(key) => Some(Wake::Watched),
+                    _ => Some(Wake::Answer),
+                });
+                ready.contains(event)
             });
-            if ready.socket & !libc::POLLOUT != 0 {
-                return Wake::Datagram;
-            }
-            if ready.socket != 0 {
-                return Wake::Writable;
-            }
-            if ready.disks != 0 || self.wait.disks_have_answers() {
-                return Wake::Answer;
+            if let Some(wake) = wake.or_else(|| self.wait.disks_have_answers().then_some(Wake::Answer)) {
+                return wake;
             }
         }
     }
-}
-
-/// What descriptors are ready for.
-#[derive(Default)]
-struct Ready {
-    socket: libc::c_short,
-    disks: libc::c_short,
-}
-
-/// Sleeps until the socket can be read (or written, if wanted), a disk has answered, the event is rung or the time is
-/// over. Nothing is ready when it was the event, the time or a signal.
-fn poll(
-    socket: (BorrowedFd<'_>, bool),
-    event: BorrowedFd<'_>,
-    disks: Option<&dyn Answering>,
-    time: Option<Duration>,
-) -> Ready {
-    let (socket, writable) = socket;
-    let wanted = if writable { libc::POLLIN | libc::POLLOUT } else { libc::POLLIN };
-    let watch = |fd: libc::c_int, events| libc::pollfd { fd, events, revents: 0 };
-    let mut fds = [
-        watch(socket.as_raw_fd(), wanted),
-        watch(event.as_raw_fd(), libc::POLLIN),
-        // The kernel passes over a descriptor below zero.
-        watch(disks.map_or(-1, |disks| disks.fd().as_raw_fd()), libc::POLLIN),
-    ];
-    let time = time.map(|time| libc::timespec {
-        tv_sec: libc::time_t::try_from(time.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: libc::c_long::from(time.subsec_nanos()),
-    });
-    let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: the pointers are to three pollfds and to a timespec (or null), which live through the call; no signal mask.
-    let ready = unsafe { libc::ppoll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, time, std::ptr::null()) };
-    if ready > 0 { Ready { socket: fds[0].revents, disks: fds[2].revents } } else { Ready::default() }
 }

@@ -69,14 +69,7 @@ impl<T> Ring<T> {
     /// What the kernel says: no rings at all, no descriptor, no memory.
     pub fn open(entries: usize) -> io::Result<Ring<T>> {
         let wanted = u32::try_from(entries.max(1)).unwrap_or(u32::MAX);
-        // Linux 5.19 and later; without it the core is interrupted for every completion.
-        let mut cooperative = IoUring::builder();
-        cooperative.setup_coop_taskrun().setup_taskrun_flag();
-        let ring = cooperative
-            .build(wanted)
-            .or_else(|_| IoUring::builder().build(wanted))
-            .map_err(crate::probe::explain_ring_error)?;
-        Ok(Ring::over(ring, wanted as usize))
+        Ok(Ring::over(open_cooperative(wanted)?, wanted as usize))
     }
 
     fn over(ring: IoUring, entries: usize) -> Ring<T> {
@@ -176,6 +169,12 @@ impl<T> fmt::Debug for Ring<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ring({} asked, {} unseen)", self.asked.borrow().len(), self.unseen.get())
     }
+}
+
+/// Opens a ring whose completions do not interrupt a running core. Before Linux 5.19, opens an ordinary ring.
+pub(crate) fn open_cooperative(entries: u32) -> io::Result<IoUring> {
+    let ring = IoUring::builder().setup_coop_taskrun().setup_taskrun_flag().build(entries);
+    ring.or_else(|_| IoUring::new(entries)).map_err(crate::probe::explain_ring_error)
 }
 
 fn entry(work: &Work) -> squeue::Entry {

@@ -9,6 +9,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
@@ -199,12 +200,26 @@ fn open_and_bind(address: SocketAddr, share: Share, buffers: BufferSizes) -> Res
     }
     ask_for_metadata(&socket, address).map_err(fail("socket options"))?;
     raise_buffers(&socket, buffers);
-    socket.bind(&SockAddr::from(address)).map_err(|source| match source.raw_os_error() {
+    bind_when_released(&socket, address).map_err(|source| match source.raw_os_error() {
         Some(libc::EADDRINUSE) => BindError::AddrInUse { ip: address.ip(), port: address.port() },
         _ => io_error("bind", address, source),
     })?;
     let local = socket.local_addr().map_err(fail("getsockname"))?.as_socket().unwrap_or(address);
     Ok(PortSocket { socket, local, group: None })
+}
+
+/// Retries for half a second. A killed broker's port stays bound until the kernel has torn down the ring that polled it,
+/// some milliseconds after the process is gone.
+fn bind_when_released(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+    for _ in 0..100 {
+        match socket.bind(&address.into()) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                std::thread::sleep(Duration::from_millis(5))
+            }
+            result => return result,
+        }
+    }
+    socket.bind(&address.into())
 }
 
 fn io_error(what: &'static str, address: SocketAddr, source: io::Error) -> BindError {

@@ -165,6 +165,17 @@ fn a_port_somebody_has_is_an_error_that_names_it() {
 }
 
 #[test]
+fn a_port_that_is_about_to_be_released_is_waited_for() {
+    let dying = bind(V4, 1);
+    let address = dying.local_addr;
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        drop(dying);
+    });
+    ReusePortGroup::bind(address, 2, BufferSizes::default()).expect("the port is released");
+}
+
+#[test]
 fn a_sharing_socket_of_somebody_else_keeps_the_port_from_us() {
     let foreign = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None).expect("a socket");
     foreign.set_reuse_port(true).expect("SO_REUSEPORT");

@@ -171,7 +171,12 @@ impl Plan {
             return Ok(());
         }
         let (client, metrics) = (self.port, self.metrics_port());
-        UdpSocket::bind((Ipv4Addr::LOCALHOST, client)).map_err(|error| taken("UDP", client, error))?;
+        // The kernel releases a killed broker's port shortly after the process is gone.
+        let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, client));
+        if bind().is_err() {
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        bind().map_err(|error| taken("UDP", client, error))?;
         for port in [client, metrics] {
             TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken("TCP", port, error))?;
         }
