@@ -90,6 +90,10 @@ pub enum Body {
         log: usize,
         batch: Batch,
     },
+    /// The sender cannot keep up with new batches, so the follower goes back to fetching.
+    Lagging {
+        log: usize,
+    },
 }
 
 /// The reply to a fence. Everything in it is durable.
@@ -141,6 +145,7 @@ impl Body {
             | Body::Truncate { log, .. }
             | Body::Reset { log, .. }
             | Body::Page { log, .. }
+            | Body::Lagging { log }
             | Body::Append { log, .. } => Some(*log),
             _ => None,
         }

@@ -2,6 +2,7 @@
 //! Start with `turn::core`, or with `docs/life-of-a-publish.md` in the repository.
 
 pub mod access;
+pub mod cluster;
 pub mod count;
 pub mod env;
 mod hash;

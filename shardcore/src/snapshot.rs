@@ -19,6 +19,7 @@ use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
 
+use crate::cluster::{Cluster, PeerReport, ReplicaReport};
 use crate::count::tenants::TenantReport;
 use crate::hash::HashState;
 use crate::projection::group::GroupSettings;
@@ -109,6 +110,7 @@ pub fn log_key(role: LogRole, name: &StreamName, incarnation: Incarnation, shard
 pub struct Routes {
     /// Rises with every snapshot; a core ignores an older one.
     pub version: u64,
+    pub cluster: Cluster,
     /// By `tenant NUL namespace NUL stream`: catalog names hold no NUL, so no other triple has the same key.
     streams: HashMap<Box<str>, Arc<StreamRoute>, HashState>,
     caches: HashMap<Box<str>, Arc<StreamRoute>, HashState>,
@@ -426,6 +428,10 @@ pub enum FromCore {
     NeedKeys { tenant: Arc<str>, kid: Arc<str> },
     /// What was counted for each tenant; at most once per second.
     Tenants(TenantReport),
+    /// Replicas whose state changed.
+    Replicas(Vec<ReplicaReport>),
+    /// A peer stopped or resumed answering.
+    Peer(PeerReport),
     /// All connections are closed.
     Drained { core: CoreId },
 }

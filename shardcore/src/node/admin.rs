@@ -187,6 +187,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 self.status.core_ready();
             }
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),
+            Event::Core(FromCore::Replicas(_) | FromCore::Peer(_)) => {}
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {
                 let starts = self.logs.recovered(volumes, self.status.cores(), rand::random);

@@ -38,7 +38,8 @@ impl Broker {
                     self.threads[id].admin.push_back(Delayed { at, message: ToCore::Keys(keys) });
                 }
                 FromCore::Drained { .. } => self.threads[id].drained = true,
-                FromCore::Ready { .. } | FromCore::Tenants(_) => {}
+                FromCore::Ready { .. } | FromCore::Tenants(_) | FromCore::Replicas(_) | FromCore::Peer(_) => {
+                }
                 FromCore::StoreFailed { why, .. } | FromCore::Recovered(Err(why)) => return Err(why),
                 // Recovery is driven by `storage`; space reports need no action.
                 FromCore::Recovered(Ok(_)) | FromCore::Space { .. } => {}

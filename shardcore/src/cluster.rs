@@ -1,0 +1,149 @@
+//! What a core knows about other brokers and its own replicas, and what it reports about them. Scope: values.
+//! Invariants: every broker computes the same core for a replica, so no broker has to ask where one lives.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use felix_logstore::id::ShardKey;
+use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
+use felix_wire::id::{CoreId, Generation, NodeId, Offset};
+
+use crate::id::ShardId;
+
+/// The cluster as of one routing snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cluster {
+    /// This broker. `None` until this process has registered; its replicas take no part before that.
+    pub node: Option<NodeId>,
+    /// Every registered broker, including this one and those that are down.
+    pub brokers: BTreeMap<NodeId, Broker>,
+    /// The replicas that this broker holds, in any role.
+    pub replicas: BTreeMap<ShardId, Arc<ReplicaRoute>>,
+}
+
+/// A broker as it last registered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Broker {
+    pub client_addr: Option<Arc<str>>,
+    /// `None` if it has no peer listener.
+    pub peer_addr: Option<SocketAddr>,
+    pub cores: u16,
+    /// Random for each start.
+    pub process: u64,
+    pub live: bool,
+}
+
+/// One local replica of a quorum shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaRoute {
+    /// The keys of its logs. Peers identify the shard by the first.
+    pub logs: [ShardKey; LOGS],
+    /// A hash of the stream's name plus the shard's index. It selects the core on every broker.
+    pub spread: u64,
+    /// It has no voters until every member has created its replica.
+    pub assignment: Assignment,
+    /// The brokers that hold a replica, including this one.
+    pub members: Vec<NodeId>,
+}
+
+impl ReplicaRoute {
+    /// The replica's core on a broker with `cores` cores.
+    pub fn core(&self, cores: u16) -> CoreId {
+        CoreId(u16::try_from(self.spread % u64::from(cores.max(1))).unwrap_or(0))
+    }
+}
+
+impl Cluster {
+    /// The core that holds `node`'s replica of a shard.
+    pub fn peer(&self, node: &NodeId, replica: &ReplicaRoute) -> Option<PeerCore> {
+        Some(PeerCore { node: node.clone(), core: replica.core(self.brokers.get(node)?.cores) })
+    }
+}
+
+/// A core of another broker.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PeerCore {
+    pub node: NodeId,
+    pub core: CoreId,
+}
+
+/// A replication message, with the peer that it comes from or goes to.
+#[derive(Debug)]
+pub struct Envelope {
+    pub peer: PeerCore,
+    pub shard: ShardKey,
+    pub message: Message,
+}
+
+/// What the replication links pass to the hosts, in order.
+#[derive(Debug)]
+pub enum LinkEvent {
+    Message(Envelope),
+    /// The link went down or came up, so messages may have been lost. Nothing from the old connection follows.
+    Reset(PeerCore),
+    /// The link's backlog passed its limit, or drained. Hosts send no batches to a congested peer. A reset clears this.
+    Congested {
+        peer: PeerCore,
+        congested: bool,
+    },
+}
+
+/// One core's view of another broker's process, reported when it changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerReport {
+    pub core: CoreId,
+    pub node: NodeId,
+    pub process: u64,
+    /// `None` if the core no longer needs a link to that broker.
+    pub health: Option<PeerHealth>,
+}
+
+/// Whether a broker answers pings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerHealth {
+    Up,
+    /// Its port is closed, or another process has it.
+    Dead,
+    Silent,
+}
+
+/// The state of a local replica. A new term or phase is reported at once, progress at most twice a second.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaReport {
+    pub shard: ShardId,
+    /// Durable before it is reported. `None` if the logs cannot be opened.
+    pub replica: Option<ReplicaId>,
+    /// The term of the assignment that `phase` refers to.
+    pub term: Generation,
+    pub phase: Phase,
+    pub intact: bool,
+    pub ends: [Offset; LOGS],
+    pub committed: [Offset; LOGS],
+    /// Empty unless it leads.
+    pub followers: Vec<FollowerReport>,
+}
+
+/// What a replica is doing in its term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Following,
+    /// It is the appointed leader, and waits for a majority of votes.
+    Fencing,
+    /// It has the votes, and is fetching or committing what it inherited.
+    Recovering,
+    Serving,
+    /// It is the appointed leader, and asks to be replaced.
+    Resigned,
+    Halted(Halt),
+}
+
+/// A follower's progress as its leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FollowerReport {
+    pub node: NodeId,
+    /// It is an intact voter, and receives each batch as the leader appends it.
+    pub in_sync: bool,
+    /// Committed offsets that it has not acknowledged, in both logs. `None` while it is not attached.
+    pub lag: Option<u64>,
+}
