@@ -100,6 +100,11 @@ impl Settings {
         is_loopback(self.quic_bind)
     }
 
+    /// Whether this broker listens for other brokers.
+    pub fn has_peers(&self) -> bool {
+        self.peer_cert.is_some()
+    }
+
     /// The folders of the volumes; none without a data folder.
     pub fn storage_dirs(&self) -> Vec<PathBuf> {
         match (&self.storage_dir, &self.data_dir) {

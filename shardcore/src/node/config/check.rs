@@ -45,6 +45,7 @@ impl Settings {
         self.check_counts(&mut problems);
         self.check_storage(&mut problems);
         self.check_tls(&mut problems);
+        self.check_peers(&mut problems);
         self.check_node(&mut problems);
         if let Err(error) = crate::node::logs::filter(&self.log_level) {
             problems.push(error.to_string());
@@ -291,6 +292,17 @@ impl Settings {
         );
     }
 
+    fn check_peers(&self, problems: &mut Vec<String>) {
+        if self.peer_key.is_some() != self.has_peers() || self.peer_ca.is_some() != self.has_peers() {
+            problems.push("peer_cert, peer_key and peer_ca must be set together".to_owned());
+        }
+        let (peer, client) = (self.peer_bind, self.quic_bind);
+        let overlap = peer.ip() == client.ip() || peer.ip().is_unspecified() || client.ip().is_unspecified();
+        if self.has_peers() && overlap && peer.port() != 0 && peer.port() == client.port() {
+            problems.push(format!("peer_bind ({peer}) and quic_bind ({client}) need different ports"));
+        }
+    }
+
     fn check_node(&self, problems: &mut Vec<String>) {
         let mut refuse = |wrong: bool, text: String| {
             if wrong {
@@ -341,6 +353,9 @@ impl Settings {
                         .to_owned(),
                 );
             }
+        }
+        if !self.has_peers() && self.peer_bind != Settings::default().peer_bind {
+            doubts.push("peer_bind has no effect without peer_cert, peer_key and peer_ca".to_owned());
         }
         if self.shed {
             doubts.push("shed is on: unacknowledged publishes of a full shard are dropped".to_owned());

@@ -124,6 +124,15 @@ settings! {
     /// File to write the generated certificate to, so that clients can trust it.
     tls_cert_export: Option<String> = None, "FELIX_TLS_CERT_EXPORT", Path;
 
+    /// Listen address for other brokers (QUIC). It is bound only if `peer_cert` is set.
+    peer_bind: SocketAddr = SocketAddr::from(([0u16; 8], 5_001)), "FELIX_INTERNAL_BIND";
+    /// Certificate chain (PEM) shown to other brokers. Its DNS name must be the node id.
+    peer_cert: Option<String> = None, "FELIX_INTERNAL_TLS_CERT", Path;
+    /// Private key of the peer certificate (PEM).
+    peer_key: Option<String> = None, "FELIX_INTERNAL_TLS_KEY", Path;
+    /// Certificate authority (PEM) that issues the peer certificates, and no others.
+    peer_ca: Option<String> = None, "FELIX_INTERNAL_TLS_CA", Path;
+
     /// Base address of the control plane, `http://` or `https://`. Required.
     controlplane_url: Option<String> = None, "FELIX_CONTROLPLANE_URL";
     /// Certificate authority to trust for the control plane (PEM) instead of the system's.
@@ -137,7 +146,7 @@ settings! {
     adopt_cluster: Option<String> = None, "FELIX_ADOPT_CLUSTER";
     /// Ids of volumes that are lost for good, separated by commas; their shards restart empty.
     accept_lost_volume: Option<String> = None, "FELIX_ACCEPT_LOST_VOLUME", List;
-    /// Address advertised to other brokers (`ip:port`). The default is the client address.
+    /// Address advertised to other brokers (`ip:port`). The default is the bound `peer_bind` address.
     node_advertise_addr: Option<String> = None, "FELIX_NODE_ADVERTISE_ADDR";
     /// Address advertised to clients (`host:port`). The default is the bound address that faces the control plane.
     client_advertise_addr: Option<String> = None, "FELIX_CLIENT_ADVERTISE_ADDR";
