@@ -11,6 +11,8 @@ use crate::{Batch, Body, Halt, Output, Position, Read, Session};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogCopy {
     fetching: bool,
+    /// It dropped a batch for lack of room, and the source does not know yet.
+    dropped: bool,
     /// The local log is a prefix of the source's.
     pub matched: bool,
     /// It has reached the source's end.
@@ -18,9 +20,12 @@ pub struct LogCopy {
 }
 
 impl LogCopy {
-    /// The next fetch, if one is due.
+    /// The next message for the source, if one is due.
     pub fn poll_fetch(&mut self, log: usize, storage: &Storage) -> Option<Body> {
-        if self.fetching || self.caught_up || !storage.is_done(storage.logs[log].cut) {
+        if std::mem::take(&mut self.dropped) && storage.full {
+            return Some(Body::Lagging { log });
+        }
+        if self.fetching || self.caught_up || storage.full || !storage.is_done(storage.logs[log].cut) {
             return None;
         }
         self.fetching = true;
@@ -32,6 +37,12 @@ impl LogCopy {
 
     /// Applies a message from the source.
     pub fn receive(&mut self, log: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
+        if matches!(body, Body::Lagging { .. })
+            || matches!(body, Body::Append { .. }) && (storage.full || !self.caught_up)
+        {
+            self.dropped |= std::mem::take(&mut self.caught_up);
+            return Ok(());
+        }
         let (committed, fetching) = (storage.state.committed[log], std::mem::take(&mut self.fetching));
         match body {
             Body::Truncate { .. } if Defect::NoTruncation.planted() => {
@@ -45,11 +56,12 @@ impl LogCopy {
                 self.matched = false;
                 storage.reset(log, start);
             }
+            Body::Page { .. } if fetching && storage.full => self.dropped = true,
             Body::Page { batches, last, .. } if fetching => {
                 (self.matched, self.caught_up) = (true, last);
                 batches.into_iter().try_for_each(|batch| append(log, batch, storage))?;
             }
-            Body::Append { batch, .. } if self.caught_up => append(log, batch, storage)?,
+            Body::Append { batch, .. } => append(log, batch, storage)?,
             _ => return Err(Halt::Diverged),
         }
         Ok(())

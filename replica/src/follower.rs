@@ -40,7 +40,10 @@ impl Follower {
     pub fn receive(&mut self, body: Body, storage: &mut Storage) -> Result<(), Halt> {
         match body {
             Body::Attach(ends) => self.attached = Some(ends),
-            Body::Status(status) => self.status = status,
+            Body::Status(status) => {
+                storage.time_ms = storage.time_ms.max(status.time_ms);
+                self.status = status;
+            }
             Body::Fetch { log, terms } => serve_fetch(&self.leader, self.session, log, &terms, storage),
             body => {
                 if let Some(log) = body.log() {

@@ -96,7 +96,7 @@ pub enum DiskOp {
 pub struct Read {
     pub log: usize,
     pub from: Offset,
-    pub(crate) peer: NodeId,
+    pub peer: NodeId,
     pub(crate) session: Session,
 }
 
@@ -106,4 +106,28 @@ pub enum Halt {
     DiskFailed,
     /// A peer's log contradicts a committed record, or its batches do not follow this log.
     Diverged,
+}
+
+/// What a replica is doing in its term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Following,
+    /// It is the appointed leader, and waits for a majority of votes.
+    Fencing,
+    /// It has the votes, and is fetching or committing what it inherited.
+    Recovering,
+    Serving,
+    /// It is the appointed leader, and asks to be replaced.
+    Resigned,
+    Halted(Halt),
+}
+
+/// A follower's progress as its leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FollowerReport {
+    pub node: NodeId,
+    /// It is an intact voter, and receives each batch as the leader appends it.
+    pub in_sync: bool,
+    /// Committed offsets that it has not acknowledged, in both logs. `None` while it is not attached.
+    pub lag: Option<u64>,
 }

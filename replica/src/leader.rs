@@ -11,11 +11,17 @@ use crate::copy::{send_page, serve_fetch};
 use crate::planted::Defect;
 use crate::promotion::Promotion;
 use crate::storage::{Storage, Ticket};
-use crate::{Ack, Assignment, Batch, Body, Halt, LOGS, Output, Read, Session, Status, Vote, Voter};
+use crate::{
+    Ack, Assignment, Batch, Body, FollowerReport, Halt, LOGS, Output, Phase, Read, Session, Status, Vote,
+    Voter,
+};
 
 const FENCE_RETRY: Duration = Duration::from_secs(1);
 /// How long a write or read may go without progress before the leader stops serving.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a new commit offset waits for a batch to travel with.
+pub const COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 /// The leader's side of a session.
 #[derive(Debug)]
@@ -66,7 +72,7 @@ pub fn majority(peers: &[Peer]) -> usize {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum Stage {
     Fencing,
     Promoting(Promotion),
     Leading { inherited: [Offset; LOGS] },
@@ -74,12 +80,18 @@ enum Phase {
 
 #[derive(Debug)]
 pub struct Leader {
-    phase: Phase,
+    stage: Stage,
     peers: Vec<Peer>,
     /// The sync that stores the leader's own ballot.
     ballot_sync: Ticket,
     pub serving: bool,
+    /// It has asked to be replaced, and has not served since.
+    resigned: bool,
+    /// When it resigns if its recovery hears nothing more from the voters.
+    stalled_at: Option<Tick>,
     status: Status,
+    /// When followers get a status that differs only in its commit offsets.
+    status_at: Option<Tick>,
     confirmed: u64,
     /// Where each log will start once its barrier is complete.
     trims: [Option<Offset>; LOGS],
@@ -94,10 +106,13 @@ impl Leader {
         let session = Session { ballot: assignment.ballot, number: 0 };
         let others = assignment.voters.iter().filter(|voter| voter.node != assignment.leader);
         Leader {
-            phase: Phase::Fencing,
+            stage: Stage::Fencing,
             peers: others.map(|voter| Peer::new(voter.clone(), session)).collect(),
             ballot_sync: storage.sync(),
             serving: false,
+            resigned: false,
+            stalled_at: None,
+            status_at: None,
             status: Status { round, ..Status::default() },
             confirmed: 0,
             trims: [None; LOGS],
@@ -112,11 +127,17 @@ impl Leader {
 
     pub fn receive(&mut self, index: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
         let peer = &mut self.peers[index];
-        match (body, &mut self.phase) {
-            (Body::Vote(vote), _) => peer.vote = Some(vote),
-            (body, Phase::Promoting(promotion)) => promotion.receive(index, body, storage)?,
-            (Body::Ack(ack), Phase::Leading { .. }) => peer.ack = ack,
-            (Body::Fetch { log, terms }, Phase::Leading { .. }) => {
+        self.stalled_at = None;
+        match (body, &mut self.stage) {
+            (Body::Vote(vote), _) => {
+                storage.time_ms = storage.time_ms.max(vote.time_ms);
+                peer.vote = Some(vote);
+            }
+            (body, Stage::Promoting(promotion)) => promotion.receive(index, body, storage)?,
+            (Body::Ack(ack), Stage::Leading { .. }) => peer.ack = ack,
+            (Body::Lagging { log }, _) => peer.live[log] = false,
+            (Body::Fetch { log, terms }, Stage::Leading { .. }) => {
+                peer.live[log] = false;
                 serve_fetch(&peer.voter.node, peer.session, log, &terms, storage)
             }
             _ => {}
@@ -127,12 +148,12 @@ impl Leader {
     pub fn link_failed(&mut self, node: &NodeId) {
         let Some(index) = self.peers.iter().position(|peer| peer.voter.node == *node) else { return };
         self.peers[index].restart();
-        if let Phase::Promoting(promotion) = &self.phase
+        if let Stage::Promoting(promotion) = &self.stage
             && promotion.sources().any(|source| source == index)
         {
             // A page that another source still sends must not reach the next promotion.
             promotion.sources().for_each(|source| self.peers[source].restart());
-            self.phase = Phase::Fencing;
+            self.stage = Stage::Fencing;
         }
     }
 
@@ -142,14 +163,45 @@ impl Leader {
         }
     }
 
-    pub fn ship(&self, log: usize, batch: &Batch, storage: &mut Storage) {
+    pub fn stop_shipping(&mut self, node: &NodeId, log: usize, storage: &mut Storage) {
+        for peer in self.peers.iter_mut().filter(|peer| peer.live[log] && peer.voter.node == *node) {
+            peer.live[log] = false;
+            peer.send(Body::Lagging { log }, storage);
+        }
+    }
+
+    pub fn ship(&mut self, log: usize, batch: &Batch, storage: &mut Storage) {
+        self.status_at = Some(Tick::ZERO);
         for peer in self.peers.iter().filter(|peer| peer.live[log]) {
             peer.send(Body::Append { log, batch: batch.clone() }, storage);
         }
     }
 
-    pub fn confirm(&mut self, round: u64) {
-        self.status.round = round;
+    pub fn confirm(&mut self, round: u64, time_ms: u64) {
+        (self.status.round, self.status.time_ms) = (round, time_ms);
+    }
+
+    pub fn phase(&self) -> Phase {
+        match self.stage {
+            _ if self.serving => Phase::Serving,
+            _ if self.resigned => Phase::Resigned,
+            Stage::Fencing => Phase::Fencing,
+            _ => Phase::Recovering,
+        }
+    }
+
+    pub fn followers(&self) -> Vec<FollowerReport> {
+        let report = |peer: &Peer| {
+            let logs = self.status.logs.iter().zip(&peer.ack.logs);
+            FollowerReport {
+                node: peer.voter.node.clone(),
+                in_sync: peer.counted_vote().is_some() && peer.ack.intact && peer.live == [true; LOGS],
+                lag: peer
+                    .status
+                    .map(|_| logs.map(|(own, ack)| own.committed.0.saturating_sub(ack.stored.0)).sum()),
+            }
+        };
+        self.peers.iter().map(report).collect()
     }
 
     pub fn trim(&mut self, log: usize, start: Offset, storage: &Storage) -> bool {
@@ -164,28 +216,42 @@ impl Leader {
 
     pub fn next_timeout(&self) -> Option<Tick> {
         let fences = self.peers.iter().filter(|peer| peer.vote.is_none()).map(|peer| peer.fence_at);
-        fences.chain(self.deadlines.into_iter().flatten().filter(|_| self.serving)).min()
+        fences
+            .chain(self.deadlines.into_iter().flatten().filter(|_| self.serving))
+            .chain(self.status_at)
+            .chain(self.stalled_at)
+            .min()
     }
 
     pub fn advance(&mut self, now: Tick, storage: &mut Storage) {
+        self.advance_term(now, storage);
+        self.stalled_at =
+            (self.phase() == Phase::Recovering).then(|| self.stalled_at.unwrap_or(now + QUORUM_TIMEOUT));
+        if self.stalled_at.take_if(|at| *at <= now).is_some() {
+            self.resigned = true;
+            storage.out.push(Output::Resign);
+        }
+    }
+
+    fn advance_term(&mut self, now: Tick, storage: &mut Storage) {
         for peer in self.peers.iter_mut().filter(|peer| peer.vote.is_none() && peer.fence_at <= now) {
             peer.fence_at = now + FENCE_RETRY;
             peer.send(Body::Fence, storage);
         }
-        if matches!(self.phase, Phase::Fencing)
+        if matches!(self.stage, Stage::Fencing)
             && storage.is_done(self.ballot_sync)
             && let Some(promotion) = Promotion::decide(storage.vote(), &self.peers)
         {
-            self.phase = Phase::Promoting(promotion);
+            self.stage = Stage::Promoting(promotion);
         }
-        if let Phase::Promoting(promotion) = &mut self.phase
+        if let Stage::Promoting(promotion) = &mut self.stage
             && let Some(inherited) = promotion.advance(&self.peers, storage)
         {
             // The inherited start may rely on any inherited batch.
             self.status.logs.iter_mut().zip(inherited).for_each(|(log, end)| log.barrier = end);
-            self.phase = Phase::Leading { inherited };
+            self.stage = Stage::Leading { inherited };
         }
-        let Phase::Leading { inherited } = self.phase else { return };
+        let Stage::Leading { inherited } = self.stage else { return };
         let own = Ack {
             intact: storage.durable.intact,
             round: self.status.round,
@@ -201,9 +267,19 @@ impl Leader {
             storage.out.push(Output::Confirmed { round });
         }
         self.update_serving(now, storage);
+        self.send_status(now, storage);
+    }
+
+    fn send_status(&mut self, now: Tick, storage: &mut Storage) {
+        let due = self.status_at.take().unwrap_or(now + COMMIT_DELAY);
+        let urgent = |status: Status| (status.round, status.logs.map(|log| (log.start, log.barrier)));
         for peer in
             self.peers.iter_mut().filter(|peer| peer.vote.is_some() && peer.status != Some(self.status))
         {
+            if now < due && peer.status.map(urgent) == Some(urgent(self.status)) {
+                self.status_at = Some(due);
+                continue;
+            }
             if peer.status.replace(self.status).is_none() {
                 peer.send(Body::Attach(storage.ends()), storage);
             }
@@ -244,11 +320,11 @@ impl Leader {
         let ignored = usize::from(Defect::ServingBeforeCommit.planted());
         match self.deadlines[ignored..].iter().flatten().min() {
             None if !self.serving => {
-                self.serving = true;
+                (self.serving, self.resigned) = (true, false);
                 storage.out.push(Output::Serving);
             }
             Some(deadline) if self.serving && *deadline <= now => {
-                self.serving = false;
+                (self.serving, self.resigned) = (false, true);
                 storage.out.extend([Output::NotServing, Output::Resign]);
             }
             _ => {}

@@ -1,4 +1,4 @@
-//! Quorum replication of one shard, as a sans-io state machine. The broker does not use it yet.
+//! Quorum replication of one shard, as a sans-io state machine.
 //!
 //! A [`Replica`] takes assignments, peer messages and disk completions, and emits [`Output`]s for its host to carry out.
 //! `docs/replication.md` in the repository explains the protocol.
@@ -17,7 +17,7 @@ mod replica;
 mod storage;
 
 pub use history::{History, Position};
-pub use host::{Assignment, DiskOp, Halt, Output, Read, ReplicaId, State, Voter};
+pub use host::{Assignment, DiskOp, FollowerReport, Halt, Output, Phase, Read, ReplicaId, State, Voter};
 pub use message::{Ack, Ballot, Batch, Body, Content, LogAck, LogStatus, Message, Session, Status, Vote};
 pub use replica::Replica;
 

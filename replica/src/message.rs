@@ -103,6 +103,8 @@ pub struct Vote {
     pub intact: bool,
     pub ends: [Position; LOGS],
     pub ceilings: [Offset; LOGS],
+    /// The latest [`Status::time_ms`] that it has seen. This alone is not durable.
+    pub time_ms: u64,
 }
 
 /// The leader's state, sent when it changes.
@@ -110,6 +112,8 @@ pub struct Vote {
 pub struct Status {
     /// The latest round of leadership confirmation.
     pub round: u64,
+    /// The leader's clock at that round, so that its successor's does not start earlier.
+    pub time_ms: u64,
     pub logs: [LogStatus; LOGS],
 }
 

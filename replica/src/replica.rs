@@ -10,14 +10,17 @@ use crate::follower::Follower;
 use crate::leader::Leader;
 use crate::planted::Defect;
 use crate::storage::Storage;
-use crate::{Assignment, Batch, Body, Halt, History, LOGS, Message, Output, Read, Session, State, Voter};
+use crate::{
+    Assignment, Batch, Body, FollowerReport, Halt, History, LOGS, Message, Output, Phase, Read, Session,
+    State, Voter,
+};
 
 #[derive(Debug)]
 enum Role {
     Idle,
     Follower(Follower),
     Leader(Leader),
-    Halted,
+    Halted(Halt),
 }
 
 #[derive(Debug)]
@@ -62,7 +65,7 @@ impl Replica {
             && (fresh || Defect::RestartInSameTerm.planted() && ballot == stored)
         {
             let own = Voter { node: self.node.clone(), replica: self.storage.state.replica };
-            if assignment.voters.contains(&own) && !matches!(self.role, Role::Halted) {
+            if assignment.voters.contains(&own) && !matches!(self.role, Role::Halted(_)) {
                 self.round += 1;
                 self.role = Role::Leader(Leader::new(&assignment, self.round, &mut self.storage));
             } else {
@@ -81,7 +84,7 @@ impl Replica {
             return;
         }
         let result = match &mut self.role {
-            Role::Halted => return,
+            Role::Halted(_) => return,
             Role::Follower(follower) if follower.session == session && follower.leader == *from => {
                 follower.receive(body, &mut self.storage)
             }
@@ -117,12 +120,64 @@ impl Replica {
         self.storage.state.committed[log]
     }
 
+    /// One past the last offset of each log, committed or not.
+    pub fn ends(&self) -> [Offset; LOGS] {
+        self.storage.ends()
+    }
+
+    /// What it has stored durably.
+    pub fn state(&self) -> &State {
+        &self.storage.durable
+    }
+
+    /// No earlier leader confirmed a read at a later time, unless the voters that knew have restarted since.
+    pub fn time_ms(&self) -> u64 {
+        self.storage.time_ms
+    }
+
+    /// What it is doing in the term of its assignment.
+    pub fn phase(&self) -> Phase {
+        let appointed =
+            |known: &Assignment| known.leader == self.node && known.ballot.process == self.process;
+        match &self.role {
+            Role::Leader(leader) => leader.phase(),
+            Role::Halted(why) => Phase::Halted(*why),
+            _ if self.assignment.as_ref().is_some_and(appointed) => Phase::Resigned,
+            _ => Phase::Following,
+        }
+    }
+
+    /// The progress of its followers, if it leads.
+    pub fn followers(&self) -> Vec<FollowerReport> {
+        if let Role::Leader(leader) = &self.role { leader.followers() } else { Vec::new() }
+    }
+
+    /// Gives up its term, if it leads.
+    pub fn resign(&mut self) {
+        if matches!(self.role, Role::Leader(_)) {
+            self.set_role(Role::Idle);
+            self.storage.out.push(Output::Resign);
+        }
+    }
+
+    /// While full, the replica drops the batches that peers send. It fetches them when it has room again.
+    pub fn set_full(&mut self, full: bool) {
+        self.storage.full = full;
+    }
+
+    /// Stops sending new batches of a log to a follower whose link is congested. The follower fetches them instead.
+    pub fn stop_shipping(&mut self, follower: &NodeId, log: usize) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.stop_shipping(follower, log, &mut self.storage);
+        }
+    }
+
     /// Replicates a batch that the host has appended to its own log.
     ///
     /// # Panics
     /// Unless the replica is serving, and the batch has its term and starts at the end of the log.
     pub fn appended(&mut self, log: usize, batch: &Batch) {
-        let Role::Leader(leader @ Leader { serving: true, .. }) = &self.role else {
+        let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else {
             panic!("only a serving leader appends")
         };
         assert_eq!(
@@ -135,10 +190,11 @@ impl Replica {
 
     /// Starts confirming that this replica still leads. A value read before the call is current once the returned round is
     /// [`Output::Confirmed`]. All calls of one turn share a message. Returns `None` unless it is serving.
-    pub fn confirm(&mut self) -> Option<u64> {
+    pub fn confirm(&mut self, time_ms: u64) -> Option<u64> {
         let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else { return None };
         self.round += 1;
-        leader.confirm(self.round);
+        self.storage.time_ms = self.storage.time_ms.max(time_ms);
+        leader.confirm(self.round, time_ms);
         Some(self.round)
     }
 
@@ -173,7 +229,7 @@ impl Replica {
     /// Stops the replica until its process restarts.
     pub fn halt(&mut self, why: Halt) {
         let resign = matches!(self.role, Role::Leader(_)).then_some(Output::Resign);
-        self.set_role(Role::Halted);
+        self.set_role(Role::Halted(why));
         self.storage.out.extend(resign.into_iter().chain([Output::Halted(why)]));
     }
 
@@ -183,7 +239,7 @@ impl Replica {
             Role::Leader(leader) => leader.advance(now, &mut self.storage),
             Role::Follower(follower) => follower.advance(&mut self.storage),
             Role::Idle => {}
-            Role::Halted => return self.storage.out.drain(..),
+            Role::Halted(_) => return self.storage.out.drain(..),
         }
         self.storage.start_sync();
         self.storage.out.drain(..)

@@ -35,6 +35,10 @@ pub struct Storage {
     wanted: Ticket,
     started: Ticket,
     done: Ticket,
+    /// The host has no room for batches from peers.
+    pub full: bool,
+    /// The latest time of any leader.
+    pub time_ms: u64,
     pub out: Vec<Output>,
 }
 
@@ -56,6 +60,8 @@ impl Storage {
             wanted: none,
             started: none,
             done: none,
+            full: false,
+            time_ms: 0,
             out: Vec::new(),
         }
     }
@@ -74,7 +80,13 @@ impl Storage {
 
     pub fn vote(&self) -> Vote {
         let State { replica, intact, ceilings, .. } = self.durable;
-        Vote { replica, intact, ceilings, ends: self.logs.each_ref().map(|log| log.history.last()) }
+        Vote {
+            replica,
+            intact,
+            ceilings,
+            time_ms: self.time_ms,
+            ends: self.logs.each_ref().map(|log| log.history.last()),
+        }
     }
 
     /// How much of a log may count towards a commit.

@@ -6,10 +6,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
-use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
+use felix_replica::{Assignment, LOGS, Message, ReplicaId};
 use felix_wire::id::{CoreId, Generation, NodeId, Offset};
 
 use crate::id::ShardId;
+
+pub use felix_replica::{FollowerReport, Phase};
 
 /// The cluster as of one routing snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -122,28 +124,4 @@ pub struct ReplicaReport {
     pub committed: [Offset; LOGS],
     /// Empty unless it leads.
     pub followers: Vec<FollowerReport>,
-}
-
-/// What a replica is doing in its term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    Following,
-    /// It is the appointed leader, and waits for a majority of votes.
-    Fencing,
-    /// It has the votes, and is fetching or committing what it inherited.
-    Recovering,
-    Serving,
-    /// It is the appointed leader, and asks to be replaced.
-    Resigned,
-    Halted(Halt),
-}
-
-/// A follower's progress as its leader sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FollowerReport {
-    pub node: NodeId,
-    /// It is an intact voter, and receives each batch as the leader appends it.
-    pub in_sync: bool,
-    /// Committed offsets that it has not acknowledged, in both logs. `None` while it is not attached.
-    pub lag: Option<u64>,
 }

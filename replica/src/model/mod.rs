@@ -196,7 +196,7 @@ impl World {
     fn read(&mut self, at: usize, log: usize) {
         let Node { replica, process, .. } = &mut self.nodes[at];
         let current = replica.committed(log) >= self.oracles[log].end();
-        process.reads.extend(replica.confirm().map(|round| (round, current)));
+        process.reads.extend(replica.confirm(0).map(|round| (round, current)));
     }
 
     fn trim(&mut self, at: usize, log: usize) {

@@ -7,6 +7,7 @@ use felix_runtime::sim::SimRng;
 use super::World;
 use super::disk::Disk;
 use super::oracle::{Verdict, require};
+use crate::leader::COMMIT_DELAY;
 use crate::{Halt, LOGS, ReplicaId};
 
 const STEPS: usize = 6_000;
@@ -26,6 +27,8 @@ enum Fault {
     Pause,
     FailLink,
     BlockLink,
+    FillQueue,
+    Congest,
 }
 
 /// Runs one seed.
@@ -35,7 +38,9 @@ pub fn run(seed: u64) -> Result<World, &'static str> {
     let count = [1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5][rng.below(12) as usize];
     let mut world = World::new(rng.fork(), count, rng.below(3) == 0);
     // Each seed leaves some faults out, so that the others combine more deeply.
-    let mut faults = vec![Kill, PowerLoss, Blackout, Wipe, FailDisk, StallDisk, Pause, FailLink, BlockLink];
+    let mut faults = vec![
+        Kill, PowerLoss, Blackout, Wipe, FailDisk, StallDisk, Pause, FailLink, BlockLink, FillQueue, Congest,
+    ];
     faults.retain(|_| rng.below(5) < 2);
     faults.extend([Appoint, Failover, Failover, Heal]);
     let (calm, busy, trims) = (20 << rng.below(4), 2 << rng.below(4), rng.below(2) == 0);
@@ -111,6 +116,11 @@ impl World {
             }
             Fault::FailDisk => self.nodes[at].replica.halt(Halt::DiskFailed),
             Fault::StallDisk => self.nodes[at].process.disk_stalled = true,
+            Fault::FillQueue => self.nodes[at].replica.set_full(self.rng.below(2) == 0),
+            Fault::Congest => self
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.replica.stop_shipping(&self.voters[at].node, other % LOGS)),
             Fault::Pause => self.nodes[at].process.paused = true,
             Fault::FailLink => self.fail_link(at, other),
             Fault::BlockLink => self.links[at][other].blocked = true,
@@ -138,6 +148,7 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.links.iter_mut().flatten().for_each(|link| link.blocked = false);
         for at in 0..self.nodes.len() {
+            self.nodes[at].replica.set_full(false);
             let process = &mut self.nodes[at].process;
             (process.paused, process.disk_stalled) = (false, false);
             if process.halted {
@@ -186,6 +197,8 @@ impl World {
         require(self.nodes[leader].replica.is_serving(), "a majority does not serve")?;
         (0..LOGS).try_for_each(|log| self.write(leader, log))?;
         self.heal();
+        self.settle()?;
+        self.now += COMMIT_DELAY;
         self.settle()?;
         for node in &self.nodes {
             require(

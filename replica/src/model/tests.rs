@@ -102,6 +102,8 @@ fn a_follower_halts_rather_than_drop_a_committed_record_or_leave_a_hole() {
         for body in [Body::Fence, Body::Attach(Default::default())] {
             world.links[0][1].queue.push_back(Message { session, body });
             world.settle().unwrap();
+            world.now += crate::leader::COMMIT_DELAY;
+            world.settle().unwrap();
         }
         let follower = &mut world.nodes[1].replica;
         follower.receive(&world.voters[0].node, Message { session, body });
