@@ -48,6 +48,8 @@ fn serving() -> World {
     world.settle().unwrap();
     world.write(0, 0).unwrap();
     world.settle().unwrap();
+    world.now += crate::leader::COMMIT_DELAY;
+    world.settle().unwrap();
     world
 }
 
@@ -101,8 +103,6 @@ fn a_follower_halts_rather_than_drop_a_committed_record_or_leave_a_hole() {
         let session = Session { ballot: world.assignments[0].ballot, number: 1 };
         for body in [Body::Fence, Body::Attach(Default::default())] {
             world.links[0][1].queue.push_back(Message { session, body });
-            world.settle().unwrap();
-            world.now += crate::leader::COMMIT_DELAY;
             world.settle().unwrap();
         }
         let follower = &mut world.nodes[1].replica;
