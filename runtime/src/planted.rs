@@ -46,10 +46,20 @@ pub enum Defect {
     CommitHalf,
     /// A step of the wall clock counts as elapsed time.
     ClockStepTrusted,
+    /// A replicated write is committed when its leader has settled it.
+    LeaderCommitsAlone,
+    /// A leader answers reads without confirming that it still leads.
+    ReadNotConfirmed,
+    /// A replica stays intact after it lost unsynced writes.
+    PowerLossIgnored,
+    /// A batch keeps growing after it was sent to followers.
+    OpenBatchShipped,
+    /// A forward that waited for its owner is overtaken by later ones.
+    ForwardReordered,
 }
 
 impl Defect {
-    /// All of them.
+    /// Those that a single broker shows.
     pub const ALL: [Defect; 20] = [
         Defect::AckBeforeSync,
         Defect::SpillNotSynced,
@@ -71,6 +81,15 @@ impl Defect {
         Defect::SeekForgotten,
         Defect::CommitHalf,
         Defect::ClockStepTrusted,
+    ];
+
+    /// Those that only a cluster shows.
+    pub const CLUSTER: [Defect; 5] = [
+        Defect::LeaderCommitsAlone,
+        Defect::ReadNotConfirmed,
+        Defect::PowerLossIgnored,
+        Defect::OpenBatchShipped,
+        Defect::ForwardReordered,
     ];
 }
 
