@@ -5,10 +5,12 @@
 //! Not here: when a round is written, when a slot is free again (`engine`), what recovery makes of them (`recovery`).
 
 pub mod mark;
+pub mod replica_state;
 pub mod round;
 pub mod slot;
 
 pub use mark::{Mark, MarkKind};
+pub use replica_state::{ReplicaState, VoterState};
 pub use round::{PieceHead, Prior, Round, RoundFault};
 pub use slot::{SlotFault, SlotHead};
 

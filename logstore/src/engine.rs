@@ -17,6 +17,7 @@ mod latency;
 mod page;
 mod pool;
 mod reads;
+mod replicated;
 mod reserve;
 mod scripts;
 mod seek;
@@ -38,7 +39,7 @@ use felix_runtime::file::{BufPool, DiskError, Done, Op, Token};
 use felix_wire::id::Offset;
 
 use crate::checksum::Epoch;
-use crate::commit::{Mark, MarkKind};
+use crate::commit::{Mark, MarkKind, ReplicaState};
 use crate::id::ShardKey;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::log::{AppendMeta, Claim, ClaimError, CutPoint, Log, LogConfig, StopReason};
@@ -70,6 +71,10 @@ struct Shard {
     starved: bool,
     /// The next one may be made of what is kept free: what is written to it lets others go.
     frees: bool,
+    /// A copy of another replica's batch waits for room, and may use this part of the reserve.
+    copy_waits: Option<space::Reserve>,
+    /// `Event::Synced` is due when the log is durable up to here.
+    sync_to: Option<Offset>,
     /// Bytes of a batch that found no room in a segment.
     need_bytes: usize,
     /// Bytes of a batch that found none in memory.
@@ -105,6 +110,7 @@ enum NoteThen {
     Ceiling { log: LogId, ceiling: Offset },
     Start { log: LogId, start: Offset },
     Cut { log: LogId, point: CutPoint },
+    Replica { log: LogId, state: ReplicaState, start: Option<Offset> },
     Deleted { log: LogId },
     Released { log: LogId },
 }
@@ -153,6 +159,8 @@ pub struct Engine {
     behind: BTreeSet<LogId>,
     /// Logs of which somebody waits for room.
     room_waits: BTreeSet<LogId>,
+    /// Replicated logs with claims since `poll_appended` last returned them.
+    unshipped: BTreeSet<LogId>,
     last_settle: Tick,
     /// When it was last called with a time.
     now: Tick,
@@ -203,6 +211,7 @@ impl Engine {
             flushes: flush::Flushes::default(),
             behind: BTreeSet::new(),
             room_waits: BTreeSet::new(),
+            unshipped: BTreeSet::new(),
             last_settle: now,
             now,
             waits: waits::Waits::default(),
@@ -255,12 +264,15 @@ impl Engine {
         self.next_log += 1;
         self.by_key.insert(log.key(), id);
         self.memory_bytes += log.memory_bytes();
+        self.slots.replicated |= log.is_replicated();
         let shard = Shard {
             log,
             made: known_elsewhere,
             making_segment: false,
             starved: false,
             frees: false,
+            copy_waits: None,
+            sync_to: None,
             need_bytes: 0,
             memory_need: 0,
             wants_room: false,
@@ -361,11 +373,12 @@ impl Engine {
         if shard.log.stopped().is_none() && !space {
             return Err(ClaimError::NoSpace);
         }
-        if shard.starved {
+        if shard.starved && shard.copy_waits.is_none() {
             return Err(ClaimError::NoSpace);
         }
-        let need = encoded_len(count.get() as usize, payload_bytes.min(u32::MAX as usize));
-        if need > BATCH_BYTES_MAX as usize || (kind != BatchKind::Skip && count.get() > BATCH_RECORDS_MAX) {
+        let records = if kind == BatchKind::Skip { 0 } else { count.get() };
+        let need = encoded_len(records as usize, payload_bytes.min(u32::MAX as usize));
+        if need > BATCH_BYTES_MAX as usize || records > BATCH_RECORDS_MAX {
             return Err(ClaimError::TooLarge);
         }
         let over = |held: usize, max: usize| held > 0 && held.saturating_add(need) > max;
@@ -388,6 +401,8 @@ impl Engine {
             shard.wants_room = true;
             shard.need_bytes = need;
             self.room_waits.insert(log);
+        } else if shard.log.is_replicated() && shard.copy_waits.is_none() {
+            self.unshipped.insert(log);
         }
         self.due.insert(log);
         claim
@@ -442,6 +457,7 @@ impl Engine {
             while let Some(log) = self.due.pop_first() {
                 self.tend(log, now);
             }
+            self.flush_wanted();
             self.tend_sidecars();
             self.submit(now);
             self.free_memory();
@@ -604,8 +620,12 @@ impl Engine {
             Ended::LogMade { log, result } => self.log_made(log, result),
             Ended::SegmentMade { log, made } => self.segment_made(log, made),
             Ended::HeadWritten { log, head, result } => self.head_written(log, &head, result),
-            Ended::RunSpilled { slot, log, run, result } => self.run_spilled(slot, log, run, result),
-            Ended::SegmentSynced { slot, log, result } => self.segment_synced(slot, log, result),
+            Ended::RunSpilled { slot, log, segment, run, result } => {
+                self.run_spilled(slot, log, segment, run, result)
+            }
+            Ended::SegmentSynced { slot, log, segment, result } => {
+                self.segment_synced(slot, log, segment, result)
+            }
             Ended::SlotsSynced { logs, results, asked } => {
                 self.latencies.synced(now.saturating_since(asked));
                 self.slots_synced(logs, results);
@@ -648,6 +668,10 @@ impl Engine {
             shard.told_stopped = true;
             let unknown_from = shard.log.settled_end();
             self.events.push_back(Event::Stopped { log, reason, unknown_from });
+            if shard.log.durable_end() < unknown_from {
+                // A failed sync can lose settled writes without a reboot, which recovery would not notice.
+                self.demote(log, ReplicaState::not_intact);
+            }
         }
     }
 
@@ -670,7 +694,7 @@ impl Engine {
             let fits =
                 under(self.memory_bytes, max) && under(shard.log.memory_bytes(), max / LOG_MEMORY_SHARE);
             let room = fits && shard.log.has_room(shard.need_bytes) && !stalled;
-            if room || refused || shard.starved {
+            if room || ((refused || shard.starved) && shard.copy_waits.is_none()) {
                 shard.wants_room = false;
                 shard.need_bytes = 0;
                 shard.memory_need = 0;

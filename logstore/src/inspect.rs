@@ -20,6 +20,7 @@ use felix_runtime::file::{DiskPath, EntryKind};
 use felix_wire::id::{CoreId, Generation, Offset, ProducerId, Sequence};
 
 use crate::checksum::Epoch;
+use crate::commit::ReplicaState;
 use crate::commit::slot::RECOVERY_CORE;
 use crate::id::{Fsync, Lineage, Run, SegmentSeq, ShardKey};
 use crate::names;
@@ -160,6 +161,8 @@ pub struct ShardRow {
     pub bytes: u64,
     /// Every segment file, by number.
     pub segments: Vec<SegmentRow>,
+    /// The stored state of a replicated log. The next start may still clear its intact flag.
+    pub replica: Option<ReplicaState>,
 }
 
 impl ShardRow {

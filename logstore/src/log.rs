@@ -9,6 +9,7 @@ mod claim;
 mod cut;
 mod pieces;
 mod plan;
+mod replicated;
 mod segments;
 mod sidecars;
 mod sizing;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
-use crate::commit::{Mark, MarkKind};
+use crate::commit::{Mark, MarkKind, ReplicaState};
 use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, CEILING_STEP, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use crate::record::Batch;
@@ -118,6 +119,7 @@ pub struct Log {
     skip_floor: Offset,
     stop: Option<StopReason>,
     activity: sizing::Activity,
+    replication: Option<Box<replicated::Replication>>,
 }
 
 /// A log as it stands after recovery: no segment is open.
@@ -137,6 +139,8 @@ pub struct LogState {
     pub sidecars: Sidecars,
     /// Higher than the number of any segment there ever was.
     pub next_seq: SegmentSeq,
+    /// Present if the log is replicated.
+    pub replica: Option<ReplicaState>,
 }
 
 /// A segment that nothing is appended to any more.
@@ -166,6 +170,7 @@ impl Log {
                 segments: Vec::new(),
                 sidecars: Sidecars::new(),
                 next_seq: SegmentSeq(1),
+                replica: None,
             },
             config,
         )
@@ -213,6 +218,7 @@ impl Log {
             skip_floor: state.next,
             stop: None,
             activity: sizing::Activity::default(),
+            replication: state.replica.map(|replica| replicated::Replication::new(replica, state.end)),
         }
     }
 
@@ -327,6 +333,7 @@ impl Log {
             newest_ms: self.durable.newest_ms,
             checksum: self.durable.checksum,
             policy: self.config.policy,
+            replica: self.replica().filter(|_| kind != MarkKind::Deleted),
         }
     }
 
@@ -340,7 +347,7 @@ impl Log {
     /// The ceiling a log needs before it can go on for long; none while it has one that will do.
     #[must_use]
     pub fn ceiling_wanted(&self) -> Option<Offset> {
-        let needs = self.config.policy != Fsync::OnCommit && self.stop.is_none();
+        let needs = self.has_ceiling() && self.stop.is_none();
         let near = self.claimed.0 + CEILING_STEP / 2 > self.ceiling.0;
         (needs && near).then(|| Offset(self.claimed.0 + 2 * CEILING_STEP))
     }

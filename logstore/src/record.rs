@@ -11,6 +11,7 @@ use bytes::Bytes;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use crate::checksum::Epoch;
+use crate::field::Fields;
 use crate::id::Lineage;
 use crate::limits::BATCH_ALIGN;
 
@@ -28,6 +29,8 @@ pub const RECORD_HEAD_BYTES: usize = 12;
 
 /// Where the head has its checksum.
 const CHECKSUM_AT: usize = 20;
+/// Position of the epoch in a batch header.
+pub(crate) const EPOCH_AT: usize = 80;
 
 /// What the offsets of a batch stand for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -141,6 +144,19 @@ impl Batch {
     pub fn from_bytes(bytes: &Bytes, epoch: Epoch) -> Result<Batch, BatchFault> {
         let found = decode(bytes, epoch)?;
         Ok(Batch { head: found.head, checksum: found.checksum, bytes: bytes.slice(..found.len) })
+    }
+
+    /// Checks that `bytes` are exactly one batch, from any segment of any replica.
+    ///
+    /// # Errors
+    /// As [`decode`].
+    pub fn from_replica(bytes: &Bytes) -> Result<Batch, BatchFault> {
+        let epoch = bytes.get(EPOCH_AT..).and_then(|rest| Fields::new(rest).u64());
+        let batch = Batch::from_bytes(bytes, Epoch(epoch.ok_or(BatchFault::NotABatch)?))?;
+        if batch.bytes.len() < bytes.len() {
+            return Err(BatchFault::Malformed("trailing bytes after the batch"));
+        }
+        Ok(batch)
     }
 }
 

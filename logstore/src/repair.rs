@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use felix_runtime::file::DiskPath;
 use felix_wire::id::Offset;
 
+use crate::commit::ReplicaState;
 use crate::id::ShardKey;
 use crate::inspect::files::Tree;
 use crate::inspect::{self, InspectError, ShardState};
@@ -65,6 +66,8 @@ pub struct Repaired {
     pub lost: Vec<Range<Offset>>,
     /// Its files that are set aside.
     pub files: Vec<DiskPath>,
+    /// The new state of a replicated log. It is marked damaged, because its batches no longer match the other replicas'.
+    pub replica: Option<ReplicaState>,
 }
 
 /// Repairs the logs in `root` that recovery would refuse, or that contain damage.

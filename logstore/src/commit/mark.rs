@@ -6,6 +6,7 @@
 
 use felix_wire::id::{Incarnation, Offset};
 
+use super::replica_state::{REPLICA_STATE_BYTES, ReplicaState};
 use crate::field::{Fields, Writer};
 use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 
@@ -73,10 +74,17 @@ pub struct Mark {
     pub policy: Fsync,
     /// Offsets from `end` to this one may have been seen and were lost: they are never used. At most `end` otherwise.
     pub next: Offset,
+    /// Present if the log is replicated.
+    pub replica: Option<ReplicaState>,
 }
 
 impl Mark {
-    /// Appends its bytes to `out`.
+    /// Bytes it takes in a round, with its replica state.
+    pub(crate) fn encoded_len(&self) -> usize {
+        MARK_BYTES + self.replica.map_or(0, |_| REPLICA_STATE_BYTES)
+    }
+
+    /// Appends its bytes to `out`. The replica state goes in a separate list.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let before = out.len();
         Writer::new(out)
@@ -93,12 +101,13 @@ impl Mark {
             .u32(self.checksum)
             .u8(self.kind.code())
             .u8(self.policy.code())
-            .zeros(2)
+            .u8(self.replica.is_some().into())
+            .zeros(1)
             .u64(self.next.0);
         debug_assert_eq!(out.len() - before, MARK_BYTES);
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Mark> {
+    pub(super) fn decode(bytes: &[u8], states: &mut Fields<'_>) -> Option<Mark> {
         let mut fields = Fields::new(bytes);
         let key = ShardKey { name: fields.u128()?, incarnation: Incarnation(fields.u64()?) };
         let lineage = Lineage(fields.u64()?);
@@ -111,7 +120,8 @@ impl Mark {
         let checksum = fields.u32()?;
         let kind = MarkKind::from_code(fields.u8()?)?;
         let policy = Fsync::from_code(fields.u8()?)?;
-        fields.bytes(2)?;
+        let replica = if fields.u8()? == 0 { None } else { Some(ReplicaState::decode(states)?) };
+        fields.bytes(1)?;
         let next = Offset(fields.u64()?);
         Some(Mark {
             kind,
@@ -126,6 +136,7 @@ impl Mark {
             checksum,
             policy,
             next,
+            replica,
         })
     }
 }

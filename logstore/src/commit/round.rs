@@ -1,5 +1,5 @@
 //! One round of the commit file. Scope: values.
-//! Owns: head, the list of the round before, marks, piece heads; the bytes of the pieces follow them.
+//! Owns: head, the list of the round before, marks, piece heads, replica states; the bytes of the pieces follow them.
 //! Invariants: the checksum covers everything before the bytes of the pieces; those are batches, which carry their own
 //! checksums seeded by the segment they belong to.
 //! Not here: which pieces go into a round.
@@ -8,6 +8,7 @@
 use felix_wire::id::{Incarnation, Offset};
 
 use super::mark::{MARK_BYTES, Mark};
+use super::replica_state::{REPLICA_STATE_BYTES, ReplicaState};
 use crate::checksum::{Epoch, extend};
 use crate::field::{Fields, Writer, patch_u32};
 use crate::id::{Lineage, Place, RoundNumber, SegmentSeq, ShardKey};
@@ -87,7 +88,11 @@ impl Round {
     /// Bytes before those of the first piece.
     #[must_use]
     pub fn meta_len(&self) -> usize {
-        meta_len(self.prior.len(), self.marks.len(), self.pieces.len())
+        meta_len(self.prior.len(), self.marks.len(), self.pieces.len(), self.states().count())
+    }
+
+    fn states(&self) -> impl Iterator<Item = &ReplicaState> {
+        self.marks.iter().filter_map(|mark| mark.replica.as_ref())
     }
 
     /// Bytes it takes in all, whole blocks.
@@ -116,7 +121,7 @@ impl Round {
             .u32(self.prior.len() as u32)
             .u32(self.marks.len() as u32)
             .u32(self.pieces.len() as u32)
-            .u32(0);
+            .u32(self.states().count() as u32);
         for prior in &self.prior {
             Writer::new(&mut out)
                 .u128(prior.key.name)
@@ -129,6 +134,9 @@ impl Round {
         }
         for piece in &self.pieces {
             encode_piece(piece, &mut out);
+        }
+        for state in self.states() {
+            state.encode(&mut out);
         }
         let crc = extend(epoch.seed(), &out);
         patch_u32(&mut out, CHECKSUM_AT, crc);
@@ -150,8 +158,13 @@ fn encode_piece(piece: &PieceHead, out: &mut Vec<u8>) {
         .u32(0);
 }
 
-fn meta_len(prior: usize, marks: usize, pieces: usize) -> usize {
-    let lists = [(prior, PRIOR_BYTES), (marks, MARK_BYTES), (pieces, PIECE_HEAD_BYTES)];
+fn meta_len(prior: usize, marks: usize, pieces: usize, states: usize) -> usize {
+    let lists = [
+        (prior, PRIOR_BYTES),
+        (marks, MARK_BYTES),
+        (pieces, PIECE_HEAD_BYTES),
+        (states, REPLICA_STATE_BYTES),
+    ];
     lists
         .iter()
         .fold(ROUND_HEAD_BYTES, |sum, (count, bytes)| sum.saturating_add(count.saturating_mul(*bytes)))
@@ -181,7 +194,7 @@ pub fn decode_lists(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault
     if head.epoch != epoch {
         return Err(RoundFault::NotARound);
     }
-    if meta_len(head.prior, head.marks, head.pieces) != head.meta || head.meta > head.total {
+    if meta_len(head.prior, head.marks, head.pieces, head.states) != head.meta || head.meta > head.total {
         return Err(RoundFault::Malformed);
     }
     let meta = bytes.get(..head.meta).ok_or(RoundFault::Short { need: head.meta })?;
@@ -191,7 +204,7 @@ pub fn decode_lists(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault
         return Err(RoundFault::Checksum);
     }
     let round = lists(meta, &head).ok_or(RoundFault::Malformed)?;
-    if round.total_len() != head.total {
+    if round.total_len() != head.total || round.meta_len() != head.meta {
         return Err(RoundFault::Malformed);
     }
     Ok(FoundRound { round, meta_len: head.meta, total_len: head.total })
@@ -208,6 +221,7 @@ struct RawHead {
     prior: usize,
     marks: usize,
     pieces: usize,
+    states: usize,
 }
 
 fn raw_head(fields: &mut Fields<'_>) -> Option<RawHead> {
@@ -231,6 +245,7 @@ fn raw_head(fields: &mut Fields<'_>) -> Option<RawHead> {
         prior: fields.u32()? as usize,
         marks: fields.u32()? as usize,
         pieces: fields.u32()? as usize,
+        states: fields.u32()? as usize,
     })
 }
 
@@ -242,9 +257,10 @@ fn lists(meta: &[u8], head: &RawHead) -> Option<Round> {
         let key = ShardKey { name: fields.u128()?, incarnation: Incarnation(fields.u64()?) };
         prior.push(Prior { key, lineage: Lineage(fields.u64()?), end: Offset(fields.u64()?) });
     }
+    let mut states = Fields::new(meta.get(meta_len(head.prior, head.marks, head.pieces, 0)..)?);
     let mut marks = Vec::with_capacity(head.marks);
     for _ in 0..head.marks {
-        marks.push(Mark::decode(fields.bytes(MARK_BYTES)?)?);
+        marks.push(Mark::decode(fields.bytes(MARK_BYTES)?, &mut states)?);
     }
     let mut pieces = Vec::with_capacity(head.pieces);
     for _ in 0..head.pieces {

@@ -13,8 +13,10 @@ use crate::limits::BLOCK;
 
 /// First bytes of a slot.
 pub const SLOT_MAGIC: [u8; 8] = *b"FLXSLOT\0";
-/// Version of the slot and round layout that is written.
+/// Version of the slot and round layout without replica states.
 pub const SLOT_VERSION: u32 = 1;
+/// Version of a slot whose rounds may hold replica states.
+pub const REPLICATED_SLOT_VERSION: u32 = 2;
 /// Bytes of one copy of the head that mean something.
 pub const SLOT_HEAD_BYTES: usize = 128;
 /// Where the first round begins.
@@ -37,6 +39,8 @@ pub struct SlotHead {
     pub size_bytes: u64,
     /// The first round that is in it, if there is one.
     pub first_round: u64,
+    /// Its rounds may hold replica states, so releases without replication must refuse it.
+    pub replicated: bool,
 }
 
 /// Why blocks are not the head of a slot.
@@ -58,7 +62,7 @@ impl SlotHead {
         let mut out = Vec::with_capacity(ROUNDS_AT as usize);
         Writer::new(&mut out)
             .bytes(&SLOT_MAGIC)
-            .u32(SLOT_VERSION)
+            .u32(if self.replicated { REPLICATED_SLOT_VERSION } else { SLOT_VERSION })
             .u32(0)
             .u64(self.epoch.0)
             .u64(self.run.0)
@@ -112,12 +116,14 @@ impl SlotHead {
             return Err(SlotFault::Damaged);
         }
         match version {
-            Some(SLOT_VERSION) => SlotHead::fields(&mut fields, epoch).ok_or(SlotFault::Damaged),
+            Some(version @ (SLOT_VERSION | REPLICATED_SLOT_VERSION)) => {
+                SlotHead::fields(&mut fields, epoch, version).ok_or(SlotFault::Damaged)
+            }
             later => Err(SlotFault::Version(later.unwrap_or(0))),
         }
     }
 
-    fn fields(fields: &mut Fields<'_>, epoch: Epoch) -> Option<SlotHead> {
+    fn fields(fields: &mut Fields<'_>, epoch: Epoch, version: u32) -> Option<SlotHead> {
         let run = Run(fields.u64()?);
         let boot = fields.bytes(16)?.try_into().ok()?;
         let core = CoreId(fields.u16()?);
@@ -130,6 +136,7 @@ impl SlotHead {
             number: fields.u64()?,
             size_bytes: fields.u64()?,
             first_round: fields.u64()?,
+            replicated: version == REPLICATED_SLOT_VERSION,
         })
     }
 }

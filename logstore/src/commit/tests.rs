@@ -29,6 +29,7 @@ fn round() -> Round {
             checksum: 99,
             policy: Fsync::None,
             next: Offset(95),
+            replica: Some(ReplicaState { revision: 3, damaged: true, ..ReplicaState::default() }),
         }],
         pieces: vec![PieceHead {
             key: KEY,
@@ -78,6 +79,7 @@ fn slot() -> SlotHead {
         number: 12,
         size_bytes: 1 << 20,
         first_round: 40,
+        replicated: true,
     }
 }
 

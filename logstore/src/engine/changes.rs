@@ -6,9 +6,10 @@
 
 use felix_runtime::clock::Timeline;
 use felix_runtime::file::{DiskError, DiskPath};
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 
 use super::scripts::{self, Ended};
+use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen, Shard};
 use crate::commit::{Mark, MarkKind};
 use crate::id::ShardKey;
@@ -21,8 +22,8 @@ use crate::segment::format::SegmentEnd;
 /// A change under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Waits until everything appended is settled.
-    Cut { at: Offset },
+    /// Waits until everything appended is settled. With a `start_term` it is a reset.
+    Cut { at: Offset, start_term: Option<Generation> },
     /// The place of the cut is being looked for, or its mark written.
     Cutting,
     /// Waits until nothing is in flight.
@@ -51,10 +52,11 @@ pub(super) struct Tombstone {
 impl Engine {
     /// Makes `start` the first offset that can be read. `StartMoved` follows when that is durable; whole segments below it go.
     /// It never moves back, and never behind the durable end: what is asked beyond that is cut down to it.
+    /// The start of a replicated log stays: see [`Engine::trim`].
     pub fn move_start(&mut self, log: LogId, start: Offset) {
         let Some(shard) = self.logs.get(&log) else { return };
         let start = start.min(shard.log.durable_end());
-        if start <= shard.log.start() || shard.log.stopped().is_some() {
+        if start <= shard.log.start() || shard.log.is_replicated() || shard.log.stopped().is_some() {
             let start = shard.log.start();
             self.events.push_back(Event::StartMoved { log, start });
             return;
@@ -71,7 +73,24 @@ impl Engine {
 
     /// Like [`Self::retain`], but corrects timestamps for the clock steps in `timeline`. `now_ms` is steady time.
     pub fn retain_on(&mut self, timeline: &Timeline, log: LogId, now_ms: u64, below: Offset) -> bool {
-        let Some(shard) = self.logs.get(&log) else { return false };
+        if self.log(log).is_some_and(crate::log::Log::is_replicated) {
+            return false;
+        }
+        let Some(start) = self.retention_start(timeline, log, now_ms, below) else { return false };
+        self.move_start(log, start);
+        true
+    }
+
+    /// Where retention would move the start of a log, if anywhere.
+    #[must_use]
+    pub fn retention_start(
+        &self,
+        timeline: &Timeline,
+        log: LogId,
+        now_ms: u64,
+        below: Offset,
+    ) -> Option<Offset> {
+        let shard = self.logs.get(&log)?;
         let mut ends: Vec<SegmentEnd> = shard.log.sealed().map(|sealed| sealed.end).collect();
         if let Some(age_ms) = shard.log.config().retention.age_ms {
             // Twice the longest that a segment stays open under an age limit.
@@ -80,15 +99,13 @@ impl Engine {
         }
         let active = shard.log.open_bytes();
         let found = retention::new_start(&ends, active, shard.log.config().retention, now_ms, below);
-        let Some(start) = found.filter(|start| *start > shard.log.start()) else { return false };
-        self.move_start(log, start);
-        true
+        found.filter(|start| *start > shard.log.start())
     }
 
     /// Cuts `log` so that it ends at `at`, a border of batches. Takes no claims until `Cut` or `CutFailed`; what was settled
     /// above is gone then.
     pub fn cut(&mut self, log: LogId, at: Offset) {
-        self.begin_change(log, Change::Cut { at });
+        self.begin_change(log, Change::Cut { at, start_term: None });
     }
 
     /// Deletes `log` with all its files. `Deleted` follows when that is durable; what is in flight is dropped.
@@ -102,7 +119,7 @@ impl Engine {
         self.begin_change(log, Change::Release);
     }
 
-    fn begin_change(&mut self, log: LogId, change: Change) {
+    pub(super) fn begin_change(&mut self, log: LogId, change: Change) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
         if !is_leaving(shard) {
             shard.change = Some(change);
@@ -127,7 +144,11 @@ impl Engine {
         let durable = shard.log.durable_end() == shard.log.settled_end();
         match change {
             Change::Delete if quiet && !shard.log.is_heading() => self.leave(log, MarkKind::Deleted),
-            Change::Cut { at } if settled && (stopped || durable) => self.begin_cut(log, at),
+            Change::Cut { at, start_term }
+                if settled && (stopped || (durable && !shard.log.is_heading())) =>
+            {
+                self.begin_cut(log, at, start_term)
+            }
             // What stopped stays until the process has started again.
             Change::Release if stopped => {
                 if let Some(shard) = self.logs.get_mut(&log) {
@@ -168,15 +189,16 @@ impl Engine {
         self.notes.push_back(Note { mark, then });
     }
 
-    fn begin_cut(&mut self, log: LogId, at: Offset) {
+    fn begin_cut(&mut self, log: LogId, at: Offset, start_term: Option<Generation>) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
         let (start, end) = (shard.log.start(), shard.log.settled_end());
         shard.change = Some(Change::Cutting);
-        if at < start || at > end || shard.log.stopped().is_some() {
+        if at < start || (at > end && start_term.is_none()) || shard.log.stopped().is_some() {
             self.cut_found(log, Err(CutError::OutOfRange { start, end }));
             return;
         }
-        if let Some(found) = shard.log.cut_point(at) {
+        let reset = start_term.map(|term| Ok(CutPoint::empty(at, term)));
+        if let Some(found) = reset.or_else(|| shard.log.cut_point(at)) {
             self.cut_found(log, found);
             return;
         }
@@ -200,12 +222,14 @@ impl Engine {
     pub(super) fn cut_found(&mut self, log: LogId, point: Result<CutPoint, CutError>) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
         match point {
+            // No round may follow the last round of a shutdown.
+            Ok(_) if !matches!(self.closing, Closing::No | Closing::Settling) => {}
             Ok(point) => {
                 let mark = shard.log.mark_of_cut(&point);
                 self.notes.push_back(Note { mark, then: NoteThen::Cut { log, point } });
             }
             Err(error) => {
-                shard.change = None;
+                shard.change.take_if(|change| *change == Change::Cutting);
                 self.due.insert(log);
                 self.events.push_back(Event::CutFailed { log, error });
             }
@@ -231,6 +255,7 @@ impl Engine {
                 }
             }
             NoteThen::Cut { log, point } => self.cut_durable(log, &point),
+            NoteThen::Replica { log, state, start } => self.replica_saved(log, state, start),
             NoteThen::Deleted { log } => self.deleted(log),
             NoteThen::Released { log } => self.released(log),
         }
@@ -243,6 +268,7 @@ impl Engine {
             NoteThen::Ceiling { log, .. }
             | NoteThen::Start { log, .. }
             | NoteThen::Cut { log, .. }
+            | NoteThen::Replica { log, .. }
             | NoteThen::Deleted { log }
             | NoteThen::Released { log } => *log,
         };
@@ -253,6 +279,7 @@ impl Engine {
             }
             NoteThen::Start { start, .. } => Mark { start: *start, ..shard.log.mark(MarkKind::Start) },
             NoteThen::Cut { point, .. } => shard.log.mark_of_cut(point),
+            NoteThen::Replica { state, start, .. } => return self.note_replica(log, *state, *start),
             NoteThen::Deleted { .. } => shard.log.mark(MarkKind::Deleted),
             NoteThen::Released { .. } | NoteThen::Nothing => shard.log.mark(MarkKind::Released),
         };
@@ -264,7 +291,8 @@ impl Engine {
         let mut files = Vec::new();
         let mut paths = Vec::new();
         if let Some(shard) = self.logs.get_mut(&log) {
-            shard.change = None;
+            // A deletion may have been ordered meanwhile.
+            shard.change.take_if(|change| *change == Change::Cutting);
             let key = shard.log.key();
             for seq in off.sealed.iter().map(|sealed| sealed.seq).chain(off.open.iter().map(|open| open.seq))
             {
@@ -324,6 +352,7 @@ impl Engine {
         self.memory_bytes -= machine.memory_bytes();
         self.unmarked.remove(&log);
         self.due.remove(&log);
+        self.unshipped.remove(&log);
         self.ready.retain(|ready| *ready != log);
         self.prior.retain(|prior| *prior != log);
     }

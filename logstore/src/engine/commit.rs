@@ -11,6 +11,7 @@ use super::scripts::{Ended, Written};
 use super::slots::SlotState;
 use super::{Engine, Event, LogId, Note, NoteThen};
 use crate::commit::mark::MARK_BYTES;
+use crate::commit::replica_state::REPLICA_STATE_BYTES;
 use crate::commit::round::{PIECE_HEAD_BYTES, PRIOR_BYTES, ROUND_HEAD_BYTES};
 use crate::commit::{Mark, MarkKind, PieceHead, Prior, Round};
 use crate::id::{Fsync, RoundNumber};
@@ -209,9 +210,12 @@ impl Engine {
         let Some(index) = self.slots.open() else { return logs };
         let left = self.config.slot_bytes - self.slots.all[index].at;
         let marks = self.due_marks(idle);
-        let notes = self.notes.len().min(64);
+        let note_bytes_max = (self.config.slot_bytes / MARKS_SHARE).min(ROUND_BYTES_MAX / 2) as usize;
+        let notes = self.notes.len().min(note_bytes_max / (MARK_BYTES + REPLICA_STATE_BYTES));
+        let noted = self.notes.iter().take(notes).map(|note| &note.mark);
+        let mark_bytes: usize = marks.iter().map(|(_, mark)| mark).chain(noted).map(Mark::encoded_len).sum();
         let prior = self.prior_list();
-        let fixed = ROUND_HEAD_BYTES + prior.len() * PRIOR_BYTES + (marks.len() + notes) * MARK_BYTES;
+        let fixed = ROUND_HEAD_BYTES + prior.len() * PRIOR_BYTES + mark_bytes;
         let room = (left.min(ROUND_BYTES_MAX.max(fixed as u64 + BLOCK)) as usize).saturating_sub(fixed);
         let (taken, rest) = self.choose(logs, room);
         let bytes: usize = taken.iter().map(|(_, bytes)| bytes + PIECE_HEAD_BYTES).sum();
@@ -238,7 +242,8 @@ impl Engine {
         let first = logs.first().and_then(|log| self.log(*log)).map_or(0, |log| log.submittable() as u64);
         let need = first + (1 + logs.len().min(16) as u64) * BLOCK;
         let share = (self.config.memory_bytes_max / 4) as u64;
-        slot.failed || slot.at + need > self.config.slot_bytes || slot.at > share.max(2 * BLOCK)
+        let unusable = slot.failed || slot.replicated != self.slots.replicated;
+        unusable || slot.at + need > self.config.slot_bytes || slot.at > share.max(2 * BLOCK)
     }
 
     /// As many logs as fit `room` bytes, with the bytes of their pieces; the others.

@@ -69,7 +69,16 @@ pub enum Event {
         log: LogId,
         start: Offset,
     },
-    /// The cut is durable.
+    /// Everything below `end` is durable, as `Engine::sync` requested.
+    Synced {
+        log: LogId,
+        end: Offset,
+    },
+    /// The new replica state is durable.
+    Saved {
+        log: LogId,
+    },
+    /// The cut or reset is durable.
     Cut {
         log: LogId,
         end: Offset,
@@ -106,6 +115,33 @@ pub enum Event {
     },
     /// Everything is written and closed.
     Closed,
+}
+
+impl Event {
+    /// The log that the event is about, if it is about one.
+    #[must_use]
+    pub fn log(&self) -> Option<LogId> {
+        match self {
+            Event::Created { log }
+            | Event::Room { log }
+            | Event::Saved { log }
+            | Event::CreateFailed { log, .. }
+            | Event::Settled { log, .. }
+            | Event::Stopped { log, .. }
+            | Event::Page { log, .. }
+            | Event::ReadFailed { log, .. }
+            | Event::Snapshot { log, .. }
+            | Event::StartMoved { log, .. }
+            | Event::Synced { log, .. }
+            | Event::Cut { log, .. }
+            | Event::CutFailed { log, .. }
+            | Event::Deleted { log, .. }
+            | Event::Released { log, .. } => Some(*log),
+            Event::Space { .. } | Event::DiskTrouble { .. } | Event::Unanswered { .. } | Event::Closed => {
+                None
+            }
+        }
+    }
 }
 
 /// Why a read gave nothing.

@@ -29,6 +29,8 @@ pub(super) struct Flushes {
     /// Logs whose slots are synced, and what is left to sync of them.
     queue: VecDeque<(LogId, Point, Vec<FileId>)>,
     syncing: usize,
+    /// Logs that `Engine::sync` waits for. They are flushed together, to share one sync of the slots.
+    pub wanted: Vec<LogId>,
 }
 
 impl Flushes {
@@ -48,6 +50,13 @@ impl Engine {
         let live = |log: &LogId| self.log(*log).is_some_and(|log| log.stopped().is_none());
         let logs = logs.into_iter().filter(live).collect();
         self.flush(logs);
+    }
+
+    pub(super) fn flush_wanted(&mut self) {
+        if !self.flushes.wanted.is_empty() {
+            let logs = std::mem::take(&mut self.flushes.wanted);
+            self.flush(logs);
+        }
     }
 
     /// Makes durable what `logs` have settled: syncs the slots and segments that were written without.

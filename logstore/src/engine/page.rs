@@ -261,5 +261,5 @@ pub(super) async fn find_cut(
         newest_ms,
         checksum: batch.checksum(),
     };
-    Ok(CutPoint { at, end })
+    Ok(CutPoint { at, end, start_term: None })
 }

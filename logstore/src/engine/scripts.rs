@@ -68,12 +68,14 @@ pub(super) enum Ended {
     RunSpilled {
         slot: usize,
         log: LogId,
+        segment: SegmentSeq,
         run: RunId,
         result: Result<(), DiskError>,
     },
     SegmentSynced {
         slot: usize,
         log: LogId,
+        segment: SegmentSeq,
         result: Result<(), DiskError>,
     },
     SlotsSynced {

@@ -68,6 +68,8 @@ pub(super) struct Slot {
     pub marked: bool,
     /// Its file could not be made before.
     pub unmade: bool,
+    /// Its header allows replica states.
+    pub replicated: bool,
 }
 
 /// Where rounds can go.
@@ -104,6 +106,8 @@ pub(super) struct Slots {
     pub closed: VecDeque<usize>,
     /// Slots that could not be made; tried again when there is space.
     pub missing: Vec<usize>,
+    /// The engine has had a replicated log, so rounds go only to slots that allow replica states.
+    pub replicated: bool,
 }
 
 impl Slots {
@@ -217,6 +221,7 @@ impl Engine {
             failed: false,
             marked: false,
             unmade: false,
+            replicated: false,
         });
         self.start_slot(at);
     }
@@ -283,6 +288,7 @@ impl Engine {
         slot.epoch = epoch;
         slot.number = number;
         slot.marked = false;
+        slot.replicated = self.slots.replicated;
         let head = SlotHead {
             epoch,
             run: config.run,
@@ -290,6 +296,7 @@ impl Engine {
             core: config.core,
             number,
             size_bytes: config.slot_bytes,
+            replicated: slot.replicated,
             first_round: 0,
         };
         self.scripts.start(async move {
@@ -317,6 +324,12 @@ impl Engine {
     pub(super) fn open_standing(&mut self) -> bool {
         let Some(index) = self.slots.find(SlotState::Standing) else { return false };
         let slot = &mut self.slots.all[index];
+        if slot.replicated != self.slots.replicated {
+            // It has no rounds yet, so it can simply get another header.
+            slot.state = SlotState::Free;
+            self.stand_slot();
+            return false;
+        }
         slot.state = SlotState::Open;
         slot.at = ROUNDS_AT;
         slot.first_round = self.next_round;

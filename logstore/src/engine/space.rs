@@ -53,6 +53,15 @@ pub(super) enum SegmentSpace {
     Nothing,
 }
 
+/// How much of the space below the low mark a segment may use.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Reserve {
+    /// For records that a leader has accepted. Its followers' volumes fill at about the same time as its own.
+    Quarter,
+    /// For compaction, and for the start of a term, without which a shard cannot be read.
+    Half,
+}
+
 impl Space {
     pub fn new(reservations: Reservations) -> Space {
         Space {
@@ -166,11 +175,9 @@ impl Engine {
             self.set_space(true);
         }
         self.slots_retry();
-        if self.space_ok {
-            for (log, shard) in &mut self.logs {
-                if std::mem::take(&mut shard.starved) {
-                    self.due.insert(*log);
-                }
+        for (log, shard) in &mut self.logs {
+            if (self.space_ok || shard.copy_waits.is_some()) && std::mem::take(&mut shard.starved) {
+                self.due.insert(*log);
             }
         }
         // Below the upper mark nothing is kept for later: other cores may need it before they refuse.
@@ -192,13 +199,13 @@ impl Engine {
 
     /// Takes space for a segment of `wanted` bytes, or for the smallest that holds `need`. When neither leaves the volume
     /// above its lower mark, the pool is given back; when there is nothing in it, claims are refused until the volume has its
-    /// upper mark again. One that `frees` others may then be the smallest, out of half of what is kept free.
+    /// upper mark again. The smallest segment may then still come out of the `reserve`.
     pub(super) fn space_for_segment(
         &mut self,
         wanted: u64,
         need: usize,
         max: u64,
-        frees: bool,
+        reserve: Option<Reserve>,
     ) -> SegmentSpace {
         if matches!(self.space.free, Free::Unasked) {
             self.space.waiting = true;
@@ -214,7 +221,11 @@ impl Engine {
             return SegmentSpace::Wait;
         }
         self.set_space(false);
-        if frees && self.space.try_take(least, kept / 2) {
+        let kept = reserve.map(|reserve| match reserve {
+            Reserve::Quarter => kept - kept / 4,
+            Reserve::Half => kept / 2,
+        });
+        if kept.is_some_and(|kept| self.space.try_take(least, kept)) {
             return SegmentSpace::Taken(least);
         }
         SegmentSpace::Nothing

@@ -14,7 +14,7 @@ use felix_runtime::planted::{self, Defect};
 use super::scripts::{self, Ended};
 use super::slots::SlotState;
 use super::{Engine, LogId};
-use crate::id::SegmentSeq;
+use crate::id::{Place, SegmentSeq};
 use crate::log::{RunId, StopReason};
 
 /// Writes behind the commit file at once.
@@ -78,9 +78,9 @@ impl Engine {
             let found = self.logs.get(&log).and_then(|shard| {
                 let bytes = shard.log.runs_in(number).find(|found| found.id == run)?;
                 let file = shard.log.files_of(bytes.segment)?.plain;
-                Some((file, bytes.byte, bytes.bytes()))
+                Some((file, Place { segment: bytes.segment, byte: bytes.byte }, bytes.bytes()))
             });
-            let Some((file, byte, bytes)) = found else {
+            let Some((file, Place { segment, byte }, bytes)) = found else {
                 // The log is gone or was cut: nobody needs the run any more.
                 self.run_done(slot);
                 continue;
@@ -90,7 +90,7 @@ impl Engine {
             let desk = self.desk.clone();
             self.scripts.start(async move {
                 let result = scripts::spill(&desk, file, byte, bytes).await;
-                Ended::RunSpilled { slot, log, run, result }
+                Ended::RunSpilled { slot, log, segment, run, result }
             });
         }
         while self.spills.syncing < SYNCS_MAX {
@@ -109,12 +109,19 @@ impl Engine {
                     true => Ok(()),
                     false => desk.sync(file.plain).await,
                 };
-                Ended::SegmentSynced { slot, log, result }
+                Ended::SegmentSynced { slot, log, segment, result }
             });
         }
     }
 
-    pub(super) fn run_spilled(&mut self, slot: usize, log: LogId, run: RunId, result: Result<(), DiskError>) {
+    pub(super) fn run_spilled(
+        &mut self,
+        slot: usize,
+        log: LogId,
+        segment: SegmentSeq,
+        run: RunId,
+        result: Result<(), DiskError>,
+    ) {
         self.spills.writing -= 1;
         self.spills.busy.remove(&log);
         match result {
@@ -123,8 +130,8 @@ impl Engine {
                 self.with(log, |log| log.run_written(run));
                 self.counts.spilled_bytes += (before - self.memory_bytes) as u64;
             }
-            // A log that is gone has its files closed under the writes.
-            Err(_) if !self.logs.contains_key(&log) => {}
+            // Deleting or cutting a log closes its files under the writes.
+            Err(_) if !self.log(log).is_some_and(|log| log.has_segment(segment)) => {}
             Err(error) => self.spill_failed(slot, log, error),
         }
         self.due.insert(log);
@@ -149,13 +156,19 @@ impl Engine {
         self.spills.syncs.extend(syncs.into_iter().map(|(log, segment)| (index, log, segment)));
     }
 
-    pub(super) fn segment_synced(&mut self, slot: usize, log: LogId, result: Result<(), DiskError>) {
+    pub(super) fn segment_synced(
+        &mut self,
+        slot: usize,
+        log: LogId,
+        segment: SegmentSeq,
+        result: Result<(), DiskError>,
+    ) {
         self.spills.syncing -= 1;
         if let Some(since) = self.spills.busy.remove(&log) {
             self.latencies.synced(self.now.saturating_since(since));
         }
         if let Err(error) = result
-            && self.logs.contains_key(&log)
+            && self.log(log).is_some_and(|log| log.has_segment(segment))
         {
             self.spill_failed(slot, log, error);
         }

@@ -5,8 +5,10 @@
 use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 
+use super::changes::Change;
 use super::scripts::{self, Ended, Made};
-use super::space::SegmentSpace;
+use super::space::{Reserve, SegmentSpace};
+use super::stop::Closing;
 use super::{Engine, Event, LogId, Note, NoteThen};
 use crate::commit::MarkKind;
 use crate::log::StopReason;
@@ -25,8 +27,12 @@ impl Engine {
         while shard.log.seal_front() {
             self.jobs.due.insert(log);
         }
+        let syncs = shard.sync_to.is_some();
         if shard.log.roll_needs_flush() && !shard.flushing {
             self.flush(vec![log]);
+        }
+        if syncs {
+            self.tend_sync(log);
         }
         self.write_head(log);
         self.make_segments(log);
@@ -44,6 +50,9 @@ impl Engine {
 
     fn write_head(&mut self, log: LogId) {
         let Some(shard) = self.logs.get_mut(&log) else { return };
+        if shard.change == Some(Change::Cutting) {
+            return;
+        }
         let Some((head, files)) = shard.log.take_head() else { return };
         let desk = self.desk.clone();
         self.scripts.start(async move {
@@ -76,11 +85,14 @@ impl Engine {
         // A log that nobody writes to needs no segment ahead.
         let asked = shard.wants_room || shard.log.skips_to().is_some() || shard.log.wants_successor();
         let idle = shard.log.open().next().is_none() && !asked;
-        if idle {
+        // A replica in use does, or a failover would create a file for the start record of every shard.
+        let standby = shard.log.is_replicated() && shard.log.claimed_end().0 > 0;
+        if idle && !(standby && self.closing == Closing::No && self.is_roomy()) {
             return;
         }
+        let Some(shard) = self.logs.get_mut(&log) else { return };
         let need = shard.need_bytes;
-        let frees = std::mem::take(&mut shard.frees);
+        let reserve = std::mem::take(&mut shard.frees).then_some(Reserve::Half).or(shard.copy_waits);
         let most = shard.log.config().segment_bytes_max;
         let spare = shard.log.drop_spare(need);
         let wanted = shard.log.wants_segment(need);
@@ -90,7 +102,7 @@ impl Engine {
         let Some(size_bytes) = wanted else { return };
         let (size_bytes, pooled) = match self.take_recycled(log, size_bytes, need) {
             Some((size_bytes, path)) => (size_bytes, Some(path)),
-            None => match self.space_for_segment(size_bytes, need, most, frees) {
+            None => match self.space_for_segment(size_bytes, need, most, reserve) {
                 SegmentSpace::Taken(size_bytes) => (size_bytes, None),
                 SegmentSpace::Wait => return,
                 SegmentSpace::Nothing => {

@@ -284,6 +284,7 @@ impl Shard<'_> {
             records: log.iter().map(|segment| segment.records).sum(),
             bytes: self.lengths.values().sum(),
             segments,
+            replica: known.mark.and_then(|mark| mark.replica),
         }
     }
 }

@@ -3,10 +3,11 @@
 //! the place where it was made; the lineage above is a new one.
 //! Not here: making the cut durable before it is answered (`engine`).
 
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 
+use super::replicated::Replication;
 use super::{Log, OpenSegment, Point, Sealed};
-use crate::commit::{Mark, MarkKind};
+use crate::commit::{Mark, MarkKind, ReplicaState};
 use crate::id::{Lineage, Place, SegmentSeq};
 use crate::limits::BLOCK;
 use crate::segment::format::SegmentEnd;
@@ -27,6 +28,16 @@ pub enum CutError {
 pub struct CutPoint {
     pub at: Offset,
     pub end: SegmentEnd,
+    /// Set if nothing stays: the replicated log then starts at `at`, after a batch of this term.
+    pub start_term: Option<Generation>,
+}
+
+impl CutPoint {
+    /// The cut that drops every segment.
+    pub(crate) fn empty(at: Offset, start_term: Generation) -> CutPoint {
+        let end = SegmentEnd { segment: SegmentSeq(0), offset: at, byte: 0, newest_ms: 0, checksum: 0 };
+        CutPoint { at, end, start_term: Some(start_term) }
+    }
 }
 
 /// What fell off.
@@ -40,14 +51,17 @@ impl Log {
     /// The point for a cut at `at` if that can be told without reading: at a border of segments, or from memory.
     #[must_use]
     pub fn cut_point(&self, at: Offset) -> Option<Result<CutPoint, CutError>> {
+        if let Some(state) = self.replica().filter(|_| at == self.start) {
+            return Some(Ok(CutPoint::empty(at, state.start_term)));
+        }
         if at == self.settled.end {
             let Point { end, place, newest_ms, checksum } = self.settled;
             let end =
                 SegmentEnd { segment: place.segment, offset: end, byte: place.byte, newest_ms, checksum };
-            return Some(Ok(CutPoint { at, end }));
+            return Some(Ok(CutPoint { at, end, start_term: None }));
         }
         if let Some(sealed) = self.sealed.iter().find(|sealed| sealed.end.offset == at) {
-            return Some(Ok(CutPoint { at, end: sealed.end }));
+            return Some(Ok(CutPoint { at, end: sealed.end, start_term: None }));
         }
         let run = self.runs().iter().find(|run| run.base < at && at <= run.end)?;
         let mut byte = run.byte;
@@ -64,7 +78,7 @@ impl Log {
                     newest_ms,
                     checksum: batch.checksum(),
                 };
-                return Some(Ok(CutPoint { at, end }));
+                return Some(Ok(CutPoint { at, end, start_term: None }));
             }
             if head.end() > at {
                 return Some(Err(CutError::InsideBatch { at, base: head.base }));
@@ -93,6 +107,11 @@ impl Log {
             newest_ms: point.end.newest_ms,
             checksum: point.end.checksum,
             next: point.at,
+            start: point.start_term.map_or(self.start, |_| point.at),
+            replica: self.replica().map(|state| ReplicaState {
+                start_term: point.start_term.unwrap_or(state.start_term),
+                ..state
+            }),
             ..self.mark(MarkKind::Truncated)
         }
     }
@@ -118,6 +137,10 @@ impl Log {
         }
         let last = self.sealed.back().map_or(SegmentSeq(0), |last| last.seq);
         assert_eq!(last, seq, "the segment of a cut stays until it is made");
+        let Mark { start, replica, .. } = self.mark_of_cut(point);
+        self.start = start;
+        self.replication = replica.map(|state| Replication::new(state, point.at));
+        self.runs_mut().retain(|run| run.segment <= seq);
         self.cut_runs(point.at);
         self.pending.clear();
         self.in_flight.clear();

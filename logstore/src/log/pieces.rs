@@ -25,7 +25,7 @@ pub(super) struct Pending {
 }
 
 /// The bytes of a batch that waits.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum Waiting {
     Whole(Batch),
     /// More records may come until it is submitted.
@@ -42,14 +42,14 @@ impl Waiting {
     }
 
     /// One past its last offset as it stands.
-    fn end(&self) -> Offset {
+    pub fn end(&self) -> Offset {
         match self {
             Waiting::Whole(batch) => batch.head().end(),
             Waiting::Grows(encoder) => encoder.head().end(),
         }
     }
 
-    fn finish(self) -> Batch {
+    pub fn finish(self) -> Batch {
         match self {
             Waiting::Whole(batch) => batch,
             Waiting::Grows(encoder) => encoder.finish(),
@@ -130,8 +130,8 @@ impl Log {
         let Some(front) = self.open.front().filter(|front| front.state == HeadState::Durable) else {
             return 0;
         };
-        let blocked = self.config.policy != Fsync::OnCommit
-            && self.pending.front().is_some_and(|first| first.batch.end() > self.ceiling);
+        let blocked =
+            self.has_ceiling() && self.pending.front().is_some_and(|first| first.batch.end() > self.ceiling);
         if self.stop.is_some() || blocked { 0 } else { front.pending_bytes as usize }
     }
 
@@ -151,7 +151,7 @@ impl Log {
     /// Bytes and batches of the next piece.
     fn piece_shape(&self, max: usize) -> (usize, usize) {
         let Some(front) = self.open.front() else { return (0, 0) };
-        let ceiling = (self.config.policy != Fsync::OnCommit).then_some(self.ceiling);
+        let ceiling = self.has_ceiling().then_some(self.ceiling);
         let (mut len, mut count) = (0, 0);
         for pending in self.pending.iter().take_while(|pending| pending.segment == front.seq) {
             let bytes = pending.batch.len();
@@ -203,6 +203,9 @@ impl Log {
         let epoch = front.epoch;
         let base = self.submitted;
         self.submitted = point.end;
+        if let Some(replication) = &mut self.replication {
+            replication.keep_unshipped(&batches);
+        }
         let run = self.extend_run(place, slot, &batches, len as u64);
         let id = PieceId(self.take_id());
         self.in_flight.push_back(InFlight { id, point, direct: slot.is_none(), done: false });

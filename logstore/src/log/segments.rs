@@ -277,9 +277,9 @@ impl Log {
             return None;
         }
         let before = self.sealed.back().map(|last| last.end);
-        let ceiling = match self.config.policy {
-            Fsync::OnCommit => Offset(0),
-            _ => self.ceiling.max(Offset(self.submitted.0 + 2 * CEILING_STEP)),
+        let ceiling = match self.has_ceiling() {
+            false => Offset(0),
+            true => self.ceiling.max(Offset(self.submitted.0 + 2 * CEILING_STEP)),
         };
         let (submitted, lineage, lineage_base) = (self.submitted, self.lineage, self.lineage_base);
         let (key, policy) = (self.key, self.config.policy);

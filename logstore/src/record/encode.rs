@@ -17,7 +17,7 @@ use crate::record::BatchKind;
 const PASS_BYTES: usize = 16 << 10;
 
 /// A batch that is being written.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Encoder {
     head: BatchHead,
     epoch: Epoch,

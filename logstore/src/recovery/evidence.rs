@@ -11,8 +11,9 @@ use felix_wire::id::{CoreId, Offset};
 
 use super::slots::{RoundRead, SlotRead};
 use crate::commit::slot::RECOVERY_CORE;
-use crate::commit::{Mark, MarkKind, PieceHead};
+use crate::commit::{Mark, MarkKind, PieceHead, ReplicaState};
 use crate::id::{Lineage, Run, ShardKey};
+use crate::names;
 
 /// What is known of one log from slots.
 #[derive(Debug, Clone, Default)]
@@ -34,6 +35,8 @@ pub(crate) struct Known {
     pub pieces: Vec<(PieceHead, usize, u64)>,
     /// A round that may have held bytes of it cannot be read.
     pub suspect: bool,
+    /// A round that may have held its newest replica state cannot be read.
+    pub state_in_doubt: bool,
     /// The earliest segment that marks of readable rounds name.
     pub first_segment: Option<u64>,
     /// The lineages that rounds name, each with the boot id of the process that wrote it.
@@ -76,6 +79,9 @@ impl Evidence {
         for ((run, core), group) in groups {
             evidence.add_group(&group, run == newest, damaged && core != RECOVERY_CORE);
         }
+        if slots.iter().any(|slot| slot.damaged && names::run_of_slot(slot.path.name()) >= Some(newest)) {
+            evidence.logs.values_mut().for_each(|known| known.state_in_doubt = true);
+        }
         evidence
     }
 
@@ -113,6 +119,12 @@ impl Evidence {
             let keys: BTreeSet<ShardKey> = live.iter().flat_map(|(_, round)| keys_of(round)).collect();
             for key in keys {
                 self.logs.entry(key).or_default().suspect = true;
+            }
+        }
+        if !complete {
+            for mark in live.iter().flat_map(|(_, round)| &round.round.marks) {
+                let known = self.logs.entry(mark.key).or_default();
+                known.state_in_doubt |= Some(mark.lineage) >= known.recovered;
             }
         }
         let last = live.last().filter(|(_, round)| round.round.clean && newest);
@@ -183,7 +195,8 @@ impl Known {
                 // Of two marks with one end the later place is the one in the newer segment.
                 let later = (mark.end, mark.place) >= (known.end, known.place);
                 let chosen = if later { *mark } else { known };
-                Mark { ceiling, ..chosen }
+                let replica = known.replica.into_iter().chain(mark.replica).reduce(ReplicaState::merge);
+                Mark { ceiling, replica, ..chosen }
             }
             _ => *mark,
         };

@@ -185,7 +185,7 @@ fn all_marks(found: &[Found], refused: &[Refused], evidence: &Evidence, keys: &[
         let mark = known
             .mark
             .filter(|_| known.deleted && (keys.contains(key) || !known.pieces.is_empty() || known.listed));
-        mark.map(|mark| Mark { kind: MarkKind::Deleted, ..mark })
+        mark.map(|mark| Mark { kind: MarkKind::Deleted, replica: None, ..mark })
     };
     states.chain(kept).chain(evidence.logs.iter().filter_map(deleted)).collect()
 }
@@ -208,6 +208,7 @@ fn mark_of(state: &LogState) -> Mark {
         newest_ms: last.map_or(0, |last| last.end.newest_ms),
         checksum: last.map_or(0, |last| last.end.checksum),
         policy: state.policy,
+        replica: state.replica,
     }
 }
 
@@ -266,6 +267,7 @@ async fn write_rounds(
         number: 0,
         size_bytes: byte.next_multiple_of(BLOCK),
         first_round: 1,
+        replicated: marks.iter().any(|mark| mark.replica.is_some()),
     };
     desk.write_bytes(file, 0, &head.encode()).await?;
     desk.sync(file).await

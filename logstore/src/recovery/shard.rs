@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_runtime::file::{DiskError, DiskPath, Entry, FileId, LockKind, OpenFlags, OpenMode, VolumeId};
+use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 use futures::StreamExt;
 
@@ -18,6 +19,7 @@ use super::look::{read, read_checked};
 use super::picture::{Link, Picture, Scanned};
 use super::replay::{Move, write_pieces};
 use super::{Refusal, Refused};
+use crate::commit::ReplicaState;
 use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
 use crate::log::{LogState, SealedState};
@@ -265,7 +267,9 @@ impl Shard<'_> {
             segments.last().map(|last| last.end.offset).or(mark.map(|mark| mark.end)).unwrap_or_default();
         let policy = self.picture.mark_in_force().map(|mark| mark.policy).or(newest.map(|head| head.policy));
         let policy = policy.unwrap_or_default();
-        let next = self.next_offset(end, policy);
+        let replica = self.replica_state();
+        // Only a leader skips offsets of a replicated log.
+        let next = if replica.is_some() { end } else { self.next_offset(end, policy) };
         let first = segments.first().map_or(end, |first| first.base);
         let last =
             self.picture.all.iter().map(|seq| seq.0).chain(mark.map(|mark| mark.place.segment.0)).max();
@@ -288,8 +292,28 @@ impl Shard<'_> {
             segments,
             sidecars: Sidecars::new(),
             next_seq: SegmentSeq(last.unwrap_or(0) + 1),
+            replica,
         };
         Found { state, leftovers, torn }
+    }
+
+    /// Whether the machine restarted without a graceful shutdown of the log.
+    fn lost_power(&self) -> bool {
+        let known = self.picture.known;
+        (self.setting.rebooted || known.is_from_before(self.setting.boot)) && !known.clean
+    }
+
+    /// The state of a replicated log, which is no longer intact if settled writes may be gone.
+    fn replica_state(&self) -> Option<ReplicaState> {
+        let known = self.picture.known;
+        let mark = known.mark?;
+        // A lineage begins with everything durable, and appends nothing before it has a durable segment header.
+        let active = self.picture.newest().filter(|head| head.lineage >= mark.lineage);
+        let unsynced = active.is_some_and(|head| head.policy != Fsync::OnCommit);
+        let lost = (unsynced && self.lost_power()) || (known.state_in_doubt && !known.clean);
+        mark.replica.map(|state| {
+            if lost && !planted::is(Defect::PowerLossIgnored) { state.not_intact() } else { state }
+        })
     }
 
     /// The offset to go on with: the ceiling, when offsets below it may have been seen and lost.
@@ -299,9 +323,7 @@ impl Shard<'_> {
         let newest = self.picture.newest();
         let raised = newest.is_none_or(|head| mark.is_some_and(|mark| mark.lineage > head.lineage));
         let of_head = newest.filter(|_| !raised).map(|head| head.ceiling);
-        let known = self.picture.known;
-        let rebooted = self.setting.rebooted || known.is_from_before(self.setting.boot);
-        let lost = policy != Fsync::OnCommit && rebooted && !known.clean;
+        let lost = policy != Fsync::OnCommit && self.lost_power();
         let ceiling = of_head.max(mark.map(|mark| mark.ceiling)).filter(|_| lost);
         end.max(owed.unwrap_or_default()).max(ceiling.unwrap_or_default())
     }

@@ -82,7 +82,17 @@ impl<'a> Volume<'a> {
             size_bytes += round.total_len() as u64;
         }
         let boot = survey.evidence.boot.unwrap_or_default();
-        let head = SlotHead { epoch, run, boot, core: RECOVERY_CORE, number: 0, size_bytes, first_round: 1 };
+        let replicated = marks.iter().any(|mark| mark.replica.is_some());
+        let head = SlotHead {
+            epoch,
+            run,
+            boot,
+            core: RECOVERY_CORE,
+            number: 0,
+            size_bytes,
+            first_round: 1,
+            replicated,
+        };
         file.write_all_at(&head.encode(), 0)?;
         self.install(&file, size_bytes, &path)
     }

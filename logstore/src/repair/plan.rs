@@ -11,7 +11,7 @@ use felix_wire::id::Offset;
 use super::salvage::{Reader, Source};
 use super::{RepairError, Repaired};
 use crate::checksum::Epoch;
-use crate::commit::{Mark, MarkKind};
+use crate::commit::{Mark, MarkKind, ReplicaState};
 use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 use crate::inspect::files::VOLUME;
 use crate::limits::{BLOCK, SEGMENT_BYTES_MIN};
@@ -77,7 +77,13 @@ impl Plan {
             used.clone().map(|(seq, _)| seq).chain(picture.all.iter().copied()).max().map_or(0, |seq| seq.0);
         let lineage = used.map(|(_, lineage)| lineage.0).max().unwrap_or(0);
         let last = new_head(&picture, SegmentSeq(seq + 1), Epoch(0), end, Lineage(lineage + 1));
-        Ok(Plan { parts, last, dropped, outcome: Repaired { key, held: start..end, next, lost, files } })
+        let replica = known.mark.and_then(|mark| mark.replica).map(ReplicaState::with_damage);
+        Ok(Plan {
+            parts,
+            last,
+            dropped,
+            outcome: Repaired { key, held: start..end, next, lost, files, replica },
+        })
     }
 
     /// The mark of the repaired log. Its lineage overrules everything that the commit slots say about the log.
@@ -96,6 +102,7 @@ impl Plan {
             newest_ms: 0,
             checksum: 0,
             policy: self.last.policy,
+            replica: self.outcome.replica,
         }
     }
 }

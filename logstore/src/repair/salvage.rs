@@ -16,13 +16,11 @@ use crate::field::Fields;
 use crate::inspect::InspectError;
 use crate::inspect::files::{Overlay, Tree};
 use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BLOCK};
-use crate::record::{Batch, BatchHead, decode};
+use crate::record::{Batch, BatchHead, EPOCH_AT, decode};
 use crate::segment::format::SegmentHead;
 use crate::segment::walk::{Resync, Search};
 
 const WINDOW_BYTES: usize = 1 << 20;
-/// Position of the epoch in a batch header.
-const EPOCH_AT: usize = 80;
 const EIO: i32 = 5;
 
 /// A segment to read, with the pieces of it that commit slots hold.

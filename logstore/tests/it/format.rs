@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use crate::support::*;
 use bytes::Bytes;
 use felix_logstore::checksum::Epoch;
-use felix_logstore::commit::{Mark, MarkKind, PieceHead, Prior, Round, SlotHead, round};
+use felix_logstore::commit::{
+    Mark, MarkKind, PieceHead, Prior, ReplicaState, Round, SlotHead, VoterState, round,
+};
 use felix_logstore::id::{Fsync, Lineage, Place, RoundNumber, Run, SegmentSeq};
 use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder};
 use felix_logstore::segment::format::{SegmentEnd, SegmentHead};
@@ -58,7 +60,21 @@ fn example_segment() -> Vec<u8> {
     bytes
 }
 
-fn example_slot() -> Vec<u8> {
+const REPLICA: ReplicaState = ReplicaState {
+    revision: 9,
+    voter: VoterState {
+        id: Some(0xbeef),
+        term: Generation(3),
+        process: 0xcafe,
+        intact: true,
+        committed: Offset(40),
+        ceiling: Offset(1 << 20),
+    },
+    start_term: Generation(2),
+    damaged: false,
+};
+
+fn example_slot(replica: Option<ReplicaState>) -> Vec<u8> {
     let head = SlotHead {
         epoch: Epoch(99),
         run: Run(4),
@@ -67,6 +83,7 @@ fn example_slot() -> Vec<u8> {
         number: 12,
         size_bytes: 1 << 20,
         first_round: 0,
+        replicated: replica.is_some(),
     };
     let batch = example_batch();
     let round = Round {
@@ -87,6 +104,7 @@ fn example_slot() -> Vec<u8> {
             checksum: 0,
             policy: Fsync::Periodic,
             next: Offset(41),
+            replica,
         }],
         pieces: vec![PieceHead {
             key: key(0xabc, 7),
@@ -129,7 +147,7 @@ fn the_example_of_the_format_page_is_the_batch_it_describes() {
 #[test]
 fn this_version_writes_and_reads_the_golden_segment_and_slot() {
     assert_eq!(to_text(&example_segment()), golden("v1-segment.txt"));
-    assert_eq!(to_text(&example_slot()), golden("v1-slot.txt"));
+    assert_eq!(to_text(&example_slot(None)), golden("v1-slot.txt"));
     let segment = from_text(&golden("v1-segment.txt"));
     let head = SegmentHead::decode(&segment).expect("a head");
     assert_eq!((head.seq, head.before.map(|before| before.byte)), (SegmentSeq(3), Some(9_000)));
@@ -143,6 +161,16 @@ fn this_version_writes_and_reads_the_golden_segment_and_slot() {
     assert_eq!(found.round.pieces[0].place, Place { segment: SegmentSeq(3), byte: 4_096 });
     let bytes = Bytes::copy_from_slice(&slot[8_192 + found.meta_len..]);
     assert_eq!(Batch::from_bytes(&bytes, EPOCH), Ok(example_batch()));
+}
+
+#[test]
+fn this_version_writes_and_reads_the_golden_slot_with_replica_state() {
+    assert_eq!(to_text(&example_slot(Some(REPLICA))), golden("v2-slot.txt"));
+    let slot = from_text(&golden("v2-slot.txt"));
+    let head = SlotHead::decode(&slot).expect("a head");
+    assert!(head.replicated);
+    let found = round::decode(&slot[8_192..], head.epoch).expect("a round");
+    assert_eq!(found.round.marks[0].replica, Some(REPLICA));
 }
 
 /// A volume of this version as a killed broker leaves it: two logs, one rolled, pieces only in the commit file, a truncation.
@@ -195,7 +223,8 @@ fn a_dumped_volume_loads_as_it_was() {
         for (name, text) in [
             ("v1-volume.txt", text),
             ("v1-segment.txt", to_text(&example_segment())),
-            ("v1-slot.txt", to_text(&example_slot())),
+            ("v1-slot.txt", to_text(&example_slot(None))),
+            ("v2-slot.txt", to_text(&example_slot(Some(REPLICA)))),
         ] {
             std::fs::write(folder.join(name), text).expect("a folder for golden files");
         }
@@ -226,7 +255,7 @@ fn every_truncation_and_flipped_bit_of_a_segment_is_read_without_a_panic_and_giv
 
 #[test]
 fn every_truncation_and_flipped_bit_of_a_slot_is_read_without_a_panic_and_gives_no_other_round() {
-    let good = example_slot();
+    let good = example_slot(None);
     let original = round::decode(&good[8_192..], Epoch(99)).expect("a round");
     let end = 8_192 + original.meta_len;
     let read = |bytes: &[u8]| {

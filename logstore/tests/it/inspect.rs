@@ -525,6 +525,7 @@ fn well_formed(rng: &mut SimRng) -> Dir {
     std::fs::create_dir_all(dir.0.join("slots")).expect("a directory");
     some_segments(&dir, key, epoch, rng);
     let head = SlotHead {
+        replicated: false,
         epoch,
         run: Run(number(rng)),
         boot: [0; 16],
@@ -538,6 +539,7 @@ fn well_formed(rng: &mut SimRng) -> Dir {
     for _ in 0..rng.below(4) {
         let place = |rng: &mut SimRng| Place { segment: SegmentSeq(number(rng)), byte: number(rng) };
         let mark = Mark {
+            replica: None,
             kind: [MarkKind::State, MarkKind::Truncated, MarkKind::Start][rng.below(3) as usize],
             key,
             lineage: Lineage(number(rng)),

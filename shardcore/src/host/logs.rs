@@ -136,7 +136,11 @@ impl Hosts {
             Event::Created { log } => {
                 self.shared.creating.remove(&at(log));
             }
-            Event::Closed | Event::Cut { .. } | Event::CutFailed { .. } => {}
+            Event::Closed
+            | Event::Synced { .. }
+            | Event::Saved { .. }
+            | Event::Cut { .. }
+            | Event::CutFailed { .. } => {}
         }
     }
 

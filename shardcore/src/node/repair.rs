@@ -73,6 +73,7 @@ impl RepairLog {
                 "name": name_of(log, names),
                 "start": log.held.start.0,
                 "end": log.held.end.0,
+                "replicated": log.replica.is_some(),
                 "next": log.next.0,
                 "lost": lost.collect::<Vec<_>>(),
                 "set_aside": log.files.iter().map(|file| file.as_str()).collect::<Vec<_>>(),
@@ -104,7 +105,10 @@ impl RepairLog {
             );
             lines.push(format!("  next offset: {}", log.next));
             lines.extend(log.files.iter().map(|file| format!("  set aside: {}", file.name())));
-            if !log.lost.is_empty() && names.get(&log.key.name).is_some_and(|of| of.role != LogRole::Records)
+            if log.replica.is_some() {
+                lines.push("  warning: a repaired replica no longer votes or serves".to_owned());
+            } else if !log.lost.is_empty()
+                && names.get(&log.key.name).is_some_and(|of| of.role != LogRole::Records)
             {
                 lines.push(
                     "  warning: keys or groups changed at the lost offsets revert to an earlier state"

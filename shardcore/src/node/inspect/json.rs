@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use felix_logstore::commit::ReplicaState;
 use felix_logstore::inspect::{BatchRow, Finding, Report, SegmentRow, ShardRow, SlotRow};
 use serde_json::{Value, json};
 
@@ -70,8 +71,21 @@ fn shard(row: &ShardRow, names: &Names) -> Value {
         "batches": row.batches,
         "records": row.records,
         "bytes": row.bytes,
+        "replica": row.replica.map(replica),
         "segment_count": row.segment_count(),
         "segments": row.segments.iter().map(segment).collect::<Vec<_>>(),
+    })
+}
+
+fn replica(ReplicaState { voter, start_term, damaged, .. }: ReplicaState) -> Value {
+    json!({
+        "id": voter.id.map(|id| format!("{id:016x}")),
+        "term": voter.term.0,
+        "committed": voter.committed.0,
+        "ceiling": voter.ceiling.0,
+        "start_term": start_term.0,
+        "intact": voter.intact,
+        "damaged": damaged,
     })
 }
 

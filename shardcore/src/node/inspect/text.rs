@@ -4,6 +4,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use felix_logstore::commit::ReplicaState;
 use felix_logstore::inspect::{Report, ShardState, What};
 
 use super::{LogOf, Names, Show, kind_name, role_name, severity_name, state_name};
@@ -19,6 +20,9 @@ pub(super) fn render(
 ) -> String {
     let mut out = String::new();
     shards(report, names, &mut out);
+    if report.shards.iter().any(|row| row.replica.is_some()) {
+        replicas(report, &mut out);
+    }
     if show.slots {
         slots(report, &mut out);
     }
@@ -86,6 +90,25 @@ fn shards(report: &Report, names: &Names, out: &mut String) {
         ]
     });
     table(out, &header, rows.collect());
+}
+
+fn replicas(report: &Report, out: &mut String) {
+    let rows = report.shards.iter().filter_map(|row| {
+        let ReplicaState { voter, damaged, .. } = row.replica?;
+        let state = match (damaged, voter.intact) {
+            (true, _) => "damaged",
+            (false, true) => "intact",
+            (false, false) => "not intact",
+        };
+        Some(vec![
+            row.key.to_string(),
+            voter.id.map_or("-".to_owned(), |id| format!("{id:016x}")),
+            voter.term.0.to_string(),
+            voter.committed.0.to_string(),
+            state.to_owned(),
+        ])
+    });
+    table(out, &["shard", "replica", "term", "committed", "state"], rows.collect());
 }
 
 fn slots(report: &Report, out: &mut String) {
