@@ -4,6 +4,9 @@
 //! operation of an engine is handed out once, in order.
 //! Not here: what a shard does with what is settled (`shard::log`), carrying out operations (`turn::run`).
 
+pub mod replica_disk;
+mod replica_reads;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +25,7 @@ use slab::Slab;
 
 use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
+use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
 
 /// Ends every message about a damaged or refused log.
 pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \
@@ -172,6 +176,7 @@ pub struct Store {
     reads: Slab<PageFor>,
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
+    replica_reads: ReplicaReads,
     /// Bytes of the batch that came last.
     batch_bytes: usize,
     /// Reads were started since `poll`: what is in memory is answered already.
@@ -203,7 +208,7 @@ impl Store {
                 flush_every: settings.flush_every,
                 space_low_bytes: settings.space_low_bytes,
                 space_high_bytes: settings.space_high_bytes,
-                reads_max: READS_MAX,
+                reads_max: READS_MAX + REPLICA_READS_MAX,
                 pool_fill_bytes: settings.segment_bytes_max.min(64 << 20),
                 reservations: volume.reservations.clone(),
                 ..EngineConfig::new(VolumeId(number), core, volume.run, volume.boot, volume.entropy)
@@ -218,6 +223,7 @@ impl Store {
             refused: BTreeMap::new(),
             reads: Slab::new(),
             waiting: VecDeque::new(),
+            replica_reads: ReplicaReads::default(),
             batch_bytes: 0,
             asked: false,
             closed: 0,
@@ -417,6 +423,31 @@ impl Store {
         }
     }
 
+    /// Where retention would move the start of a log, at most to `limit`. [`Store::retain`] skips replicated logs.
+    pub fn retention_start(
+        &self,
+        at: LogAt,
+        timeline: &Timeline,
+        now_ms: u64,
+        limit: Offset,
+    ) -> Option<Offset> {
+        self.engines.get(usize::from(at.volume))?.retention_start(timeline, at.log, now_ms, limit)
+    }
+
+    /// The next replicated log that has batches for [`replica_disk::ReplicaDisk::take_appended`].
+    pub fn poll_appended(&mut self) -> Option<LogAt> {
+        self.engines
+            .iter_mut()
+            .zip(0..)
+            .find_map(|(engine, volume)| Some(LogAt { volume, log: engine.poll_appended()? }))
+    }
+
+    /// The engine of an open log, for work that makes `poll` due.
+    fn ask(&mut self, at: LogAt) -> &mut Engine {
+        self.asked = true;
+        &mut self.engines[usize::from(at.volume)]
+    }
+
     /// Does what can be done now.
     pub fn poll(&mut self, now: Tick) {
         self.asked = false;
@@ -434,8 +465,10 @@ impl Store {
     pub fn poll_event(&mut self) -> Option<(u16, Event)> {
         let mut engines = self.engines.iter_mut().zip(0..);
         let told = engines.find_map(|(engine, volume)| engine.poll_event().map(|event| (volume, event)));
-        if let Some((_, Event::Closed)) = told {
-            self.closed += 1;
+        match told {
+            Some((_, Event::Closed)) => self.closed += 1,
+            Some((_, Event::Page { read, .. } | Event::ReadFailed { read, .. })) => self.read_ended(read),
+            _ => {}
         }
         told
     }

@@ -1,0 +1,394 @@
+//! Carries out a replica's disk operations and reads on the log engines. Sans-io. Scope: one per replica.
+//! Owns: the queue of operations, and the one sync, trim or cut in flight.
+//! Invariants: operations start in order; a state is written only after both logs are durable; nothing is reported that the
+//! replica does not know of yet, and nothing after a failure.
+//! Not here: the protocol (`felix_replica`), files (`felix_logstore`).
+
+mod batches;
+mod pages;
+mod state;
+mod terms;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use felix_logstore::engine::{Event, ReadError};
+use felix_logstore::log::{ClaimError, CutError, Log, StopReason};
+use felix_logstore::record::{self, BatchFault};
+use felix_replica::{Batch, DiskOp, History, LOGS, Position, Read, ReplicaId, State};
+use felix_runtime::file::DiskError;
+use felix_wire::id::Offset;
+
+use super::{LogAt, Store};
+use pages::Pages;
+use terms::TermSearch;
+
+/// Entries that an empty queue keeps allocated.
+const IDLE_CAPACITY: usize = 4;
+
+/// What the disk reports to the replica's host.
+#[derive(Debug)]
+pub enum DiskEvent {
+    /// The first event. The replica id is durable.
+    Opened {
+        state: State,
+        histories: [History; LOGS],
+    },
+    /// A pushed batch has entered the log, and is not settled yet.
+    Appended {
+        log: usize,
+        batch: record::Batch,
+    },
+    Settled {
+        log: usize,
+        end: Offset,
+    },
+    Synced,
+    Page {
+        read: Read,
+        batches: Vec<Batch>,
+    },
+    /// The last event.
+    Failed(Arc<str>),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("a log of the replica is not open")]
+    Missing,
+    #[error("a log has records but no replica state; it is unreplicated, or its commit file was lost")]
+    Unreplicated,
+    #[error("a log was damaged or repaired, so this replica no longer votes or serves")]
+    Damaged,
+    #[error("the terms in a log contradict each other or the stored ballot")]
+    Terms,
+    #[error("cannot create a log: {0}")]
+    Create(DiskError),
+    #[error("{0}; check the drive and restart the broker")]
+    Stopped(StopReason),
+    #[error("cannot append to a log: {0}")]
+    Append(ClaimError),
+    #[error("cannot truncate a log: {0}")]
+    Cut(CutError),
+    #[error("cannot read a log: {error}")]
+    Read { at: LogAt, error: ReadError },
+    #[error("the batch received for offset {base} is invalid: {fault}")]
+    Batch { base: Offset, fault: BatchFault },
+    #[error("a batch starts at offset {base}, but the log ends at {end}")]
+    Gap { base: Offset, end: Offset },
+}
+
+enum Phase {
+    Opening(Box<Opening>),
+    Open,
+    Failing(Failure),
+    Ended,
+}
+
+struct Opening {
+    state: State,
+    searches: [TermSearch; LOGS],
+}
+
+/// The engine event that the operation in flight needs from one log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wait {
+    Synced(Offset),
+    Saved,
+    Cut,
+}
+
+/// What the operation in flight does when no log is waited for any more.
+enum Step {
+    Save(State),
+    ReportSync,
+    Trim { log: usize, start: Position },
+}
+
+/// See the module. After any other call, call [`ReplicaDisk::poll`] until it returns `None`.
+pub struct ReplicaDisk {
+    logs: [LogAt; LOGS],
+    phase: Phase,
+    queue: VecDeque<DiskOp>,
+    queued_bytes: usize,
+    /// The first queued append waits for room in this log.
+    blocked: Option<usize>,
+    waits: [Option<Wait>; LOGS],
+    step: Option<Step>,
+    pages: [Pages; LOGS],
+}
+
+impl ReplicaDisk {
+    /// Opens logs that the store has just taken over. The replica gets the id `fresh` unless both logs have the same id.
+    pub fn open(logs: [LogAt; LOGS], fresh: ReplicaId, store: &mut Store) -> ReplicaDisk {
+        let mut disk = ReplicaDisk {
+            logs,
+            phase: Phase::Open,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            blocked: None,
+            waits: [None; LOGS],
+            step: None,
+            pages: logs.map(|at| Pages::new(at, store)),
+        };
+        match state::load(logs, fresh, store) {
+            Ok(state) => {
+                let searches = logs.map(|at| TermSearch::new(at, store));
+                disk.phase = Phase::Opening(Box::new(Opening { state, searches }));
+                disk.push(DiskOp::Sync(state));
+            }
+            Err(failure) => disk.fail(failure),
+        }
+        disk
+    }
+
+    /// Queues an operation.
+    pub fn push(&mut self, op: DiskOp) {
+        match op {
+            _ if self.has_ended() => return,
+            DiskOp::Append { log, mut batch } => {
+                while let Some(part) = batches::split_skip(&mut batch) {
+                    self.push_append(log, part);
+                }
+                return self.push_append(log, batch);
+            }
+            DiskOp::Truncate { log, end } => self.pages[log].cut(end),
+            DiskOp::Reset { log, start } => self.pages[log].reset(start.end),
+            DiskOp::Trim { log, start } => self.pages[log].trim(start.end),
+            DiskOp::Sync(_) => {}
+        }
+        self.queue.push_back(op);
+    }
+
+    fn push_append(&mut self, log: usize, batch: Batch) {
+        self.queued_bytes += batches::size(&batch);
+        self.pages[log].append(batch.clone());
+        self.queue.push_back(DiskOp::Append { log, batch });
+    }
+
+    /// Requests a page. Exactly one [`DiskEvent::Page`] follows, unless the disk fails.
+    pub fn read(&mut self, read: Read) {
+        if !self.has_ended() {
+            self.pages[read.log].request(read);
+        }
+    }
+
+    /// Closes and returns the batches that the leader's machines have appended since the last call.
+    pub fn take_appended(&mut self, log: usize, store: &mut Store) -> Vec<Batch> {
+        let at = self.logs[log];
+        let stored = store.engine(at).map(|engine| engine.take_appended(at.log)).unwrap_or_default();
+        let batches: Vec<Batch> = stored.iter().map(batches::to_replica).collect();
+        if !self.has_ended() {
+            batches.iter().for_each(|batch| self.pages[log].append(batch.clone()));
+        }
+        batches
+    }
+
+    /// Takes an engine event about one of the logs.
+    pub fn handle_event(&mut self, log: usize, event: &Event) {
+        match *event {
+            Event::Settled { end, .. } => self.pages[log].settled(end),
+            Event::Room { .. } => _ = self.blocked.take_if(|blocked| *blocked == log),
+            Event::Synced { end, .. } => self.end_wait(log, Wait::Synced(end)),
+            Event::Saved { .. } => self.end_wait(log, Wait::Saved),
+            Event::Cut { end, .. } => {
+                self.pages[log].cut_done(end);
+                self.end_wait(log, Wait::Cut);
+            }
+            Event::Page { read, ref batches, .. } => match &mut self.phase {
+                Phase::Opening(opening) => opening.searches[log].page_read(read, batches),
+                _ => self.pages[log].page_read(read, batches),
+            },
+            Event::ReadFailed { read, error, .. } => {
+                let fatal = match &mut self.phase {
+                    Phase::Opening(opening) => opening.searches[log].attempt.failed(read),
+                    _ => self.pages[log].read_failed(read),
+                };
+                if fatal {
+                    self.fail(Failure::Read { at: self.logs[log], error });
+                }
+            }
+            Event::CreateFailed { error, .. } => self.fail(Failure::Create(error)),
+            Event::CutFailed { error, .. } => self.fail(Failure::Cut(error)),
+            Event::Stopped { reason, .. } => self.fail(Failure::Stopped(reason)),
+            Event::Deleted { .. } | Event::Released { .. } => self.end(),
+            _ => {}
+        }
+    }
+
+    /// Continues the queued work, and returns the next event.
+    pub fn poll(&mut self, store: &mut Store) -> Option<DiskEvent> {
+        let result = match &self.phase {
+            Phase::Opening(_) => self.poll_opening(store),
+            Phase::Open => self.poll_open(store),
+            Phase::Failing(failure) => {
+                if let Failure::Read { at, error: ReadError::Damaged { .. } } = *failure {
+                    store.ask(at).mark_damaged(at.log);
+                }
+                let event = DiskEvent::Failed(failure.to_string().into());
+                self.end();
+                return Some(event);
+            }
+            Phase::Ended => return None,
+        };
+        result.unwrap_or_else(|failure| {
+            self.fail(failure);
+            self.poll(store)
+        })
+    }
+
+    /// Bytes of the pushed batches that no log has taken yet.
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    /// Whether no operation is queued, and no sync, trim or cut is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.step.is_none() && !self.is_waiting()
+    }
+
+    fn poll_opening(&mut self, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {
+        // The only operation is the sync that `open` queued, which the replica does not expect to hear of.
+        self.poll_ops(store)?;
+        let mut ready = self.is_idle();
+        let Phase::Opening(opening) = &mut self.phase else { return Ok(None) };
+        let state = opening.state;
+        for search in &mut opening.searches {
+            ready &= search.advance(state.ballot.term, store)?;
+        }
+        if !ready {
+            return Ok(None);
+        }
+        let histories = opening.searches.each_ref().map(|search| search.history.clone());
+        self.phase = Phase::Open;
+        Ok(Some(DiskEvent::Opened { state, histories }))
+    }
+
+    fn poll_open(&mut self, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {
+        for (log, pages) in self.pages.iter_mut().enumerate() {
+            if let Some(end) = pages.poll_settled() {
+                return Ok(Some(DiskEvent::Settled { log, end }));
+            }
+        }
+        Ok(self.poll_ops(store)?.or_else(|| self.pages.iter_mut().find_map(|pages| pages.poll_page(store))))
+    }
+
+    fn poll_ops(&mut self, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {
+        loop {
+            let waiting = self.is_waiting();
+            match self.step.take_if(|_| !waiting) {
+                Some(Step::Save(state)) => self.save(&state, store),
+                Some(Step::ReportSync) => return Ok(Some(DiskEvent::Synced)),
+                Some(Step::Trim { log, start }) => {
+                    store.ask(self.logs[log]).trim(self.logs[log].log, start.end, start.term);
+                    self.waits[log] = Some(Wait::Saved);
+                }
+                None => {
+                    // Like a leader's own appends, a follower's need not wait for a sync or a trim to finish.
+                    let Some(op) = self.queue.pop_front_if(|op| match op {
+                        DiskOp::Append { .. } => {
+                            self.blocked.is_none() && !self.waits.contains(&Some(Wait::Cut))
+                        }
+                        _ => !waiting,
+                    }) else {
+                        if self.queue.is_empty() {
+                            self.queue.shrink_to(IDLE_CAPACITY);
+                        }
+                        return Ok(None);
+                    };
+                    if let Some(event) = self.start(op, store)? {
+                        return Ok(Some(event));
+                    }
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, op: DiskOp, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {
+        match op {
+            DiskOp::Append { log, batch } => return self.append(log, batch, store),
+            DiskOp::Truncate { log, end } => {
+                store.ask(self.logs[log]).cut(self.logs[log].log, end);
+                self.waits[log] = Some(Wait::Cut);
+            }
+            DiskOp::Reset { log, start } => {
+                store.ask(self.logs[log]).reset(self.logs[log].log, start.end, start.term);
+                self.waits[log] = Some(Wait::Cut);
+            }
+            DiskOp::Trim { log, start } => {
+                self.sync(log, start.end, store);
+                self.step = Some(Step::Trim { log, start });
+            }
+            DiskOp::Sync(state) => {
+                for log in 0..LOGS {
+                    self.sync(log, store.log(self.logs[log]).map_or(Offset(0), Log::claimed_end), store);
+                }
+                self.step = Some(Step::Save(state));
+            }
+        }
+        Ok(None)
+    }
+
+    fn append(&mut self, log: usize, batch: Batch, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {
+        let (at, base) = (self.logs[log], batch.offsets.start);
+        if let Some(end) = store.log(at).map(Log::claimed_end).filter(|end| *end != base) {
+            return Err(Failure::Gap { base, end });
+        }
+        let checked = batches::to_stored(&batch).map_err(|fault| Failure::Batch { base, fault })?;
+        match store.ask(at).append_copy(at.log, &checked) {
+            Ok(stored) => {
+                self.queued_bytes -= batches::size(&batch);
+                store.note_batch(stored.bytes().len());
+                Ok(Some(DiskEvent::Appended { log, batch: stored }))
+            }
+            // A shutdown or a deletion is no failure of the disk.
+            Err(ClaimError::NoRoom | ClaimError::Unknown | ClaimError::Stopped(StopReason::Closing)) => {
+                self.blocked = Some(log);
+                self.queue.push_front(DiskOp::Append { log, batch });
+                Ok(None)
+            }
+            Err(error) => Err(Failure::Append(error)),
+        }
+    }
+
+    fn sync(&mut self, log: usize, end: Offset, store: &mut Store) {
+        store.ask(self.logs[log]).sync(self.logs[log].log, end);
+        self.waits[log] = Some(Wait::Synced(end));
+    }
+
+    fn save(&mut self, state: &State, store: &mut Store) {
+        for (log, at) in self.logs.into_iter().enumerate() {
+            let voter = state::of_log(state, log);
+            if store.log(at).and_then(Log::replica).is_none_or(|stored| stored.voter != voter) {
+                store.ask(at).save_voter(at.log, voter);
+                self.waits[log] = Some(Wait::Saved);
+            }
+        }
+        self.step = Some(Step::ReportSync);
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.waits.iter().any(Option::is_some)
+    }
+
+    fn end_wait(&mut self, log: usize, ended: Wait) {
+        self.waits[log].take_if(|wait| *wait == ended);
+    }
+
+    fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Failing(_) | Phase::Ended)
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        if !self.has_ended() {
+            self.phase = Phase::Failing(failure);
+        }
+    }
+
+    fn end(&mut self) {
+        self.phase = Phase::Ended;
+        (self.queue, self.queued_bytes) = (VecDeque::new(), 0);
+        (self.step, self.waits) = (None, [None; LOGS]);
+        self.pages.iter_mut().for_each(Pages::clear);
+    }
+}

@@ -1,0 +1,179 @@
+//! One log as its replica knows it, including queued changes, and the pages read from it. Scope: one per log.
+//! Owns: the tail of batches that the engine cannot read back yet, and the reads in progress.
+//! Invariants: the tail is contiguous and ends where the replica's log ends; everything before it is settled.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use felix_logstore::engine::ReadId;
+use felix_logstore::record;
+use felix_replica::{Batch, Read};
+use felix_wire::id::Offset;
+
+use super::batches::{size, to_replica};
+use super::{DiskEvent, IDLE_CAPACITY};
+use crate::store::replica_reads::Attempt;
+use crate::store::{LogAt, Store};
+
+/// Bytes of a page that come from the engine, unless its only batch is larger.
+const PAGE_BYTES: usize = 1 << 20;
+/// A page that reaches the tail may grow to this size, so that a follower catches up with a busy leader.
+const LAST_PAGE_BYTES: usize = 8 << 20;
+
+struct Page {
+    read: Read,
+    batches: Vec<Batch>,
+    bytes: usize,
+    attempt: Attempt,
+    /// No further batch fits or follows.
+    closed: bool,
+}
+
+impl Page {
+    fn end(&self) -> Offset {
+        self.batches.last().map_or(self.read.from, |last| last.offsets.end)
+    }
+
+    fn extend(&mut self, batches: impl Iterator<Item = Batch>, bytes_max: usize) {
+        for batch in batches {
+            self.closed |= batch.offsets.start != self.end()
+                || (self.bytes > 0 && self.bytes + size(&batch) > bytes_max);
+            if self.closed {
+                return;
+            }
+            self.bytes += size(&batch);
+            self.batches.push(batch);
+        }
+    }
+
+    /// Makes the page empty, so that the peer fetches again.
+    fn abandon(&mut self) {
+        (self.batches, self.attempt, self.closed) = (Vec::new(), Attempt::default(), true);
+    }
+}
+
+pub(super) struct Pages {
+    at: LogAt,
+    offsets: Range<Offset>,
+    tail: VecDeque<Batch>,
+    tail_bytes: usize,
+    settled: Offset,
+    reported: Offset,
+    /// Cuts that the engine has not finished. Until it has, its settled end may refer to dropped batches.
+    cuts: usize,
+    reading: Vec<Page>,
+}
+
+impl Pages {
+    pub fn new(at: LogAt, store: &Store) -> Pages {
+        let offsets = store.log(at).map(|log| log.start()..log.settled_end()).unwrap_or_default();
+        let end = offsets.end;
+        Pages {
+            at,
+            offsets,
+            tail: VecDeque::new(),
+            tail_bytes: 0,
+            settled: end,
+            reported: end,
+            cuts: 0,
+            reading: Vec::new(),
+        }
+    }
+
+    pub fn append(&mut self, batch: Batch) {
+        self.offsets.end = batch.offsets.end;
+        self.tail_bytes += size(&batch);
+        self.tail.push_back(batch);
+    }
+
+    pub fn cut(&mut self, end: Offset) {
+        while let Some(batch) = self.tail.pop_back_if(|batch| batch.offsets.end > end) {
+            self.tail_bytes -= size(&batch);
+        }
+        self.offsets.end = end;
+        self.cuts += 1;
+        self.reading.iter_mut().for_each(Page::abandon);
+    }
+
+    pub fn reset(&mut self, start: Offset) {
+        self.cut(Offset(0));
+        self.offsets = start..start;
+    }
+
+    pub fn cut_done(&mut self, end: Offset) {
+        self.cuts = self.cuts.saturating_sub(1);
+        (self.settled, self.reported) = (end, end);
+    }
+
+    pub fn trim(&mut self, start: Offset) {
+        self.offsets.start = start;
+        self.reading.iter_mut().filter(|page| page.read.from < start).for_each(Page::abandon);
+    }
+
+    pub fn clear(&mut self) {
+        (self.tail, self.tail_bytes, self.reading) = (VecDeque::new(), 0, Vec::new());
+    }
+
+    pub fn settled(&mut self, end: Offset) {
+        self.settled = end;
+    }
+
+    /// Releases settled batches, and returns the settled end if it has moved.
+    pub fn poll_settled(&mut self) -> Option<Offset> {
+        if self.cuts > 0 {
+            return None;
+        }
+        // A read keeps the batches that settle meanwhile, or it would never reach the tail of a busy log.
+        let kept_bytes = if self.reading.is_empty() { 0 } else { LAST_PAGE_BYTES };
+        while self.tail_bytes > kept_bytes
+            && let Some(batch) = self.tail.pop_front_if(|batch| batch.offsets.end <= self.settled)
+        {
+            self.tail_bytes -= size(&batch);
+        }
+        if self.tail.is_empty() {
+            self.tail.shrink_to(IDLE_CAPACITY);
+        }
+        let end = self.settled.min(self.offsets.end);
+        (std::mem::replace(&mut self.reported, end) < end).then_some(end)
+    }
+
+    pub fn request(&mut self, read: Read) {
+        let closed = read.from < self.offsets.start;
+        self.reading.push(Page { read, batches: Vec::new(), bytes: 0, attempt: Attempt::default(), closed });
+    }
+
+    pub fn page_read(&mut self, id: ReadId, batches: &[record::Batch]) {
+        for page in &mut self.reading {
+            if page.attempt.succeeded(id) {
+                page.closed = batches.is_empty();
+                page.extend(batches.iter().map(to_replica), PAGE_BYTES);
+            }
+        }
+    }
+
+    /// Returns whether a page cannot be read even after retries.
+    pub fn read_failed(&mut self, id: ReadId) -> bool {
+        self.reading.iter_mut().any(|page| page.attempt.failed(id))
+    }
+
+    /// Continues the reads, and returns a finished page.
+    pub fn poll_page(&mut self, store: &mut Store) -> Option<DiskEvent> {
+        let tail_start = self.tail.front().map_or(self.offsets.end, |first| first.offsets.start);
+        for (index, page) in self.reading.iter_mut().enumerate().filter(|(_, page)| page.attempt.id.is_none())
+        {
+            let from = page.end();
+            // The engine stops at the end of a segment, so one page may take several reads.
+            if !page.closed && from < tail_start && page.bytes < PAGE_BYTES / 2 {
+                page.attempt.id =
+                    Some(store.read_for_replica(self.at, from..tail_start, PAGE_BYTES - page.bytes));
+                continue;
+            }
+            let first = self.tail.partition_point(|batch| batch.offsets.start < from);
+            page.extend(self.tail.range(first..).cloned(), LAST_PAGE_BYTES);
+            let Page { read, batches, .. } = self.reading.remove(index);
+            self.reading.shrink_to_fit();
+            return Some(DiskEvent::Page { read, batches });
+        }
+        None
+    }
+}

@@ -1,0 +1,52 @@
+//! Splits a replica's state over its logs, and joins it again. Scope: functions.
+//! Invariants: the logs may be on different volumes, so a crash can leave one a sync behind the other. A replica keeps its id
+//! only if every log has that id.
+
+use felix_logstore::commit::VoterState;
+use felix_logstore::log::Log;
+use felix_replica::{Ballot, LOGS, ReplicaId, State};
+
+use super::Failure;
+use crate::store::{LogAt, Store};
+
+pub(super) fn of_log(state: &State, log: usize) -> VoterState {
+    VoterState {
+        id: Some(state.replica.0),
+        term: state.ballot.term,
+        process: state.ballot.process,
+        intact: state.intact,
+        committed: state.committed[log],
+        ceiling: state.ceilings[log],
+    }
+}
+
+/// Makes unused logs replicated, and returns the state that the replica starts with.
+pub(super) fn load(logs: [LogAt; LOGS], fresh: ReplicaId, store: &mut Store) -> Result<State, Failure> {
+    // Check all logs first, so that an unreplicated shard stays as it is.
+    logs.iter().try_for_each(|at| check(store.log(*at).ok_or(Failure::Missing)?))?;
+    let voters = logs.map(|at| {
+        store.ask(at).replicate(at.log);
+        store.log(at).and_then(Log::replica).unwrap_or_default().voter
+    });
+    let id = voters[0].id.filter(|id| voters.iter().all(|voter| voter.id == Some(*id)));
+    let ballots = voters.iter().map(|voter| Ballot { term: voter.term, process: voter.process });
+    let ballot = ballots.max_by_key(|ballot| ballot.term).unwrap_or_default();
+    Ok(State {
+        replica: id.map_or(fresh, ReplicaId),
+        ballot,
+        intact: match id {
+            Some(_) => voters.iter().all(|voter| voter.intact),
+            None => ballot == Ballot::default(),
+        },
+        committed: voters.map(|voter| voter.committed),
+        ceilings: voters.map(|voter| voter.ceiling),
+    })
+}
+
+fn check(log: &Log) -> Result<(), Failure> {
+    match log.replica() {
+        None if log.claimed_end().0 > 0 => Err(Failure::Unreplicated),
+        Some(state) if state.damaged => Err(Failure::Damaged),
+        _ => log.stopped().map_or(Ok(()), |reason| Err(Failure::Stopped(reason))),
+    }
+}

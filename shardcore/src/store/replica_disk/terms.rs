@@ -1,0 +1,94 @@
+//! Finds where each term ends in a recovered log. Scope: one per log, while its replica opens.
+//! Invariants: terms never decrease along a log, so nothing between two batches of one term is read, and a binary search
+//! finds each boundary.
+
+use std::ops::Range;
+
+use felix_logstore::engine::ReadId;
+use felix_logstore::log::Log;
+use felix_logstore::record::Batch;
+use felix_replica::{History, Position};
+use felix_wire::id::{Generation, Offset};
+
+use super::Failure;
+use crate::store::replica_reads::Attempt;
+use crate::store::{LogAt, Store};
+
+/// The spacing of a segment's index. A smaller read would take as long.
+const PROBE_BYTES: usize = 64 << 10;
+
+/// Offsets that are known to have one term.
+struct Span {
+    term: Generation,
+    offsets: Range<Offset>,
+}
+
+pub(super) struct TermSearch {
+    at: LogAt,
+    offsets: Range<Offset>,
+    pub history: History,
+    /// The end of `history`.
+    known: Position,
+    /// What was read beyond `known`, highest offsets first.
+    ahead: Vec<Span>,
+    pub attempt: Attempt,
+    /// A read within the log returned nothing.
+    stuck: bool,
+}
+
+impl TermSearch {
+    pub fn new(at: LogAt, store: &Store) -> TermSearch {
+        let log = store.log(at);
+        let offsets = log.map(|log| log.start()..log.settled_end()).unwrap_or_default();
+        let known =
+            Position { term: log.and_then(Log::replica).unwrap_or_default().start_term, end: offsets.start };
+        TermSearch {
+            at,
+            offsets,
+            history: History::new(known),
+            known,
+            ahead: Vec::new(),
+            attempt: Attempt::default(),
+            stuck: false,
+        }
+    }
+
+    pub fn page_read(&mut self, id: ReadId, batches: &[Batch]) {
+        if !self.attempt.succeeded(id) {
+            return;
+        }
+        self.stuck = batches.is_empty();
+        for head in batches.iter().rev().map(Batch::head) {
+            match self.ahead.last_mut() {
+                Some(next) if next.term == head.generation => next.offsets.start = head.base,
+                _ => self.ahead.push(Span { term: head.generation, offsets: head.base..head.end() }),
+            }
+        }
+    }
+
+    /// Starts the next read, or returns true if the history is complete. No batch may be newer than `ballot`.
+    pub fn advance(&mut self, ballot: Generation, store: &mut Store) -> Result<bool, Failure> {
+        while let Some(span) =
+            self.ahead.pop_if(|span| span.term <= self.known.term || span.offsets.start <= self.known.end)
+        {
+            if !(self.known.term..=ballot).contains(&span.term) || span.offsets.end <= self.known.end {
+                return Err(Failure::Terms);
+            }
+            self.known = Position { term: span.term, end: span.offsets.end };
+            self.history.push(self.known);
+        }
+        let (known, end) = (self.known.end, self.offsets.end);
+        if self.stuck {
+            return Err(Failure::Terms);
+        }
+        if known < end && self.attempt.id.is_none() {
+            let probe = match self.ahead.last() {
+                Some(next) => Offset(known.0.midpoint(next.offsets.start.0 - 1))..next.offsets.start,
+                None if known == self.offsets.start => known..end,
+                None => Offset(end.0 - 1)..end,
+            };
+            self.attempt.id = Some(store.read_for_replica(self.at, probe, PROBE_BYTES));
+        }
+        Ok(known >= end)
+    }
+}
