@@ -9,11 +9,13 @@
 mod bind;
 mod chunk;
 mod cmsg;
+mod errors;
 mod recv;
 mod send;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -78,6 +80,8 @@ pub struct UdpIo {
     control: cmsg::ControlBuffer,
     trains: Trains,
     blocked: bool,
+    /// A call failed, so the error queue may hold something.
+    failed: Cell<bool>,
     counts: UdpCounts,
 }
 
@@ -95,6 +99,7 @@ impl UdpIo {
             control: cmsg::ControlBuffer::new(),
             trains: Trains::new(),
             blocked: false,
+            failed: Cell::new(false),
             counts: UdpCounts::default(),
         }
     }

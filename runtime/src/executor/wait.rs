@@ -13,6 +13,7 @@ use super::CoreIo;
 use super::poller::{Interest, Poller, WatchKey};
 use crate::clock::Tick;
 use crate::file::ring::Answering;
+use crate::udp::UdpIo;
 
 /// What ended a wait. Only a hint: look at everything, several may have come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +40,13 @@ pub(super) struct Wait {
     /// Watched only while a send is blocked.
     writable: Option<WatchKey>,
     disks: Option<Disks>,
+    peer: Option<PeerSocket>,
     others: HashMap<WatchKey, Rc<dyn AsFd>>,
+}
+
+struct PeerSocket {
+    udp: UdpIo,
+    key: WatchKey,
 }
 
 struct Disks {
@@ -52,7 +59,16 @@ impl Wait {
         let mut poller = Poller::new();
         let datagram = poller.add(socket.as_raw_fd(), Interest::Read);
         let event = poller.add(event.as_raw_fd(), Interest::Read);
-        Wait { spin, poller, datagram, event, writable: None, disks: None, others: HashMap::default() }
+        Wait {
+            spin,
+            poller,
+            datagram,
+            event,
+            writable: None,
+            disks: None,
+            peer: None,
+            others: HashMap::default(),
+        }
     }
 
     fn disks_are_busy(&self) -> bool {
@@ -72,6 +88,20 @@ impl CoreIo {
     /// need this processor for it.
     pub fn wait(&mut self, until: Option<Tick>) -> Wake {
         self.look_around(until).unwrap_or_else(|| self.sleep(until))
+    }
+
+    /// Adds, replaces or closes the socket for other brokers. Its datagrams end a wait too.
+    pub fn set_peer_udp(&mut self, udp: Option<UdpIo>) {
+        let Wait { poller, peer, .. } = &mut self.wait;
+        if let Some(old) = peer {
+            poller.remove(old.key);
+        }
+        *peer = udp.map(|udp| PeerSocket { key: poller.add(udp.as_fd().as_raw_fd(), Interest::Read), udp });
+    }
+
+    /// The socket for other brokers.
+    pub fn peer_udp(&mut self) -> Option<&mut UdpIo> {
+        self.wait.peer.as_mut().map(|peer| &mut peer.udp)
     }
 
     /// Ends every wait for as long as `source` is ready. `source` should be non-blocking, as readiness is only a hint.
@@ -112,7 +142,7 @@ impl CoreIo {
             if self.waker.take() {
                 return Some(Wake::Rung);
             }
-            if self.udp.is_readable() {
+            if self.udp.is_readable() || self.peer_udp().is_some_and(|udp| udp.is_readable()) {
                 return Some(Wake::Datagram);
             }
             if self.wait.disks_have_answers() {
@@ -147,12 +177,13 @@ impl CoreIo {
             if left == Some(Duration::ZERO) {
                 return Wake::Deadline;
             }
-            let Wait { poller, datagram, event, writable, others, .. } = &mut self.wait;
+            let Wait { poller, datagram, event, writable, others, peer, .. } = &mut self.wait;
             let mut wake = None;
             self.waker.sleep(|| {
                 let ready = poller.poll(left);
                 wake = ready.iter().find_map(|key| match key {
                     _ if key == datagram => Some(Wake::Datagram),
+                    _ if peer.as_ref().is_some_and(|peer| peer.key == *key) => Some(Wake::Datagram),
                     _ if Some(*key) == *writable => Some(Wake::Writable),
                     _ if key == event => None,
                     _ if others.contains_key(key) => Some(Wake::Watched),

@@ -24,7 +24,7 @@ use thiserror::Error;
 
 use super::alpn::OptionalAlpn;
 use super::cid::CidSource;
-use super::event::{CloseReason, ConnKey, PathReport, QuicEvent, RefusedCounts};
+use super::event::{CloseReason, ConnKey, FailedHandshake, PathReport, QuicEvent, RefusedCounts};
 use super::machine::{Conn, Phase, Quic};
 use super::settings::{QuicSettings, SettingsError};
 use crate::clock::Tick;
@@ -94,6 +94,7 @@ pub(super) struct Admission {
     open: usize,
     per_ip: HashMap<IpAddr, usize, RandomState>,
     pub(super) refused: RefusedCounts,
+    last_failure: Option<FailedHandshake>,
 }
 
 impl Admission {
@@ -136,6 +137,7 @@ impl Admission {
         }
         if conn.phase == Phase::Handshake && conn.inner.side() == Side::Server {
             self.refused.failed += 1;
+            self.last_failure = Some(FailedHandshake { remote: conn.inner.remote_address(), reason });
             conn.phase = Phase::Gone;
             return;
         }
@@ -214,10 +216,16 @@ impl Quic {
         self.admission.open
     }
 
+    /// The latest incoming handshake that failed since the last call. Such connections produce no events.
+    pub fn take_failed_handshake(&mut self) -> Option<FailedHandshake> {
+        self.admission.last_failure.take()
+    }
+
     /// Decides on a newcomer at once.
     pub(super) fn admit(&mut self, at: Instant, incoming: Incoming) {
         let counts = &self.admission;
-        let ip = incoming.remote_address().ip();
+        let remote = incoming.remote_address();
+        let ip = remote.ip();
         let of_ip = counts.per_ip.get(&ip).copied().unwrap_or(0);
         let over_ip = self.settings.max_connections_per_ip.is_some_and(|max| of_ip >= max);
         let refused = &mut self.admission.refused;
@@ -261,6 +269,7 @@ impl Quic {
             }
             Err(error) => {
                 self.admission.refused.failed += 1;
+                self.admission.last_failure = Some(FailedHandshake { remote, reason: error.cause.into() });
                 if let Some(meta) = error.response {
                     self.queue_answer(meta);
                 }

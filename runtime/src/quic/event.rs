@@ -3,6 +3,7 @@
 //! Not here: how events come about (machine), what reads and writes do (streams).
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -83,6 +84,31 @@ impl CloseReason {
             _ => None,
         }
     }
+}
+
+impl fmt::Display for CloseReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CloseReason::Local => f.write_str("closed locally"),
+            CloseReason::PeerTransport { code, reason } if reason.is_empty() => {
+                write!(f, "closed by the other end with QUIC error {code:#x}")
+            }
+            CloseReason::Peer { reason, .. } | CloseReason::PeerTransport { reason, .. } => {
+                write!(f, "closed by the other end: {}", reason.escape_ascii())
+            }
+            CloseReason::Transport { reason, .. } => f.write_str(reason),
+            CloseReason::TimedOut => f.write_str("timed out"),
+            CloseReason::Reset => f.write_str("the other end no longer knows the connection"),
+            CloseReason::VersionMismatch => f.write_str("no QUIC version in common"),
+        }
+    }
+}
+
+/// An incoming connection that ended during its handshake.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedHandshake {
+    pub remote: SocketAddr,
+    pub reason: CloseReason,
 }
 
 impl From<ConnectionError> for CloseReason {

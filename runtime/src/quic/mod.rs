@@ -17,7 +17,8 @@ mod transmit;
 
 pub use admission::{ConnectError, QuicError};
 pub use event::{
-    CloseReason, ConnKey, PathReport, QuicEvent, ReadOutcome, RefusedCounts, WriteOutcome, WriteState,
+    CloseReason, ConnKey, FailedHandshake, PathReport, QuicEvent, ReadOutcome, RefusedCounts, WriteOutcome,
+    WriteState,
 };
 pub use machine::Quic;
 pub use quinn_proto::{Dir, Side, StreamId, VarInt};

@@ -50,6 +50,8 @@ pub struct QuicSettings {
     pub max_uni_streams: u32,
     /// Silence that ends a connection; the smaller of ours and the peer's counts. Zero: never.
     pub idle_timeout: Duration,
+    /// The round-trip time assumed until one is measured. A lost first packet is resent after three times this.
+    pub initial_rtt: Duration,
     /// PING after this much silence of ours.
     pub keep_alive: Option<Duration>,
     /// Connections held at once, those still draining included. More are refused.
@@ -85,6 +87,7 @@ impl QuicSettings {
             max_bidi_streams: 1_024,
             max_uni_streams: 1_024,
             idle_timeout: Duration::from_secs(15),
+            initial_rtt: Duration::from_millis(333),
             keep_alive: None,
             max_connections: 16_384,
             max_connections_per_ip: None,
@@ -130,6 +133,7 @@ impl QuicSettings {
         transport
             .congestion_controller_factory(Arc::new(CloseAwareCubic))
             .initial_mtu(self.initial_mtu)
+            .initial_rtt(self.initial_rtt)
             .mtu_discovery_config(Some(discovery))
             .stream_receive_window(clamp(self.stream_window))
             .receive_window(clamp(self.conn_window_before_auth))

@@ -67,6 +67,17 @@ impl PortSocket {
         self.local
     }
 
+    /// Makes the kernel queue ICMP errors. The owner must then call `UdpIo::take_unreachable` before every wait.
+    ///
+    /// # Errors
+    /// The kernel rejects the option.
+    pub fn queue_errors(&self) -> io::Result<()> {
+        if self.local.is_ipv6() {
+            set_int(&self.socket, libc::IPPROTO_IPV6, libc::IPV6_RECVERR, 1)?;
+        }
+        set_int(&self.socket, libc::IPPROTO_IP, libc::IP_RECVERR, 1)
+    }
+
     pub(super) fn into_parts(self) -> (Socket, SocketAddr, Option<GroupHold>) {
         (self.socket, self.local, self.group)
     }

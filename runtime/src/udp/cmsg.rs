@@ -8,8 +8,8 @@
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Room for every message asked for on receive (packet info, TOS, GRO size) or used on send.
-const CONTROL_BYTES: usize = 128;
+/// Room for every message asked for on receive (packet info, TOS, GRO size, ICMP error) or used on send.
+const CONTROL_BYTES: usize = 192;
 const HEADER_BYTES: usize = 16;
 const ALIGN: usize = 8;
 const _: () =
@@ -77,6 +77,14 @@ pub(super) fn parse(mut control: &[u8]) -> RecvControl {
         }
     }
     found
+}
+
+/// The errno of an entry of the error queue, which is the first field of `sock_extended_err`.
+pub(super) fn queued_errno(mut control: &[u8]) -> Option<i32> {
+    std::iter::from_fn(|| next(&mut control)).find_map(|(level, kind, data)| match (level, kind) {
+        (libc::IPPROTO_IP, libc::IP_RECVERR) | (libc::IPPROTO_IPV6, libc::IPV6_RECVERR) => int(data),
+        _ => None,
+    })
 }
 
 fn ecn_bits(traffic_class: u8) -> Option<u8> {

@@ -53,6 +53,7 @@ impl UdpIo {
                     }
                     Fate::Again => {}
                     Fate::OfOneDatagram => {
+                        self.failed.set(true);
                         self.counts.recv_errors += 1;
                         charged += CHARGE_MIN_BYTES;
                     }
@@ -67,7 +68,12 @@ impl UdpIo {
     pub(crate) fn is_readable(&self) -> bool {
         let mut byte = [MaybeUninit::uninit(); 1];
         let peeked = self.socket.recv_with_flags(&mut byte, libc::MSG_PEEK | libc::MSG_DONTWAIT);
-        !peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        match peeked {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
+            Err(_) => self.failed.set(true),
+            Ok(_) => {}
+        }
+        true
     }
 
     /// One `recvmsg`: datagrams and bytes handed out, or `None` when what came was thrown away.
@@ -113,12 +119,12 @@ impl UdpIo {
     }
 }
 
-fn empty_address() -> SockAddr {
+pub(super) fn empty_address() -> SockAddr {
     SockAddr::from(SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, 0)))
 }
 
 /// IPv4 peers of a dual-stack socket under their IPv4 address.
-fn canonical(address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
             Some(v4) => SocketAddr::from((v4, v6.port())),
@@ -144,6 +150,8 @@ fn fate(error: &io::Error) -> Fate {
             | libc::EHOSTUNREACH
             | libc::ENETUNREACH
             | libc::EHOSTDOWN
+            | libc::ENONET
+            | libc::EOPNOTSUPP
             | libc::ENETDOWN
             | libc::EMSGSIZE
             | libc::ENOPROTOOPT

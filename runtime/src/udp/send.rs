@@ -126,7 +126,7 @@ impl UdpIo {
     /// send the next call should start with the first transmit that was not taken; a transmit that went out in part
     /// is then continued, not repeated.
     pub fn send<'a>(&mut self, transmits: impl IntoIterator<Item = Transmit<'a>>) -> SendOutcome {
-        let UdpIo { socket, trains, ipv6, counts, .. } = self;
+        let UdpIo { socket, trains, ipv6, counts, failed, .. } = self;
         let mut outcome = SendOutcome::default();
         for transmit in transmits {
             if transmit.remote.port() == 0 {
@@ -136,7 +136,16 @@ impl UdpIo {
             }
             let done = trains.send(&transmit, &mut outcome, |part, size| {
                 counts.send_calls += 1;
-                send_train(socket, *ipv6, &transmit, part, size)
+                let send = || send_train(socket, *ipv6, &transmit, part, size);
+                let sent = send();
+                let Sent::Refused(errno) = sent else { return sent };
+                failed.set(true);
+                // Only a socket that queues errors sees these: an earlier datagram's ICMP error, or a full device queue.
+                match errno {
+                    libc::ECONNREFUSED | libc::EHOSTUNREACH => send(),
+                    libc::ENOBUFS => Sent::Yes,
+                    _ => sent,
+                }
             });
             if !done {
                 outcome.blocked = true;
