@@ -3,6 +3,7 @@
 //! A [`Replica`] takes assignments, peer messages and disk completions, and emits [`Output`]s for its host to carry out.
 //! `docs/replication.md` in the repository explains the protocol.
 
+mod codec;
 mod copy;
 mod follower;
 mod history;

@@ -17,6 +17,9 @@ pub mod id;
 #[doc(hidden)]
 pub mod input;
 pub mod limits;
+#[cfg(feature = "peer")]
+#[doc(hidden)]
+pub mod peer;
 #[cfg(feature = "quic")]
 pub mod quic;
 pub mod routing;

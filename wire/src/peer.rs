@@ -1,0 +1,142 @@
+//! The framing between brokers: a 32-bit length, then fields in order, all little-endian.
+//! Invariants: decoding never panics; large byte strings are shared when sent, and copied at most once when received.
+//! Not here: the messages. Each crate lists the fields of its own with [`peer_layout!`](crate::peer_layout).
+#![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
+
+mod field;
+
+use std::collections::VecDeque;
+
+use bytes::{Buf, Bytes, BytesMut};
+
+pub use field::Field;
+
+/// The largest frame. It holds a page of batches that ends with the largest batch.
+pub const FRAME_BYTES_MAX: usize = 48 << 20;
+const LENGTH_BYTES: usize = 4;
+/// Shorter byte strings are copied, since every chunk has a cost in the transport.
+const SHARE_BYTES_MIN: usize = 8 << 10;
+
+/// Why a peer's bytes were rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Malformed {
+    #[error("a frame of {bytes} bytes exceeds the limit of {max}")]
+    TooLarge { bytes: usize, max: usize },
+    #[error("a frame ends in the middle of a field")]
+    Truncated,
+    #[error("a frame has {0} bytes after its last field")]
+    Trailing(usize),
+    #[error("a frame has the unknown {of} tag {tag}")]
+    Tag { of: &'static str, tag: u8 },
+    #[error("a frame has an invalid {0}")]
+    Value(&'static str),
+}
+
+/// Decodes a whole frame.
+///
+/// # Errors
+/// The frame is not exactly one `T`.
+pub fn decode<T: Field>(mut frame: Bytes) -> Result<T, Malformed> {
+    let value = T::get(&mut frame)?;
+    if frame.is_empty() { Ok(value) } else { Err(Malformed::Trailing(frame.len())) }
+}
+
+/// Frames that wait to be written to a stream.
+#[derive(Debug, Default)]
+pub struct Writer {
+    chunks: VecDeque<Bytes>,
+    /// What follows `chunks`, except for the byte strings in `shared`.
+    buffer: BytesMut,
+    /// Each with its position in `buffer`.
+    shared: Vec<(usize, Bytes)>,
+    bytes: usize,
+}
+
+impl Writer {
+    /// Appends a frame.
+    pub fn frame(&mut self, message: &impl Field) {
+        let at = self.buffer.len();
+        self.raw(&[0; LENGTH_BYTES]);
+        let before = self.bytes;
+        message.put(self);
+        let length = u32::try_from(self.bytes - before).unwrap_or(u32::MAX);
+        if let Some(prefix) = self.buffer.get_mut(at..at + LENGTH_BYTES) {
+            prefix.copy_from_slice(&length.to_le_bytes());
+        }
+    }
+
+    /// Bytes not yet written.
+    pub fn backlog(&self) -> usize {
+        self.bytes
+    }
+
+    /// Offers everything to `write`, which removes what it takes from the chunks and returns the byte count.
+    pub fn flush(&mut self, write: impl FnOnce(&mut [Bytes]) -> usize) -> usize {
+        let mut start = 0;
+        for (at, bytes) in self.shared.drain(..) {
+            self.chunks.extend([self.buffer.split_to(at - start).freeze(), bytes]);
+            start = at;
+        }
+        if !self.buffer.is_empty() {
+            self.chunks.push_back(self.buffer.split().freeze());
+        }
+        let written = write(self.chunks.make_contiguous());
+        self.bytes -= written;
+        while self.chunks.front().is_some_and(Bytes::is_empty) {
+            self.chunks.pop_front();
+        }
+        written
+    }
+
+    #[inline]
+    fn raw(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len();
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    fn share(&mut self, bytes: &Bytes) {
+        if bytes.len() < SHARE_BYTES_MIN {
+            return self.raw(bytes);
+        }
+        self.bytes += bytes.len();
+        self.shared.push((self.buffer.len(), bytes.clone()));
+    }
+}
+
+/// Reassembles the frames of a stream.
+#[derive(Debug, Default)]
+pub struct Reader {
+    /// The start of a length or, once that is known, of a frame.
+    partial: Vec<u8>,
+    length: Option<usize>,
+}
+
+impl Reader {
+    /// Takes the next frame from `chunk`. Returns `None` once the chunk is used up.
+    ///
+    /// # Errors
+    /// The frame is longer than `max`. The stream cannot be read further.
+    pub fn next(&mut self, chunk: &mut Bytes, max: usize) -> Result<Option<Bytes>, Malformed> {
+        if self.length.is_none() {
+            self.length = self.take(chunk, LENGTH_BYTES).map(|mut prefix| prefix.get_u32_le() as usize);
+        }
+        match self.length {
+            None => Ok(None),
+            Some(bytes) if bytes > max => Err(Malformed::TooLarge { bytes, max }),
+            Some(bytes) => Ok(self.take(chunk, bytes).inspect(|_| self.length = None)),
+        }
+    }
+
+    fn take(&mut self, chunk: &mut Bytes, bytes: usize) -> Option<Bytes> {
+        if self.partial.is_empty() && chunk.len() >= bytes {
+            return Some(chunk.split_to(bytes));
+        }
+        if chunk.is_empty() {
+            return None;
+        }
+        let missing = bytes - self.partial.len();
+        self.partial.reserve_exact(missing);
+        self.partial.extend_from_slice(&chunk.split_to(missing.min(chunk.len())));
+        (self.partial.len() == bytes).then(|| std::mem::take(&mut self.partial).into())
+    }
+}
