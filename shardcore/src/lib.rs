@@ -9,6 +9,7 @@ mod hash;
 pub mod host;
 pub mod id;
 pub mod node;
+pub mod peer;
 pub mod projection;
 pub mod route;
 pub mod session;

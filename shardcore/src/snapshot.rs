@@ -22,6 +22,7 @@ use jsonwebtoken::DecodingKey;
 use crate::cluster::{Cluster, PeerReport, ReplicaReport};
 use crate::count::tenants::TenantReport;
 use crate::hash::HashState;
+use crate::peer::PeerTls;
 use crate::projection::group::GroupSettings;
 use crate::store::{LogSource, VolumeStart};
 
@@ -400,6 +401,8 @@ pub enum ToCore {
     Keys(Arc<Keys>),
     /// New connections use this configuration; live ones stay.
     Tls(Arc<rustls::ServerConfig>),
+    /// The same for connections between brokers.
+    PeerTls(PeerTls),
     /// Recovery has ended: engines can be opened. Comes once, before any order.
     Volumes(Vec<VolumeStart>),
     /// In their order.

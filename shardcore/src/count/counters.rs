@@ -87,6 +87,13 @@ counters! {
     ProtocolViolations Counter "protocol_violations" "Frames that broke the protocol.";
     Datagrams Counter "udp_datagrams" "Datagrams received.";
     StrayDatagrams Counter "udp_stray_datagrams" "Datagrams passed to the core that owns their connection.";
+    PeerLinksUp Gauge "peer_links_up" "Links to other brokers that are connected.";
+    PeerLinksDown Gauge "peer_links_down" "Links to other brokers that are needed but not connected.";
+    PeerLinkFailures Counter "peer_link_failures" "Links to other brokers that failed after they were up.";
+    PeerRejections Counter "peer_rejections" "Peer connections rejected for their certificate, version or frames.";
+    PeerSentBytes Counter "peer_sent_bytes" "Bytes of frames sent to other brokers.";
+    PeerReceivedBytes Counter "peer_received_bytes" "Bytes of frames received from other brokers.";
+    PeerBacklogBytes Gauge "peer_backlog_bytes" "Bytes waiting to be sent to other brokers.";
     RingBytes Gauge "ring_bytes" "Bytes held in replay rings.";
     Shards Gauge "shards" "Shards served.";
     LogReadErrors Counter "log_read_errors" "Log reads that failed or found damage.";

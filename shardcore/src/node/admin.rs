@@ -14,6 +14,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::NodeError;
 use super::agent::Agent;
 use super::links::Links;
+use super::peers::PeerCertificate;
 use super::ready_file::ReadyFile;
 use super::shutdown::{Shutdown, Step};
 use super::status::{NodeStatus, Readiness};
@@ -71,6 +72,7 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub from_cores: AsyncReceiver<FromCore>,
     pub tenants: SharedTenants,
     pub certificate: Option<Certificate>,
+    pub peer_certificate: Option<PeerCertificate>,
     pub signals: EndSignals,
     pub shutdown: Shutdown,
     /// Called when the node first becomes ready, and again while there is no space for the file.
@@ -84,6 +86,7 @@ enum Event {
     /// All cores have dropped their lane.
     CoresGone,
     CertificateTouched,
+    PeerCertificateTouched,
     Signal(&'static str),
     Time,
 }
@@ -163,17 +166,16 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         if let Some(due) = self.agent.next_due() {
             until = until.min(due);
         }
-        let touched = async {
-            match &mut self.certificate {
-                Some(certificate) => certificate.watch.wait().await,
-                None => std::future::pending().await,
-            }
+        let touched = async |watch: Option<&mut FileWatch>| match watch {
+            Some(watch) => watch.wait().await,
+            None => std::future::pending().await,
         };
         tokio::select! {
             signal = self.signals.next() => Event::Signal(signal),
             message = self.from_cores.recv() => message.map_or(Event::CoresGone, Event::Core),
             done = self.agent.done() => Event::Call(done),
-            () = touched => Event::CertificateTouched,
+            () = touched(self.certificate.as_mut().map(|c| &mut c.watch)) => Event::CertificateTouched,
+            () = touched(self.peer_certificate.as_mut().map(|c| &mut c.watch)) => Event::PeerCertificateTouched,
             () = tokio::time::sleep_until(self.clock.instant(until).into()) => Event::Time,
         }
     }
@@ -210,6 +212,11 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             }
             Event::CoresGone => self.shutdown.cores_ended(),
             Event::CertificateTouched => self.reload(),
+            Event::PeerCertificateTouched => {
+                if let Some(tls) = self.peer_certificate.as_mut().and_then(PeerCertificate::reload) {
+                    self.links.peer_tls(&tls);
+                }
+            }
             Event::Signal(name) => {
                 tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "shutting down");
                 self.shutdown.signal(now);

@@ -12,6 +12,7 @@ use felix_runtime::mailbox::{LaneError, LaneSender};
 use felix_wire::id::CoreId;
 
 use super::storage::CarriesOrders;
+use crate::peer::PeerTls;
 use crate::snapshot::{Keys, LogOrder, Routes, ToCore};
 use crate::store::VolumeStart;
 
@@ -28,6 +29,7 @@ enum Order {
 struct Link {
     lane: LaneSender<ToCore>,
     tls: Option<Arc<rustls::ServerConfig>>,
+    peer_tls: Option<PeerTls>,
     keys: Option<Arc<Keys>>,
     routes: Option<Arc<Routes>>,
     volumes: Option<Vec<VolumeStart>>,
@@ -49,6 +51,7 @@ impl Links {
         let link = |lane| Link {
             lane,
             tls: None,
+            peer_tls: None,
             keys: None,
             routes: None,
             volumes: None,
@@ -80,6 +83,11 @@ impl Links {
     /// A new certificate for every core.
     pub fn tls(&mut self, tls: &Arc<rustls::ServerConfig>) {
         self.each(|link| link.tls = Some(Arc::clone(tls)));
+    }
+
+    /// A new peer certificate for every core.
+    pub fn peer_tls(&mut self, tls: &PeerTls) {
+        self.each(|link| link.peer_tls = Some(tls.clone()));
     }
 
     /// Every core is to settle and close.
@@ -128,7 +136,8 @@ impl CarriesOrders for Links {
 
 impl Link {
     fn is_empty(&self) -> bool {
-        let snapshots = self.tls.is_none() && self.keys.is_none() && self.routes.is_none();
+        let snapshots =
+            self.tls.is_none() && self.peer_tls.is_none() && self.keys.is_none() && self.routes.is_none();
         snapshots && self.volumes.is_none() && self.logs.is_empty() && self.order.is_none()
     }
 
@@ -143,7 +152,7 @@ impl Link {
                 Err(LaneError::Closed(_)) => {
                     self.closed = true;
                     (self.tls, self.keys, self.routes, self.order) = (None, None, None, None);
-                    self.volumes = None;
+                    (self.volumes, self.peer_tls) = (None, None);
                     self.logs.clear();
                     return;
                 }
@@ -154,6 +163,9 @@ impl Link {
     fn take_next(&mut self) -> Option<ToCore> {
         if let Some(tls) = self.tls.take() {
             return Some(ToCore::Tls(tls));
+        }
+        if let Some(tls) = self.peer_tls.take() {
+            return Some(ToCore::PeerTls(tls));
         }
         if let Some(keys) = self.keys.take() {
             return Some(ToCore::Keys(keys));
@@ -177,6 +189,7 @@ impl Link {
     fn put_back(&mut self, message: ToCore) {
         match message {
             ToCore::Tls(tls) => self.tls = Some(tls),
+            ToCore::PeerTls(tls) => self.peer_tls = Some(tls),
             ToCore::Keys(keys) => self.keys = Some(keys),
             ToCore::Routes(routes) => self.routes = Some(routes),
             ToCore::Volumes(volumes) => self.volumes = Some(volumes),

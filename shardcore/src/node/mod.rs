@@ -15,6 +15,7 @@ mod links;
 mod log_names;
 mod logs;
 mod metrics;
+mod peers;
 mod ready_file;
 mod repair;
 mod shutdown;
@@ -45,6 +46,7 @@ use self::config::{Config, ConfigError, Settings};
 pub use self::inspect::{InspectLog, Shown};
 use self::logs::LogError;
 use self::metrics::Metrics;
+use self::peers::PeerSetup;
 use self::ready_file::{Ready, ReadyFile};
 pub use self::repair::RepairLog;
 use self::shutdown::Shutdown;
@@ -82,6 +84,9 @@ pub enum NodeError {
     Core(#[from] CoreStart),
     #[error("a core exited unexpectedly")]
     CoreEnded,
+    /// The peer listener or its certificate cannot be used.
+    #[error("{0}")]
+    Peers(String),
     /// The logs cannot be used.
     #[error("durable storage: {0}")]
     Storage(String),
@@ -153,6 +158,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let (certificate, tls) = certificate(settings)?;
     let api = control_plane(settings)?;
     let group = machine.bind(settings)?;
+    let peers = PeerSetup::open(settings, &node, cores)?;
     let listener = TcpListener::bind(settings.metrics_bind)
         .await
         .map_err(NodeError::io(format!("metrics_bind {}", settings.metrics_bind)))?;
@@ -162,7 +168,8 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let keys = TransportKeys::load(data_dir.map(Path::new))
         .map_err(NodeError::io(format!("data_dir {}: transport keys", data_dir.unwrap_or_default())))?;
     let status = Arc::new(NodeStatus::new(cores));
-    let registration = identity::registration(settings, node_id, broker_addr);
+    let mut registration = identity::registration(settings, node_id, broker_addr);
+    peers.advertise(settings, &mut registration.spec);
     tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, "starting");
     let roots = storage::make_roots(&settings.storage_dirs())
         .map_err(|(dir, error)| NodeError::Storage(format!("storage_dir {}: {error}", dir.display())))?;
@@ -171,7 +178,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
-    let started = started.start(group)?;
+    let started = started.start(group, peers.listeners)?;
     let StartedCores { links, from_cores, counters, joins } = started;
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
@@ -194,6 +201,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
         from_cores,
         tenants,
         certificate,
+        peer_certificate: peers.certificate,
         signals,
         shutdown: Shutdown::new(cores, predrain, settings.drain_timeout()),
         when_ready: || write_ready_file(settings, node_id, broker_addr, metrics_addr),

@@ -27,7 +27,7 @@ use super::links::{LANE_SLOTS, Links};
 use super::transport::{TransportKeys, boot_number};
 use crate::count::counters::Counter;
 use crate::snapshot::FromCore;
-use crate::turn::{CoreArgs, CoreStorage, run_core};
+use crate::turn::{CoreArgs, CoreStorage, PeerListener, run_core};
 
 /// Slots of the lane from each core to the admin thread: requests for keys beyond it are made again by the core.
 const FROM_CORE_SLOTS: u32 = 256;
@@ -117,7 +117,8 @@ fn report(findings: impl IntoIterator<Item = Finding>) -> Result<(), NodeError> 
     if fatal.is_empty() { Ok(()) } else { Err(NodeError::Machine(fatal)) }
 }
 
-fn buffers(settings: &Settings) -> BufferSizes {
+/// The socket buffers to request.
+pub fn buffers(settings: &Settings) -> BufferSizes {
     BufferSizes { recv_bytes: settings.udp_recv_buffer.get(), send_bytes: settings.udp_send_buffer.get() }
 }
 
@@ -162,7 +163,7 @@ impl Cores<'_> {
     ///
     /// # Errors
     /// The first core that does not start.
-    pub fn start(self, group: ReusePortGroup) -> Result<StartedCores, NodeError> {
+    pub fn start(self, group: ReusePortGroup, peers: Vec<PeerListener>) -> Result<StartedCores, NodeError> {
         report(self.roots.iter().filter_map(|root| probe_volume(root)))?;
         let data_dir = self.settings.data_dir.as_ref().map(PathBuf::from);
         let directories = if self.roots.is_empty() { data_dir.as_slice() } else { self.roots };
@@ -177,6 +178,7 @@ impl Cores<'_> {
         let mut lanes = Vec::new();
         let mut readers = Vec::new();
         let mut joins = Vec::new();
+        let mut peers = peers.into_iter();
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for (core, ((socket, mailboxes), waker)) in (0..cores).zip(sockets) {
             let (to_core, from_admin) = lane_to_core(LANE_SLOTS, waker);
@@ -202,6 +204,7 @@ impl Cores<'_> {
                 counters,
                 boot,
                 storage: self.storage(),
+                peers: peers.next(),
             });
             match started {
                 Ok(join) => joins.push(join),

@@ -122,18 +122,8 @@ impl CertificateFiles {
     }
 
     fn configure(&mut self, chain_pem: &[u8], key_pem: &[u8]) -> Result<Arc<ServerConfig>, TlsError> {
-        let bad = |path: &PathBuf, what, reason: &dyn std::fmt::Display| TlsError::Pem {
-            path: path.clone(),
-            what,
-            reason: reason.to_string(),
-        };
-        let chain = CertificateDer::pem_slice_iter(chain_pem)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|e| bad(&self.cert, "certificate", &e))?;
-        if chain.is_empty() {
-            return Err(bad(&self.cert, "certificate", &"no CERTIFICATE section"));
-        }
-        let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| bad(&self.key, "private key", &e))?;
+        let chain = parse_chain(&self.cert, chain_pem)?;
+        let key = parse_key(&self.key, key_pem)?;
         let expires_at = leaf::check(&chain[0], UnixTime::now().as_secs())
             .map_err(|error| TlsError::Leaf { path: self.cert.clone(), error })?;
         let config = server_tls(chain, key)?;
@@ -142,13 +132,34 @@ impl CertificateFiles {
     }
 }
 
-fn parent(path: &Path) -> PathBuf {
+/// The certificates in the content of a PEM file; at least one.
+pub fn parse_chain(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let reason = match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(chain) if chain.is_empty() => "no CERTIFICATE section".to_owned(),
+        Ok(chain) => return Ok(chain),
+        Err(error) => error.to_string(),
+    };
+    Err(TlsError::Pem { path: path.to_owned(), what: "certificate", reason })
+}
+
+/// The first private key in the content of a PEM file.
+pub fn parse_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+    PrivateKeyDer::from_pem_slice(pem).map_err(|error| TlsError::Pem {
+        path: path.to_owned(),
+        what: "private key",
+        reason: error.to_string(),
+    })
+}
+
+/// The directory of a file.
+pub fn parent(path: &Path) -> PathBuf {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder.to_owned(),
         _ => PathBuf::from("."),
     }
 }
 
-fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
+/// The content of a PEM file.
+pub fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
     felix_wire::input::read_pem(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }

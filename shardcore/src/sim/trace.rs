@@ -85,5 +85,6 @@ pub fn kind_of(mail: &Mail) -> u64 {
         Mail::FromShard(from) => 2_000 + u64::from(from.shard.shard.0),
         Mail::Stray(datagram) => 3_000 + datagram.data.len() as u64,
         Mail::List(_) => 4_000,
+        Mail::Unreachable(_) => 5_000,
     }
 }

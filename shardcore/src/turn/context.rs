@@ -13,6 +13,7 @@ use super::listing::ListMail;
 use crate::env::Env;
 use crate::host::Hosts;
 use crate::id::{Resource, ShardId};
+use crate::peer::Peers;
 use crate::route::Place;
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session};
@@ -36,6 +37,8 @@ pub enum Mail {
     /// A datagram of a connection that the receiver owns.
     Stray(Datagram),
     List(ListMail),
+    /// Another broker's peer port is closed.
+    Unreachable(SocketAddr),
 }
 
 /// What publishes, pending requests and readers act on.
@@ -43,6 +46,8 @@ pub struct Context {
     pub env: Env,
     pub clients: Clients,
     pub hosts: Hosts,
+    /// `None` on a broker without a peer listener.
+    pub peers: Option<Box<Peers>>,
     /// Unsent mail, by destination core.
     pub outbox: Vec<VecDeque<Mail>>,
 }

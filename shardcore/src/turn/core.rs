@@ -7,6 +7,7 @@ mod dispatch;
 mod drain;
 #[cfg(any(test, feature = "sim"))]
 mod held;
+mod peers;
 mod storage;
 #[cfg(test)]
 pub(super) mod tests;
@@ -73,7 +74,13 @@ impl Core {
         let outbox = (0..cores).map(|_| VecDeque::new()).collect();
         Core {
             publishes: Publishes::new(&env),
-            cx: Context { clients: Clients::new(quic, &env), hosts: Hosts::default(), env, outbox },
+            cx: Context {
+                clients: Clients::new(quic, &env),
+                hosts: Hosts::default(),
+                peers: None,
+                env,
+                outbox,
+            },
             requests: PendingRequests::default(),
             readers: Readers::default(),
             listings: Listings::default(),
@@ -102,13 +109,14 @@ impl Core {
         self.cx.env.counters.add(Counter::Turns, 1);
 
         // Requests go down.
+        self.read_peers();
         self.handle_quic_events();
         self.publishes.serve_credit(&mut self.cx);
         self.read_clients();
 
         // The logs batch this turn's appends and report earlier commits.
         if self.cx.hosts.run(&self.cx.env) {
-            self.publishes.reroute(&mut self.cx);
+            self.reroute();
         }
 
         // Replies and events come up, which frees ring memory for senders that wait.
@@ -123,7 +131,10 @@ impl Core {
             self.sweep();
         }
         self.advance_drain();
-        self.cx.hosts.has_work() || self.cx.clients.has_work() || self.readers.has_work()
+        self.write_peers()
+            || self.cx.hosts.has_work()
+            || self.cx.clients.has_work()
+            || self.readers.has_work()
     }
 
     /// When `turn` must run next if nothing arrives.
@@ -137,6 +148,7 @@ impl Core {
         let due = [
             self.cx.clients.quic().next_timeout(),
             self.cx.hosts.next_timeout(),
+            self.cx.peers.as_mut().and_then(|peers| peers.next_timeout()),
             self.next_sweep.filter(|_| busy),
         ];
         due.into_iter().flatten().min()
@@ -157,6 +169,13 @@ impl Core {
             }
             self.cx.clients.finish_read(read, &mut self.cx.hosts, &self.cx.env);
         }
+    }
+
+    /// Retries everything that waits for a shard to be served.
+    fn reroute(&mut self) {
+        self.publishes.reroute(&mut self.cx);
+        self.requests.retry(&mut self.cx);
+        self.readers.retry_watches(&mut self.cx);
     }
 
     fn flush_shards(&mut self) {

@@ -13,7 +13,7 @@ mod ready;
 mod run;
 
 pub use self::disks::CoreStorage;
-pub use self::run::{CoreArgs, CoreStart, run_core};
+pub use self::run::{CoreArgs, CoreStart, PeerListener, run_core};
 
 // Released paths.
 pub use crate::count::{counters, tenants};

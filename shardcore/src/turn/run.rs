@@ -12,17 +12,20 @@ use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, spawn_c
 use felix_runtime::failpoint::{self, Phase};
 use felix_runtime::mailbox::{CoreReceiver, Full, LaneError, LaneSender, Mailboxes};
 use felix_runtime::quic::{Quic, QuicError, QuicSettings, Transmits};
-use felix_runtime::udp::{DEFAULT_PINNED_BYTES, PortSocket, RecvDatagram};
+use felix_runtime::udp::{DEFAULT_PINNED_BYTES, PortSocket, RecvDatagram, UdpIo};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::CoreId;
 
 use super::core::{Core, CoreParts, Datagram, Mail};
 use super::counters::CoreCounters;
 use super::disks::{CoreStorage, Disks, wait_unserved};
+use crate::peer::{self, PeerParts, PeerTls};
 use crate::snapshot::{CoreLimits, FromCore, ToCore};
 
 /// Messages taken from other cores before the machines run.
 const MAIL_BATCH: usize = 1_024;
+/// Bytes read from other brokers before a turn. It exceeds the clients' share, so that replication keeps up with them.
+const PEER_RECEIVE_BYTES: usize = 2 << 20;
 /// Trains in one send batch.
 const TRANSMITS: usize = 64;
 /// How long logs may take to write down what has to be when the core ends.
@@ -52,6 +55,13 @@ pub struct CoreArgs {
     pub boot: u64,
     /// Where its logs are, if it is to have any.
     pub storage: Option<CoreStorage>,
+    pub peers: Option<PeerListener>,
+}
+
+/// A core's socket for other brokers, which queues ICMP errors, and its certificates.
+pub struct PeerListener {
+    pub socket: PortSocket,
+    pub tls: PeerTls,
 }
 
 /// Why a core did not start.
@@ -78,7 +88,13 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         clock: args.clock,
         waker: args.waker,
     };
-    let quic = Quic::new(args.quic, Some(args.tls), args.clock.instant(Tick::ZERO))?;
+    let zero = args.clock.instant(Tick::ZERO);
+    let mut peers = None;
+    if let Some(PeerListener { socket, tls }) = args.peers {
+        let quic = Quic::new(peer::quic_settings(args.quic.clone()), Some(tls.server.clone()), zero)?;
+        peers = Some((socket, PeerParts { quic, tls }));
+    }
+    let quic = Quic::new(args.quic, Some(args.tls), zero)?;
     let parts = CoreParts {
         id: args.core,
         cores: args.cores,
@@ -113,6 +129,10 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         }
         let mut core = Core::new(parts);
         *core.timeline_mut() = args.timeline;
+        if let Some((socket, parts)) = peers {
+            io.set_peer_udp(Some(UdpIo::new(socket, DEFAULT_PINNED_BYTES)));
+            core.enable_peers(parts);
+        }
         run(core, io, links, disks);
     })?)
 }
@@ -184,14 +204,14 @@ impl Links {
 }
 
 fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks>) {
-    let mut batch = Transmits::new(TRANSMITS);
+    let mut batch = Unsent { clients: Transmits::new(TRANSMITS), peers: Transmits::new(TRANSMITS) };
     loop {
         let now = io.now();
         let received = io.udp.recv(core.receive_bytes(), |datagram| {
             let RecvDatagram { remote, local_ip, ecn, data } = datagram;
             core.handle_datagram(now, Datagram { remote, local_ip, ecn, data });
         });
-        let drained = received.as_ref().map_or(true, |r| r.drained);
+        let drained = received.as_ref().map_or(true, |r| r.drained) & receive_peers(&mut core, &mut io, now);
         let unix_ms = io.clock().track(core.timeline_mut());
         core.set_time(unix_ms);
         let goes_on = links.receive(&mut core, &mut disks, now);
@@ -200,6 +220,7 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
         links.send(&mut core);
         if !goes_on {
             transmit(&mut core, &mut io, &mut batch);
+            io.set_peer_udp(None);
             return close(core, io, disks);
         }
         if more || !drained {
@@ -212,6 +233,16 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
         }
         io.wait(until);
     }
+}
+
+/// Reads the peer socket, if there is one. Returns whether it is empty.
+fn receive_peers(core: &mut Core, io: &mut CoreIo, now: Tick) -> bool {
+    let Some(udp) = io.peer_udp() else { return true };
+    let received = udp.recv(PEER_RECEIVE_BYTES, |RecvDatagram { remote, local_ip, ecn, data }| {
+        core.handle_peer_datagram(now, Datagram { remote, local_ip, ecn, data });
+    });
+    udp.take_unreachable(|addr| core.handle_peer_unreachable(addr));
+    received.map_or(true, |received| received.drained)
 }
 
 /// One turn of the core with what the disks have answered, and what it asks of them. True when there is more to do.
@@ -251,17 +282,31 @@ fn close(mut core: Core, mut io: CoreIo, mut disks: Option<Disks>) {
     }
 }
 
-/// Sends until nothing is left or the socket is full. True when nothing is left.
-fn transmit(core: &mut Core, io: &mut CoreIo, batch: &mut Transmits) -> bool {
+/// The datagrams that each socket has not taken yet.
+struct Unsent {
+    clients: Transmits,
+    peers: Transmits,
+}
+
+/// Sends on both sockets. Returns whether nothing is left.
+fn transmit(core: &mut Core, io: &mut CoreIo, unsent: &mut Unsent) -> bool {
+    let clock = io.clock();
+    let clients = send(&mut io.udp, &mut unsent.clients, |batch| core.poll_transmit(clock.now(), batch));
+    let Some(udp) = io.peer_udp() else { return clients };
+    send(udp, &mut unsent.peers, |batch| core.poll_peer_transmit(clock.now(), batch)) && clients
+}
+
+/// Sends until nothing is left or the socket is full. Returns whether nothing is left.
+fn send(udp: &mut UdpIo, batch: &mut Transmits, mut fill: impl FnMut(&mut Transmits) -> usize) -> bool {
     loop {
         if batch.is_empty() {
-            core.poll_transmit(io.now(), batch);
+            fill(batch);
         }
         if batch.is_empty() {
             return true;
         }
         failpoint::hit("before.send");
-        let outcome = io.udp.send(batch.iter());
+        let outcome = udp.send(batch.iter());
         failpoint::hit("after.send");
         batch.advance(outcome.taken);
         if outcome.blocked {

@@ -42,6 +42,9 @@ impl Core {
             }
             Mail::ToShard(to) => self.cx.hosts.handle(from, to, &self.cx.env),
             Mail::FromShard(output) => self.handle_output(output),
+            Mail::Unreachable(addr) => {
+                self.cx.peers.iter_mut().for_each(|peers| peers.handle_unreachable(addr))
+            }
             Mail::List(mail) => self.listings.handle(from, mail, &self.readers, &mut self.cx),
         }
         self.deliver();
@@ -49,17 +52,16 @@ impl Core {
 
     /// Takes a message from the admin thread. Returns false when the core must stop.
     pub fn handle_admin(&mut self, now: Tick, message: ToCore) -> bool {
-        let Context { env, clients, hosts, .. } = &mut self.cx;
+        let Context { env, clients, hosts, peers, .. } = &mut self.cx;
         env.now = now;
         match message {
             ToCore::Routes(routes) if routes.version >= env.routes.version => {
                 env.routes = routes;
                 clients.retry_auth(hosts, env);
                 hosts.apply_routes(env);
+                peers.iter_mut().for_each(|peers| peers.apply_routes(env));
                 self.deliver();
-                self.publishes.reroute(&mut self.cx);
-                self.requests.retry(&mut self.cx);
-                self.readers.retry_watches(&mut self.cx);
+                self.reroute();
             }
             // Stale routes are ignored. The loop has the disks, so it opens the store.
             ToCore::Routes(_) | ToCore::Volumes(_) => {}
@@ -73,9 +75,15 @@ impl Core {
                     tracing::error!(%error, "cannot use the new certificate; keeping the old one");
                 }
             }
+            ToCore::PeerTls(tls) => {
+                if let Some(Err(error)) = peers.as_mut().map(|peers| peers.set_tls(tls)) {
+                    tracing::error!(%error, "cannot use the new peer certificate; keeping the old one");
+                }
+            }
             ToCore::Drain => self.begin_drain(),
             ToCore::Stop => {
                 clients.close_all(env);
+                peers.iter_mut().for_each(|peers| peers.stop(env));
                 return false;
             }
         }
@@ -111,6 +119,7 @@ impl Core {
             .hosts
             .poll_admin()
             .or_else(|| self.cx.clients.poll_admin(&self.cx.env))
+            .or_else(|| self.cx.peers.as_mut()?.poll_report().map(FromCore::Peer))
             .or_else(|| self.poll_drained())
     }
 

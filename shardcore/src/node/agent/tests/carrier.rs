@@ -208,6 +208,7 @@ impl World {
                         | ToCore::Volumes(_)
                         | ToCore::Logs(_)
                         | ToCore::Drain
+                        | ToCore::PeerTls(_)
                         | ToCore::Stop => {}
                     }
                 }

@@ -1,0 +1,157 @@
+//! Reads and writes the connection of a link. Scope: part of [`Peers`].
+//! Invariants: every stream is read dry in the turn in which it becomes readable; a bad frame closes the connection.
+
+use bytes::Bytes;
+use felix_runtime::quic::{ConnKey, Dir, ReadOutcome, Side, StreamId, WriteState};
+use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer, decode};
+
+use super::frame::{HELLO_BYTES_MAX, Hello, Replicate};
+use super::lifecycle::{Cause, Failure};
+use super::link::{LinkId, Purpose, SILENT_PINGS};
+use super::{ForwardEvent, Peers};
+use crate::cluster::{Envelope, LinkEvent};
+use crate::count::counters::Counter;
+use crate::env::Env;
+
+/// The backlog above which a link is congested, until half of it has left.
+pub(super) const CONGESTED_BYTES: usize = 32 << 20;
+/// The backlog at which a link is reset.
+pub(super) const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// The bytes of the ping stream.
+const PING: u8 = 0;
+const PONG: u8 = 1;
+
+pub(super) fn frame_stream() -> StreamId {
+    StreamId::new(Side::Client, Dir::Bi, 0)
+}
+
+/// QUIC sends from its streams in turn, so a ping never waits for the frames.
+fn ping_stream() -> StreamId {
+    StreamId::new(Side::Client, Dir::Bi, 1)
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// We dialled, and the TLS handshake is in progress.
+    Dialling,
+    /// We wait for the peer's hello.
+    #[default]
+    Greeting,
+    Up,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Connection {
+    /// `None` for an accepted connection until its hello.
+    pub link: Option<LinkId>,
+    pub stage: Stage,
+    pub writer: Writer,
+    pub congested: bool,
+    reader: Reader,
+    /// Ping intervals since the last reply.
+    missed: u32,
+}
+
+impl Connection {
+    pub fn dialling(link: LinkId) -> Connection {
+        Connection { link: Some(link), stage: Stage::Dialling, ..Connection::default() }
+    }
+}
+
+impl Peers {
+    /// Writes this turn's frames, once per link.
+    pub fn flush(&mut self, env: &Env) {
+        let mut failed = Vec::new();
+        for (&key, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.writer.backlog() > 0) {
+            let written = conn.writer.flush(|chunks| {
+                let outcome = self.quic.write_chunks(key, frame_stream(), chunks);
+                if matches!(outcome.state, WriteState::Stopped(_) | WriteState::Gone) {
+                    failed.push((key, "the stream was closed"));
+                }
+                outcome.written
+            });
+            env.counters.add(Counter::PeerSentBytes, written as u64);
+            if conn.writer.backlog() > BACKLOG_BYTES_MAX {
+                failed.push((key, "the backlog exceeds its limit"));
+            }
+            let congested = conn.writer.backlog() > CONGESTED_BYTES / if conn.congested { 2 } else { 1 };
+            if std::mem::replace(&mut conn.congested, congested) != congested
+                && let Some(LinkId { peer, purpose: Purpose::Replication }) = conn.link.clone()
+            {
+                self.events.push_back(LinkEvent::Congested { peer, congested });
+            }
+        }
+        for (key, why) in failed {
+            self.close(key, &Failure::new(Cause::Failed, why), env);
+        }
+    }
+
+    /// Pings every link that is up, and closes the connections that have not replied for too long.
+    pub(super) fn ping(&mut self, env: &Env) {
+        let mut silent = Vec::new();
+        for (&key, conn) in &mut self.conns {
+            conn.missed += 1;
+            if conn.missed > SILENT_PINGS {
+                silent.push(key);
+            } else if conn.stage == Stage::Up {
+                self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PING]));
+            }
+        }
+        for key in silent {
+            self.close(key, &Failure::new(Cause::Failed, "no reply for 2 s"), env);
+        }
+    }
+
+    pub(super) fn read(&mut self, key: ConnKey, stream: StreamId, env: &Env) -> Result<(), Failure> {
+        let mut chunks = std::mem::take(&mut self.chunks);
+        let (bytes, end) = self.quic.read_into(key, stream, usize::MAX, &mut chunks);
+        if stream == frame_stream() {
+            env.counters.add(Counter::PeerReceivedBytes, bytes as u64);
+            chunks.drain(..).try_for_each(|chunk| self.take_frames(key, chunk, env))?;
+        } else {
+            chunks.drain(..).for_each(|chunk| self.take_pings(key, &chunk));
+        }
+        self.chunks = chunks;
+        match end {
+            Some(ReadOutcome::Finished | ReadOutcome::Reset(_)) => {
+                Err(Failure::new(Cause::Rejected, "the stream ended"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn take_pings(&mut self, key: ConnKey, chunk: &[u8]) {
+        let Some(conn) = self.conns.get_mut(&key).filter(|conn| conn.stage == Stage::Up) else { return };
+        if chunk.contains(&PING) {
+            self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PONG]));
+        }
+        if chunk.contains(&PONG)
+            && let Some(link) = conn.link.as_ref().and_then(|id| self.links.get_mut(id))
+        {
+            conn.missed = 0;
+            link.heard();
+        }
+    }
+
+    fn take_frames(&mut self, key: ConnKey, mut chunk: Bytes, env: &Env) -> Result<(), Failure> {
+        while let Some(conn) = self.conns.get_mut(&key) {
+            let link = conn.link.as_ref().filter(|_| conn.stage == Stage::Up);
+            let max = if link.is_some() { FRAME_BYTES_MAX } else { HELLO_BYTES_MAX };
+            let Some(mut frame) = conn.reader.next(&mut chunk, max)? else { break };
+            match link {
+                None => {
+                    conn.missed = 0;
+                    self.take_hello(key, Hello::get(&mut frame)?, env)?;
+                }
+                Some(LinkId { peer, purpose: Purpose::Replication }) => {
+                    let frame: Replicate = decode(frame)?;
+                    let envelope =
+                        Envelope { peer: peer.clone(), shard: frame.shard(), message: frame.message };
+                    self.events.push_back(LinkEvent::Message(envelope));
+                }
+                Some(_) => self.forward_events.push_back(ForwardEvent::Frame { conn: key, frame }),
+            }
+        }
+        Ok(())
+    }
+}

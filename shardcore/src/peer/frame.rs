@@ -1,0 +1,50 @@
+//! The first frame of every link, and the frames of a replication link. Scope: values.
+
+use felix_logstore::id::ShardKey;
+use felix_replica::Message;
+use felix_wire::id::{CoreId, Incarnation, NodeId};
+use felix_wire::peer_layout;
+
+use super::link::Purpose;
+
+/// The protocol versions that this release speaks.
+pub(super) const VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
+pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Versions {
+    pub oldest: u16,
+    pub newest: u16,
+}
+
+/// The dialler's first frame, and the reply that accepts it. Later versions may append fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Hello {
+    /// Both ends use the newest version that they have in common.
+    pub versions: Versions,
+    pub purpose: Purpose,
+    pub node: NodeId,
+    pub core: CoreId,
+    pub process: u64,
+    /// The process that the sender expects at the other end.
+    pub to_process: u64,
+}
+
+/// A message between the replicas of one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Replicate {
+    pub name: u128,
+    pub incarnation: Incarnation,
+    pub message: Message,
+}
+
+impl Replicate {
+    pub fn shard(&self) -> ShardKey {
+        ShardKey { name: self.name, incarnation: self.incarnation }
+    }
+}
+
+peer_layout!(struct Versions { oldest, newest });
+peer_layout!(enum Purpose { 0 => Replication, 1 => ForwardOut, 2 => ForwardIn });
+peer_layout!(struct Hello { versions, purpose, node, core, process, to_process });
+peer_layout!(struct Replicate { name, incarnation, message });

@@ -1,0 +1,124 @@
+//! One link, across its connections: when to dial, and whether the peer is alive. Scope: one per link.
+//! Invariants: silence is counted in our own pings rather than in time, so a pause of this core suspects nobody.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+use felix_runtime::quic::ConnKey;
+
+use crate::cluster::{Broker, PeerCore, PeerHealth};
+
+pub(super) const PING_INTERVAL: Duration = Duration::from_millis(100);
+/// Intervals without a reply after which a peer is silent and its connection is closed.
+pub(super) const SILENT_PINGS: u32 = 20;
+/// ICMP errors count as two only this far apart, since one burst of datagrams causes many.
+const UNREACHABLE_GAP: Duration = Duration::from_millis(20);
+/// The time between dials doubles from the first to the second.
+const REDIAL_MIN: Duration = Duration::from_millis(25);
+const REDIAL_MAX: Duration = Duration::from_millis(400);
+
+/// What a link carries, from this core's point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purpose {
+    Replication,
+    /// Our clients' requests for the peer's shards.
+    ForwardOut,
+    /// The peer's clients' requests for our shards.
+    ForwardIn,
+}
+
+impl Purpose {
+    /// The same link at the other end.
+    pub(super) fn opposite(self) -> Purpose {
+        match self {
+            Purpose::Replication => Purpose::Replication,
+            Purpose::ForwardOut => Purpose::ForwardIn,
+            Purpose::ForwardIn => Purpose::ForwardOut,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LinkId {
+    pub peer: PeerCore,
+    pub purpose: Purpose,
+}
+
+/// See the module. A restarted peer gets a new link.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub process: u64,
+    pub addr: Option<SocketAddr>,
+    /// This end redials it. Otherwise it lasts as long as the connection that the peer dialled.
+    pub needed: bool,
+    pub conn: Option<ConnKey>,
+    /// `None` until the first reply or verdict.
+    pub health: Option<PeerHealth>,
+    /// Why it last failed, so that a repeated reason is logged once.
+    pub failure: String,
+    next_dial: Tick,
+    backoff: Duration,
+    missed: u32,
+    unreachable_since: Option<Tick>,
+}
+
+impl Link {
+    pub fn new(broker: &Broker) -> Link {
+        Link {
+            process: broker.process,
+            addr: address(broker),
+            needed: false,
+            conn: None,
+            health: None,
+            failure: String::new(),
+            next_dial: Tick::ZERO,
+            backoff: REDIAL_MIN,
+            missed: 0,
+            unreachable_since: None,
+        }
+    }
+
+    pub fn leads_to(&self, broker: &Broker) -> bool {
+        self.process == broker.process && self.addr == address(broker)
+    }
+
+    pub fn next_dial(&self) -> Option<Tick> {
+        (self.needed && self.conn.is_none() && self.addr.is_some()).then_some(self.next_dial)
+    }
+
+    pub fn dialled(&mut self, now: Tick) {
+        self.next_dial = now + self.backoff;
+        self.backoff = (self.backoff * 2).min(REDIAL_MAX);
+    }
+
+    /// The peer's process replied.
+    pub fn heard(&mut self) {
+        (self.missed, self.unreachable_since, self.backoff) = (0, None, REDIAL_MIN);
+        self.health = Some(PeerHealth::Up);
+    }
+
+    /// A ping interval has passed.
+    pub fn tick(&mut self) {
+        self.missed = self.missed.saturating_add(1);
+        if self.missed > SILENT_PINGS && self.health != Some(PeerHealth::Dead) {
+            self.health = Some(PeerHealth::Silent);
+        }
+    }
+
+    /// The peer's port answered with an ICMP error. Returns whether that confirms an earlier one.
+    pub fn unreachable(&mut self, now: Tick) -> bool {
+        let confirmed = now >= *self.unreachable_since.get_or_insert(now) + UNREACHABLE_GAP;
+        if confirmed {
+            self.health = Some(PeerHealth::Dead);
+        }
+        confirmed
+    }
+}
+
+/// The socket reports IPv4-mapped addresses as IPv4.
+fn address(broker: &Broker) -> Option<SocketAddr> {
+    let mut addr = broker.peer_addr?;
+    addr.set_ip(addr.ip().to_canonical());
+    Some(addr)
+}
