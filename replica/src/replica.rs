@@ -125,8 +125,13 @@ impl Replica {
         self.storage.ends()
     }
 
+    /// Whether a truncation or reset is in flight, so that the files may hold batches that it has dropped.
+    pub fn is_cutting(&self) -> bool {
+        self.storage.logs.iter().any(|log| !self.storage.is_done(log.cut))
+    }
+
     /// What it has stored durably.
-    pub fn state(&self) -> &State {
+    pub fn durable(&self) -> &State {
         &self.storage.durable
     }
 

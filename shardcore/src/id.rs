@@ -70,7 +70,7 @@ pub struct SubToken(pub u64);
 pub struct RequestToken(pub u64);
 
 /// Who asked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Requester {
     pub core: CoreId,
     pub token: RequestToken,

@@ -121,6 +121,8 @@ pub enum PageReader {
     Asked { slot: usize },
     /// The state that commits have put, which is made again from the log.
     State,
+    /// A follower's projection of this log.
+    Standby(LogAt),
 }
 
 /// Why a publish was refused for good. Nothing was claimed for it, or what was is gone unseen.
@@ -173,6 +175,8 @@ pub struct Store {
     serving: BTreeMap<LogAt, (ShardId, LogRole)>,
     /// Logs that recovery refused although their shard is served, with the reason.
     pub refused: BTreeMap<ShardKey, Arc<str>>,
+    /// Starts that replicated logs are to move to, once their replicas agree.
+    pub trims: Vec<(LogAt, Offset)>,
     reads: Slab<PageFor>,
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
@@ -221,6 +225,7 @@ impl Store {
             engines,
             serving: BTreeMap::new(),
             refused: BTreeMap::new(),
+            trims: Vec::new(),
             reads: Slab::new(),
             waiting: VecDeque::new(),
             replica_reads: ReplicaReads::default(),
@@ -369,6 +374,7 @@ impl Store {
     /// A batch of so many bytes was appended.
     pub fn note_batch(&mut self, bytes: usize) {
         self.batch_bytes = bytes;
+        self.asked = true;
     }
 
     /// Whether batches come that are worth a write each.
@@ -410,6 +416,16 @@ impl Store {
         let page = self.reads.try_remove(usize::try_from(read.0).ok()?)?;
         self.start_reads();
         Some(page)
+    }
+
+    /// Drops the beginning of a log. `Event::StartMoved` follows.
+    pub fn move_start(&mut self, at: LogAt, start: Offset) {
+        if self.log(at).is_some_and(Log::is_replicated) {
+            self.trims.push((at, start));
+            self.asked = true;
+        } else if let Some(engine) = self.engine(at) {
+            engine.move_start(at.log, start);
+        }
     }
 
     /// Applies retention to the served logs. `limit` gives the offset that it must not pass, or `None` to skip a log.

@@ -41,6 +41,8 @@ macro_rules! counters {
 
 counters! {
     Turns Counter "broker_turns" "Turns of the core's loop.";
+    QuorumTimeouts Counter "quorum_timeouts" "Times a leader stopped serving for lack of a majority.";
+    QuorumLostPower Counter "quorum_lost_power" "Promotions after a majority of a shard's replicas lost power.";
     FramesIn Counter "broker_frames" "Frames read on authenticated streams.";
     PublishRequests Counter "publish_requests" "Publishes received.";
     PublishRecords Counter "publish_records" "Records in the publishes received.";

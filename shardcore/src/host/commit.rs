@@ -2,6 +2,7 @@
 //! Invariants: no other code makes a [`Committed`] or reads a log's settled end. Acks, readers and retention follow it.
 
 use felix_logstore::log::Log;
+use felix_replica::Replica;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
@@ -11,12 +12,17 @@ use crate::id::LogRole;
 use crate::shard::log::Committed;
 use crate::store::LogAt;
 
-/// A shard has one replica, so what its log has settled is committed.
+/// What a majority of a shard's replicas has committed in one of its logs.
+pub(super) fn committed_by(protocol: &Replica, log: usize) -> Committed {
+    Committed { end: protocol.committed(log) }
+}
+
+/// Without replicas, what a log has settled is committed.
 fn decide(settled_end: Offset) -> Committed {
     Committed { end: settled_end }
 }
 
-/// What is committed in `log` now.
+/// What is committed in an unreplicated log, or in a replicated one whose machine is opening.
 pub(super) fn committed_in(log: &Log) -> Committed {
     decide(log.settled_end())
 }
@@ -24,10 +30,17 @@ pub(super) fn committed_in(log: &Log) -> Committed {
 impl Hosts {
     /// Handles the engine's report that everything below `end` is as durable as the log's `fsync` policy requires.
     pub(super) fn log_settled(&mut self, at: LogAt, mut end: Offset, env: &Env) {
+        if self.replicas.by_log.contains_key(&at) && !planted::is(Defect::LeaderCommitsAlone) {
+            return;
+        }
         if planted::is(Defect::UnsettledServed) {
             end = self.store().and_then(|store| store.log(at)).map_or(end, Log::claimed_end);
         }
-        let committed = decide(end);
+        self.log_committed(at, decide(end), env);
+    }
+
+    /// Passes a commit to the machine that uses the log.
+    pub(super) fn log_committed(&mut self, at: LogAt, committed: Committed, env: &Env) {
         self.with_log_owner(at, |machine, role, shared| match machine {
             Machine::Stream { groups: Some(groups), .. } if role == LogRole::Groups => {
                 shared.groups(groups, env, |groups, cx| groups.committed(committed, cx));

@@ -20,8 +20,9 @@ use crate::shard::group::GroupShard;
 use crate::shard::instance::Instance;
 use crate::shard::log::{Failure, ShardLog};
 use crate::shard::mail::Ending;
+use crate::shard::standby::Projection;
 use crate::snapshot::{FromCore, LogOrder, Owner, StreamRoute};
-use crate::store::{LogAt, LogSource};
+use crate::store::{LogAt, LogSource, Store};
 
 /// An in-memory cache starts at this many offsets per millisecond since 1970: more than it can write in one, and few
 /// enough for a double to hold until 2039.
@@ -40,6 +41,7 @@ impl Hosts {
             self.close(id, why, env);
             self.all.remove(&id);
         }
+        self.route_replicas(env);
         self.opening.clear();
         self.retrying.clear();
         for route in env.routes.iter() {
@@ -47,7 +49,7 @@ impl Hosts {
                 if let Owner::Here { core, generation } = *owner
                     && core == env.core
                 {
-                    self.assign(ShardId { stream: route.uid, shard }, generation, route);
+                    self.assign(ShardId { stream: route.uid, shard }, generation, route, env);
                 }
             }
         }
@@ -55,23 +57,32 @@ impl Hosts {
         self.share_cache_memory(env);
     }
 
-    fn assign(&mut self, id: ShardId, generation: Generation, route: &Arc<StreamRoute>) {
+    fn assign(&mut self, id: ShardId, generation: Generation, route: &Arc<StreamRoute>, env: &Env) {
         let host = self.all.entry(id).or_insert_with(|| {
-            let logs = route.log_keys(id.shard).collect();
-            Host { id, generation, route: Arc::clone(route), logs, machine: Machine::Closed }
+            let replica = env.routes.cluster.replicas.get(&id);
+            let logs =
+                replica.map_or_else(|| route.log_keys(id.shard).collect(), |replica| replica.logs.to_vec());
+            if let Some(replica) = replica {
+                self.replicas.wake_owner(replica.logs[0]);
+            }
+            Host {
+                id,
+                generation,
+                route: Arc::clone(route),
+                logs,
+                machine: Machine::Closed,
+                replicated: replica.is_some(),
+                replica: None,
+            }
         });
         host.route = Arc::clone(route);
+        if host.replicated {
+            return;
+        }
         if matches!(host.machine, Machine::Closed) {
             self.opening.push(id);
-        } else if let Some((at, store)) =
-            host.stream().and_then(|shard| shard.log()).zip(self.shared.store.as_mut())
-        {
-            let config = store.log_config(route.log.unwrap_or_default());
-            if store.log(at).is_some_and(|log| log.config().retention != config.retention)
-                && let Some(engine) = store.engine(at)
-            {
-                engine.configure(at.log, config);
-            }
+        } else if let Some(at) = host.stream().and_then(|shard| shard.log()) {
+            self.shared.set_retention(at, route);
         }
     }
 
@@ -79,9 +90,11 @@ impl Hosts {
     pub fn apply_order(&mut self, order: LogOrder, env: &Env) {
         match order {
             LogOrder::Open { key, volume, source } => {
+                self.replicas.wake_owner(key);
                 self.shared.granted.insert(key, Grant { volume, source });
             }
             LogOrder::Refuse { key, why } => {
+                self.replicas.wake_owner(key);
                 if let Some(store) = self.store_mut() {
                     store.refused.insert(key, why);
                 }
@@ -128,8 +141,9 @@ impl Hosts {
     /// Opens the hosts whose logs are ready, and returns whether there were any.
     pub(super) fn open_waiting(&mut self, env: &Env) -> bool {
         let (waiting, caches) = (self.opening.len(), self.shared.caches);
-        self.opening
-            .retain(|id| self.all.get_mut(id).is_some_and(|host| host.open(&mut self.shared, env).is_none()));
+        self.opening.retain(|id| {
+            self.all.get_mut(id).is_some_and(|host| host.open(Vec::new(), &mut self.shared, env).is_none())
+        });
         if self.shared.caches > caches {
             self.share_cache_memory(env);
         }
@@ -159,6 +173,7 @@ impl Hosts {
 
     /// Stops using a log until new routes arrive, and returns it if it is open here.
     fn withdraw(&mut self, key: ShardKey, why: Ending, env: &Env) -> Option<LogAt> {
+        self.remove_replica(key, why, env);
         let at = self.store()?.find(key)?;
         self.shared.creating.remove(&at);
         self.close_log_owner(at, why, env);
@@ -167,7 +182,7 @@ impl Hosts {
         Some(at)
     }
 
-    fn close(&mut self, id: ShardId, why: Ending, env: &Env) {
+    pub(super) fn close(&mut self, id: ShardId, why: Ending, env: &Env) {
         if id.shard == MEMBERS_SHARD {
             self.with_members(|members, out| members.close(id.stream, out));
         }
@@ -188,30 +203,55 @@ impl Hosts {
             }
             Machine::Closed => {}
         }
+        if let Some(slot) = host.replica.take() {
+            let replica = &mut self.replicas.all[slot];
+            (replica.serving, replica.trims) = Default::default();
+            self.replicas.wake(slot);
+            for (from, to) in self.confirms.closed(id, &mut shared.out) {
+                self.serve(from, to, env);
+            }
+        }
     }
 }
 
 impl Host {
-    /// Opens the machine. Returns `None` while a log is not ready.
-    fn open(&mut self, shared: &mut Shared, env: &Env) -> Option<()> {
+    /// Opens the machine, over the projections of a standby if there are any. Returns `None` while a log is not ready.
+    pub(super) fn open(&mut self, mut warm: Vec<Projection>, shared: &mut Shared, env: &Env) -> Option<()> {
         let instance = shared.next_instance(self);
         if self.route.resource == Resource::Cache {
-            self.machine = Machine::Cache(Box::new(self.open_cache(instance, shared, env)?));
+            self.machine = Machine::Cache(Box::new(self.open_cache(instance, warm, shared, env)?));
             shared.caches += 1;
             return Some(());
         }
-        self.machine =
-            Machine::Stream { records: Box::new(self.open_stream(instance, shared, env)?), groups: None };
+        let groups = warm.pop_if(|projection| matches!(projection, Projection::Groups(_)));
+        self.machine = Machine::Stream {
+            records: Box::new(self.open_stream(instance, warm.pop(), shared, env)?),
+            groups: None,
+        };
         shared.streams += 1;
         let grant = self.log_key(LogRole::Groups).and_then(|key| shared.granted.get(&key));
-        if grant.is_some_and(|grant| matches!(grant.source, LogSource::Recovered(_))) {
+        let used = |store: &Store| {
+            store
+                .find(self.logs[1])
+                .and_then(|at| store.log(at))
+                .is_some_and(|log| log.claimed_end() > Offset(0))
+        };
+        if grant.is_some_and(|grant| matches!(grant.source, LogSource::Recovered(_)))
+            || self.replicated && shared.store.as_ref().is_some_and(used)
+        {
             // A refusal is reported to the requests that need the groups.
-            let _ = self.open_groups(shared, env);
+            let _ = self.open_groups(groups, shared, env);
         }
         Some(())
     }
 
-    fn open_stream(&self, instance: Instance, shared: &mut Shared, env: &Env) -> Option<Shard> {
+    fn open_stream(
+        &self,
+        instance: Instance,
+        warm: Option<Projection>,
+        shared: &mut Shared,
+        env: &Env,
+    ) -> Option<Shard> {
         let ring = RingLimits {
             records_max: u64::from(env.limits.ring_records_max),
             bytes_max: env.limits.ring_bytes_max,
@@ -223,11 +263,18 @@ impl Host {
         let store = shared.store.as_mut()?;
         store.serve(log.at(), self.id, LogRole::Records);
         let mut shard = Shard::open_logged(log, store, ring, OwnIds::new(env.boot, env.cores))?;
+        warm.into_iter().for_each(|projection| shard.adopt(projection));
         shared.stream(&mut shard, env, Shard::load);
         Some(shard)
     }
 
-    fn open_cache(&self, instance: Instance, shared: &mut Shared, env: &Env) -> Option<CacheShard> {
+    fn open_cache(
+        &self,
+        instance: Instance,
+        warm: Vec<Projection>,
+        shared: &mut Shared,
+        env: &Env,
+    ) -> Option<CacheShard> {
         if self.logs.is_empty() {
             let start = Offset(env.steady_ms.saturating_mul(OFFSETS_PER_MS));
             return Some(CacheShard::in_memory(self.id, self.generation, CACHE_BYTES_MIN, start));
@@ -237,13 +284,19 @@ impl Host {
         let (values, counters, store) = (values?, counters?, shared.store.as_mut()?);
         store.serve(values.at(), self.id, LogRole::Cache);
         store.serve(counters.at(), self.id, LogRole::Counters);
-        let cache = CacheShard::over_logs(values, counters, store, CACHE_BYTES_MIN);
+        let mut cache = CacheShard::over_logs(values, counters, store, CACHE_BYTES_MIN);
+        warm.into_iter().for_each(|projection| cache.adopt(projection));
         cache.read_on(&mut shared.cx(env));
         Some(cache)
     }
 
     /// Opens a stream's groups if they are closed and their log is ready. Fails if recovery refused that log.
-    pub(super) fn open_groups(&mut self, shared: &mut Shared, env: &Env) -> Result<(), Arc<str>> {
+    pub(super) fn open_groups(
+        &mut self,
+        warm: Option<Projection>,
+        shared: &mut Shared,
+        env: &Env,
+    ) -> Result<(), Arc<str>> {
         if !matches!(self.machine, Machine::Stream { groups: None, .. }) {
             return Ok(());
         }
@@ -257,32 +310,45 @@ impl Host {
         {
             store.serve(log.at(), self.id, LogRole::Groups);
             let groups = groups.insert(Box::new(GroupShard::open(log, env.limits.groups, records)));
+            warm.into_iter().for_each(|projection| groups.adopt(projection));
             shared.groups(groups, env, |groups, cx| groups.read_on(cx));
         }
         Ok(())
     }
 
-    /// Creates or adopts a log if necessary, and returns a client once it has nothing in flight.
+    /// A client of a log, once it has nothing in flight. A replica's log is never served without its peers.
     fn open_log(&self, instance: Instance, role: LogRole, shared: &mut Shared) -> Option<ShardLog> {
-        let (key, store) = (self.log_key(role)?, shared.store.as_mut()?);
-        let at = store.find(key).or_else(|| {
-            let Grant { volume, source } = shared.granted.remove(&key)?;
-            let config = if role == LogRole::Records {
-                store.log_config(self.route.log?)
-            } else {
-                store.whole_config()
-            };
-            let new = matches!(source, LogSource::New);
-            let at = store.bring(volume, key, source, config)?;
-            shared.creating.extend(new.then_some((at, key)));
-            Some(at)
-        })?;
-        let log = store.at_rest(at)?;
+        let at = shared.bring_log(self.log_key(role)?, role, &self.route)?;
+        let log = shared.store.as_ref()?.at_rest(at).filter(|log| log.is_replicated() == self.replicated)?;
         Some(ShardLog::open(instance, role, at, log, committed_in(log)))
     }
 }
 
 impl Shared {
+    /// Finds a log, or creates or adopts it if it was granted.
+    pub(super) fn bring_log(&mut self, key: ShardKey, role: LogRole, route: &StreamRoute) -> Option<LogAt> {
+        let store = self.store.as_mut()?;
+        store.find(key).or_else(|| {
+            let Grant { volume, source } = self.granted.remove(&key)?;
+            let config =
+                if role == LogRole::Records { store.log_config(route.log?) } else { store.whole_config() };
+            let new = matches!(source, LogSource::New);
+            let at = store.bring(volume, key, source, config)?;
+            self.creating.extend(new.then_some((at, key)));
+            Some(at)
+        })
+    }
+
+    pub(super) fn set_retention(&mut self, at: LogAt, route: &StreamRoute) {
+        let Some(store) = &mut self.store else { return };
+        let config = store.log_config(route.log.unwrap_or_default());
+        if store.log(at).is_some_and(|log| log.config().retention != config.retention)
+            && let Some(engine) = store.engine(at)
+        {
+            engine.configure(at.log, config);
+        }
+    }
+
     fn next_instance(&mut self, host: &Host) -> Instance {
         self.instances += 1;
         Instance { id: host.id, generation: host.generation, number: self.instances }

@@ -47,7 +47,9 @@ impl Hosts {
     pub fn close_store(&mut self) {
         self.stop_compaction();
         self.save_snapshots(None);
-        if let Some(store) = self.store_mut() {
+        if let Some(store) = &mut self.shared.store {
+            self.replicas.standbys().for_each(|standby| _ = standby.save_snapshot(None, store));
+            self.replicas.closed = true;
             store.close();
         }
     }
@@ -66,6 +68,7 @@ impl Hosts {
         let Some(store) = self.store_mut() else { return };
         store.poll(env.now);
         while let Some((volume, event)) = self.store_mut().and_then(Store::poll_event) {
+            self.replicas.handle_event(volume, &event, env.now);
             self.handle_event(volume, event, env);
         }
     }
@@ -99,8 +102,10 @@ impl Hosts {
                 self.page_read(read, Err(&loss), env);
             }
             Event::Snapshot { read, snapshot, .. } => {
-                if let Some(page) = self.store_mut().and_then(|store| store.take_read(read))
-                    && let Some(shard) = self.all.get_mut(&page.shard).and_then(Host::stream)
+                let Some(page) = self.store_mut().and_then(|store| store.take_read(read)) else { return };
+                if let Some(standby) = self.replicas.standby(&page) {
+                    standby.snapshot_loaded(snapshot.as_ref());
+                } else if let Some(shard) = self.all.get_mut(&page.shard).and_then(Host::stream)
                     && shard.instance().number == page.life
                 {
                     self.shared
@@ -174,6 +179,9 @@ impl Hosts {
 
     fn page_read(&mut self, id: ReadId, read: Result<&[Batch], &PageLoss>, env: &Env) {
         let Some(page) = self.store_mut().and_then(|store| store.take_read(id)) else { return };
+        if let Some(standby) = self.replicas.standby(&page) {
+            return standby.page_read(read);
+        }
         let Some(host) = self.all.get_mut(&page.shard) else { return };
         match &mut host.machine {
             Machine::Stream { records, .. } if records.instance().number == page.life => {

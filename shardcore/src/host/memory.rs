@@ -88,6 +88,25 @@ impl Hosts {
         }
     }
 
+    /// Lets the largest standby go cold when its keys do not fit next to those of the served shards.
+    pub(super) fn bound_standbys(&mut self, env: &Env) {
+        let mut bytes: usize =
+            self.all.values_mut().filter_map(Host::cache).map(|cache| cache.keys_memory_bytes()).sum();
+        let largest = self
+            .replicas
+            .standbys()
+            .inspect(|standby| bytes += standby.key_bytes())
+            .max_by_key(|standby| standby.key_bytes());
+        if let Some(standby) =
+            largest.filter(|standby| bytes > env.limits.keys_bytes_max && standby.key_bytes() > 0)
+        {
+            tracing::warn!(
+                "a follower dropped its keys and will need longer to take over; raise key_memory_percent"
+            );
+            standby.take();
+        }
+    }
+
     /// Bounds cache keys and watch queues, and sets the cache gauges. Over budget, every watch gets an equal share. One event
     /// can exceed any share, so at twice the budget the shards also stop reading for watches.
     pub(super) fn bound_caches(&mut self, env: &Env) {

@@ -5,12 +5,16 @@
 
 mod commit;
 mod compaction;
+mod confirm;
 mod figures;
 #[cfg(any(test, feature = "sim"))]
 mod inspect;
 mod lifecycle;
 mod logs;
 mod memory;
+mod replica;
+mod replicas;
+mod replicate;
 mod serve;
 mod timers;
 
@@ -32,8 +36,10 @@ use crate::shard::{Outputs, Shard, ShardCx};
 use crate::snapshot::{FromCore, StreamRoute};
 use crate::store::{LogAt, LogSource, Store};
 use compaction::Compaction;
+use confirm::Confirms;
 use logs::LoggedError;
 use memory::Rings;
+use replicas::Replicas;
 
 /// One shard that the routes assign to this core, at one generation.
 struct Host {
@@ -43,6 +49,10 @@ struct Host {
     /// Its logs, in the order of [`LogRole::of`]. Empty for a shard in memory.
     logs: Vec<ShardKey>,
     machine: Machine,
+    /// Its replica opens the machine.
+    replicated: bool,
+    /// The slot of that replica, while the machine is open.
+    replica: Option<usize>,
 }
 
 enum Machine {
@@ -61,6 +71,9 @@ enum Machine {
 pub struct Hosts {
     all: Map<ShardId, Host>,
     shared: Shared,
+    /// Followers have a replica but no host.
+    replicas: Replicas,
+    confirms: Confirms,
     /// Hosts that wait for their logs, and hosts whose log could not be created and that retry later.
     opening: Vec<ShardId>,
     retrying: Vec<ShardId>,
@@ -69,6 +82,7 @@ pub struct Hosts {
     compaction: Compaction,
     next_retention: Tick,
     next_figures: Tick,
+    next_idle_sweep: Tick,
     /// The last read error that was logged.
     read_error: Option<LoggedError>,
     admin: VecDeque<FromCore>,
@@ -86,6 +100,8 @@ struct Shared {
     creating: BTreeMap<LogAt, ShardKey>,
     out: Outputs,
     rings: Rings,
+    /// A machine has run since the last sweep.
+    active: bool,
     /// Streams to flush at the end of the turn.
     dirty: Vec<ShardId>,
     /// Caches that are replaying their logs or collecting values for a watch.
@@ -107,12 +123,13 @@ struct Grant {
 impl Hosts {
     /// Runs the logs, due timers and background work. Returns whether a shard opened.
     pub fn run(&mut self, env: &Env) -> bool {
+        let mut opened = self.run_replicas(env);
         self.run_logs(env);
-        let opened = self.open_waiting(env);
+        opened |= self.open_waiting(env);
         self.run_timers(env);
         self.run_caches(env);
         self.run_compaction(env);
-        opened
+        opened | self.run_replicas(env)
     }
 
     /// Flushes one dirty stream: sends new records to readers and wakes blocked senders. Returns false if none is dirty.
@@ -130,17 +147,22 @@ impl Hosts {
 
     /// What the shards have sent, for the caller to take.
     pub fn outputs(&mut self) -> &mut Outputs {
+        self.confirms.hold_back(&mut self.shared.out);
         &mut self.shared.out
     }
 
     /// The next message for the admin thread.
     pub fn poll_admin(&mut self) -> Option<FromCore> {
-        self.admin.pop_front()
+        let reports = &mut self.replicas.reports;
+        self.admin
+            .pop_front()
+            .or_else(|| (!reports.is_empty()).then(|| FromCore::Replicas(std::mem::take(reports))))
     }
 
     /// Whether the next turn has work to do at once.
     pub fn has_work(&self) -> bool {
         self.store().is_some_and(Store::is_asked)
+            || self.replicas.has_work()
             || !self.shared.busy.is_empty()
             || !self.shared.dirty.is_empty()
     }
@@ -153,10 +175,16 @@ impl Hosts {
     /// When `run` is due if nothing arrives.
     pub fn next_timeout(&self) -> Option<Tick> {
         let store = self.store().and_then(Store::next_timeout);
-        [store, self.shared.groups_due, self.members.next_deadline(), self.compaction.due()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            store,
+            self.shared.groups_due,
+            self.members.next_deadline(),
+            self.compaction.due(),
+            self.replicas.next_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The number of stream shards being served.
@@ -216,6 +244,7 @@ impl Host {
 
 impl Shared {
     fn cx(&mut self, env: &Env) -> ShardCx<'_> {
+        self.active = true;
         let free_bytes = self.rings.free_bytes(env);
         ShardCx {
             free_bytes,
@@ -258,7 +287,7 @@ impl Shared {
         env: &Env,
         call: impl FnOnce(&mut CacheShard, &mut ShardCx<'_>) -> T,
     ) -> T {
-        let mut cx = ShardCx { unix_ms: env.steady_ms, ..self.cx(env) };
+        let mut cx = ShardCx { unix_ms: env.steady_ms.max(cache.time_floor_ms), ..self.cx(env) };
         cache.set_clock_skew(env.timeline.skew_ms());
         let result = call(cache, &mut cx);
         if cache.is_watch_ready() {

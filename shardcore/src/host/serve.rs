@@ -4,13 +4,16 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use felix_runtime::planted::{self, Defect};
 use felix_wire::client::{KeyRequest, Records};
 use felix_wire::id::{CoreId, Generation, Offset};
 
+use super::confirm::Unconfirmed;
 use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
 use crate::access::Granted;
 use crate::env::Env;
 use crate::id::{Recipient, Requester, ShardId};
+use crate::projection::cache::Condition;
 use crate::projection::group::GroupRefused;
 use crate::route::Place;
 use crate::shard::Shard;
@@ -19,6 +22,7 @@ use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Reply, Request, RequestRefused};
+use crate::store::NotWritten;
 
 /// The machine that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,7 +54,7 @@ fn admit<'h>(
 ) -> Admission<'h> {
     let Some(host) = host.filter(|host| host.generation == generation) else { return Admission::Retry };
     if needs == Needs::Groups
-        && let Err(why) = host.open_groups(shared, env)
+        && let Err(why) = host.open_groups(None, shared, env)
     {
         return Admission::Broken(why);
     }
@@ -75,7 +79,57 @@ fn admit<'h>(
 
 impl Hosts {
     /// Handles a message from core `from`, which may be this core. Replies appear in `outputs`.
+    #[inline]
     pub fn handle(&mut self, from: CoreId, to: ToShard, env: &Env) {
+        if self.replicas.all.is_empty() || planted::is(Defect::ReadNotConfirmed) {
+            self.serve(from, to, env)
+        } else {
+            self.serve_confirmed(from, to, env)
+        }
+    }
+
+    /// Serves a message, holding back whatever a deposed leader could get wrong.
+    fn serve_confirmed(&mut self, from: CoreId, to: ToShard, env: &Env) {
+        let (id, queued) = (to.shard, self.shared.out.len());
+        let host = self.all.get(&id).filter(|host| host.generation == to.generation);
+        let Some(slot) = host.and_then(|host| host.replica) else { return self.serve(from, to, env) };
+        match &to.what {
+            // Its own commit proves the leadership.
+            ShardInput::Ask { ask: Request::CachePut { condition: Condition::Always, .. }, .. } => {}
+            ShardInput::Ask { token, ask } => {
+                let (from, again) =
+                    (Requester { core: from, token: *token }, ask.is_repeatable().then(|| ask.clone()));
+                self.confirm(slot, Unconfirmed::Request { from, again }, env);
+            }
+            ShardInput::Subscribe { .. } | ShardInput::Watch { ask: WatchRequest::Begin { .. }, .. } => {
+                return self.confirm(slot, Unconfirmed::Reader(from, to), env);
+            }
+            ShardInput::Unlink | ShardInput::Watch { ask: WatchRequest::End, .. } => {
+                if let Some(round) = self.confirms.last_round(id) {
+                    return self.confirms.push(id, round, Unconfirmed::Reader(from, to));
+                }
+            }
+            _ => {}
+        }
+        self.serve(from, to, env);
+        if self.shared.out.len() > queued
+            && let Some((to, refusal)) = self.shared.out.pop_if(|(_, output)| {
+                matches!(output.what, ShardOutput::Refused { why: NotWritten::Number(_), .. })
+            })
+        {
+            self.confirm(slot, Unconfirmed::Refusal(to, refusal), env);
+        }
+    }
+
+    fn confirm(&mut self, slot: usize, what: Unconfirmed, env: &Env) {
+        let replica = &mut self.replicas.all[slot];
+        let round = replica.protocol.as_mut().and_then(|protocol| protocol.confirm(env.steady_ms));
+        self.confirms.push(replica.id, round.expect("a machine is open only while its replica serves"), what);
+        self.replicas.wake(slot);
+    }
+
+    /// Admits a message and passes it to its machine.
+    pub(super) fn serve(&mut self, from: CoreId, to: ToShard, env: &Env) {
         let ToShard { shard: id, generation, what: input } = to;
         let needs = match &input {
             ShardInput::Cancel { token } => {
@@ -158,7 +212,8 @@ impl Hosts {
         env: &Env,
     ) -> Served<KeyReply<'_>> {
         let place = place.get();
-        match admit(self.all.get_mut(&place.shard), place.generation, Needs::Cache, &mut self.shared, env) {
+        let host = self.all.get_mut(&place.shard).filter(|host| !host.replicated);
+        match admit(host, place.generation, Needs::Cache, &mut self.shared, env) {
             Admission::Cache(cache) => cache.key_now(request, env.steady_ms),
             _ => Served::Later(()),
         }

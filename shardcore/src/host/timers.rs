@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use felix_logstore::log::Log;
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 
@@ -19,6 +20,10 @@ use crate::shard::log::Timeouts;
 const FIGURES_EVERY: Duration = Duration::from_millis(250);
 /// Snapshots saved per sweep, so that their cost does not grow with the number of shards.
 const SNAPSHOTS_PER_SWEEP: usize = 2;
+
+/// A sweep visits every shard, so an idle core with many shards sweeps less often.
+const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
+const IDLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Hosts {
     /// Seeds the lease numbers from the clock. Only the first call has an effect.
@@ -40,12 +45,18 @@ impl Hosts {
 
     /// Does the work that needs no exact deadline.
     pub fn sweep(&mut self, env: &Env) {
+        if !self.shared.active && env.now < self.next_idle_sweep {
+            return;
+        }
         self.sweep_machines(env);
         self.bound_state(env);
         self.bound_caches(env);
         self.save_snapshots(Some(env.now));
         self.sweep_logs(env);
         self.find_logs_to_compact(env);
+        let shards = u32::try_from(self.all.len() + self.replicas.all.len()).unwrap_or(u32::MAX);
+        self.next_idle_sweep = env.now + IDLE_PAUSE_MAX.min(IDLE_PAUSE_PER_SHARD * shards);
+        self.shared.active = false;
     }
 
     fn sweep_machines(&mut self, env: &Env) {
@@ -90,12 +101,18 @@ impl Hosts {
         } else if env.now < self.next_figures {
             return;
         }
-        store.retain(&env.timeline, env.steady_ms, |log| {
-            // A busy log can outgrow its size limit many times over between two retention checks.
-            let due =
-                check_all || log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit);
-            due.then(|| committed_in(log).end)
-        });
+        // A busy log can outgrow its size limit many times over between two retention checks.
+        let due = |log: &Log| {
+            check_all || log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit)
+        };
+        store.retain(&env.timeline, env.steady_ms, |log| due(log).then(|| committed_in(log).end));
+        for shard in self.all.values_mut().filter(|host| host.replicated).filter_map(Host::stream) {
+            if let Some(at) = shard.log().filter(|at| store.log(*at).is_some_and(due))
+                && let Some(start) = store.retention_start(at, &env.timeline, env.steady_ms, shard.end())
+            {
+                store.move_start(at, start);
+            }
+        }
         if env.now >= self.next_figures {
             self.next_figures = env.now + FIGURES_EVERY;
             self.opening.append(&mut self.retrying);

@@ -239,6 +239,10 @@ impl Refusal {
                 let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
                 return Refusal { reason: Some("disk_unanswered"), ..refusal };
             }
+            Doubt::NoQuorum => (
+                ErrorCode::QuorumTimeout,
+                "the shard has no majority of replicas; the outcome of this write is unknown",
+            ),
             Doubt::NoSpace => (ErrorCode::Storage, "no disk space; the outcome of this write is unknown"),
             Doubt::Moved => {
                 (ErrorCode::LeadershipLost, "the shard moved; the outcome of this write is unknown")

@@ -22,6 +22,7 @@ use super::instance::Instance;
 use super::log::{Committed, Failure, NoClaim, ShardLog, Timeouts};
 use super::mail::{Ending, PageLoss};
 use super::request::{Parked, Reply, Request, RequestRefused};
+use super::standby::Projection;
 use crate::id::{LogRole, Requester, ShardId};
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
@@ -59,6 +60,8 @@ pub struct CacheShard {
     reads: Slab<Reading>,
     watchers: Watchers,
     replay: Replay,
+    /// The previous leader's last time. TTLs stand still until this broker's clock reaches it, so no expired value returns.
+    pub time_floor_ms: u64,
 
     /// When its first page of keys was told, milliseconds since 1970.
     listed_ms: Option<u64>,
@@ -87,6 +90,21 @@ impl CacheShard {
         CacheShard::new(cache_log.instance(), cache, counters, Some([cache_log, counter_log]))
     }
 
+    /// Takes over from a standby, before `read_on`.
+    pub fn adopt(&mut self, projection: Projection) {
+        match (projection, &mut self.logs) {
+            (Projection::Cache(cache), Some([log, _])) => {
+                self.cache = *cache;
+                log.skip_replay();
+            }
+            (Projection::Counters(counters), Some([_, log])) => {
+                self.counters = *counters;
+                log.skip_replay();
+            }
+            _ => {}
+        }
+    }
+
     fn new(
         instance: Instance,
         cache: CacheCore,
@@ -102,6 +120,7 @@ impl CacheShard {
             reads,
             watchers,
             replay,
+            time_floor_ms: 0,
             listed_ms: None,
             scratch: Vec::new(),
         }

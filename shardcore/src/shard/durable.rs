@@ -13,6 +13,7 @@ use felix_wire::id::{Offset, ProducerId, Sequence};
 use super::log::{BatchInfo, Committed, Failure, NoClaim, ShardLog, Writer};
 use super::mail::{PageLoss, Reader, ShardOutput};
 use super::numbers::Numbers;
+use super::standby::Projection;
 use super::{Shard, ShardCx};
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::OwnIds;
@@ -51,11 +52,23 @@ impl Shard {
         Some(Shard {
             instance,
             ring: Ring::new(next, limits),
-            numbers: Numbers::in_log(stored.found_end(), own_ids),
+            // A truncation may have replaced what a replica found at startup.
+            numbers: Numbers::in_log(
+                if stored.is_replicated() { Offset(0) } else { stored.found_end() },
+                own_ids,
+            ),
             gap: Some(Gap { offsets: log.committed_end()..next, records_end: stored.records_end() }),
             log: Some(log),
             ..Shard::open(instance.id, instance.generation, limits)
         })
+    }
+
+    /// Takes over from a standby, which leaves `load` nothing to do.
+    pub fn adopt(&mut self, projection: Projection) {
+        if let (Projection::Producers { producers, records_end }, Some(gap)) = (projection, &mut self.gap) {
+            self.numbers.adopt(producers);
+            gap.records_end = records_end;
+        }
     }
 
     /// Where reading continues if `from` lies in the gap.

@@ -25,6 +25,7 @@ use super::instance::Instance;
 use super::log::{Committed, Failure, ShardLog, Timeouts, Writer};
 use super::mail::PageLoss;
 use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRefused};
+use super::standby::Projection;
 use crate::id::{RequestToken, Requester};
 use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
 use crate::store::LogAt;
@@ -90,6 +91,14 @@ impl GroupShard {
             unsaved: Unsaved::default(),
             answers: Vec::new(),
             outputs: Vec::new(),
+        }
+    }
+
+    /// Takes over from a standby, before `read_on`.
+    pub fn adopt(&mut self, projection: Projection) {
+        if let Projection::Groups(groups) = projection {
+            self.groups.adopt(*groups);
+            self.log.skip_replay();
         }
     }
 

@@ -124,6 +124,8 @@ pub enum Doubt {
     Unconfirmed,
     /// The log has no space for what was carried out; it is written when there is some, if the process lives that long.
     NoSpace,
+    /// A majority of the replicas has not confirmed it in time.
+    NoQuorum,
     /// The shard is led elsewhere, or at a later generation.
     Moved,
 }

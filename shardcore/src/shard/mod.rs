@@ -17,6 +17,7 @@ mod records;
 mod released;
 pub mod request;
 mod snapshots;
+pub mod standby;
 #[cfg(test)]
 mod tests;
 

@@ -134,6 +134,13 @@ impl Numbers {
         Numbers { state: State::Unread, damage: Some(damage) }
     }
 
+    /// Takes the producers that a standby kept current.
+    pub fn adopt(&mut self, producers: Box<ProducerCore>) {
+        if !self.is_loaded() {
+            self.state = State::Known(producers);
+        }
+    }
+
     /// Decides an idempotent write. `readable` runs from the start of the shard to its committed end.
     pub fn check(&mut self, now: Tick, job: Sent<'_>, readable: Range<Offset>) -> Numbering {
         let (Some((producer, sequence)), Some(count)) = (job.producer, job.content.count()) else {
@@ -190,22 +197,19 @@ impl Numbers {
         matches!(self.state, State::Known(_))
     }
 
-    /// A snapshot at `end`, the end of all claims: the end of the damaged ranges (8 bytes), then the producers.
+    /// A snapshot at `end`, the end of all claims.
     pub fn snapshot(&self, end: Offset) -> Option<Snapshot> {
         let State::Known(producers) = &self.state else { return None };
-        let mut body = self.damage.as_ref()?.end.0.to_le_bytes().to_vec();
-        producers.encode(end, &mut body);
-        Some(Snapshot { end, body: body.into() })
+        Some(encode_snapshot(producers, self.damage.as_ref()?.end, end))
     }
 
     /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
     pub fn restore(&mut self, snapshot: Option<&Snapshot>, start: Offset) -> Option<(Offset, Offset)> {
         if let (State::Reading { producers, at, .. }, Some(damage)) = (&mut self.state, &mut self.damage)
-            && let Some((damage_end, body)) = snapshot.and_then(|snapshot| snapshot.body.split_first_chunk())
-            && let Ok((restored, end)) = ProducerCore::decode(body)
+            && let Some(snapshot) = snapshot
+            && let Some((restored, damage_end)) = decode_snapshot(snapshot)
         {
-            (**producers, *at) = (restored, end);
-            damage.end = Offset(u64::from_le_bytes(*damage_end));
+            (*producers, *at, damage.end) = (restored, snapshot.end, damage_end);
             self.forget_below(start);
         }
         self.take_page(&[], start)
@@ -266,6 +270,20 @@ impl Numbers {
             producers.forget_below(start);
         }
     }
+}
+
+/// A snapshot at `end`: the end of the damaged ranges (8 bytes), then the producers.
+pub fn encode_snapshot(producers: &ProducerCore, damage_end: Offset, end: Offset) -> Snapshot {
+    let mut body = damage_end.0.to_le_bytes().to_vec();
+    producers.encode(end, &mut body);
+    Snapshot { end, body: body.into() }
+}
+
+/// The producers of a snapshot, and the end of the damaged ranges.
+pub fn decode_snapshot(snapshot: &Snapshot) -> Option<(Box<ProducerCore>, Offset)> {
+    let (damage_end, body) = snapshot.body.split_first_chunk()?;
+    let (producers, _) = ProducerCore::decode(body).ok().filter(|(_, end)| *end == snapshot.end)?;
+    Some((Box::new(producers), Offset(u64::from_le_bytes(*damage_end))))
 }
 
 #[cfg(test)]

@@ -198,6 +198,27 @@ impl Request {
         matches!(self, Request::Group(_) | Request::Lease(_) | Request::Stream(_))
     }
 
+    /// Whether another leader may run it again although its outcome here is unknown. Claims and memberships end with a term.
+    pub fn is_repeatable(&self) -> bool {
+        match self {
+            Request::CacheGet { .. } | Request::CounterGet { .. } | Request::Keys(_) | Request::Lease(_) => {
+                true
+            }
+            Request::CachePut { .. } | Request::CacheDelete { .. } | Request::CounterAdd { .. } => false,
+            Request::Stream(request) => {
+                !matches!(**request, StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. })
+            }
+            Request::Group(request) => matches!(
+                request.what,
+                GroupWhat::Poll { .. }
+                    | GroupWhat::DeadLetters
+                    | GroupWhat::Describe
+                    | GroupWhat::Status
+                    | GroupWhat::List(_)
+            ),
+        }
+    }
+
     /// Bytes it holds.
     pub fn bytes(&self) -> usize {
         let held = match self {

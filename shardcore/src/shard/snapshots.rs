@@ -32,6 +32,8 @@ const BACKLOG_PER_SNAPSHOT_BYTE: u64 = 32;
 pub(super) struct Snapshots {
     producers: Backlog,
     pub state: Backlog,
+    /// A snapshot of the producers that waits for its commit, because a replica may have to truncate what it covers.
+    uncommitted: Option<Snapshot>,
 }
 
 impl Snapshots {
@@ -49,7 +51,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    fn after(snapshot: Option<&Snapshot>) -> Backlog {
+    pub fn after(snapshot: Option<&Snapshot>) -> Backlog {
         Backlog {
             snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.body.len() as u64),
             ..Backlog::default()
@@ -60,7 +62,7 @@ impl Backlog {
         self.bytes += batches.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>();
     }
 
-    fn is_due(&mut self, now: Option<Tick>) -> bool {
+    pub fn is_due(&mut self, now: Option<Tick>) -> bool {
         let Some(now) = now else { return self.bytes >= BACKLOG_BYTES_MIN.max(self.snapshot_bytes) };
         self.bytes >= BACKLOG_BYTES_MIN.max(self.snapshot_bytes * BACKLOG_PER_SNAPSHOT_BYTE)
             && (self.bytes >= BACKLOG_BYTES_MAX || now >= *self.since.get_or_insert(now) + BACKLOG_AGE_MAX)
@@ -154,6 +156,12 @@ impl Shard {
         let snapshot = if kind == Kind::State {
             let end = self.log.as_ref().map_or(Offset(0), ShardLog::committed_end);
             self.savable_state().map(|state| Snapshot { end, body: state.encode().into() })
+        } else if log.is_replicated() {
+            // Ending at the last record tells a standby where the records end.
+            let end = if self.claimed.is_empty() { self.records_end() } else { log.claimed_end() };
+            let snapshot = self.snapshots.uncommitted.take().or_else(|| self.numbers.snapshot(end));
+            self.snapshots.uncommitted = snapshot;
+            self.snapshots.uncommitted.take_if(|snapshot| snapshot.end <= self.ring.end())
         } else {
             self.numbers.snapshot(log.claimed_end())
         };

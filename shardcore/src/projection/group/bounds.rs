@@ -49,6 +49,12 @@ impl GroupsCore {
         }
     }
 
+    /// Ends the replay with the groups that `other` replayed from the same log.
+    pub fn adopt(&mut self, other: GroupsCore) {
+        *self = GroupsCore { extent: self.extent, found_end: self.found_end, ..other };
+        self.replayed();
+    }
+
     /// Retention moved the shard's start during replay; [`Self::replayed`] applies it to the groups.
     pub fn starts_during_replay(&mut self, start: Offset) {
         self.extent.raise_start(start.0);

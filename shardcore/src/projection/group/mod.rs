@@ -315,6 +315,10 @@ impl GroupsCore {
             _ => false,
         };
         changes.iter().filter(|change| !forgotten(change)).for_each(|change| group.durable.apply(*change));
+        // A follower's replay never ends, so deleted groups cannot wait for that.
+        if group.durable == Durable::default() {
+            self.remove(at);
+        }
     }
 
     fn add(&mut self, name: &str, durable: Durable) -> usize {

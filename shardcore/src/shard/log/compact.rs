@@ -113,13 +113,14 @@ impl ShardLog {
 
     /// The log is to begin at `start`. It says when it does: [`Self::start_moved`].
     pub fn trim(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
-        let Some(engine) = cx.store.as_deref_mut().and_then(|store| store.engine(self.at)) else { return };
-        let Some(log) = engine.log(self.at.log) else { return };
+        let Some(log) = cx.store.as_deref().and_then(|store| store.log(self.at)) else { return };
         let goes = (log.start().0 + 1)..(start.0 + 1);
         let segments = log.sealed().filter(|sealed| goes.contains(&sealed.end.offset.0)).count();
         self.shortening.figures.segments += segments as u64;
         self.shortening.moves_start = true;
-        engine.move_start(self.at.log, start);
+        if let Some(store) = cx.store.as_deref_mut() {
+            store.move_start(self.at, start);
+        }
     }
 
     /// The log has said where it begins.

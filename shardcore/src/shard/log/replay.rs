@@ -40,6 +40,11 @@ impl ShardLog {
         self.replay.is_some()
     }
 
+    /// Ends the replay before it starts, because a standby has applied the whole log.
+    pub fn skip_replay(&mut self) {
+        self.replay = None;
+    }
+
     /// Why the machine cannot be served until the log is repaired.
     pub fn broken(&self) -> Option<&Arc<str>> {
         self.broken.as_ref()

@@ -229,6 +229,11 @@ impl Leases {
         }
     }
 
+    /// Keeps new numbers above those that a previous leader issued up to `unix_ms` on its clock.
+    pub fn continue_after(&mut self, unix_ms: u64) {
+        self.numbers.newest = self.numbers.newest.max((unix_ms + 1).saturating_mul(1_000));
+    }
+
     /// Whether a lease of this number can have been given out by any core: one from the future would take the place of every
     /// real one.
     pub fn can_exist(&self, LeaseId(number): LeaseId, now: Tick) -> bool {

@@ -1,0 +1,266 @@
+//! The replicas of a core, and what they share: timers, links, memory and reports. Scope: one [`Replicas`] per core.
+//! Invariants: only a replica with an input or a due timer is visited; batches queued for the disk, and pages being read for
+//! peers, are bounded per core.
+//! Not here: running a replica (`replicate`).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use felix_logstore::engine::Event;
+use felix_logstore::id::ShardKey;
+use felix_replica::{Read, Replica};
+use felix_runtime::clock::Tick;
+use slab::Slab;
+
+use super::replica::LocalReplica;
+use crate::cluster::{Envelope, PeerCore, ReplicaReport};
+use crate::env::Env;
+use crate::hash::Map;
+use crate::shard::standby::Standby;
+use crate::store::{LogAt, PageFor, PageReader, Store};
+
+/// Bytes from peers that may wait for the disk, per replica and per core.
+const QUEUED_BYTES_MAX: usize = 32 << 20;
+const CORE_QUEUED_BYTES_MAX: usize = 128 << 20;
+/// Pages that a core reads for its peers at once.
+const READS_MAX: usize = 8;
+/// How often progress is reported, and how many standbys may save a snapshot each time.
+const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+const SNAPSHOTS_MAX: usize = 16;
+/// How soon a replica retries logs that it could not open.
+const OPEN_RETRY: Duration = Duration::from_millis(250);
+
+/// One log of a replica.
+#[derive(Clone, Copy)]
+pub(super) struct ReplicaLog {
+    pub slot: usize,
+    pub log: usize,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Replicas {
+    pub all: Slab<Box<LocalReplica>>,
+    /// By the key of either log.
+    pub by_key: Map<ShardKey, usize>,
+    pub by_log: Map<LogAt, ReplicaLog>,
+    pub outbox: VecDeque<Envelope>,
+    pub congested: BTreeSet<PeerCore>,
+    pub reports: Vec<ReplicaReport>,
+    /// The broker is shutting down, and declines every term.
+    pub resigning: bool,
+    /// The logs are closing, so no replica runs any more.
+    pub closed: bool,
+    due: VecDeque<usize>,
+    timers: BTreeSet<(Tick, usize)>,
+    /// Replicas that have run since their progress was last reported.
+    changed: Vec<usize>,
+    next_progress: Tick,
+    queued_bytes: usize,
+    /// Replicas that wait for the core's queued bytes to fall.
+    starved: BTreeSet<usize>,
+    reads: usize,
+    waiting_reads: BTreeMap<PeerCore, VecDeque<(usize, Read)>>,
+}
+
+impl Replicas {
+    pub fn insert(&mut self, replica: LocalReplica) -> usize {
+        let keys = replica.route.logs;
+        let slot = self.all.insert(Box::new(replica));
+        self.by_key.extend(keys.map(|key| (key, slot)));
+        self.wake(slot);
+        slot
+    }
+
+    pub fn remove(&mut self, slot: usize) {
+        self.close_files(slot);
+        let replica = self.all.remove(slot);
+        for key in &replica.route.logs {
+            self.by_key.remove(key);
+        }
+        self.queued_bytes -= replica.tracked.queued_bytes;
+        self.reads -= replica.tracked.reads;
+        self.waiting_reads.values_mut().for_each(|reads| reads.retain(|(other, _)| *other != slot));
+    }
+
+    /// Has a replica run in this turn. The queues may name removed replicas; running their successors is harmless.
+    pub fn wake(&mut self, slot: usize) {
+        if self.all.get_mut(slot).is_some_and(|replica| !std::mem::replace(&mut replica.tracked.due, true)) {
+            self.due.push_back(slot);
+        }
+    }
+
+    /// Wakes the replica that has this log, if any does.
+    pub fn wake_owner(&mut self, key: ShardKey) {
+        if let Some(&slot) = self.by_key.get(&key) {
+            self.wake(slot);
+        }
+    }
+
+    /// The next replica to run.
+    pub fn poll_due(&mut self, now: Tick) -> Option<usize> {
+        loop {
+            if let Some(slot) = self.due.pop_front() {
+                if self.all.contains(slot) {
+                    return Some(slot);
+                }
+            } else if self.timers.first().is_some_and(|(at, _)| *at <= now) {
+                let (_, slot) = self.timers.pop_first()?;
+                self.wake(slot);
+            } else if self.queued_bytes <= CORE_QUEUED_BYTES_MAX / 2
+                && let Some(slot) = self.starved.pop_first()
+            {
+                self.wake(slot);
+            } else {
+                self.start_read()?;
+            }
+        }
+    }
+
+    pub fn is_unused(&self) -> bool {
+        self.all.is_empty() || self.closed
+    }
+
+    pub fn has_work(&self) -> bool {
+        !self.due.is_empty() && !self.is_unused()
+    }
+
+    pub fn next_timeout(&self) -> Option<Tick> {
+        if self.is_unused() {
+            return None;
+        }
+        let progress = (!self.changed.is_empty()).then_some(self.next_progress);
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(progress).min()
+    }
+
+    /// Passes an engine's event to the replica whose log it is about.
+    pub fn handle_event(&mut self, volume: u16, event: &Event, now: Tick) {
+        let Some(&ReplicaLog { slot, log }) =
+            event.log().and_then(|log| self.by_log.get(&LogAt { volume, log }))
+        else {
+            return;
+        };
+        if matches!(event, Event::CreateFailed { .. }) {
+            self.close_files(slot);
+            self.timers.insert((now + OPEN_RETRY, slot));
+        } else if let Some(files) = &mut self.all[slot].files {
+            files.disk.handle_event(log, event);
+            self.wake(slot);
+        }
+    }
+
+    /// The standby that requested a page or snapshot, if it still exists.
+    pub fn standby(&mut self, page: &PageFor) -> Option<&mut Standby> {
+        let PageReader::Standby(at) = page.reader else { return None };
+        let slot = self.by_log.get(&at)?.slot;
+        self.wake(slot);
+        self.all[slot].standbys.iter_mut().flatten().find(|standby| standby.instance().number == page.life)
+    }
+
+    pub fn standbys(&mut self) -> impl Iterator<Item = &mut Standby> {
+        self.all.iter_mut().flat_map(|(_, replica)| replica.standbys.iter_mut().flatten())
+    }
+
+    /// Queues a page for a peer.
+    pub fn read(&mut self, slot: usize, peer: PeerCore, read: Read) {
+        self.waiting_reads.entry(peer).or_default().push_back((slot, read));
+    }
+
+    pub fn reads_ended(&mut self, slot: usize, count: usize) {
+        let reads = &mut self.all[slot].tracked.reads;
+        self.reads -= count.min(*reads);
+        *reads -= count.min(*reads);
+    }
+
+    /// Forgets what was meant for a link's old connection.
+    pub fn link_reset(&mut self, peer: &PeerCore) {
+        self.congested.remove(peer);
+        self.waiting_reads.remove(peer);
+    }
+
+    /// Tells a replica whether it has room for more batches.
+    pub fn update_room(&mut self, slot: usize) {
+        let replica = &mut *self.all[slot];
+        let bytes =
+            replica.files.as_ref().filter(|_| !replica.failed).map_or(0, |files| files.disk.queued_bytes());
+        self.queued_bytes =
+            self.queued_bytes + bytes - std::mem::replace(&mut replica.tracked.queued_bytes, bytes);
+        let starved = self.queued_bytes > CORE_QUEUED_BYTES_MAX;
+        self.starved.extend(starved.then_some(slot));
+        if let Some(protocol) = &mut replica.protocol {
+            protocol.set_full(starved || bytes > QUEUED_BYTES_MAX);
+        }
+    }
+
+    /// Sets the timer of a replica that has run, and reports a new term or phase.
+    pub fn finish(&mut self, slot: usize, env: &Env) {
+        let replica = &mut *self.all[slot];
+        let (state, tracked) = (replica.phase().map(|phase| (replica.term(), phase)), &mut replica.tracked);
+        tracked.due = false;
+        tracked.timer.take_if(|at| *at <= env.now);
+        // A timer that fires early costs less than moving it at every commit.
+        if let Some(at) = replica.protocol.as_ref().and_then(Replica::next_timeout)
+            && tracked.timer.is_none_or(|set| at < set)
+        {
+            if let Some(old) = tracked.timer.replace(at) {
+                self.timers.remove(&(old, slot));
+            }
+            self.timers.insert((at, slot));
+        }
+        if !std::mem::replace(&mut tracked.changed, true) {
+            self.changed.push(slot);
+        }
+        if tracked.reported.as_ref().map(|report| (report.term, report.phase)) != state {
+            self.report(slot, env);
+        }
+    }
+
+    /// Reports progress and saves snapshots, when that is due. Returns whether it was.
+    pub fn run_progress(&mut self, store: &mut Store, env: &Env) -> bool {
+        if self.changed.is_empty() || env.now < self.next_progress {
+            return false;
+        }
+        self.next_progress = env.now + PROGRESS_EVERY;
+        let mut saved = 0;
+        for slot in std::mem::take(&mut self.changed) {
+            let Some(replica) = self.all.get_mut(slot) else { continue };
+            replica.tracked.changed = false;
+            for standby in replica.standbys.iter_mut().flatten() {
+                saved += usize::from(saved < SNAPSHOTS_MAX && standby.save_snapshot(Some(env.now), store));
+            }
+            self.report(slot, env);
+        }
+        true
+    }
+
+    fn report(&mut self, slot: usize, env: &Env) {
+        let replica = &mut self.all[slot];
+        let report = replica.report().filter(|_| env.routes.cluster.replicas.contains_key(&replica.id));
+        if report != replica.tracked.reported {
+            self.reports.extend(report.clone());
+            replica.tracked.reported = report;
+        }
+    }
+
+    /// Starts a read for the uncongested peer with the shortest queue, so that one catching up does not delay another.
+    fn start_read(&mut self) -> Option<()> {
+        let ready = self.waiting_reads.iter_mut().filter(|(peer, reads)| {
+            self.reads < READS_MAX && !reads.is_empty() && !self.congested.contains(*peer)
+        });
+        let (slot, read) = ready.min_by_key(|(_, reads)| reads.len())?.1.pop_front()?;
+        let replica = &mut *self.all[slot];
+        if let Some(files) = replica.files.as_mut().filter(|_| !replica.failed) {
+            files.disk.read(read);
+            replica.tracked.reads += 1;
+            self.reads += 1;
+            self.wake(slot);
+        }
+        Some(())
+    }
+
+    fn close_files(&mut self, slot: usize) {
+        for at in self.all[slot].files.take().into_iter().flat_map(|files| files.logs) {
+            self.by_log.remove(&at);
+        }
+    }
+}
