@@ -21,6 +21,7 @@ mod request;
 pub mod stream;
 #[cfg(test)]
 mod tests;
+mod topology;
 mod watch;
 
 use std::collections::HashMap;

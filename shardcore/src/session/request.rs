@@ -6,14 +6,12 @@ use std::sync::Arc;
 
 use felix_runtime::quic::StreamId;
 use felix_wire::client::{
-    AckRequest, Message, ProducerInitOk, Records, ShardKind, ShardOwner, ShardOwners, ShardOwnersView,
-    StartPosition, StreamShards, StreamShardsView, Subscribe, TopologyView, Unsupported,
+    AckRequest, Message, ProducerInitOk, Records, StartPosition, Subscribe, Unsupported,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
-use felix_wire::id::{Generation, ShardIndex};
-use felix_wire::routing::KeyMapping;
+use felix_wire::id::ShardIndex;
 
 use super::cache::{cache_request, cache_shards};
 use super::group::{group_request, status_request};
@@ -24,13 +22,13 @@ use super::log::log_request;
 use super::publish::Incoming;
 use super::refusal::Refusal;
 use super::stream::Stream;
+use super::topology::{shard_owners, stream_shards, topology};
 use super::watch::watch_request;
 use super::{Action, Cx, Session, SubscribeAction, not_leader, write_error};
 use crate::access::Principal;
 use crate::count::counters::Counter;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::mail::Start;
-use crate::snapshot::Owner;
 
 impl Session {
     pub(super) fn request(&mut self, id: StreamId, identity: usize, message: Message<'_>, cx: &mut Cx<'_>) {
@@ -106,8 +104,7 @@ impl Session {
                 Message::ProducerInitOk(answer).encode_frame(stream.answers());
             }
             Message::Topology => {
-                let view = TopologyView { brokers: Vec::new() };
-                Message::TopologyView(view).encode_frame(stream.answers());
+                Message::TopologyView(topology(&cx.routes.cluster)).encode_frame(stream.answers());
             }
             Message::StreamShards(m) => stream_shards(stream, &principal, &m, cx),
             Message::CacheShards(m) => cache_shards(stream, &principal, &m, cx),
@@ -145,70 +142,6 @@ fn unsupported(
         request_id,
     };
     Message::Unsupported(answer).encode_frame(stream.answers());
-}
-
-fn stream_shards(stream: &mut Stream, principal: &Principal, m: &StreamShards<'_>, cx: &mut Cx<'_>) {
-    let name = (&*m.tenant_id, &*m.namespace, &*m.stream);
-    if let Err(missing) = principal.sees_stream(name, ()) {
-        return write_error(stream, &Refusal::forbidden(missing));
-    }
-    if !cx.routes.is_known() {
-        return write_error(stream, &Refusal::no_stream(cx.routes));
-    }
-    let route = cx.routes.stream(name, cx.scratch);
-    let private = stream.features.contains(Features::POSITIONS);
-    let view = StreamShardsView {
-        shards: route.map_or(0, |r| r.shards()),
-        request_id: m.request_id,
-        routing: route.map_or(KeyMapping::Modulo, |r| r.mapping),
-        durable: private.then(|| route.is_some_and(|r| r.is_durable())),
-    };
-    Message::StreamShardsView(view).encode_frame(stream.answers());
-}
-
-fn shard_owners(stream: &mut Stream, principal: &Principal, m: &ShardOwners<'_>, cx: &mut Cx<'_>) {
-    let name = (&*m.tenant_id, &*m.namespace, &*m.name);
-    let caches = m.kind == ShardKind::Cache;
-    let seen = if caches { principal.sees_cache(name, ()) } else { principal.sees_stream(name, ()) };
-    if let Err(missing) = seen {
-        return write_error(stream, &Refusal::forbidden(missing));
-    }
-    if !cx.routes.is_known() {
-        return write_error(stream, &Refusal::no_stream(cx.routes));
-    }
-    let hints = stream.features.contains(Features::CORE_HINTS);
-    let route = match m.kind {
-        ShardKind::Cache => cx.routes.cache(name, cx.scratch),
-        ShardKind::Stream => cx.routes.stream(name, cx.scratch),
-    };
-    let owners = route.map_or_else(Vec::new, |r| {
-        r.owners.iter().enumerate().map(|(i, owner)| owner_entry(i, owner, hints)).collect()
-    });
-    let view = ShardOwnersView { owners, request_id: m.request_id };
-    Message::ShardOwnersView(view).encode_frame(stream.answers());
-}
-
-/// One node: no address, so that clients stay on their connection (client-protocol 17.2).
-fn owner_entry(index: usize, owner: &Owner, hints: bool) -> ShardOwner<'_> {
-    let mut entry = ShardOwner {
-        shard: ShardIndex(u32::try_from(index).unwrap_or(u32::MAX)),
-        node_id: None,
-        addr: None,
-        generation: Generation(0),
-        unavailable: None,
-        core: None,
-    };
-    match owner {
-        Owner::Here { core, .. } => entry.core = hints.then_some(*core),
-        Owner::Node { node, addr, generation } => {
-            entry.node_id = Some(node.as_str().into());
-            entry.addr = addr.as_deref().map(Cow::Borrowed);
-            entry.generation = *generation;
-        }
-        Owner::Nobody { reason } => entry.unavailable = Some(Cow::Borrowed(*reason)),
-        Owner::NoLog { .. } => entry.unavailable = Some(Cow::Borrowed("storage")),
-    }
-    entry
 }
 
 fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, cx: &mut Cx<'_>) {

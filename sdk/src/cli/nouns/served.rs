@@ -110,7 +110,9 @@ async fn missing(
         for owner in led {
             let own = theirs.iter().find(|own| own.shard == owner.shard);
             match own {
-                Some(own) if own.node_id.is_none() && own.unavailable.is_none() => {}
+                Some(own)
+                    if (own.node_id.is_none() || own.node_id == owner.node_id)
+                        && own.unavailable.is_none() => {}
                 _ => return Ok(Some(format!("{address} does not serve shard {}", owner.shard))),
             }
         }

@@ -1,0 +1,111 @@
+//! Replies about brokers, shard counts and leaders. Scope: functions of a session.
+//! Invariants: a lone broker does not name itself, so its clients keep using the address that they dialled.
+
+use std::borrow::Cow;
+
+use felix_wire::client::{
+    Broker, Message, ShardKind, ShardOwner, ShardOwners, ShardOwnersView, StreamShards, StreamShardsView,
+    TopologyView,
+};
+use felix_wire::features::Features;
+use felix_wire::id::{Generation, ShardIndex};
+use felix_wire::routing::KeyMapping;
+
+use super::refusal::Refusal;
+use super::stream::Stream;
+use super::{Cx, write_error};
+use crate::access::Principal;
+use crate::cluster::Cluster;
+use crate::id::ShardId;
+use crate::snapshot::Owner;
+
+/// Lists the live brokers.
+pub(super) fn topology(cluster: &Cluster) -> TopologyView<'_> {
+    let live = cluster.brokers.iter().filter(|(_, broker)| broker.live && cluster.brokers.len() > 1);
+    let brokers = live.filter_map(|(node, broker)| {
+        Some(Broker { node_id: node.as_str().into(), addr: broker.client_addr.as_deref()?.into() })
+    });
+    TopologyView { brokers: brokers.collect() }
+}
+
+pub(super) fn stream_shards(
+    stream: &mut Stream,
+    principal: &Principal,
+    m: &StreamShards<'_>,
+    cx: &mut Cx<'_>,
+) {
+    let name = (&*m.tenant_id, &*m.namespace, &*m.stream);
+    if let Err(missing) = principal.sees_stream(name, ()) {
+        return write_error(stream, &Refusal::forbidden(missing));
+    }
+    if !cx.routes.is_known() {
+        return write_error(stream, &Refusal::no_stream(cx.routes));
+    }
+    let route = cx.routes.stream(name, cx.scratch);
+    let private = stream.features.contains(Features::POSITIONS);
+    let view = StreamShardsView {
+        shards: route.map_or(0, |r| r.shards()),
+        request_id: m.request_id,
+        routing: route.map_or(KeyMapping::Modulo, |r| r.mapping),
+        durable: private.then(|| route.is_some_and(|r| r.is_durable())),
+    };
+    Message::StreamShardsView(view).encode_frame(stream.answers());
+}
+
+pub(super) fn shard_owners(stream: &mut Stream, principal: &Principal, m: &ShardOwners<'_>, cx: &mut Cx<'_>) {
+    let name = (&*m.tenant_id, &*m.namespace, &*m.name);
+    let caches = m.kind == ShardKind::Cache;
+    let seen = if caches { principal.sees_cache(name, ()) } else { principal.sees_stream(name, ()) };
+    if let Err(missing) = seen {
+        return write_error(stream, &Refusal::forbidden(missing));
+    }
+    if !cx.routes.is_known() {
+        return write_error(stream, &Refusal::no_stream(cx.routes));
+    }
+    let hints = stream.features.contains(Features::CORE_HINTS);
+    let route = match m.kind {
+        ShardKind::Cache => cx.routes.cache(name, cx.scratch),
+        ShardKind::Stream => cx.routes.stream(name, cx.scratch),
+    };
+    let owners = route.map_or_else(Vec::new, |r| {
+        let shards = (0..).map(|index| ShardId { stream: r.uid, shard: ShardIndex(index) });
+        let entries =
+            r.owners.iter().zip(shards).map(|(owner, shard)| owner_entry(shard, owner, &cx.routes.cluster));
+        entries.map(|entry| ShardOwner { core: entry.core.filter(|_| hints), ..entry }).collect()
+    });
+    let view = ShardOwnersView { owners, request_id: m.request_id };
+    Message::ShardOwnersView(view).encode_frame(stream.answers());
+}
+
+fn owner_entry<'r>(shard: ShardId, owner: &'r Owner, cluster: &'r Cluster) -> ShardOwner<'r> {
+    let mut entry = ShardOwner {
+        shard: shard.shard,
+        node_id: None,
+        addr: None,
+        generation: Generation(0),
+        unavailable: None,
+        core: None,
+    };
+    match owner {
+        Owner::Here { core, generation } => {
+            entry.core = Some(*core);
+            if let Some(node) = cluster.node.as_ref().filter(|_| cluster.brokers.len() > 1) {
+                entry.node_id = Some(node.as_str().into());
+                entry.addr =
+                    cluster.brokers.get(node).and_then(|own| own.client_addr.as_deref()).map(Cow::Borrowed);
+                entry.generation = *generation;
+            }
+        }
+        Owner::Node { node, addr, generation } => {
+            // Without a replica here the core is unknown, and the client asks the owner.
+            let replica = cluster.replicas.get(&shard);
+            entry.core = replica.and_then(|replica| cluster.peer(node, replica)).map(|peer| peer.core);
+            entry.node_id = Some(node.as_str().into());
+            entry.addr = addr.as_deref().map(Cow::Borrowed);
+            entry.generation = *generation;
+        }
+        Owner::Nobody { reason } => entry.unavailable = Some(Cow::Borrowed(*reason)),
+        Owner::NoLog { .. } => entry.unavailable = Some(Cow::Borrowed("storage")),
+    }
+    entry
+}
