@@ -25,6 +25,18 @@ pub struct Ready {
     pub controlplane_url: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub controlplane_token_file: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<Node>,
+}
+
+/// One broker of `felix dev`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub node_id: String,
+    pub pid: u32,
+    pub broker_addr: SocketAddr,
+    pub metrics_url: String,
+    pub data_dir: PathBuf,
 }
 
 /// Processes behind a ready file.

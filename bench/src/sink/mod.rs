@@ -223,6 +223,7 @@ pub(crate) fn describe(
         }
     };
     Ok(Ready {
+        nodes: Vec::new(),
         broker_addr: address,
         ca_file: write("sink-ca.pem", certificate_pem)?,
         token_file: write("sink-token", "any")?,

@@ -1,4 +1,4 @@
-//! `felix dev`: a control plane and a broker on this machine, with everything a first publish needs. Scope: per command.
+//! `felix dev`: a control plane and brokers on this machine, with everything a first publish needs. Scope: per command.
 //! Owns: the order of start, service and end.
 //! Invariants: others are told only of a cluster that serves; nothing runs on after this process; the end is bounded.
 //! Not here: the servers themselves, which are separate programs.
@@ -7,10 +7,12 @@ mod certificates;
 mod cluster;
 mod demo;
 mod folder;
+mod node;
 mod plan;
 mod restarts;
 mod seed;
 mod server;
+mod supervisor;
 mod tokens;
 
 use std::io::Write;
@@ -23,7 +25,7 @@ pub use self::plan::DevArgs;
 use self::plan::Plan;
 use self::seed::Seed;
 pub use self::server::find_program;
-use super::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context, running_path};
+use super::dev_file::{DEFAULT_CONTEXT, DevFile, DevNode, context_path, find_context, running_path};
 use super::failure::{Failure, Outcome};
 use super::interrupt::Signals;
 use super::output::remark;
@@ -38,7 +40,6 @@ static FIRST_STREAMS: [Seed<'static>; 2] = [
     Seed { name: STREAM, shards: 1, durable: false },
     Seed { name: DURABLE_STREAM, shards: 4, durable: true },
 ];
-const NODE_ID: &str = "dev-0";
 
 impl DevArgs {
     /// Runs until a signal, or until the demonstration is over. `variable` reads the environment.
@@ -147,16 +148,20 @@ fn welcome(file: &DevFile, flag: Option<&std::path::Path>, has_logs: bool) -> St
     };
     let pid = file.pids.broker;
     let on_disk = format!(
-        "The durable stream `{DURABLE_STREAM}` keeps its records even if the broker is killed:\n\n  \
+        "The durable stream `{DURABLE_STREAM}` keeps its records even if a broker is killed:\n\n  \
          seq 1000 | {felix} pub {DURABLE_STREAM} --key-column 1\n  kill -9 {pid}\n  \
          {felix} sub {DURABLE_STREAM} --from earliest --until-end\n\n"
     );
     let on_disk = if has_logs { on_disk } else { String::new() };
+    let line = |node: &DevNode| match file.nodes.len() {
+        1 => format!("  broker         {}\n", node.broker_addr),
+        _ => format!("  broker {:<8}{} (pid {})\n", node.node_id, node.broker_addr, node.pid),
+    };
+    let brokers: String = file.nodes.iter().map(line).collect();
     format!(
-        "felix dev is ready\n\n  broker         {broker}\n  control plane  {ctrl}\n  metrics        {metrics}/metrics\n  \
+        "felix dev is ready\n\n{brokers}  control plane  {ctrl}\n  metrics        {metrics}/metrics\n  \
          data           {data}\n\nIn another terminal, try the in-memory stream `{STREAM}`:\n\n  {felix} sub {STREAM}\n  \
          echo hello | {felix} pub {STREAM}\n\n{on_disk}Press Ctrl-C to stop.",
-        broker = file.broker_addr,
         ctrl = file.controlplane_url,
         metrics = file.metrics_url,
         data = file.data_dir.display(),

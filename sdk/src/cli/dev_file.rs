@@ -17,17 +17,27 @@ const RUNNING: &str = "running";
 /// File in the data folder that a `felix dev` holds locked.
 pub const LOCK: &str = "lock";
 
-/// Process ids of the two servers.
+/// Process ids of the control plane and the first broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pids {
     pub ctrl: u32,
     pub broker: u32,
 }
 
+/// One broker. `pid` changes once a restarted process is ready.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DevNode {
+    pub node_id: String,
+    pub pid: u32,
+    pub broker_addr: String,
+    pub metrics_url: String,
+    pub data_dir: PathBuf,
+}
+
 /// See the module. Members that are not known are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevFile {
-    /// Client address, `ip:port`.
+    /// The first broker's client address, `ip:port`.
     pub broker_addr: String,
     pub controlplane_url: String,
     /// Base of the broker's `/metrics`, `/live` and `/ready`.
@@ -47,9 +57,17 @@ pub struct DevFile {
     pub bootstrap_token_file: PathBuf,
     pub data_dir: PathBuf,
     pub pids: Pids,
+    #[serde(default)]
+    pub nodes: Vec<DevNode>,
 }
 
 impl DevFile {
+    /// The client address of every broker.
+    pub fn brokers(&self) -> Vec<String> {
+        let others = self.nodes.iter().skip(1).map(|node| &node.broker_addr);
+        [&self.broker_addr].into_iter().chain(others).cloned().collect()
+    }
+
     /// # Errors
     /// `Unreachable` when there is none, since it is there as long as its cluster; `Usage` when it cannot be read or is not
     /// such a document.

@@ -191,7 +191,7 @@ impl Settings {
         let runs = ended.is_none();
         Settings {
             ended,
-            brokers: runs.then(|| vec![file.broker_addr]),
+            brokers: runs.then(|| file.brokers()),
             controlplane_url: runs.then_some(file.controlplane_url),
             tenant: Some(file.tenant),
             namespace: Some(file.namespace),
@@ -333,6 +333,7 @@ mod tests {
             bootstrap_token_file: "/d/bootstrap.token".into(),
             data_dir: "/d".into(),
             pids: Pids { ctrl: 1, broker: 2 },
+            nodes: Vec::new(),
         }
     }
 

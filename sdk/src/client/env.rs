@@ -55,6 +55,10 @@ fn from_variables(variable: Variables<'_>) -> Result<ClientBuilder, Error> {
     for broker in brokers.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
         builder = builder.broker(broker);
     }
+    let nodes = saved["nodes"].as_array().filter(|_| variable("FELIX_BROKERS").is_none());
+    for broker in nodes.into_iter().flatten().skip(1).filter_map(|node| node["broker_addr"].as_str()) {
+        builder = builder.broker(broker);
+    }
     if let Some(tenant) = setting("FELIX_AUTH_TENANT", "tenant") {
         builder = builder.tenant(tenant);
     }

@@ -1,4 +1,4 @@
-//! The development certificate authority and the broker's certificate. Scope: per `felix dev`.
+//! The development certificate authorities and the brokers' certificates. Scope: per `felix dev`.
 //! Owns: the files under `tls/`.
 //! Invariants: the authority is kept over restarts, so clients go on trusting; the leaf is made anew at each start and
 //! after two thirds of its life, cannot sign others, and is good for localhost, 127.0.0.1 and ::1; keys are 0600.
@@ -12,6 +12,7 @@ use rcgen::{
 };
 
 use super::folder::Folder;
+use super::node::Node;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::private_file;
 
@@ -31,6 +32,8 @@ pub struct Certificates {
     pub leaf_file: PathBuf,
     pub leaf_key_file: PathBuf,
     ca_key_file: PathBuf,
+    /// The broker that the leaf identifies to its peers; `None` for the leaf that clients see.
+    peer: Option<Node>,
 }
 
 impl Certificates {
@@ -39,12 +42,30 @@ impl Certificates {
     /// # Errors
     /// `Other`: files that cannot be read or written, or an authority that is broken.
     pub fn prepare(folder: &Folder) -> Outcome<Certificates> {
-        let files = Certificates {
+        Self::create(Certificates {
             ca_file: folder.tls_file("ca.pem"),
             ca_key_file: folder.tls_file("ca-key.pem"),
             leaf_file: folder.tls_file("broker.pem"),
             leaf_key_file: folder.tls_file("broker-key.pem"),
-        };
+            peer: None,
+        })
+    }
+
+    /// The same for a broker's peer links, which have an authority of their own.
+    ///
+    /// # Errors
+    /// As [`Certificates::prepare`].
+    pub fn prepare_peer(folder: &Folder, node: Node) -> Outcome<Certificates> {
+        Self::create(Certificates {
+            ca_file: folder.tls_file("peer-ca.pem"),
+            ca_key_file: folder.tls_file("peer-ca-key.pem"),
+            leaf_file: folder.tls_file(&format!("{}.pem", node.id())),
+            leaf_key_file: folder.tls_file(&format!("{}-key.pem", node.id())),
+            peer: Some(node),
+        })
+    }
+
+    fn create(files: Certificates) -> Outcome<Certificates> {
         if !(files.ca_file.exists() && files.ca_key_file.exists()) {
             let key = KeyPair::generate().map_err(failed)?;
             let certificate = authority_params()?.self_signed(&key).map_err(failed)?;
@@ -71,7 +92,7 @@ impl Certificates {
         })?;
         let issuer = Issuer::new(authority_params()?, key);
         let leaf_key = KeyPair::generate().map_err(failed)?;
-        let leaf = leaf_params()?.signed_by(&leaf_key, &issuer).map_err(failed)?;
+        let leaf = leaf_params(self.peer)?.signed_by(&leaf_key, &issuer).map_err(failed)?;
         // The broker takes a pair that does not fit for one that is being replaced, and looks again.
         write(&self.leaf_key_file, &leaf_key.serialize_pem())?;
         write(&self.leaf_file, &leaf.pem())
@@ -92,12 +113,14 @@ fn authority_params() -> Outcome<CertificateParams> {
     Ok(params)
 }
 
-fn leaf_params() -> Outcome<CertificateParams> {
-    let mut params = CertificateParams::new(LEAF_NAMES.map(str::to_owned).to_vec()).map_err(failed)?;
+fn leaf_params(peer: Option<Node>) -> Outcome<CertificateParams> {
+    let names = peer.map_or_else(|| LEAF_NAMES.map(str::to_owned).to_vec(), |node| vec![node.id()]);
+    let mut params = CertificateParams::new(names).map_err(failed)?;
     params.distinguished_name.push(DnType::CommonName, "Felix development broker");
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.extended_key_usages.extend(peer.map(|_| ExtendedKeyUsagePurpose::ClientAuth));
     params.use_authority_key_identifier_extension = true;
     valid_for(&mut params, LEAF_DAYS);
     Ok(params)

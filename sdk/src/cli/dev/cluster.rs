@@ -1,12 +1,12 @@
-//! The two servers of a development cluster together. Scope: per `felix dev`.
-//! Owns: both processes, their addresses, the token files, and what is told to others.
+//! The servers of a development cluster together. Scope: per `felix dev`.
+//! Owns: the processes, their addresses, the token files, and what is told to others.
 //! Invariants: a server that is started again gets the addresses it had; others are told only of servers that are
-//! ready; the broker ends before the control plane.
-//! Not here: one process (`server`), when to start again (`restarts`).
+//! ready; the brokers end before the control plane.
+//! Not here: one process (`server`), when to start again (`supervisor`).
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -16,14 +16,15 @@ use tokio::time::Instant;
 
 use super::certificates::Certificates;
 use super::folder::Folder;
+use super::node::Node;
 use super::plan::{ADOPT_SETTING, Plan};
-use super::restarts::Restarts;
 use super::seed::Seed;
-use super::server::{Launch, Server, check_broker_settings, find_program};
+use super::server::{Launch, check_broker_settings, find_program};
+use super::supervisor::{Change, Supervisor, next_change};
 use super::tokens::Tokens;
-use super::{FIRST_STREAMS, NAMESPACE, NODE_ID, STREAM, TENANT, seed};
+use super::{FIRST_STREAMS, NAMESPACE, STREAM, TENANT, seed};
 use crate::cli::api::Api;
-use crate::cli::dev_file::{DevFile, Pids, pass_on};
+use crate::cli::dev_file::{DevFile, DevNode, Pids, pass_on};
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::nouns::cluster::orphans;
 use crate::cli::output::remark;
@@ -59,29 +60,31 @@ struct BrokerReady {
     metrics_url: String,
 }
 
-/// Ports to ask for: what was planned, later what was given.
-#[derive(Clone, Copy, Debug)]
-struct Ports {
-    controlplane: u16,
-    controlplane_metrics: u16,
-    bootstrap: u16,
-    broker: u16,
-    broker_metrics: u16,
+/// What a broker needs to accept links from other brokers.
+struct PeerListener {
+    port: u16,
+    certificates: Certificates,
 }
 
-/// Ends the broker of a cluster from elsewhere.
+struct Kill {
+    broker: usize,
+    down_for: Duration,
+    done: oneshot::Sender<()>,
+}
+
+/// Kills a cluster's brokers from another thread.
 #[derive(Clone, Debug)]
-pub struct BrokerKiller(mpsc::Sender<oneshot::Sender<()>>);
+pub struct BrokerKiller(mpsc::Sender<Kill>);
 
 impl BrokerKiller {
-    /// Ends it with SIGKILL and waits until it is dead. A cluster that is kept starts it again at once.
+    /// Sends SIGKILL to the broker with this index and waits until it is dead. It restarts after `down_for`.
     ///
     /// # Errors
     /// `Other`: nobody keeps the cluster any more.
-    pub async fn kill(&self) -> Outcome {
+    pub async fn kill(&self, broker: usize, down_for: Duration) -> Outcome {
         let gone = || Failure::other("the cluster is shutting down");
         let (done, dead) = oneshot::channel();
-        self.0.send(done).await.map_err(|_| gone())?;
+        self.0.send(Kill { broker, down_for, done }).await.map_err(|_| gone())?;
         dead.await.map_err(|_| gone())
     }
 }
@@ -93,21 +96,16 @@ pub struct Cluster {
     certificates: Certificates,
     leaf_due: SystemTime,
     tokens: Tokens,
-    ports: Ports,
-    ctrl: Option<Server>,
-    broker: Option<Server>,
-    ctrl_restarts: Restarts,
-    broker_restarts: Restarts,
-    /// Answers of the servers that run.
-    ctrl_ready: Option<CtrlReady>,
-    broker_ready: Option<BrokerReady>,
+    ctrl: Supervisor<CtrlReady>,
+    brokers: Vec<Supervisor<BrokerReady>>,
+    /// One per broker, or none for a single broker.
+    peers: Vec<PeerListener>,
     /// Files that tell others, in the order they are written.
     told: Vec<PathBuf>,
     /// The context, which another cluster may take over.
     context: Option<PathBuf>,
     killer: BrokerKiller,
-    /// Those who wait for the death of the broker.
-    kills: mpsc::Receiver<oneshot::Sender<()>>,
+    kills: mpsc::Receiver<Kill>,
 }
 
 impl Cluster {
@@ -127,30 +125,24 @@ impl Cluster {
             // What a killed one left: nothing is ready now. There may be none.
             let _ = std::fs::remove_file(path);
         }
-        for server in ["ctrl", "broker"] {
+        for server in Node::all(plan.nodes).map(|node| node.name("broker")).chain(["ctrl".to_owned()]) {
             // A log is of one `felix dev`; there may be none yet.
-            let _ = std::fs::remove_file(folder.log_file(server));
+            let _ = std::fs::remove_file(folder.log_file(&server));
         }
         let (killer, kills) = mpsc::channel(1);
+        let label = |node: Node| match plan.nodes {
+            1 => "felix-broker".to_owned(),
+            _ => format!("felix-broker {}", node.id()),
+        };
         Ok(Cluster {
-            tokens: Tokens::new(&folder, plan.token_ttl),
-            ports: Ports {
-                controlplane: plan.port,
-                controlplane_metrics: 0,
-                bootstrap: 0,
-                broker: plan.port,
-                broker_metrics: plan.metrics_port(),
-            },
+            tokens: Tokens::new(&folder, plan.token_ttl, plan.nodes),
+            ctrl: Supervisor::new("felix-ctrl".to_owned()),
+            brokers: Node::all(plan.nodes).map(label).map(Supervisor::new).collect(),
+            peers: peer_listeners(&plan, &folder)?,
             plan,
             folder,
             certificates,
             leaf_due: SystemTime::now() + Certificates::renew_after(),
-            ctrl: None,
-            broker: None,
-            ctrl_restarts: Restarts::default(),
-            broker_restarts: Restarts::default(),
-            ctrl_ready: None,
-            broker_ready: None,
             told: Vec::new(),
             context: None,
             killer: BrokerKiller(killer),
@@ -163,12 +155,12 @@ impl Cluster {
         self.folder.ready_file(OWN_FILE)
     }
 
-    /// What ends the broker while `keep` runs.
+    /// What kills a broker while `keep` runs.
     pub fn broker_killer(&self) -> BrokerKiller {
         self.killer.clone()
     }
 
-    /// Starts both servers and waits until a stream can be used. `told` are the files to tell others through, and `context`
+    /// Starts all servers and waits until a stream can be used. `told` are the files to tell others through, and `context`
     /// one more, which is taken from whoever has it.
     ///
     /// # Errors
@@ -176,17 +168,19 @@ impl Cluster {
     pub async fn start(&mut self, told: Vec<PathBuf>, context: Option<PathBuf>) -> Outcome {
         self.told = told;
         self.context = context;
-        self.start_ctrl().await?;
+        self.ctrl.start(&self.ctrl_launch()?)?;
+        self.ctrl.until_ready().await?;
         let bootstrap = self.bootstrap()?;
         Self::blocking(move || seed::tenant(&bootstrap)).await?;
         self.renew_tokens().await?;
-        if self.folder.data_folder("broker").exists() {
+        if self.plan.nodes > 1 || self.folder.data_folder("broker").exists() {
+            // Shards are placed on the brokers that have registered.
             // If the catalog was lost, new streams must not take the names of those that the broker still has.
-            self.start_broker().await?;
+            self.start_brokers().await?;
             self.fill_catalog().await?;
         } else {
             self.fill_catalog().await?;
-            self.start_broker().await?;
+            self.start_brokers().await?;
         }
         self.served().await?;
         // The context first: whoever waits for the ready file may use either.
@@ -200,12 +194,20 @@ impl Cluster {
     async fn fill_catalog(&self) -> Outcome {
         let (api, first) = (self.api()?, self.first_streams());
         let adopt = self.plan.broker_settings.contains_key(ADOPT_SETTING);
+        let nodes = self.brokers.len();
         Self::blocking(move || {
+            // A catalog from a release without replication has it switched off.
+            let enable = ["v1", "fleet", "features", "replication", "finalize"];
+            if nodes > 1
+                && let Err(failure) = api.post_empty::<serde_json::Value>(&enable)
+            {
+                remark(&format!("cannot enable replication: {failure}"));
+            }
             // The commands that resolve a failed adoption need a running cluster.
             if adopt && let Err(failure) = orphans::adopt(&api, Vec::new(), false) {
                 remark(&failure.to_string());
             }
-            seed::catalog(&api, first)
+            seed::catalog(&api, first, nodes)
         })
         .await
     }
@@ -216,35 +218,41 @@ impl Cluster {
     /// A server that could not be brought back. Never returns otherwise.
     pub async fn keep(&mut self) -> Failure {
         loop {
-            let outcome = if !Server::runs(&mut self.ctrl) {
-                self.recover_ctrl().await
-            } else if !Server::runs(&mut self.broker) {
-                self.recover_broker().await
-            } else {
-                self.watch().await
-            };
-            if let Err(failure) = outcome {
+            if let Err(failure) = self.watch().await {
                 return failure;
             }
         }
     }
 
-    /// Waits until a server ended or something is due, and renews what is due.
+    /// Waits until a server changes state or a renewal is due, and acts on it.
     async fn watch(&mut self) -> Outcome {
         let pause = self.tokens.pause();
         tokio::select! {
-            () = Server::wait(&mut self.ctrl) => return Ok(()),
-            () = Server::wait(&mut self.broker) => return Ok(()),
-            Some(dead) = self.kills.recv() => {
-                if let Some(broker) = &mut self.broker {
-                    broker.kill().await;
+            change = self.ctrl.next_change() => match change {
+                Change::Due => self.ctrl.restart(self.ctrl_launch()),
+                Change::Ready => report(self.tell()),
+                Change::Failing(failure) => return Err(failure),
+            },
+            (index, change) = next_change(&mut self.brokers) => match change {
+                Change::Due => {
+                    let launch = self.broker_launch(index);
+                    self.brokers[index].restart(launch);
                 }
+                Change::Ready => report(self.tell()),
+                Change::Failing(failure) if self.plan.nodes == 1 => return Err(failure),
+                Change::Failing(failure) => remark(&format!("{failure}; the other brokers keep running")),
+            },
+            Some(kill) = self.kills.recv() => {
+                self.brokers[kill.broker].kill(kill.down_for).await;
                 // Whoever asked may be gone.
-                let _ = dead.send(());
-                return Ok(());
+                let _ = kill.done.send(());
             }
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(pause) => self.renew_due().await?,
         }
+        Ok(())
+    }
+
+    async fn renew_due(&mut self) -> Outcome {
         if self.tokens.is_due()
             && let Err(failure) = self.renew_tokens().await
         {
@@ -252,72 +260,20 @@ impl Cluster {
         }
         if self.leaf_due <= SystemTime::now() {
             self.certificates.renew_leaf()?;
+            self.peers.iter().try_for_each(|peer| peer.certificates.renew_leaf())?;
             self.leaf_due = SystemTime::now() + Certificates::renew_after();
         }
         Ok(())
     }
 
-    async fn recover_ctrl(&mut self) -> Outcome {
-        let (how, age) = Server::last_words(self.ctrl.take()).await;
-        let Some(pause) = self.ctrl_restarts.ended(age) else {
-            return Err(Failure::other(format!("felix-ctrl keeps exiting ({how})")));
-        };
-        remark(&format!("felix-ctrl exited ({how}); restarting it"));
-        tokio::time::sleep(pause).await;
-        let again = async {
-            self.start_ctrl().await?;
-            self.tell()
-        };
-        report(again.await);
-        Ok(())
-    }
-
-    async fn recover_broker(&mut self) -> Outcome {
-        let (how, age) = Server::last_words(self.broker.take()).await;
-        let Some(pause) = self.broker_restarts.ended(age) else {
-            return Err(Failure::other(format!("felix-broker keeps exiting ({how})")));
-        };
-        remark(&format!("felix-broker exited ({how}); restarting it"));
-        tokio::time::sleep(pause).await;
-        let again = async {
-            self.start_broker().await?;
-            self.served().await?;
-            self.tell()
-        };
-        report(again.await);
-        Ok(())
-    }
-
-    async fn start_ctrl(&mut self) -> Outcome {
-        let launch = self.ctrl_launch()?;
-        let server = self.ctrl.insert(launch.start()?);
-        let ready: CtrlReady = match server.ready().await {
-            Ok(ready) => ready,
-            Err(failure) => {
-                self.ctrl = None;
-                return Err(failure);
-            }
-        };
-        self.ports.controlplane = port_of(&ready.controlplane_url)?;
-        self.ports.controlplane_metrics = port_of(&ready.metrics_url)?;
-        self.ports.bootstrap = port_of(&ready.bootstrap_url)?;
-        self.ctrl_ready = Some(ready);
-        Ok(())
-    }
-
-    async fn start_broker(&mut self) -> Outcome {
-        let launch = self.broker_launch()?;
-        let server = self.broker.insert(launch.start()?);
-        let ready: BrokerReady = match server.ready().await {
-            Ok(ready) => ready,
-            Err(failure) => {
-                self.broker = None;
-                return Err(failure);
-            }
-        };
-        self.ports.broker = port_of(&ready.broker_addr)?;
-        self.ports.broker_metrics = port_of(&ready.metrics_url)?;
-        self.broker_ready = Some(ready);
+    async fn start_brokers(&mut self) -> Outcome {
+        for index in 0..self.brokers.len() {
+            let launch = self.broker_launch(index)?;
+            self.brokers[index].start(&launch)?;
+        }
+        for broker in &mut self.brokers {
+            broker.until_ready().await?;
+        }
         Ok(())
     }
 
@@ -327,31 +283,39 @@ impl Cluster {
         &FIRST_STREAMS[..count]
     }
 
-    /// Waits until the broker knows the first streams.
+    /// Waits until every broker knows the first streams and, in a cluster, their leaders.
     async fn served(&self) -> Outcome {
         let file = self.dev_file()?;
         let deadline = Instant::now() + SERVED_TIMEOUT;
-        loop {
-            let asked = async {
-                let client = connect(&file).await?;
-                let mut unknown = None;
-                for stream in self.first_streams() {
-                    let shards = client.stream_shards(stream.name).await?.shards;
-                    unknown = unknown.or((shards == 0).then_some(stream.name));
+        for broker in file.brokers() {
+            loop {
+                let late = Instant::now() >= deadline;
+                match self.has_leaders(&file, &broker).await {
+                    // The commands that repair an unavailable shard need a running cluster.
+                    Ok(led) if led || late || self.plan.nodes == 1 => break,
+                    Err(failure) if late => {
+                        return Err(failure.while_doing("the broker started but is not serving"));
+                    }
+                    _ => tokio::time::sleep(SERVED_PAUSE).await,
                 }
-                client.close().await;
-                Ok::<_, Failure>(unknown)
-            };
-            let seen = match asked.await {
-                Ok(Some(name)) => Failure::other(format!("the broker does not know the stream `{name}`")),
-                Ok(None) => return Ok(()),
-                Err(failure) => failure,
-            };
-            if Instant::now() >= deadline {
-                return Err(seen.while_doing("the broker started but is not serving"));
             }
-            tokio::time::sleep(SERVED_PAUSE).await;
         }
+        Ok(())
+    }
+
+    /// Whether `broker` knows a leader for every shard of the first streams. An unknown stream is an error.
+    async fn has_leaders(&self, file: &DevFile, broker: &str) -> Outcome<bool> {
+        let client = connect(file, broker).await?;
+        let mut led = true;
+        for Seed { name, .. } in self.first_streams() {
+            let owners = client.shard_owners(*name).await?;
+            if owners.is_empty() {
+                return Err(Failure::other(format!("the broker does not know the stream `{name}`")));
+            }
+            led &= owners.iter().all(|owner| owner.unavailable.is_none());
+        }
+        client.close().await;
+        Ok(led)
     }
 
     fn ctrl_launch(&self) -> Outcome<Launch> {
@@ -362,9 +326,10 @@ impl Cluster {
         let mut flag = |name: &str, value: OsString| arguments.extend([OsString::from(name), value]);
         flag("--data-dir", self.folder.data_folder("ctrl").into());
         flag("--ready-file", ready_file.clone().into());
-        flag("--bind", loopback(self.ports.controlplane));
-        flag("--metrics-bind", loopback(self.ports.controlplane_metrics));
-        flag("--bootstrap-bind", loopback(self.ports.bootstrap));
+        let before = self.ctrl.ready().ok();
+        flag("--bind", bind_address(before.map(|ready| &*ready.controlplane_url), self.plan.port));
+        flag("--metrics-bind", bind_address(before.map(|ready| &*ready.metrics_url), 0));
+        flag("--bootstrap-bind", bind_address(before.map(|ready| &*ready.bootstrap_url), 0));
         Ok(Launch {
             name: "ctrl",
             program: find_program("felix-ctrl")?,
@@ -378,24 +343,36 @@ impl Cluster {
         })
     }
 
-    fn broker_launch(&self) -> Outcome<Launch> {
-        let ready_file = self.folder.ready_file("broker");
-        let ctrl = self.ctrl_ready()?;
+    fn broker_launch(&self, index: usize) -> Outcome<Launch> {
+        let node = Node(u16::try_from(index).unwrap_or(u16::MAX));
+        let name = node.name("broker");
+        let ready_file = self.folder.ready_file(&name);
+        let ctrl = self.ctrl.ready()?;
         let mut settings: BTreeMap<String, OsString> =
             self.plan.broker_settings.iter().map(|(key, value)| (key.clone(), value.into())).collect();
         let mut set = |key: &str, value: OsString| settings.insert(key.to_owned(), value);
-        set("quic_bind", loopback(self.ports.broker));
-        set("metrics_bind", loopback(self.ports.broker_metrics));
-        set("cores", self.plan.cores.clone().into());
+        let before = self.brokers[index].ready().ok();
+        set("quic_bind", bind_address(before.map(|ready| &*ready.broker_addr), self.plan.client_port(node)));
+        set(
+            "metrics_bind",
+            bind_address(before.map(|ready| &*ready.metrics_url), self.plan.second_port(node)),
+        );
+        set("cores", self.plan.cores[index].clone().into());
+        if let Some(PeerListener { port, certificates }) = self.peers.get(index) {
+            set("peer_bind", bind_address(None, *port));
+            set("peer_cert", certificates.leaf_file.clone().into());
+            set("peer_key", certificates.leaf_key_file.clone().into());
+            set("peer_ca", certificates.ca_file.clone().into());
+        }
         if self.plan.has_logs {
-            set("data_dir", self.folder.data_folder("broker").into());
+            set("data_dir", self.folder.data_folder(&name).into());
         }
         set("ready_file", ready_file.clone().into());
         set("tls_cert", self.certificates.leaf_file.clone().into());
         set("tls_key", self.certificates.leaf_key_file.clone().into());
         set("controlplane_url", ctrl.controlplane_url.clone().into());
-        set("node_id", NODE_ID.into());
-        set("node_token_file", self.tokens.node_file.clone().into());
+        set("node_id", node.id().into());
+        set("node_token_file", self.tokens.node_files[index].clone().into());
         let arguments = settings.into_iter().map(|(key, value)| {
             let mut argument = OsString::from(format!("--{}=", key.replace('_', "-")));
             argument.push(value);
@@ -407,7 +384,7 @@ impl Cluster {
             arguments: arguments.collect(),
             environment: Vec::new(),
             ready_file,
-            log_file: self.folder.log_file("broker"),
+            log_file: self.folder.log_file(&name),
         })
     }
 
@@ -430,26 +407,26 @@ impl Cluster {
     }
 
     fn bootstrap(&self) -> Outcome<Api> {
-        Api::bootstrap(&self.ctrl_ready()?.bootstrap_url, Secret::File(self.folder.bootstrap_secret()))
+        Api::bootstrap(&self.ctrl.ready()?.bootstrap_url, Secret::File(self.folder.bootstrap_secret()))
     }
 
     fn api(&self) -> Outcome<Api> {
-        Api::bearer(&self.ctrl_ready()?.controlplane_url, Secret::File(self.tokens.controlplane_file.clone()))
-    }
-
-    fn ctrl_ready(&self) -> Outcome<&CtrlReady> {
-        self.ctrl_ready.as_ref().ok_or_else(|| Failure::other("the control plane never became ready"))
+        Api::bearer(&self.ctrl.ready()?.controlplane_url, Secret::File(self.tokens.controlplane_file.clone()))
     }
 
     /// What others need to know.
     ///
     /// # Errors
-    /// `Other` before both servers were ready once.
+    /// `Other` before all servers were ready once.
     pub fn dev_file(&self) -> Outcome<DevFile> {
-        let ctrl = self.ctrl_ready()?;
-        let broker =
-            self.broker_ready.as_ref().ok_or_else(|| Failure::other("the broker never became ready"))?;
-        let pid = |server: &Option<Server>| server.as_ref().map_or(0, Server::pid);
+        let ctrl = self.ctrl.ready()?;
+        let mut nodes = Vec::new();
+        for (node, broker) in Node::all(self.plan.nodes).zip(&self.brokers) {
+            let BrokerReady { broker_addr, metrics_url } = broker.ready()?.clone();
+            let data_dir = self.folder.data_folder(&node.name("broker"));
+            nodes.push(DevNode { node_id: node.id(), pid: broker.pid(), broker_addr, metrics_url, data_dir });
+        }
+        let broker = &nodes[0];
         Ok(DevFile {
             broker_addr: broker.broker_addr.clone(),
             controlplane_url: ctrl.controlplane_url.clone(),
@@ -463,7 +440,8 @@ impl Cluster {
             bootstrap_url: ctrl.bootstrap_url.clone(),
             bootstrap_token_file: self.folder.bootstrap_secret(),
             data_dir: self.folder.root().to_owned(),
-            pids: Pids { ctrl: pid(&self.ctrl), broker: pid(&self.broker) },
+            pids: Pids { ctrl: self.ctrl.pid(), broker: broker.pid },
+            nodes,
         })
     }
 
@@ -479,7 +457,7 @@ impl Cluster {
         DevFile::read(path).is_ok_and(|held| held.data_dir == self.folder.root())
     }
 
-    /// Ends both servers in order. True when each ended by itself within its budget.
+    /// Ends all servers in order. True when each ended by itself within its budget.
     pub async fn stop(mut self) -> bool {
         // Nothing is ready any more. A file that is gone already is as good.
         for path in &self.told {
@@ -491,23 +469,35 @@ impl Cluster {
         if let Some(context) = self.context.as_ref().filter(|path| self.is_own(path)) {
             pass_on(context, self.folder.root());
         }
-        let broker = match self.broker.take() {
-            Some(server) => server.stop(self.plan.drain + BROKER_STOP_SLACK).await,
-            None => true,
-        };
-        let ctrl = match self.ctrl.take() {
-            Some(server) => server.stop(CTRL_STOP).await,
-            None => true,
-        };
-        broker && ctrl
+        let budget = self.plan.drain + BROKER_STOP_SLACK;
+        let stopping: Vec<_> = self.brokers.iter_mut().map(|broker| broker.stop(budget)).collect();
+        let mut graceful = true;
+        for broker in stopping {
+            graceful &= broker.await;
+        }
+        self.ctrl.stop(CTRL_STOP).await && graceful
     }
+}
+
+fn peer_listeners(plan: &Plan, folder: &Folder) -> Outcome<Vec<PeerListener>> {
+    let no_port = |error| Failure::other(format!("cannot bind a peer port: {error}"));
+    let mut listeners = Vec::new();
+    // The sockets stay open until the end, so that no two brokers get the same free port.
+    let mut sockets = Vec::new();
+    for node in Node::all(plan.nodes).filter(|_| plan.nodes > 1) {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, plan.second_port(node))).map_err(no_port)?;
+        let port = socket.local_addr().map_err(no_port)?.port();
+        sockets.push(socket);
+        listeners.push(PeerListener { port, certificates: Certificates::prepare_peer(folder, node)? });
+    }
+    Ok(listeners)
 }
 
 fn write(file: &DevFile, path: &Path) -> Outcome {
     file.write(path).map_err(|error| Failure::other(format!("{}: {error}", path.display())))
 }
 
-/// A failed attempt to start a server again: told, and followed by the next attempt.
+/// Reports the outcome of a restart.
 fn report(outcome: Outcome) {
     match outcome {
         Ok(()) => remark("ready again"),
@@ -519,9 +509,9 @@ fn report(outcome: Outcome) {
 ///
 /// # Errors
 /// What the client said.
-pub async fn connect(file: &DevFile) -> Outcome<Client> {
+pub async fn connect(file: &DevFile, broker: &str) -> Outcome<Client> {
     let builder = Client::builder()
-        .broker(&file.broker_addr)
+        .broker(broker)
         .ca_file(&file.ca_file)
         .tenant(&file.tenant)
         .namespace(&file.namespace)
@@ -529,15 +519,10 @@ pub async fn connect(file: &DevFile) -> Outcome<Client> {
     Ok(builder.connect().await?)
 }
 
-fn loopback(port: u16) -> OsString {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string().into()
-}
-
-/// The port of `ip:port` or `http://ip:port`.
-fn port_of(text: &str) -> Outcome<u16> {
-    let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
-    let parsed: Result<SocketAddr, _> = address.parse();
-    parsed
-        .map(|address| address.port())
-        .map_err(|_| Failure::other(format!("`{text}` is not a valid address")))
+/// The address that a server had `before`, as `ip:port` or `http://ip:port`, or else `port` on loopback.
+fn bind_address(before: Option<&str>, port: u16) -> OsString {
+    match before {
+        Some(text) => text.trim_start_matches("http://").trim_end_matches('/').into(),
+        None => SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string().into(),
+    }
 }

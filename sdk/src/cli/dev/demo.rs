@@ -1,5 +1,5 @@
 //! The demonstration: a real file goes through the broker, record by record, while a subscriber puts it together again;
-//! then the broker is killed under a stream on disk (`demo/durable`). Scope: per `felix dev --demo`.
+//! then a broker is killed under a stream on disk (`demo/durable`). Scope: per `felix dev --demo`.
 //! Invariants: success means that every byte came back, each record once, and in order within each shard.
 
 mod durable;
@@ -46,14 +46,19 @@ pub fn run(path: &Path, file: &DevFile, killer: &BrokerKiller) -> Outcome {
     let api = Api::bearer(&file.controlplane_url, secret)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::other(error.to_string()))?;
-    let client = runtime.block_on(connect(file))?;
-    seed::stream(&api, Seed { name: STREAM, shards: SHARDS, durable: false })?;
-    print(&runtime.block_on(in_memory(&client, path, &content))?);
+    let client = runtime.block_on(connect(file, &file.broker_addr))?;
+    let nodes = file.nodes.len();
+    if nodes == 1 {
+        seed::stream(&api, Seed { name: STREAM, shards: SHARDS, durable: false }, nodes)?;
+        print(&runtime.block_on(in_memory(&client, path, &content))?);
+    } else {
+        print(&format!("{}: {} bytes, on a cluster of {nodes} brokers", path.display(), content.len()));
+    }
     if seed::delete(&api, durable::STREAM)? {
         runtime.block_on(durable::gone(&client))?;
     }
-    seed::stream(&api, Seed { name: durable::STREAM, shards: SHARDS, durable: true })?;
-    print(&runtime.block_on(durable::run(&client, &content, killer))?.to_string());
+    seed::stream(&api, Seed { name: durable::STREAM, shards: SHARDS, durable: true }, nodes)?;
+    print(&runtime.block_on(durable::run(&client, &content, &file.nodes, killer))?.to_string());
     runtime.block_on(client.close());
     Ok(())
 }

@@ -3,18 +3,26 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use felix_wire::input::{self, TimeUnit};
+use rustix::thread::{CpuSet, sched_getaffinity};
 
+use super::node::Node;
 use crate::cli::failure::{Failure, Outcome};
 
 /// Client port when none is given, as the broker's own default.
 const DEFAULT_PORT: u16 = 5_000;
+/// More brokers than this on one machine is probably a typing error.
+const NODES_MAX: u16 = 16;
 /// Broker settings that `felix dev` decides.
-const OWN_SETTINGS: [&str; 11] = [
+const OWN_SETTINGS: [&str; 15] = [
+    "peer_bind",
+    "peer_cert",
+    "peer_key",
+    "peer_ca",
     "quic_bind",
     "metrics_bind",
     "cores",
@@ -48,17 +56,21 @@ pub struct DevArgs {
     /// Directory for the cluster's data
     #[arg(long, value_name = "DIR", default_value = "./felix-data")]
     data_dir: PathBuf,
-    /// CPUs the broker serves on, such as 0,2-3; `auto` takes all it may use
+    /// Number of brokers; three survive the loss of one [default: as many as the directory has, or 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
+    nodes: Option<u16>,
+    /// CPUs that each broker serves on, such as 0,2-3; `auto` divides all CPUs among the brokers
     #[arg(long, value_name = "LIST", default_value = "auto")]
     cores: String,
-    /// Broker (UDP) and control plane (TCP) port; metrics use the next port. 0 picks free ports
+    /// Broker (UDP) and control plane (TCP) port; metrics (TCP) and peers (UDP) use the next port, and each
+    /// further broker the next two. 0 picks free ports
     #[arg(long, default_value_t = DEFAULT_PORT, value_parser = clap::value_parser!(u16).range(..=65_534))]
     port: u16,
     /// Once ready, write the addresses and credential paths to this JSON file
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
     /// Run a demo and exit: publish a file and verify every byte, first in memory, then on disk while the
-    /// broker is killed and restarted
+    /// broker is killed and restarted. With several brokers, publish it to a replicated stream and kill a leader
     #[arg(long)]
     demo: bool,
     /// File to publish in the demo [default: this binary]
@@ -94,7 +106,9 @@ fn setting(text: &str) -> Result<(String, String), String> {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub data_dir: PathBuf,
-    pub cores: String,
+    pub nodes: u16,
+    /// The CPU list of each broker.
+    pub cores: Vec<String>,
     /// 0: any free ones.
     pub port: u16,
     pub ready_file: Option<PathBuf>,
@@ -127,6 +141,21 @@ impl Plan {
         };
         let mut broker_settings: BTreeMap<String, String> =
             DEV_SETTINGS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let nodes = node_count(args.nodes, &args.data_dir)?;
+        if args.port.checked_add(2 * nodes - 1).is_none() {
+            return Err(Failure::usage(format!(
+                "--port {} is too high: {nodes} brokers need {} ports",
+                args.port,
+                2 * nodes
+            )));
+        }
+        let divided = nodes > 1 && args.cores == "auto";
+        let cores = if divided { divide(&allowed_cpus()?, nodes) } else { vec![args.cores; nodes.into()] };
+        if cores[1..].contains(&cores[0]) {
+            // A broker that spins on a shared CPU delays the broker that it is waiting for.
+            broker_settings.insert("spin_us".to_owned(), "0".to_owned());
+            broker_settings.extend(divided.then(|| ("pin".to_owned(), "false".to_owned())));
+        }
         broker_settings.extend(args.set);
         broker_settings.extend(args.adopt_cluster.map(|id| (ADOPT_SETTING.to_owned(), id)));
         broker_settings.extend(args.accept_lost_volume.map(|id| ("accept_lost_volume".to_owned(), id)));
@@ -141,7 +170,8 @@ impl Plan {
         let drain = millis(DRAIN_SETTING)? + millis(PREDRAIN_SETTING)?;
         Ok(Plan {
             data_dir: absolute(args.data_dir)?,
-            cores: args.cores,
+            nodes,
+            cores,
             port: args.port,
             ready_file: args.ready_file.map(absolute).transpose()?,
             demo,
@@ -152,9 +182,14 @@ impl Plan {
         })
     }
 
-    /// The port of the broker's metrics; 0 for any.
-    pub fn metrics_port(&self) -> u16 {
-        if self.port == 0 { 0 } else { self.port + 1 }
+    /// A broker's client port; 0 for any.
+    pub fn client_port(&self, node: Node) -> u16 {
+        if self.port == 0 { 0 } else { self.port + 2 * node.0 }
+    }
+
+    /// A broker's metrics (TCP) and peer (UDP) port; 0 for any.
+    pub fn second_port(&self, node: Node) -> u16 {
+        if self.port == 0 { 0 } else { self.client_port(node) + 1 }
     }
 
     /// Looks whether the ports are free, so that a taken one is said clearly. Somebody may still be faster.
@@ -170,18 +205,48 @@ impl Plan {
         if self.port == 0 {
             return Ok(());
         }
-        let (client, metrics) = (self.port, self.metrics_port());
-        // The kernel releases a killed broker's port shortly after the process is gone.
-        let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, client));
-        if bind().is_err() {
-            std::thread::sleep(Duration::from_millis(500));
+        let seconds = || Node::all(self.nodes).map(|node| self.second_port(node));
+        let clients = Node::all(self.nodes).map(|node| self.client_port(node));
+        for port in clients.chain(seconds().filter(|_| self.nodes > 1)) {
+            // The kernel releases a killed broker's port shortly after the process is gone.
+            let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
+            if bind().is_err() {
+                std::thread::sleep(Duration::from_millis(500));
+            }
+            bind().map_err(|error| taken("UDP", port, error))?;
         }
-        bind().map_err(|error| taken("UDP", client, error))?;
-        for port in [client, metrics] {
+        for port in [self.port].into_iter().chain(seconds()) {
             TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken("TCP", port, error))?;
         }
         Ok(())
     }
+}
+
+/// A directory cannot shrink, because its shards would stay on the missing brokers.
+fn node_count(requested: Option<u16>, data_dir: &Path) -> Outcome<u16> {
+    let last = Node::all(NODES_MAX).filter(|node| data_dir.join(node.name("broker")).is_dir()).last();
+    let existing = last.map_or(1, |node| node.0 + 1);
+    match requested {
+        Some(nodes) if nodes < existing => Err(Failure::usage(format!(
+            "{} holds the data of {existing} brokers; pass --nodes {existing}, or choose another --data-dir",
+            data_dir.display()
+        ))),
+        _ => Ok(requested.unwrap_or(existing)),
+    }
+}
+
+fn allowed_cpus() -> Outcome<Vec<usize>> {
+    let allowed =
+        sched_getaffinity(None).map_err(|error| Failure::other(format!("cannot list the CPUs: {error}")))?;
+    // A cgroup's quota may be lower than the number of CPUs.
+    let quota = std::thread::available_parallelism().map_or(usize::MAX, usize::from);
+    Ok((0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).take(quota).collect())
+}
+
+/// An equal share of `cpus` for each broker, and at least one CPU.
+fn divide(cpus: &[usize], nodes: u16) -> Vec<String> {
+    let shares = cpus.chunks_exact((cpus.len() / usize::from(nodes)).max(1)).cycle().take(nodes.into());
+    shares.map(|share| share.iter().map(|cpu| format!("{cpu}-{cpu}")).collect::<Vec<_>>().join(",")).collect()
 }
 
 #[cfg(test)]
@@ -206,10 +271,29 @@ mod tests {
     fn paths_are_absolute_and_defaults_are_those_of_development() {
         let plan = plan(&[]).unwrap();
         assert!(plan.data_dir.is_absolute() && plan.data_dir.ends_with("felix-data"));
-        assert_eq!((plan.port, plan.metrics_port()), (5_000, 5_001));
+        assert_eq!((plan.port, plan.second_port(Node(0))), (5_000, 5_001));
         assert_eq!(plan.broker_settings["sub_queue_policy"], "block");
         assert_eq!(plan.drain, Duration::from_secs(5));
         assert_eq!((plan.demo, plan.has_logs), (None, true));
+    }
+
+    #[test]
+    fn brokers_share_cpus_only_when_there_are_too_few() {
+        assert_eq!(divide(&[0, 1, 2, 4, 5], 2), ["0-0,1-1", "2-2,4-4"]);
+        assert_eq!(divide(&[2, 3], 3), ["2-2", "3-3", "2-2"]);
+    }
+
+    #[test]
+    fn a_directory_keeps_its_brokers_and_their_ports_must_exist() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("broker-2")).unwrap();
+        let with =
+            |flags: &[&str]| plan(&[&["--data-dir", directory.path().to_str().unwrap()], flags].concat());
+        assert_eq!(with(&[]).unwrap().nodes, 3);
+        assert_eq!(with(&["--nodes", "5"]).unwrap().second_port(Node(4)), 5_009);
+        assert!(with(&["--nodes", "2"]).unwrap_err().contains("--nodes 3"));
+        assert!(with(&["--port", "65531"]).unwrap_err().contains("too high"));
+        assert!(plan(&["--nodes", "0"]).is_err());
     }
 
     #[test]

@@ -23,7 +23,7 @@ impl Restarts {
             self.in_a_row = 0;
         }
         let earlier = self.in_a_row;
-        self.in_a_row += 1;
+        self.in_a_row = earlier.saturating_add(1);
         match earlier {
             0 => Some(Duration::ZERO),
             1..ATTEMPTS_MAX => Some((PAUSE_FIRST * (1 << (earlier - 1))).min(PAUSE_MAX)),

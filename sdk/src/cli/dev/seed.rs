@@ -12,6 +12,9 @@ use crate::cli::api::Api;
 use crate::cli::failure::{Kind, Outcome};
 use crate::cli::output::remark;
 
+/// The replication factor of durable streams, given enough brokers.
+pub const REPLICAS: u16 = 3;
+
 /// A stream that is wanted.
 #[derive(Clone, Copy, Debug)]
 pub struct Seed<'a> {
@@ -43,24 +46,25 @@ pub fn tenant(bootstrap: &Api) -> Outcome {
 ///
 /// # Errors
 /// What the control plane said.
-pub fn catalog(api: &Api, first_streams: &[Seed<'_>]) -> Outcome {
+pub fn catalog(api: &Api, first_streams: &[Seed<'_>], nodes: usize) -> Outcome {
     let namespaces = ["v1", "tenants", TENANT, "namespaces"];
     let held = api.list::<Namespace>(&namespaces, "")?;
     if held.iter().all(|item| item.namespace != NAMESPACE) {
         let body = NamespaceCreate { namespace: NAMESPACE.to_owned(), display_name: String::new() };
         api.post::<Namespace>(&namespaces, &body)?;
     }
-    first_streams.iter().try_for_each(|seed| stream(api, *seed))
+    first_streams.iter().try_for_each(|seed| stream(api, *seed, nodes))
 }
 
 /// The path of all streams.
 const STREAMS: [&str; 6] = ["v1", "tenants", TENANT, "namespaces", NAMESPACE, "streams"];
 
-/// Makes a stream unless one of that name is there.
+/// Makes a stream unless one of that name is there. A durable stream is replicated if `nodes` brokers can form a
+/// majority without one of them.
 ///
 /// # Errors
 /// What the control plane said.
-pub fn stream(api: &Api, seed: Seed<'_>) -> Outcome {
+pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
     match api.get::<Stream>(&[&STREAMS[..], &[seed.name]].concat()) {
         Ok(held) => {
             if held.durable != seed.durable {
@@ -72,13 +76,14 @@ pub fn stream(api: &Api, seed: Seed<'_>) -> Outcome {
         Err(failure) if failure.kind != Kind::NotFound => return Err(failure),
         Err(_) => {}
     }
+    let replicated = seed.durable && nodes >= REPLICAS.into();
     let body = StreamCreate {
         stream: seed.name.to_owned(),
         kind: StreamKind::Stream,
         shards: seed.shards,
-        replication_factor: 1,
+        replication_factor: if replicated { REPLICAS.into() } else { 1 },
         retention: Retention::default(),
-        consistency: Consistency::Leader,
+        consistency: if replicated { Consistency::Quorum } else { Consistency::Leader },
         delivery: Delivery::AtLeastOnce,
         durable: seed.durable,
         region: None,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -176,24 +177,14 @@ impl Server {
         self.pid
     }
 
-    /// Whether it is there and has not ended.
-    pub fn runs(server: &mut Option<Server>) -> bool {
-        server.as_mut().is_some_and(|server| matches!(server.child.try_wait(), Ok(None)))
+    pub fn age(&self) -> Duration {
+        self.started.elapsed()
     }
 
-    /// Returns when it has ended; at once when there is none. Can be cancelled.
-    pub async fn wait(server: &mut Option<Server>) {
-        if let Some(server) = server {
-            server.ended().await;
-        }
-    }
-
-    /// How it ended and how long it ran. One that was never there ended at once.
-    pub async fn last_words(server: Option<Server>) -> (String, Duration) {
-        match server {
-            Some(mut server) => (server.ended().await, server.started.elapsed()),
-            None => ("it did not start".to_owned(), Duration::ZERO),
-        }
+    /// Whether it was killed or shut down on request, rather than having crashed.
+    pub fn was_stopped(&mut self) -> bool {
+        let status = self.child.try_wait().ok().flatten();
+        status.is_some_and(|status| status.success() || status.signal() == Some(Signal::KILL.as_raw()))
     }
 
     /// Waits for the ready file, and gives what is in it.
@@ -201,7 +192,7 @@ impl Server {
     /// # Errors
     /// `Other` with the end of its log: it ended, or took too long.
     pub async fn ready<T: DeserializeOwned>(&mut self) -> Outcome<T> {
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let deadline = self.started + READY_TIMEOUT;
         loop {
             if let Ok(text) = std::fs::read(&self.ready_file) {
                 return serde_json::from_slice(&text)
@@ -218,7 +209,7 @@ impl Server {
     }
 
     /// Waits for its end and says how it ended. Can be cancelled.
-    async fn ended(&mut self) -> String {
+    pub async fn ended(&mut self) -> String {
         match self.child.wait().await {
             Ok(status) => describe(status),
             Err(error) => error.to_string(),
@@ -254,7 +245,6 @@ impl Server {
 }
 
 fn describe(status: ExitStatus) -> String {
-    use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("status {code}"),
         (None, Some(signal)) => format!("signal {signal}"),

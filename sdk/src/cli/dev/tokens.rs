@@ -9,8 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use felix_wire::control::{Audience, DevTokenRequest};
 
+use super::TENANT;
 use super::folder::Folder;
-use super::{NODE_ID, TENANT};
+use super::node::Node;
 use crate::cli::api::Api;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::nouns::token::mint;
@@ -26,18 +27,21 @@ const LOOK_PAUSE: Duration = Duration::from_secs(5);
 pub struct Tokens {
     pub broker_file: PathBuf,
     pub controlplane_file: PathBuf,
-    pub node_file: PathBuf,
+    /// One per broker.
+    pub node_files: Vec<PathBuf>,
     ttl: Duration,
     due: SystemTime,
 }
 
 impl Tokens {
     /// Nothing is written yet.
-    pub fn new(folder: &Folder, ttl: Duration) -> Tokens {
+    pub fn new(folder: &Folder, ttl: Duration, nodes: u16) -> Tokens {
         Tokens {
             broker_file: folder.token_file("broker.token"),
             controlplane_file: folder.token_file("controlplane.token"),
-            node_file: folder.token_file("node.token"),
+            node_files: Node::all(nodes)
+                .map(|node| folder.token_file(&(node.name("node") + ".token")))
+                .collect(),
             ttl,
             due: SystemTime::now(),
         }
@@ -81,12 +85,7 @@ impl Tokens {
             "node.view:cluster:*".to_owned(),
             "node.manage:cluster:*".to_owned(),
         ];
-        let node = vec![format!("node.manage:node:{NODE_ID}"), "node.view:cluster:*".to_owned()];
-        for (file, principal, permissions, audience) in [
-            (&self.broker_file, "developer", broker, Audience::Broker),
-            (&self.controlplane_file, "developer", controlplane, Audience::ControlPlane),
-            (&self.node_file, NODE_ID, node, Audience::ControlPlane),
-        ] {
+        let write = |file: &PathBuf, principal: &str, permissions, audience| {
             let request = DevTokenRequest {
                 principal: principal.to_owned(),
                 permissions,
@@ -95,7 +94,13 @@ impl Tokens {
             };
             let answer = mint(bootstrap, TENANT, &request)?;
             private_file::write(file, answer.felix_token.as_bytes())
-                .map_err(|error| Failure::other(format!("{}: {error}", file.display())))?;
+                .map_err(|error| Failure::other(format!("{}: {error}", file.display())))
+        };
+        write(&self.broker_file, "developer", broker, Audience::Broker)?;
+        write(&self.controlplane_file, "developer", controlplane, Audience::ControlPlane)?;
+        for (file, id) in self.node_files.iter().zip((0..).map(|index| Node(index).id())) {
+            let permissions = vec![format!("node.manage:node:{id}"), "node.view:cluster:*".to_owned()];
+            write(file, &id, permissions, Audience::ControlPlane)?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The demonstration's second half: the file goes to a stream on disk, and the broker is killed with -9 in the middle.
+//! The demonstration's second half: the file goes to a stream on disk, and a leader is killed with -9 in the middle.
 //! Scope: per `felix dev --demo`.
 //! Invariants: success means that every acknowledged record was read back at the offset it was acknowledged at, none
 //! came twice, none is of somebody else, and the order within each shard is that of sending.
@@ -8,13 +8,17 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_wire::id::Offset;
 use tokio::task::JoinSet;
 
 use super::{CHUNK_BYTES, Check, SHARDS, SILENCE, key_of, record_of};
 use crate::cli::dev::cluster::BrokerKiller;
+use crate::cli::dev::seed::REPLICAS;
+use crate::cli::dev_file::DevNode;
 use crate::cli::failure::{Failure, Outcome};
 use crate::client::Client;
 use crate::error::PublishError;
+use crate::log::PageLimits;
 use crate::publish::Published;
 use crate::subscribe::Start;
 
@@ -23,10 +27,15 @@ pub const STREAM: &str = "demo-durable";
 /// Until the broker has noticed that a stream was deleted.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// A killed leader stays down this long, so that only a failover can resume the stream.
+const LEADER_DOWN: Duration = Duration::from_secs(60);
 
 /// What happened.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Story {
+    /// The leader that was killed, if the stream is replicated.
+    leader: Option<String>,
+    pause: Duration,
     records: usize,
     acknowledged_at_kill: usize,
     unknown_at_kill: usize,
@@ -53,14 +62,33 @@ pub async fn gone(client: &Client) -> Outcome {
 ///
 /// # Errors
 /// What was not as it must be.
-pub async fn run(client: &Client, content: &Bytes, killer: &BrokerKiller) -> Outcome<Story> {
+pub async fn run(
+    client: &Client,
+    content: &Bytes,
+    nodes: &[DevNode],
+    killer: &BrokerKiller,
+) -> Outcome<Story> {
+    // This waits until every shard is served.
+    drop(client.subscribe(STREAM).open().await?);
+    let leader = client.shard_owners(STREAM).await?.into_iter().find_map(|owner| owner.node_id);
+    let victim = nodes.iter().position(|node| Some(&node.node_id) == leader.as_ref()).unwrap_or(0);
+    let leader = leader.filter(|_| nodes.len() >= REPLICAS.into());
+    let kill = killer.kill(victim, if leader.is_some() { LEADER_DOWN } else { Duration::ZERO });
     let started = Instant::now();
     let mut sending = Sending::new(content.clone());
-    let (acknowledged_at_kill, unknown_at_kill) = sending.run(client, killer).await?;
+    let (acknowledged_at_kill, unknown_at_kill) = sending.run(client, kill).await?;
     let published = started.elapsed();
     let records = sending.places.len();
     let read = read_back(client, content, &sending.places).await?;
-    Ok(Story { records, acknowledged_at_kill, unknown_at_kill, published, read })
+    Ok(Story {
+        leader,
+        pause: sending.pause,
+        records,
+        acknowledged_at_kill,
+        unknown_at_kill,
+        published,
+        read,
+    })
 }
 
 type Settled = (usize, Result<Published, PublishError>);
@@ -74,21 +102,40 @@ struct Sending {
     waiting: JoinSet<Settled>,
     /// Where each record was acknowledged.
     places: Vec<Option<Published>>,
+    last_acks: [Option<Instant>; SHARDS as usize],
+    /// The longest time between two acks from the same shard.
+    pause: Duration,
 }
 
 impl Sending {
     fn new(content: Bytes) -> Sending {
         let places = vec![None; content.len().div_ceil(CHUNK_BYTES)];
-        Sending { content, next: 0, acknowledged: 0, waiting: JoinSet::new(), places }
+        Sending {
+            content,
+            next: 0,
+            acknowledged: 0,
+            waiting: JoinSet::new(),
+            places,
+            last_acks: Default::default(),
+            pause: Duration::ZERO,
+        }
+    }
+
+    fn acknowledge(&mut self, number: usize, place: Published) {
+        self.places[number] = Some(place);
+        self.acknowledged += 1;
+        let before =
+            self.last_acks.get_mut(place.shard as usize).and_then(|last| last.replace(Instant::now()));
+        self.pause = self.pause.max(before.map_or(Duration::ZERO, |before| before.elapsed()));
     }
 
     /// Until everything is acknowledged. Gives how many records were acknowledged, and how many were sent and not
     /// answered, when the broker was dead.
-    async fn run(&mut self, client: &Client, killer: &BrokerKiller) -> Outcome<(usize, usize)> {
+    async fn run(&mut self, client: &Client, kill: impl Future<Output = Outcome>) -> Outcome<(usize, usize)> {
         let publisher = client.publisher(STREAM).open().await?;
         let records = self.places.len();
         let half = (records / 2).max(1).min(records);
-        let mut death = pin!(killer.kill());
+        let mut death = pin!(kill);
         let mut at_death = None;
         while self.acknowledged < records || at_death.is_none() {
             // What is sent again after the kill is the publisher's business.
@@ -102,8 +149,7 @@ impl Sending {
                 }
                 Some(joined) = self.waiting.join_next() => {
                     let (number, outcome) = joined.map_err(|error| Failure::other(error.to_string()))?;
-                    self.places[number] = Some(outcome?);
-                    self.acknowledged += 1;
+                    self.acknowledge(number, outcome?);
                 }
                 receipt = send, if next < records => {
                     let receipt = receipt?;
@@ -119,12 +165,10 @@ impl Sending {
 
 /// Reads everything that is there and compares it with what was acknowledged. Gives the number of records.
 async fn read_back(client: &Client, content: &Bytes, places: &[Option<Published>]) -> Outcome<usize> {
-    // A subscription to what comes next knows where that is.
-    let ends = client.subscribe(STREAM).open().await?.positions();
     let mut subscription = client.subscribe(STREAM).from(Start::Earliest).open().await?;
     let mut check = Check::new(content.clone());
     let mut read = 0;
-    while subscription.positions() != ends {
+    while check.missing > 0 {
         let next = tokio::time::timeout(SILENCE, subscription.next()).await.map_err(|_| {
             Failure::other(format!("{} acknowledged records could not be read back", check.missing))
         })?;
@@ -139,10 +183,20 @@ async fn read_back(client: &Client, content: &Bytes, places: &[Option<Published>
         }
         read += 1;
     }
-    match check.missing {
-        0 => Ok(read),
-        missing => Err(Failure::other(format!("{missing} acknowledged records are missing"))),
+    for shard in 0..SHARDS {
+        let last = places
+            .iter()
+            .flatten()
+            .filter(|place| place.shard == shard)
+            .filter_map(|place| place.offset)
+            .max();
+        let after = last.map_or(0, |last| last.get() + 1);
+        let rest = client.log(STREAM)?.read(shard, Offset(after), PageLimits::default()).await?;
+        if !rest.records.is_empty() {
+            return Err(Failure::other(format!("shard {shard} has records after the last acknowledged one")));
+        }
     }
+    Ok(read)
 }
 
 impl fmt::Display for Story {
@@ -150,19 +204,22 @@ impl fmt::Display for Story {
         let line = |f: &mut fmt::Formatter<'_>, what: &str, records: usize| {
             writeln!(f, "  {what:<60}{records:>9} records")
         };
-        writeln!(
-            f,
-            "the same file to `{STREAM}`, a durable stream with {SHARDS} shards, killing the broker midway:"
-        )?;
+        let (stream, recovery) = match &self.leader {
+            Some(leader) => (format!("and {REPLICAS} replicas, killing the leader {leader}"), "failover"),
+            None => ("and one replica, killing the broker".to_owned(), "restart"),
+        };
+        writeln!(f, "the same file to `{STREAM}`, a durable stream with {SHARDS} shards {stream} midway:")?;
         line(f, "acknowledged before kill -9", self.acknowledged_at_kill)?;
         line(f, "in flight at the kill (outcome unknown)", self.unknown_at_kill)?;
-        line(f, "acknowledged in total after the restart", self.records)?;
+        line(f, &format!("acknowledged in total after the {recovery}"), self.records)?;
         line(f, "read back from the start", self.read)?;
         write!(
             f,
             "  nothing acknowledged is missing or duplicated; each record is at its acknowledged offset\n  and \
-             in order within its shard ({:.3} s, including the restart)",
-            self.published.as_secs_f64()
+             in order within its shard ({:.3} s, including the {recovery})\n  \
+             every byte verified; the longest pause in a shard's acks was {} ms",
+            self.published.as_secs_f64(),
+            self.pause.as_millis()
         )
     }
 }
