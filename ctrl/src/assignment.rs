@@ -76,6 +76,7 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
             joining: None,
             move_started_at_millis: None,
             move_reason: None,
+            quorum: None,
             routing: seat.routing,
             incarnation: seat.incarnation,
         };

@@ -81,6 +81,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             registered_at_millis: now_millis,
             incarnation: previous + 1,
             features: body.features.clone(),
+            process: None,
         },
     };
     tx.put(row::node(&node.node_id), &node);

@@ -10,12 +10,14 @@ mod assignment;
 pub mod binary;
 mod catalog;
 mod grants;
+mod health;
 mod identity;
 mod name;
 mod node;
 mod orphan;
 mod page;
 mod permission;
+mod replication;
 mod retention;
 mod token;
 
@@ -23,16 +25,19 @@ pub use assignment::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, AssignmentState, MoveReason, ResourceKind,
 };
 pub use catalog::{
-    Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, Consistency, Delivery, KeyRouting,
-    Namespace, NamespaceChange, NamespaceCreate, NamespaceKey, Retention, Stream, StreamChange, StreamCreate,
-    StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
+    Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CacheView, CatalogOp, Consistency, Delivery,
+    KeyRouting, Namespace, NamespaceChange, NamespaceCreate, NamespaceKey, Retention, Stream, StreamChange,
+    StreamCreate, StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
 pub use grants::Grants;
+pub use health::{
+    ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, ReplicaView, ShardStatus, ShardView,
+};
 pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
 pub use node::{
-    Capacity, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodePlacement, NodeSpec, NodeStatus, NodeView,
-    RegisterAnswer, RegisterNode,
+    Capacity, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement, NodeProcess,
+    NodeSpec, NodeStatus, NodeView, RegisterAnswer, RegisterNode,
 };
 pub use orphan::{
     Definition, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport, OrphanRequest, OrphanView, incarnation_id,
@@ -40,6 +45,10 @@ pub use orphan::{
 pub use page::{Changes, ErrorBody, Page, Snapshot, SystemFeatures, SystemHealth, SystemInfo};
 pub use permission::{
     Action, ActionSet, Object, ObjectKind, ObjectPattern, Permission, PermissionError, expand_implied,
+};
+pub use replication::{
+    BrokerReport, FollowerStatus, Quorum, REPLICATION_FEATURE, REPORT_REPLICAS_MAX, RandomId, ReplicaPhase,
+    ReplicaStatus, ReportAck, ShardRef, Suspect, Voter,
 };
 pub use retention::StreamView;
 pub use token::{

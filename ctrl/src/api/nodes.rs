@@ -193,7 +193,7 @@ fn view(node: Node, leases: &Leases) -> NodeView {
     let heartbeat_age_ms = clock::wall_millis().saturating_sub(node.status.last_heartbeat_at_millis);
     let placement =
         NodePlacement { eligible: reasons.is_empty(), routable: serving && !late, reasons, heartbeat_age_ms };
-    NodeView { node, placement }
+    NodeView { node, placement, load: None }
 }
 
 fn fleet_features() -> Vec<String> {

@@ -158,6 +158,7 @@ fn assign(tx: &mut Tx<'_>, definition: &Definition, shard: u32, leader: &str) ->
         joining: None,
         move_started_at_millis: None,
         move_reason: None,
+        quorum: None,
         routing: match definition {
             Definition::Stream(stream) => stream.routing,
             Definition::Cache(_) => None,

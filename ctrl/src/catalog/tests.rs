@@ -183,6 +183,7 @@ async fn deleting_a_tenant_leaves_no_row_of_it_and_tells_every_feed() {
         joining: None,
         move_started_at_millis: None,
         move_reason: None,
+        quorum: None,
         routing: None,
         incarnation: 1,
     };

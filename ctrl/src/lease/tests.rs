@@ -26,6 +26,7 @@ fn node(incarnation: u64, lifecycle: Lifecycle) -> Node {
             registered_at_millis: 0,
             incarnation,
             features: Vec::new(),
+            process: None,
         },
     }
 }

@@ -176,7 +176,8 @@ impl Agent {
                 Say::Register => {
                     let identity = Some(self.volumes.identity(self.process, logs));
                     let default_retention = Some(self.default_retention);
-                    let body = Registration { node: (*node).clone(), identity, default_retention };
+                    let body =
+                        Registration { node: (*node).clone(), identity, default_retention, process: None };
                     self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
                 }
                 Say::Heartbeat { incarnation } => {

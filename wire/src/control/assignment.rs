@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::KeyRouting;
+use super::{KeyRouting, Quorum};
 
 /// What a shard belongs to. Absent in JSON means stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub struct Assignment {
     #[serde(flatten)]
     pub key: AssignmentKey,
     pub leader: String,
-    /// Followers; never the leader.
+    /// Followers; never the leader. They hold the shard only if it has a `quorum`.
     #[serde(default)]
     pub replicas: Vec<String>,
     /// Rises with every write of this key, also across a deletion and a new creation of the same name.
@@ -69,6 +69,9 @@ pub struct Assignment {
     /// Life of the stream or cache; greater for every later one of the same name. 0 from a control plane without them.
     #[serde(default)]
     pub incarnation: u64,
+    /// Present exactly if the shard is replicated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<Quorum>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

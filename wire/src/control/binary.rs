@@ -6,14 +6,14 @@ use flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, VerifierOptions, W
 
 use super::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, AssignmentState, Changes, KeyRouting,
-    MoveReason, ResourceKind, Snapshot,
+    MoveReason, Quorum, RandomId, ResourceKind, Snapshot, Voter,
 };
 use crate::generated::assignment::felix::assignment as fb;
 
 /// Media type of this form.
 pub const MEDIA_TYPE: &str = "application/x-flatbuffers";
 
-/// Deepest nesting of tables: feed, changes, change, assignment, key.
+/// Deepest nesting of tables: feed, changes, change, assignment, quorum, voter.
 const DEPTH_MAX: usize = 8;
 /// Smallest table a buffer can hold: a vtable offset.
 const TABLE_BYTES_MIN: usize = 4;
@@ -130,8 +130,24 @@ fn put_assignment<'a>(b: &mut Fbb<'a>, a: &Assignment) -> WIPOffset<fb::Assignme
             None | Some(KeyRouting::Modulo) => fb::Routing::Modulo,
             Some(KeyRouting::JumpHash) => fb::Routing::JumpHash,
         },
+        quorum: a.quorum.as_ref().map(|quorum| put_quorum(b, quorum)),
     };
     fb::Assignment::create(b, &args)
+}
+
+fn put_quorum<'a>(b: &mut Fbb<'a>, quorum: &Quorum) -> WIPOffset<fb::Quorum<'a>> {
+    let put_voter = |voter: &Voter| {
+        let node_id = Some(b.create_string(&voter.node_id));
+        fb::Voter::create(b, &fb::VoterArgs { node_id, replica: voter.replica.map(|id| id.0) })
+    };
+    let voters: Vec<_> = quorum.voters.iter().map(put_voter).collect();
+    let args = fb::QuorumArgs {
+        term: quorum.term,
+        leader_process: quorum.leader_process.0,
+        voters: Some(b.create_vector(&voters)),
+        frozen: quorum.frozen,
+    };
+    fb::Quorum::create(b, &args)
 }
 
 fn put_change<'a>(b: &mut Fbb<'a>, change: &AssignmentChange) -> WIPOffset<fb::Change<'a>> {
@@ -193,7 +209,21 @@ fn take_assignment(a: fb::Assignment<'_>) -> Result<Assignment, BinaryError> {
             _ => return Err(BinaryError::UnknownValue("routing")),
         },
         incarnation: a.incarnation(),
+        quorum: a.quorum().map(take_quorum),
     })
+}
+
+fn take_quorum(quorum: fb::Quorum<'_>) -> Quorum {
+    let take_voter = |voter: fb::Voter<'_>| Voter {
+        node_id: voter.node_id().to_owned(),
+        replica: voter.replica().map(RandomId),
+    };
+    Quorum {
+        term: quorum.term(),
+        leader_process: RandomId(quorum.leader_process()),
+        voters: quorum.voters().iter().map(take_voter).collect(),
+        frozen: quorum.frozen(),
+    }
 }
 
 fn take_strings(list: Vector<'_, ForwardsUOffset<&str>>) -> Vec<String> {

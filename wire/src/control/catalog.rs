@@ -140,6 +140,16 @@ pub struct Cache {
     pub incarnation: u64,
 }
 
+/// A cache as the REST API returns it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheView {
+    #[serde(flatten)]
+    pub cache: Cache,
+    /// The replicas that a shard really has. Present if more than one was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<u32>,
+}
+
 /// Body of `POST .../caches`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CacheCreate {

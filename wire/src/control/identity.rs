@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{RegisterNode, Retention};
+use super::{NodeProcess, RegisterNode, Retention};
 
 /// Response header that carries the control plane's cluster id.
 pub const CLUSTER_HEADER: &str = "x-felix-cluster-id";
@@ -19,6 +19,8 @@ pub struct Registration {
     /// The limits that the broker applies to streams that set none; 0 is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_retention: Option<Retention>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<NodeProcess>,
 }
 
 /// The process and the storage behind a node id.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::RandomId;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lifecycle {
@@ -74,6 +76,20 @@ pub struct NodeStatus {
     pub incarnation: u64,
     #[serde(default)]
     pub features: Vec<String>,
+    /// Absent for brokers of older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<NodeProcess>,
+}
+
+/// The running process of a broker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeProcess {
+    pub id: RandomId,
+    pub cores: u16,
+    /// It accepts other brokers at `advertise_addr`.
+    pub peer_listener: bool,
+    /// It has a directory for logs.
+    pub storage: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +97,19 @@ pub struct Node {
     pub node_id: String,
     pub spec: NodeSpec,
     pub status: NodeStatus,
+}
+
+impl Node {
+    /// Whether it is live or draining.
+    pub fn is_serving(&self) -> bool {
+        matches!(self.status.lifecycle, Lifecycle::Live | Lifecycle::Draining)
+    }
+
+    /// Whether it can hold replicas, now or when it is up again.
+    pub fn replicates(&self) -> bool {
+        self.status.lifecycle != Lifecycle::Left
+            && self.status.process.is_some_and(|process| process.peer_listener && process.storage)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +129,27 @@ pub struct NodePlacement {
 pub struct NodeView {
     pub node: Node,
     pub placement: NodePlacement,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<NodeLoad>,
+}
+
+/// The shards of one broker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLoad {
+    pub leaders: usize,
+    /// Includes the shards that it leads.
+    pub replicas: usize,
+}
+
+/// Response of `GET /v1/nodes`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePage {
+    pub items: Vec<NodeView>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+    /// Returned to requests with `since`. Pass it as the next `since`, with `wait_ms`, to wait for a change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
 }
 
 /// Body of `POST /v1/nodes`.

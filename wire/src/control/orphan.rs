@@ -73,6 +73,9 @@ pub struct Orphan {
     /// The shards that this broker holds.
     #[serde(default)]
     pub shards: Vec<u32>,
+    /// The logs are replicas, so one broker's copy may lack acknowledged records.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replicated: bool,
 }
 
 impl Orphan {

@@ -29,6 +29,9 @@ pub struct StreamView {
     /// The strictest limits enforced on any shard. Absent for in-memory streams and when a broker's defaults are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effective_retention: Option<Retention>,
+    /// The replicas that a shard really has. Present if more than one was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<u32>,
 }
 
 impl StreamView {
@@ -40,6 +43,6 @@ impl StreamView {
             max_age_seconds: limits().filter_map(|limit| limit.max_age_seconds).min(),
             max_size_bytes: limits().filter_map(|limit| limit.max_size_bytes).min(),
         });
-        StreamView { stream, effective_retention }
+        StreamView { stream, effective_retention, copies: None }
     }
 }

@@ -707,6 +707,268 @@ impl ::core::fmt::Debug for Key<'_> {
       ds.finish()
   }
 }
+pub enum VoterOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct Voter<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Voter<'a> {
+  type Inner = Voter<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Voter<'a> {
+  pub const VT_NODE_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_REPLICA: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Voter { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args VoterArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Voter<'bldr>> {
+    let mut builder = VoterBuilder::new(_fbb);
+    if let Some(x) = args.replica { builder.add_replica(x); }
+    if let Some(x) = args.node_id { builder.add_node_id(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn node_id(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Voter::VT_NODE_ID, None).unwrap()}
+  }
+  #[inline]
+  pub fn replica(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Voter::VT_REPLICA, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Voter<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("node_id", Self::VT_NODE_ID, true)?
+     .visit_field::<u64>("replica", Self::VT_REPLICA, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct VoterArgs<'a> {
+    pub node_id: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub replica: Option<u64>,
+}
+impl<'a> Default for VoterArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    VoterArgs {
+      node_id: None, // required field
+      replica: None,
+    }
+  }
+}
+
+pub struct VoterBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> VoterBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_node_id(&mut self, node_id: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Voter::VT_NODE_ID, node_id);
+  }
+  #[inline]
+  pub fn add_replica(&mut self, replica: u64) {
+    self.fbb_.push_slot_always::<u64>(Voter::VT_REPLICA, replica);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> VoterBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    VoterBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Voter<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, Voter::VT_NODE_ID,"node_id");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Voter<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Voter");
+      ds.field("node_id", &self.node_id());
+      ds.field("replica", &self.replica());
+      ds.finish()
+  }
+}
+pub enum QuorumOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct Quorum<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Quorum<'a> {
+  type Inner = Quorum<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Quorum<'a> {
+  pub const VT_TERM: ::flatbuffers::VOffsetT = 4;
+  pub const VT_LEADER_PROCESS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_VOTERS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_FROZEN: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Quorum { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args QuorumArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Quorum<'bldr>> {
+    let mut builder = QuorumBuilder::new(_fbb);
+    builder.add_leader_process(args.leader_process);
+    builder.add_term(args.term);
+    if let Some(x) = args.voters { builder.add_voters(x); }
+    builder.add_frozen(args.frozen);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn term(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Quorum::VT_TERM, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn leader_process(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Quorum::VT_LEADER_PROCESS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn voters(&self) -> ::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter<'a>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter>>>>(Quorum::VT_VOTERS, None).unwrap()}
+  }
+  #[inline]
+  pub fn frozen(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Quorum::VT_FROZEN, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Quorum<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("term", Self::VT_TERM, false)?
+     .visit_field::<u64>("leader_process", Self::VT_LEADER_PROCESS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Voter>>>>("voters", Self::VT_VOTERS, true)?
+     .visit_field::<bool>("frozen", Self::VT_FROZEN, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct QuorumArgs<'a> {
+    pub term: u64,
+    pub leader_process: u64,
+    pub voters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter<'a>>>>>,
+    pub frozen: bool,
+}
+impl<'a> Default for QuorumArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    QuorumArgs {
+      term: 0,
+      leader_process: 0,
+      voters: None, // required field
+      frozen: false,
+    }
+  }
+}
+
+pub struct QuorumBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QuorumBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_term(&mut self, term: u64) {
+    self.fbb_.push_slot::<u64>(Quorum::VT_TERM, term, 0);
+  }
+  #[inline]
+  pub fn add_leader_process(&mut self, leader_process: u64) {
+    self.fbb_.push_slot::<u64>(Quorum::VT_LEADER_PROCESS, leader_process, 0);
+  }
+  #[inline]
+  pub fn add_voters(&mut self, voters: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Voter<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_VOTERS, voters);
+  }
+  #[inline]
+  pub fn add_frozen(&mut self, frozen: bool) {
+    self.fbb_.push_slot::<bool>(Quorum::VT_FROZEN, frozen, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QuorumBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    QuorumBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Quorum<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, Quorum::VT_VOTERS,"voters");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Quorum<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Quorum");
+      ds.field("term", &self.term());
+      ds.field("leader_process", &self.leader_process());
+      ds.field("voters", &self.voters());
+      ds.field("frozen", &self.frozen());
+      ds.finish()
+  }
+}
 pub enum AssignmentOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -734,6 +996,7 @@ impl<'a> Assignment<'a> {
   pub const VT_MOVE_STARTED_AT_MILLIS: ::flatbuffers::VOffsetT = 20;
   pub const VT_MOVE_REASON: ::flatbuffers::VOffsetT = 22;
   pub const VT_ROUTING: ::flatbuffers::VOffsetT = 24;
+  pub const VT_QUORUM: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -748,6 +1011,7 @@ impl<'a> Assignment<'a> {
     if let Some(x) = args.move_started_at_millis { builder.add_move_started_at_millis(x); }
     builder.add_incarnation(args.incarnation);
     builder.add_generation(args.generation);
+    if let Some(x) = args.quorum { builder.add_quorum(x); }
     if let Some(x) = args.joining { builder.add_joining(x); }
     if let Some(x) = args.successor { builder.add_successor(x); }
     if let Some(x) = args.replicas { builder.add_replicas(x); }
@@ -837,6 +1101,13 @@ impl<'a> Assignment<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<Routing>(Assignment::VT_ROUTING, Some(Routing::Modulo)).unwrap()}
   }
+  #[inline]
+  pub fn quorum(&self) -> Option<Quorum<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Quorum>>(Assignment::VT_QUORUM, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Assignment<'_> {
@@ -856,6 +1127,7 @@ impl ::flatbuffers::Verifiable for Assignment<'_> {
      .visit_field::<u64>("move_started_at_millis", Self::VT_MOVE_STARTED_AT_MILLIS, false)?
      .visit_field::<MoveReason>("move_reason", Self::VT_MOVE_REASON, false)?
      .visit_field::<Routing>("routing", Self::VT_ROUTING, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Quorum>>("quorum", Self::VT_QUORUM, false)?
      .finish();
     Ok(())
   }
@@ -872,6 +1144,7 @@ pub struct AssignmentArgs<'a> {
     pub move_started_at_millis: Option<u64>,
     pub move_reason: MoveReason,
     pub routing: Routing,
+    pub quorum: Option<::flatbuffers::WIPOffset<Quorum<'a>>>,
 }
 impl<'a> Default for AssignmentArgs<'a> {
   #[inline]
@@ -888,6 +1161,7 @@ impl<'a> Default for AssignmentArgs<'a> {
       move_started_at_millis: None,
       move_reason: MoveReason::None,
       routing: Routing::Modulo,
+      quorum: None,
     }
   }
 }
@@ -942,6 +1216,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AssignmentBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<Routing>(Assignment::VT_ROUTING, routing, Routing::Modulo);
   }
   #[inline]
+  pub fn add_quorum(&mut self, quorum: ::flatbuffers::WIPOffset<Quorum<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Quorum>>(Assignment::VT_QUORUM, quorum);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AssignmentBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     AssignmentBuilder {
@@ -972,6 +1250,7 @@ impl ::core::fmt::Debug for Assignment<'_> {
       ds.field("move_started_at_millis", &self.move_started_at_millis());
       ds.field("move_reason", &self.move_reason());
       ds.field("routing", &self.routing());
+      ds.field("quorum", &self.quorum());
       ds.finish()
   }
 }

@@ -150,6 +150,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         joining: None,
         move_started_at_millis: None,
         move_reason: None,
+        quorum: None,
         routing: None,
         incarnation: 1,
     };

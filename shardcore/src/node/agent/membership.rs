@@ -150,6 +150,7 @@ mod tests {
             registered_at_millis: 0,
             incarnation,
             features: Vec::new(),
+            process: None,
         };
         Said::Registered(Box::new(RegisterAnswer {
             node: Node { node_id: "n".to_owned(), spec, status },

@@ -76,8 +76,13 @@ impl Orphans {
         }
         for key in held {
             let incarnation = key.incarnation.0;
-            let orphan =
-                Orphan { incarnation, definition: None, default_settings: false, shards: Vec::new() };
+            let orphan = Orphan {
+                incarnation,
+                definition: None,
+                default_settings: false,
+                shards: Vec::new(),
+                replicated: false,
+            };
             self.entries.entry(orphan.id()).or_insert(Entry { orphan, keys: Vec::new() }).keys.push(key);
         }
     }
@@ -100,8 +105,13 @@ impl Orphans {
             shards.extend(complete.then_some(shard));
         }
         if !keys.is_empty() {
-            let orphan =
-                Orphan { incarnation, definition: Some(definition.clone()), default_settings, shards };
+            let orphan = Orphan {
+                incarnation,
+                definition: Some(definition.clone()),
+                default_settings,
+                shards,
+                replicated: false,
+            };
             self.entries.insert(orphan.id(), Entry { orphan, keys });
         }
     }

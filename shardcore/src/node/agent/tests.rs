@@ -54,6 +54,7 @@ fn assignment(stream: &str, shard: u32, leader: &str, generation: u64, incarnati
         joining: None,
         move_started_at_millis: None,
         move_reason: None,
+        quorum: None,
         routing: None,
         incarnation,
     }

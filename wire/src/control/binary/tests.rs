@@ -19,6 +19,19 @@ fn key() -> impl Strategy<Value = AssignmentKey> {
     )
 }
 
+fn quorum() -> impl Strategy<Value = Quorum> {
+    let voter =
+        (node(), any::<Option<u64>>()).prop_map(|(node_id, id)| Voter { node_id, replica: id.map(RandomId) });
+    (any::<(u64, u64, bool)>(), prop::collection::vec(voter, 0..4)).prop_map(
+        |((term, process, frozen), voters)| Quorum {
+            term,
+            leader_process: RandomId(process),
+            voters,
+            frozen,
+        },
+    )
+}
+
 fn assignment() -> impl Strategy<Value = Assignment> {
     let state = prop_oneof![
         Just(AssignmentState::Assigning),
@@ -39,21 +52,32 @@ fn assignment() -> impl Strategy<Value = Assignment> {
     );
     let numbers = (any::<u64>(), any::<u64>());
     let routing = prop::option::of(Just(KeyRouting::JumpHash));
-    (key(), node(), prop::collection::vec(node(), 0..4), state, moving, numbers, routing).prop_map(
-        |(key, leader, replicas, state, moving, (generation, incarnation), routing)| Assignment {
-            key,
-            leader,
-            replicas,
-            generation,
-            state,
-            successor: moving.0,
-            joining: moving.1,
-            move_started_at_millis: moving.2,
-            move_reason: moving.3,
-            routing,
-            incarnation,
-        },
+    (
+        key(),
+        node(),
+        prop::collection::vec(node(), 0..4),
+        state,
+        moving,
+        numbers,
+        routing,
+        prop::option::of(quorum()),
     )
+        .prop_map(
+            |(key, leader, replicas, state, moving, (generation, incarnation), routing, quorum)| Assignment {
+                key,
+                leader,
+                replicas,
+                generation,
+                state,
+                successor: moving.0,
+                joining: moving.1,
+                move_started_at_millis: moving.2,
+                move_reason: moving.3,
+                routing,
+                quorum,
+                incarnation,
+            },
+        )
 }
 
 fn change() -> impl Strategy<Value = AssignmentChange> {
@@ -166,6 +190,7 @@ fn one_large_item_named_many_times_is_refused() {
         joining: None,
         move_started_at_millis: None,
         move_reason: None,
+        quorum: None,
         routing: None,
         incarnation: 1,
     };

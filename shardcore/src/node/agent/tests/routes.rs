@@ -68,9 +68,11 @@ fn node(id: &str, addr: &str) -> NodeView {
                 registered_at_millis: 0,
                 incarnation: 1,
                 features: Vec::new(),
+                process: None,
             },
         },
         placement: NodePlacement { eligible: true, routable: true, reasons: Vec::new(), heartbeat_age_ms: 0 },
+        load: None,
     }
 }
 

@@ -1,0 +1,90 @@
+//! What operators read about a cluster: shard status, health findings, events and fleet features.
+//! States and codes are plain strings, so that an older `felix` can show those of a newer control plane.
+
+use serde::{Deserialize, Serialize};
+
+use super::Assignment;
+
+/// An item of `GET /v1/shard-assignments`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardView {
+    #[serde(flatten)]
+    pub assignment: Assignment,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<ShardStatus>,
+}
+
+/// A shard as its brokers last reported it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardStatus {
+    /// `serving`, `creating`, `electing`, `unavailable` or `frozen`.
+    pub state: String,
+    /// Leader first.
+    pub replicas: Vec<ReplicaView>,
+}
+
+/// One broker's replica of a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaView {
+    pub node_id: String,
+    /// `in_sync`, `catching_up`, `starting`, `down`, `lost`, `failed` or `diverged`.
+    pub state: String,
+    /// Committed offsets that it lacks, if known.
+    pub lag: Option<u64>,
+}
+
+/// Response of `GET /v1/cluster/health`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterHealth {
+    /// No finding is a warning or critical.
+    pub healthy: bool,
+    pub brokers: usize,
+    pub shards: usize,
+    pub replicated_shards: usize,
+    pub unavailable_shards: usize,
+    pub under_replicated_shards: usize,
+    /// The largest lag of any follower, in offsets.
+    pub max_lag: u64,
+    /// Most severe first.
+    pub findings: Vec<Finding>,
+}
+
+/// One problem, and what to do about it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// `critical`, `warning` or `info`.
+    pub severity: String,
+    pub code: String,
+    pub subject: String,
+    pub problem: String,
+    pub action: String,
+}
+
+/// An item of `GET /v1/cluster/events`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterEvent {
+    pub at_millis: u64,
+    pub kind: String,
+    pub subject: String,
+    pub message: String,
+}
+
+/// Response of `GET /v1/fleet/features`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FleetFeatures {
+    /// The features that every live or draining broker has.
+    pub supported: Vec<String>,
+    pub enabled: Vec<String>,
+    pub serving_nodes: usize,
+    pub features: Vec<FeatureView>,
+}
+
+/// One feature that this control plane knows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeatureView {
+    pub feature: String,
+    /// `enabled`, `automatic` (enabled on first use), `ready` or `blocked`.
+    pub state: String,
+    /// The live or draining brokers without it.
+    pub lacking: Vec<String>,
+}
