@@ -3,16 +3,18 @@
 //! existence; every answer that is not a success carries an `ErrorBody` and a request id.
 //! Not here: decisions (`catalog`, `registry`, `assignment`), sockets (`service`).
 //!
-//! Not served yet, and answered 404: token exchange, refresh and delegation, signing-key rotation, RBAC rules, replica
-//! reports, shard moves, fleet features, regions, the OpenAPI document.
+//! Not served yet, and answered 404: token exchange, refresh and delegation, signing-key rotation, RBAC rules,
+//! shard moves, regions, the OpenAPI document.
 
 mod assignments;
 mod auth;
 mod backup;
 mod bootstrap;
 mod caches;
+mod cluster;
 mod error;
 mod feeds;
+mod fleet;
 mod jwks;
 mod namespaces;
 mod nodes;
@@ -24,7 +26,7 @@ mod retention;
 mod streams;
 mod system;
 mod tenants;
-mod unknown_fields;
+mod warnings;
 
 use std::sync::Arc;
 
@@ -69,6 +71,9 @@ pub fn public(plane: Arc<Plane>) -> Router {
         .route("/v1/system/live", get(system::live))
         .route("/v1/system/ready", get(system::ready))
         .route("/internal/bootstrap/{*path}", any(bootstrap::not_here))
+        .route("/v1/fleet/features", get(fleet::list))
+        .route("/v1/fleet/features/{feature}/finalize", post(fleet::finalize))
+        .merge(cluster::routes())
         .merge(orphans::routes())
         .merge(feeds::routes());
     finished(router, plane)

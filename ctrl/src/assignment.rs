@@ -9,8 +9,9 @@ use felix_wire::control::{Assignment, AssignmentChange, AssignmentOp, Cache, Res
 use crate::feed::Feed;
 use crate::ledger::{Counter, Tx, WriteError};
 use crate::placement::PlannedSeat;
-use crate::row;
+use crate::redundancy::Redundancy;
 use crate::store::StoreError;
+use crate::{features, row};
 
 /// Seats written in one batch: bounds the batch, not the plan.
 pub const SEATS_PER_WRITE_MAX: usize = 4_096;
@@ -18,6 +19,13 @@ pub const SEATS_PER_WRITE_MAX: usize = 4_096;
 /// The right to write plans, taken once per process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacementToken(u64);
+
+impl PlacementToken {
+    /// Fails if another process has taken over.
+    pub(crate) fn check(self, tx: &mut Tx<'_>) -> Result<(), ApplyError> {
+        if tx.counter(Counter::PlacementToken)? == self.0 { Ok(()) } else { Err(ApplyError::Fenced) }
+    }
+}
 
 /// What became of a plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,16 +60,14 @@ pub fn take_over(tx: &mut Tx<'_>) -> Result<PlacementToken, WriteError> {
 
 /// Writes the seats that are still wanted and skips the stale ones.
 pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> Result<Applied, ApplyError> {
-    if tx.counter(Counter::PlacementToken)? != token.0 {
-        return Err(ApplyError::Fenced);
-    }
+    token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
     let mut applied = Applied::default();
     for seat in seats {
         let key = row::assignment(&seat.key);
         let current: Option<Assignment> = tx.get(&key)?;
         let same_state = current.as_ref().map(|a| a.generation) == seat.replaces;
-        if !same_state || incarnation_of(tx, seat)? != Some(seat.incarnation) {
+        if !same_state || !is_wanted(tx, seat)? || seat.quorum.is_some() && !features::enable(tx)? {
             applied.stale += 1;
             continue;
         }
@@ -70,41 +76,59 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
             key: seat.key.clone(),
             leader: seat.leader.clone(),
             replicas: seat.replicas.clone(),
-            generation: seat.replaces.unwrap_or(0).max(floor) + 1,
+            generation: seat.replaces.unwrap_or(0),
             state: seat.state,
             successor: None,
             joining: None,
             move_started_at_millis: None,
             move_reason: None,
-            quorum: None,
+            quorum: seat.quorum.clone(),
             routing: seat.routing,
             incarnation: seat.incarnation,
         };
-        tx.put(key, &assignment);
-        let op = if current.is_some() { AssignmentOp::Updated } else { AssignmentOp::Assigned };
-        tx.append(Feed::Assignments, |seq| AssignmentChange {
-            seq,
-            op,
-            key: seat.key.clone(),
-            generation: assignment.generation,
-            incarnation: assignment.incarnation,
-            assignment: Some(assignment),
-        })?;
+        write(tx, assignment, floor)?;
         applied.written += 1;
     }
     Ok(applied)
 }
 
-/// Incarnation of the life the seat's name has now.
-fn incarnation_of(tx: &mut Tx<'_>, seat: &PlannedSeat) -> Result<Option<u64>, StoreError> {
+/// Gives a row its next generation, above `floor`. If it has voters, that generation is also a new term.
+pub fn advance(mut row: Assignment, floor: u64) -> Assignment {
+    row.generation = row.generation.max(floor) + 1;
+    if let Some(quorum) = row.quorum.as_mut().filter(|quorum| !quorum.voters.is_empty()) {
+        quorum.term = row.generation;
+    }
+    row
+}
+
+/// Stores and announces a row. `row.generation` is the generation that it replaces, or 0.
+pub(crate) fn write(tx: &mut Tx<'_>, row: Assignment, floor: u64) -> Result<(), StoreError> {
+    let op = if row.generation == 0 { AssignmentOp::Assigned } else { AssignmentOp::Updated };
+    let row = advance(row, floor);
+    tx.put(row::assignment(&row.key), &row);
+    tx.append(Feed::Assignments, |seq| AssignmentChange {
+        seq,
+        op,
+        key: row.key.clone(),
+        generation: row.generation,
+        incarnation: row.incarnation,
+        assignment: Some(row),
+    })
+}
+
+/// Whether the seat's stream or cache still exists, with settings that fit the seat.
+fn is_wanted(tx: &mut Tx<'_>, seat: &PlannedSeat) -> Result<bool, StoreError> {
     let key = &seat.key;
+    let fits = |incarnation, redundancy: Redundancy<'_>| {
+        incarnation == seat.incarnation && (seat.quorum.is_none() || redundancy.wants_quorum())
+    };
     Ok(match key.kind {
         ResourceKind::Stream => tx
             .get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?
-            .map(|stream| stream.incarnation),
+            .is_some_and(|stream| fits(stream.incarnation, (&stream).into())),
         ResourceKind::Cache => tx
             .get::<Cache>(&row::cache(&key.tenant_id, &key.namespace, &key.stream))?
-            .map(|cache| cache.incarnation),
+            .is_some_and(|cache| fits(cache.incarnation, (&cache).into())),
     })
 }
 

@@ -1,6 +1,7 @@
 //! Backup and restore of the whole catalog, signing keys included.
 //! Invariants: a restore never overwrites a store, keeps the cluster id, and is atomic. It moves sequences, incarnations
 //! and generations past any value issued since the backup, because brokers ignore numbers that go backwards.
+//! It freezes replicated shards, because an outdated voter list could lose acknowledged records.
 //! Not here: the file's encoding (`store::dump`).
 
 use std::fs::File;
@@ -75,6 +76,9 @@ fn advance(tx: &mut Tx<'_>, now_us: u64) -> Result<(), WriteError> {
     let floor = tx.counter(Counter::GenerationFloor)?;
     for (key, mut assignment) in tx.list::<Assignment>(&row::assignments())? {
         assignment.generation = assignment.generation.max(floor) + 1;
+        if let Some(quorum) = &mut assignment.quorum {
+            quorum.frozen = true;
+        }
         tx.put(key, &assignment);
     }
     Ok(())

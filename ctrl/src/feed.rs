@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use felix_wire::control::{Changes, Snapshot};
 use serde::de::DeserializeOwned;
+use tokio::sync::watch::Receiver;
 
 use crate::ledger::{Ledger, Tx, parse};
 use crate::row;
@@ -84,14 +85,17 @@ pub fn changes<T: DeserializeOwned>(
 }
 
 /// Returns once the feed's next sequence is not `since` any more, `wait` is over, or `drain` has become true.
-pub async fn wait_past(
-    ledger: &Ledger,
-    feed: Feed,
+pub async fn wait_past(ledger: &Ledger, feed: Feed, since: u64, wait: Duration, drain: Receiver<bool>) {
+    wait_for_change(ledger.watch(feed), since, wait, drain).await;
+}
+
+/// [`wait_past`] for any watched number.
+pub(crate) async fn wait_for_change(
+    mut next: Receiver<u64>,
     since: u64,
     wait: Duration,
-    mut drain: tokio::sync::watch::Receiver<bool>,
+    mut drain: Receiver<bool>,
 ) {
-    let mut next = ledger.watch(feed);
     let changed = next.wait_for(|next| *next != since);
     tokio::select! {
         _ = tokio::time::timeout(wait.min(WAIT_MAX), changed) => {}

@@ -60,6 +60,8 @@ pub struct Ledger {
     turn: Arc<Mutex<()>>,
     /// Next sequence of each feed, in the order of [`Feed::ALL`].
     next_seqs: [watch::Sender<u64>; Feed::ALL.len()],
+    /// Changes with every write of a node row.
+    nodes_version: watch::Sender<u64>,
     /// Entries a feed keeps.
     retention_rows: u64,
 }
@@ -69,6 +71,9 @@ impl Ledger {
     /// sequences, incarnations and generations rise even over a store that was thrown away.
     pub fn open(store: Arc<dyn Store>, retention_rows: u64, birth: u64) -> Result<Ledger, StoreError> {
         let mut tx = Tx::new(&*store, retention_rows);
+        if tx.counter(Counter::Incarnation)? == 0 {
+            tx.put(row::automatic_features(), &true);
+        }
         for key in Feed::ALL.map(feed::seq_key) {
             if tx.get::<u64>(&key)?.is_none() {
                 tx.put(key, &birth);
@@ -100,7 +105,15 @@ impl Ledger {
                 sender.send_replace(parse(row)?);
             }
         }
-        Ok(Ledger { cluster_id, store, turn: Arc::new(Mutex::new(())), next_seqs, retention_rows })
+        let nodes_version = watch::Sender::new(birth);
+        Ok(Ledger {
+            cluster_id,
+            store,
+            turn: Arc::new(Mutex::new(())),
+            next_seqs,
+            nodes_version,
+            retention_rows,
+        })
     }
 
     /// The random id that the store got at its first start. A restore keeps it.
@@ -161,6 +174,10 @@ impl Ledger {
             }
             match self.store.commit(&batch) {
                 Ok(()) => {
+                    let nodes = row::nodes();
+                    if batch.writes.iter().any(|(key, _)| key.starts_with(&nodes)) {
+                        self.nodes_version.send_modify(|version| *version += 1);
+                    }
                     for (sender, next) in self.next_seqs.iter().zip(next_seqs) {
                         if let Some(next) = next {
                             sender.send_replace(next);
@@ -173,6 +190,16 @@ impl Ledger {
             }
         }
         Err(WriteError::Busy.into())
+    }
+
+    /// Runs a function that only reads, without waiting for writers.
+    pub fn view<T>(&self, read: impl FnOnce(&mut Tx<'_>) -> T) -> T {
+        read(&mut Tx::new(&*self.store, self.retention_rows))
+    }
+
+    /// A number that changes whenever a node row does, and at every start.
+    pub fn watch_nodes(&self) -> watch::Receiver<u64> {
+        self.nodes_version.subscribe()
     }
 
     /// Tells the next sequence of a feed, now and after every change.

@@ -5,7 +5,7 @@
 //! Not here: any record (brokers hold those), the documents themselves (`felix_wire::control`).
 //!
 //! Reading order: `store` (rows), `ledger` (decisions over rows), `feed`, `catalog`, `registry`, `lease`, `placement`
-//! (pure, usable alone), `assignment`, `tokens`, `plane`, `reconcile`, `api`, `service`.
+//! and `supervisor` (both pure), `assignment`, `tokens`, `plane`, `reconcile`, `failover`, `api`, `service`.
 
 pub mod api;
 pub mod assignment;
@@ -13,7 +13,11 @@ pub mod backup;
 pub mod catalog;
 pub mod clock;
 pub mod config;
+mod events;
+mod failover;
+pub mod features;
 pub mod feed;
+pub mod health;
 pub mod lease;
 pub mod ledger;
 pub mod limits;
@@ -21,9 +25,11 @@ pub mod metrics;
 pub mod placement;
 pub mod plane;
 pub mod reconcile;
+mod redundancy;
 pub mod registry;
 pub mod row;
 pub mod service;
 pub mod store;
+pub mod supervisor;
 pub mod tokens;
 pub mod tombstones;

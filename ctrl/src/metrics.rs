@@ -3,6 +3,7 @@
 
 use std::sync::atomic::AtomicI64;
 
+use felix_wire::control::ClusterHealth;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -44,6 +45,10 @@ pub struct Metrics {
     pub node_expiry: Counter,
     pub shards_unplaceable: Gauge,
     pub shards_under_replicated: Gauge,
+    pub shards_replicated: Gauge,
+    pub shards_unavailable: Gauge,
+    pub replica_lag_max: Gauge,
+    pub shard_terms: Family<ReasonLabel, Counter>,
     pub placement_lease_held: Gauge,
     pub placement_writes_fenced: Counter,
     pub ready_state: Gauge,
@@ -63,6 +68,10 @@ impl Metrics {
             node_expiry: Counter::default(),
             shards_unplaceable: Gauge::default(),
             shards_under_replicated: Gauge::default(),
+            shards_replicated: Gauge::default(),
+            shards_unavailable: Gauge::default(),
+            replica_lag_max: Gauge::default(),
+            shard_terms: Family::default(),
             placement_lease_held: Gauge::default(),
             placement_writes_fenced: Counter::default(),
             ready_state: Gauge::default(),
@@ -87,14 +96,31 @@ impl Metrics {
         );
         let help = "Shards with no eligible leader";
         registry.register("shards_unplaceable", help, m.shards_unplaceable.clone());
-        let help = "Shards with fewer replicas than requested";
+        let help = "Shards with fewer in-sync replicas than requested";
         registry.register("shards_under_replicated", help, m.shards_under_replicated.clone());
+        registry.register("shards_replicated", "Shards with several replicas", m.shards_replicated.clone());
+        registry.register(
+            "shards_unavailable",
+            "Shards with no serving leader",
+            m.shards_unavailable.clone(),
+        );
+        registry.register("replica_lag_max", "Largest follower lag, in offsets", m.replica_lag_max.clone());
+        registry.register("shard_terms", "Leaders appointed, by reason", m.shard_terms.clone());
         let help = "Whether this instance places shards";
         registry.register("placement_lease_held", help, m.placement_lease_held.clone());
         let help = "Placement writes refused because another instance took over";
         registry.register("placement_writes_fenced", help, m.placement_writes_fenced.clone());
         registry.register("ready_state", "1 when ready", m.ready_state.clone());
         Metrics { registry, ..m }
+    }
+
+    /// Sets the gauges that describe shards.
+    pub fn set_health(&self, health: &ClusterHealth) {
+        let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
+        self.shards_replicated.set(count(health.replicated_shards));
+        self.shards_unavailable.set(count(health.unavailable_shards));
+        self.shards_under_replicated.set(count(health.under_replicated_shards));
+        self.replica_lag_max.set(i64::try_from(health.max_lag).unwrap_or(i64::MAX));
     }
 
     /// The text of `/metrics`.

@@ -7,15 +7,19 @@
 //! so a node that comes or goes moves only its own share. The rank yields to two counts, so that leaderships spread:
 //! no node leads more than its even share of one stream, nor of the cluster, while another one could.
 
+mod quorum;
+
 use std::collections::HashMap;
 
-use felix_wire::control::{AssignmentKey, AssignmentState, KeyRouting, ResourceKind};
+use felix_wire::control::{AssignmentKey, AssignmentState, KeyRouting, Quorum, ResourceKind};
+
+use crate::limits::VOTERS_MAX;
 
 /// Shards without a log that one plan may hand to another node, so that a flapping node does not move everything.
 pub const FAILOVERS_PER_PLAN_MAX: usize = 64;
 
-/// What a node may be used for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a node may be used for, best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     /// Takes new shards and serves its own.
     Eligible,
@@ -35,6 +39,10 @@ pub struct NodeFacts {
     /// Most shards led and followed together; None is no cap.
     pub shards_max: Option<u32>,
     pub standing: Standing,
+    /// It can hold replicas, now or when it is up again.
+    pub replicates: bool,
+    /// It registered a moment ago, so more brokers may follow.
+    pub just_started: bool,
 }
 
 /// Where a shard is now.
@@ -43,6 +51,7 @@ pub struct Seat {
     pub leader: String,
     pub replicas: Vec<String>,
     pub generation: u64,
+    pub quorum: Option<Quorum>,
 }
 
 /// A shard, as far as placement cares.
@@ -57,6 +66,8 @@ pub struct ShardFacts {
     pub routing: Option<KeyRouting>,
     /// Whether its leader holds a log that another node does not.
     pub has_log: bool,
+    /// Whether its settings ask for replication.
+    pub wants_quorum: bool,
     pub seat: Option<Seat>,
 }
 
@@ -71,6 +82,7 @@ pub struct PlannedSeat {
     pub routing: Option<KeyRouting>,
     /// Generation the plan was made on; None for a shard that has no assignment.
     pub replaces: Option<u64>,
+    pub quorum: Option<Quorum>,
 }
 
 /// Why a shard has no serving leader.
@@ -82,6 +94,8 @@ pub enum Unplaceable {
     NoRoom,
     /// Its leader is gone, and only that one has its log.
     LeaderGone,
+    /// It needs more brokers than have registered, and brokers are still starting.
+    ClusterStarting,
 }
 
 /// What should be written, and what cannot be.
@@ -101,6 +115,11 @@ pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
     for shard in shards {
         let wanted = shard.replication_factor.max(1) as usize;
         if let Some(seat) = &shard.seat {
+            if let Some(quorum) = &seat.quorum {
+                plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
+                plan.seats.extend(planner.replace_absent(shard, seat, quorum));
+                continue;
+            }
             let leader_gone = planner.is_gone(&seat.leader);
             if leader_gone && shard.has_log {
                 plan.unplaceable.push((shard.key.clone(), Unplaceable::LeaderGone));
@@ -111,7 +130,9 @@ pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
                 continue;
             }
         }
-        match planner.seat(shard) {
+        let placed =
+            if shard.seat.is_some() { planner.seat(shard, false) } else { planner.first_seat(shard) };
+        match placed {
             Ok(seat) => {
                 failovers += usize::from(seat.replaces.is_some());
                 plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
@@ -185,10 +206,11 @@ impl<'a> Planner<'a> {
         node.is_none_or(|node| node.facts.standing == Standing::Gone)
     }
 
-    fn seat(&mut self, shard: &'a ShardFacts) -> Result<PlannedSeat, Unplaceable> {
+    fn seat(&mut self, shard: &'a ShardFacts, replicated: bool) -> Result<PlannedSeat, Unplaceable> {
         let usable = |node: &Candidate<'_>| {
             node.facts.standing == Standing::Eligible
-                && shard.region.as_ref().is_none_or(|region| *region == node.facts.region)
+                && node.in_region(shard)
+                && (node.facts.replicates || !replicated)
         };
         let allowed: Vec<usize> = (0..self.nodes.len()).filter(|&i| usable(&self.nodes[i])).collect();
         if allowed.is_empty() {
@@ -209,7 +231,11 @@ impl<'a> Planner<'a> {
             .ok_or(Unplaceable::NoRoom)?;
         *load.leaders.entry(leader).or_default() += 1;
         self.nodes[leader].leaders += 1;
-        let replicas = self.followers(shard, shard_hash, leader, roomy);
+        let (count, pool) = match replicated {
+            true => (shard.replication_factor.min(VOTERS_MAX), self.capable(shard)),
+            false => (shard.replication_factor, roomy),
+        };
+        let replicas = self.followers(count.saturating_sub(1), shard_hash, vec![leader], pool);
         Ok(PlannedSeat {
             key: shard.key.clone(),
             incarnation: shard.incarnation,
@@ -219,35 +245,40 @@ impl<'a> Planner<'a> {
             state: if shard.seat.is_some() { AssignmentState::Assigning } else { AssignmentState::Active },
             routing: shard.routing,
             replaces: shard.seat.as_ref().map(|seat| seat.generation),
+            quorum: replicated.then(Quorum::default),
         })
     }
 
-    /// The best-ranked followers, in zones the shard lacks as long as there are any.
+    /// Adds up to `count` of `left` to `chosen` and returns them: the best-ranked, in zones the shard lacks if possible.
     fn followers(
         &mut self,
-        shard: &ShardFacts,
+        count: u32,
         shard_hash: u64,
-        leader: usize,
+        mut chosen: Vec<usize>,
         mut left: Vec<usize>,
     ) -> Vec<String> {
-        let mut chosen = vec![leader];
-        left.retain(|&i| i != leader && self.nodes[i].has_room());
-        while chosen.len() < shard.replication_factor.max(1) as usize {
+        let first = chosen.len();
+        left.retain(|&i| !chosen.contains(&i) && self.nodes[i].has_room());
+        for _ in 0..count {
             let next = left.iter().copied().min_by_key(|&i| {
                 let zone = &self.nodes[i].facts.zone;
                 let taken = zone.is_some() && chosen.iter().any(|&c| self.nodes[c].facts.zone == *zone);
-                (taken, std::cmp::Reverse(mix(shard_hash, self.nodes[i].hash)))
+                (self.nodes[i].facts.standing, taken, std::cmp::Reverse(mix(shard_hash, self.nodes[i].hash)))
             });
             let Some(next) = next else { break };
             left.retain(|&i| i != next);
             self.nodes[next].copies += 1;
             chosen.push(next);
         }
-        chosen[1..].iter().map(|&i| self.nodes[i].facts.node_id.clone()).collect()
+        chosen[first..].iter().map(|&i| self.nodes[i].facts.node_id.clone()).collect()
     }
 }
 
 impl Candidate<'_> {
+    fn in_region(&self, shard: &ShardFacts) -> bool {
+        shard.region.as_ref().is_none_or(|region| *region == self.facts.region)
+    }
+
     fn has_room(&self) -> bool {
         self.facts.shards_max.is_none_or(|max| self.leaders + self.copies < max)
     }

@@ -1,5 +1,5 @@
 //! The running control plane: everything its routes and loops share. Scope: one per process.
-//! Owns: the ledger, the leases, the metrics, and the two signals "something to place" and "draining".
+//! Owns: the ledger, the leases, the supervisor, the metrics, and the two signals "something to place" and "draining".
 //! Not here: routes (`api`), sockets and loops (`service`, `reconcile`).
 
 use std::collections::BTreeMap;
@@ -7,14 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::OrphanView;
+use felix_wire::control::{OrphanView, RandomId};
 use tokio::sync::{Notify, watch};
 
 use crate::clock;
+use crate::failover::Tracker;
 use crate::lease::{LeaseRules, Leases};
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::store::{Store, StoreError};
+use crate::supervisor::Supervisor;
 
 /// Settings that routes and loops read.
 #[derive(Clone, Debug)]
@@ -74,6 +76,11 @@ pub struct Plane {
     pub ledger: Arc<Ledger>,
     pub settings: Settings,
     pub metrics: Metrics,
+    /// Random for each start.
+    pub(crate) epoch: RandomId,
+    /// Signals a report that may call for a new leader.
+    pub(crate) reported: Notify,
+    tracker: Mutex<Tracker>,
     leases: Mutex<Leases>,
     orphan_reports: Mutex<BTreeMap<String, Vec<OrphanView>>>,
     to_place: Notify,
@@ -91,6 +98,9 @@ impl Plane {
             leases: Mutex::new(Leases::new(settings.lease, clock::since_boot())),
             settings,
             metrics: Metrics::new(),
+            epoch: RandomId(rand::random()),
+            reported: Notify::new(),
+            tracker: Mutex::default(),
             orphan_reports: Mutex::default(),
             to_place: Notify::new(),
             drain: watch::Sender::new(false),
@@ -100,6 +110,13 @@ impl Plane {
 
     pub fn leases(&self) -> MutexGuard<'_, Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Brings the supervisor up to date with the store, and passes it to `act` with the current time.
+    pub fn supervise<T>(&self, act: impl FnOnce(&mut Supervisor, Duration) -> T) -> Result<T, StoreError> {
+        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = clock::since_boot();
+        Ok(act(tracker.catch_up(&self.ledger, now)?, now))
     }
 
     /// The latest report of each broker, by node id.

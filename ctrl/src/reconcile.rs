@@ -8,19 +8,25 @@ use felix_wire::control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stre
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::assignment::{self, Applied, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
-use crate::clock;
+use crate::features::Replication;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
-use crate::placement::{self, NodeFacts, Plan, Seat, ShardFacts, Standing};
+use crate::placement::{self, NodeFacts, Plan, Seat, ShardFacts, Standing, Unplaceable};
 use crate::plane::Plane;
+use crate::redundancy::Redundancy;
 use crate::registry::{self, RegistryError};
 use crate::row;
 use crate::store::{StoreError, Want};
+use crate::{clock, failover};
 
 /// Shortest pause between two passes, so that a burst of creations is placed together.
 const PASS_PAUSE_MIN: Duration = Duration::from_millis(5);
+/// How long after a registration a shard waits for more brokers before it settles for fewer replicas.
+const STARTUP_WAIT_MS: u64 = 3_000;
+/// How often such a shard is planned again.
+const STARTUP_POLL: Duration = Duration::from_millis(100);
 
-/// Places shards until the process drains: at once when woken, and on a timer.
+/// Places shards and appoints their leaders until the process drains.
 pub async fn place_shards(plane: Arc<Plane>) {
     let token = loop {
         match plane.ledger.write(assignment::take_over).await {
@@ -31,6 +37,11 @@ pub async fn place_shards(plane: Arc<Plane>) {
         }
     };
     plane.metrics.placement_lease_held.set(1);
+    tokio::join!(failover::run(&plane, token), run_passes(&plane, token));
+}
+
+/// Runs a pass at once when woken, and on a timer.
+async fn run_passes(plane: &Arc<Plane>, token: PlacementToken) {
     let mut timer = interval(plane.settings.reconcile_interval);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut drain = plane.drain_signal();
@@ -41,7 +52,7 @@ pub async fn place_shards(plane: Arc<Plane>) {
             _ = drain.wait_for(|draining| *draining) => return,
         }
         let began = clock::since_boot();
-        match run_pass(&plane, token).await {
+        match run_pass(plane, token).await {
             // A plan that reached the cap may have left failovers for the next pass.
             Ok(Applied { stale: 0, written }) if written < placement::FAILOVERS_PER_PLAN_MAX => {}
             Ok(_) => plane.wake_placement(),
@@ -70,7 +81,6 @@ pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Appli
     };
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     plane.metrics.shards_unplaceable.set(count(plan.unplaceable.len()));
-    plane.metrics.shards_under_replicated.set(count(plan.under_replicated));
     let mut total = Applied::default();
     for seats in plan.seats.chunks(SEATS_PER_WRITE_MAX) {
         let seats = seats.to_vec();
@@ -80,6 +90,10 @@ pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Appli
     }
     if total != Applied::default() {
         tracing::info!(written = total.written, stale = total.stale, "placed shards");
+    }
+    if plan.unplaceable.iter().any(|(_, why)| *why == Unplaceable::ClusterStarting) {
+        tokio::time::sleep(STARTUP_POLL).await;
+        plane.wake_placement();
     }
     Ok(total)
 }
@@ -92,6 +106,7 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     let nodes: Vec<Node> = nodes.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
     count_nodes(plane, &nodes);
     let now = clock::since_boot();
+    let replication = plane.ledger.view(Replication::read)?.is_usable();
     let facts: Vec<NodeFacts> = {
         let leases = plane.leases();
         nodes
@@ -106,17 +121,18 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
         shards.extend(shards_of_cache(&parse(row)?));
     }
     for (_, row) in &streams {
-        let mut stream: Stream = parse(row)?;
-        stream.durable |= plane.ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
-        shards.extend(shards_of_stream(&stream));
+        let stream: Stream = parse(row)?;
+        let once_durable = plane.ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
+        shards.extend(shards_of_stream(&stream, once_durable));
     }
     shards.sort_by(|a, b| a.key.cmp(&b.key));
     let mut seats = seats.into_iter().peekable();
     for shard in &mut shards {
+        shard.wants_quorum &= replication;
         while seats.next_if(|seat| seat.key < shard.key).is_some() {}
         if let Some(seat) = seats.next_if(|seat| seat.key == shard.key) {
-            let Assignment { leader, replicas, generation, .. } = seat;
-            shard.seat = Some(Seat { leader, replicas, generation });
+            let Assignment { leader, replicas, generation, quorum, .. } = seat;
+            shard.seat = Some(Seat { leader, replicas, generation, quorum });
         }
     }
     Ok(placement::plan(&facts, &shards))
@@ -135,10 +151,12 @@ fn facts_of(node: &Node, late: bool, over: bool) -> NodeFacts {
         zone: node.spec.zone.clone(),
         shards_max: node.spec.capacity.max_shards,
         standing,
+        replicates: node.replicates(),
+        just_started: clock::wall_millis().abs_diff(node.status.registered_at_millis) < STARTUP_WAIT_MS,
     }
 }
 
-fn shards_of_stream(stream: &Stream) -> impl Iterator<Item = ShardFacts> {
+fn shards_of_stream(stream: &Stream, once_durable: bool) -> impl Iterator<Item = ShardFacts> {
     let fact = |shard| ShardFacts {
         key: felix_wire::control::AssignmentKey {
             tenant_id: stream.tenant_id.clone(),
@@ -151,7 +169,8 @@ fn shards_of_stream(stream: &Stream) -> impl Iterator<Item = ShardFacts> {
         replication_factor: stream.replication_factor,
         region: stream.region.clone(),
         routing: stream.routing,
-        has_log: stream.durable,
+        has_log: stream.durable || once_durable,
+        wants_quorum: Redundancy::from(stream).wants_quorum(),
         seat: None,
     };
     (0..stream.shards).map(fact).collect::<Vec<_>>().into_iter()
@@ -172,6 +191,7 @@ fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
         routing: None,
         // Whether a cache is kept in a log is the broker's setting; the safe answer holds for both.
         has_log: true,
+        wants_quorum: Redundancy::from(cache).wants_quorum(),
         seat: None,
     };
     (0..cache.shards).map(fact).collect::<Vec<_>>().into_iter()

@@ -18,11 +18,14 @@ use serde::Deserialize;
 
 use crate::ledger::{Tx, WriteError};
 use crate::limits::{NODE_ITEMS_MAX, TEXT_BYTES_MAX};
-use crate::row;
 use crate::store::StoreError;
+use crate::{features, row};
 
 /// Features every broker of this control plane has to know of; what is announced here is served here.
 pub const FLEET_FEATURES: [&str; 3] = ["jump_hash_routing", "stream_incarnations", "cache_incarnations"];
+
+pub(crate) const BROKER_TOO_OLD: &str =
+    "this cluster uses the `replication` feature, which the broker lacks; upgrade felix-broker";
 
 /// Why the registry is as it was.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +87,9 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             process: None,
         },
     };
+    if features::is_enabled(tx)? && features::lacks_replication(&node) {
+        return Err(RegistryError::Conflict(BROKER_TOO_OLD));
+    }
     tx.put(row::node(&node.node_id), &node);
     Ok(node)
 }

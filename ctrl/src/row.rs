@@ -134,6 +134,28 @@ pub fn cluster_id() -> Key {
     key(&["cluster", "id"])
 }
 
+/// Present once shards may have voters. It makes the store format 2.
+pub fn replication_enabled() -> Key {
+    key(&["feature", "replication"])
+}
+
+/// Marks a store that no older release created, so that features need no manual step.
+pub fn automatic_features() -> Key {
+    key(&["cluster", "automatic-features"])
+}
+
+pub fn events() -> Key {
+    prefix(&["event"])
+}
+
+pub fn event(seq: u64) -> Key {
+    [&events()[..], &seq.to_be_bytes()].concat()
+}
+
+pub fn next_event() -> Key {
+    counter("event")
+}
+
 /// Marks a stream that was changed from durable to in-memory: its leaders still hold logs.
 pub fn once_durable(incarnation: u64) -> Key {
     key(&["once-durable", &incarnation.to_string()])

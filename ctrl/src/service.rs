@@ -192,6 +192,8 @@ async fn serve(listener: TcpListener, router: Router, mut closing: watch::Receiv
                 continue;
             }
         };
+        // Otherwise the end of a large feed response can wait 40 ms for an ACK, during a failover.
+        let _ = stream.set_nodelay(true);
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)

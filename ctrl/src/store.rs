@@ -18,6 +18,16 @@ pub use self::sled::SledStore;
 /// A key: a family and its parts, joined so that byte order is the order of listings.
 pub type Key = Vec<u8>;
 
+/// The newest format that this build reads.
+const FORMAT: u32 = 2;
+
+/// The oldest format that can hold these rows. Format 2 has the layout of format 1, and only keeps out the releases that
+/// would drop voters from a row.
+fn format_for<'a>(mut keys: impl Iterator<Item = &'a Key>) -> u32 {
+    let marker = crate::row::replication_enabled();
+    if keys.any(|key| *key == marker) { 2 } else { 1 }
+}
+
 /// One stored value and the commit that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::binary::{self, MEDIA_TYPE};
-use felix_wire::control::{Action, Assignment, AssignmentChange, Object, Page};
+use felix_wire::control::{
+    Action, Assignment, AssignmentChange, Object, Page, REPLICATION_FEATURE, ShardView,
+};
 
 use super::auth::Caller;
 use super::error::ApiError;
@@ -17,17 +19,23 @@ use super::feeds::{changes_of, snapshot_of};
 use super::page::Params;
 use crate::feed::Feed;
 use crate::plane::Plane;
-use crate::row;
+use crate::registry::BROKER_TOO_OLD;
+use crate::{features, row};
 
 pub async fn list(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     params: Params,
-) -> Result<Json<Page<Assignment>>, ApiError> {
+) -> Result<Json<Page<ShardView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let leader = params.get("leader");
     let wanted = |item: &Assignment| leader.is_none_or(|leader| item.leader == leader);
-    Ok(Json(params.page()?.read(&plane.ledger, &row::assignments(), wanted)?))
+    let Page { items, next_cursor } = params.page()?.read(&plane.ledger, &row::assignments(), wanted)?;
+    let items = plane.supervise(|supervisor, now| {
+        let status = |row: &Assignment| supervisor.condition(row.shard_ref(), now).map(Into::into);
+        items.into_iter().map(|assignment| ShardView { status: status(&assignment), assignment }).collect()
+    })?;
+    Ok(Json(Page { items, next_cursor }))
 }
 
 pub async fn snapshot(
@@ -36,7 +44,8 @@ pub async fn snapshot(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    let snapshot = snapshot_of::<Assignment>(plane, Feed::Assignments).await?;
+    let snapshot = snapshot_of::<Assignment>(Arc::clone(&plane), Feed::Assignments).await?;
+    reject_old_broker(&plane, &headers)?;
     Ok(match wants_binary(&headers) {
         true => binary_response(binary::encode_snapshot(&snapshot)),
         false => Json(snapshot).into_response(),
@@ -50,11 +59,24 @@ pub async fn changes(
     params: Params,
 ) -> Result<Response, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    let changes = changes_of::<AssignmentChange>(plane, Feed::Assignments, &params).await?;
+    let changes = changes_of::<AssignmentChange>(Arc::clone(&plane), Feed::Assignments, &params).await?;
+    reject_old_broker(&plane, &headers)?;
     Ok(match wants_binary(&headers) {
         true => binary_response(binary::encode_changes(&changes)),
         false => Json(changes).into_response(),
     })
+}
+
+/// An older broker reads the feed even if it cannot register. It would ignore the voters and acknowledge writes alone.
+fn reject_old_broker(plane: &Plane, headers: &HeaderMap) -> Result<(), ApiError> {
+    let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if agent.starts_with("felix-broker/")
+        && !agent.contains(REPLICATION_FEATURE)
+        && plane.ledger.view(features::is_enabled)?
+    {
+        return Err(ApiError::conflict(BROKER_TOO_OLD));
+    }
+    Ok(())
 }
 
 fn wants_binary(headers: &HeaderMap) -> bool {

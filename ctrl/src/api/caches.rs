@@ -2,17 +2,21 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, Cache, CacheCreate, CachePatch, Namespace, Object, ObjectKind, Page};
+use axum::{Extension, Json};
+use felix_wire::control::{
+    Action, Cache, CacheCreate, CachePatch, CacheView, Namespace, Object, ObjectKind, Page,
+};
 
 use super::auth::{Caller, TenantCaller};
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::plane::Plane;
+use crate::redundancy::Redundancy;
 use crate::row;
 
 type CachePath = Path<(String, String, String)>;
@@ -22,30 +26,35 @@ pub async fn list(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     params: Params,
-) -> Result<Json<Page<Cache>>, ApiError> {
+) -> Result<Json<Page<CacheView>>, ApiError> {
     caller.require_any(Action::CacheManage, ObjectKind::Cache)?;
     if plane.ledger.get::<Namespace>(row::namespace(&tenant, &namespace))?.is_none() {
         return Err(ApiError::not_found("the namespace does not exist"));
     }
     let visible = |item: &Cache| may_manage(&caller, &tenant, &namespace, &item.cache).is_ok();
-    Ok(Json(params.page()?.read(&plane.ledger, &row::caches_in(&tenant, &namespace), visible)?))
+    let page = params.page()?.read(&plane.ledger, &row::caches_in(&tenant, &namespace), visible)?;
+    let items = page.items.into_iter().map(|cache| view(&plane, cache)).collect::<Result<_, _>>()?;
+    Ok(Json(Page { items, next_cursor: page.next_cursor }))
 }
 
 pub async fn create(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
+    Extension(warnings): Extension<Warnings>,
     Document(body): Document<CacheCreate>,
-) -> Result<(StatusCode, Json<Cache>), ApiError> {
+) -> Result<(StatusCode, Json<CacheView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.cache)?;
     let creation =
         plane.ledger.write(move |tx| catalog::create_cache(tx, &tenant, &namespace, &body)).await?;
+    let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
+    warnings.check_replicas(&plane.ledger, resource)?;
     match creation {
         Creation::Created(cache) => {
             plane.wake_placement();
-            Ok((StatusCode::CREATED, Json(cache)))
+            Ok((StatusCode::CREATED, Json(view(&plane, cache)?)))
         }
-        Creation::Unchanged(cache) => Ok((StatusCode::OK, Json(cache))),
+        Creation::Unchanged(cache) => Ok((StatusCode::OK, Json(view(&plane, cache)?))),
     }
 }
 
@@ -53,10 +62,10 @@ pub async fn get(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
-) -> Result<Json<Cache>, ApiError> {
+) -> Result<Json<CacheView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let found: Option<Cache> = plane.ledger.get(row::cache(&tenant, &namespace, &name))?;
-    found.map(Json).ok_or_else(|| ApiError::not_found("the cache does not exist"))
+    view(&plane, found.ok_or_else(|| ApiError::not_found("the cache does not exist"))?).map(Json)
 }
 
 pub async fn patch(
@@ -64,11 +73,11 @@ pub async fn patch(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
     Document(body): Document<CachePatch>,
-) -> Result<Json<Cache>, ApiError> {
+) -> Result<Json<CacheView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let patched =
         plane.ledger.write(move |tx| catalog::patch_cache(tx, &tenant, &namespace, &name, &body)).await?;
-    Ok(Json(patched))
+    Ok(Json(view(&plane, patched)?))
 }
 
 pub async fn delete(
@@ -80,6 +89,10 @@ pub async fn delete(
     plane.ledger.write(move |tx| catalog::delete_cache(tx, &tenant, &namespace, &name)).await?;
     plane.wake_placement();
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn view(plane: &Plane, cache: Cache) -> Result<CacheView, ApiError> {
+    Ok(CacheView { copies: Redundancy::from(&cache).copies(&plane.ledger)?, cache })
 }
 
 fn may_manage(caller: &Caller, tenant: &str, namespace: &str, cache: &str) -> Result<(), ApiError> {

@@ -1,13 +1,14 @@
 //! `/v1/nodes`: brokers and their leases (control-plane-api 6).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
-    Action, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodePlacement, NodeSpec, NodeView, Object, Page,
-    RegisterAnswer, Registration,
+    Action, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement, NodeSpec,
+    NodeView, Object, RegisterAnswer, Registration,
 };
 
 use super::auth::Caller;
@@ -17,14 +18,14 @@ use super::request::{Document, RawDocument};
 use crate::clock;
 use crate::lease::{Heard, Leases};
 use crate::plane::Plane;
-use crate::registry::{self, FLEET_FEATURES, NodePatch, RegistryError};
-use crate::row;
+use crate::registry::{self, NodePatch, RegistryError};
+use crate::{features, feed, row};
 
 pub async fn list(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     params: Params,
-) -> Result<Json<Page<NodeView>>, ApiError> {
+) -> Result<Json<NodePage>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let lifecycle = params.get("lifecycle");
     let region = params.get("region");
@@ -35,10 +36,15 @@ pub async fn list(
             && region.is_none_or(|wanted| node.spec.region == wanted)
             && labels.iter().all(|(key, value)| node.spec.labels.get(*key).is_some_and(|v| v == value))
     };
+    let since = params.number("since")?;
+    if let Some(since) = since {
+        let wait = Duration::from_millis(params.number("wait_ms")?.unwrap_or(0));
+        feed::wait_for_change(plane.ledger.watch_nodes(), since, wait, plane.drain_signal()).await;
+    }
+    // Before the rows, so that a concurrent change ends the caller's next wait.
+    let version = since.map(|_| *plane.ledger.watch_nodes().borrow());
     let page = params.page()?.read(&plane.ledger, &row::nodes(), wanted)?;
-    let leases = plane.leases();
-    let items = page.items.into_iter().map(|node| view(node, &leases)).collect();
-    Ok(Json(Page { items, next_cursor: page.next_cursor }))
+    Ok(Json(NodePage { items: views(&plane, page.items)?, next_cursor: page.next_cursor, version }))
 }
 
 pub async fn get(
@@ -47,7 +53,7 @@ pub async fn get(
     Path(node_id): Path<String>,
 ) -> Result<Json<NodeView>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    Ok(Json(view(find(&plane, &node_id)?, &plane.leases())))
+    Ok(Json(views(&plane, vec![find(&plane, &node_id)?])?.remove(0)))
 }
 
 pub async fn register(
@@ -57,7 +63,7 @@ pub async fn register(
 ) -> Result<Json<RegisterAnswer>, ApiError> {
     let body: Registration = document.parse(&[])?;
     // serde does not report the unknown fields of a flattened struct, so the spec is parsed again on its own.
-    document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention"])?;
+    document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention", "process"])?;
     caller.require_node(&body.node.node_id)?;
     let wall = clock::wall_millis();
     let sharing = Arc::clone(&plane);
@@ -80,7 +86,7 @@ pub async fn register(
         node,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
         expiry_timeout_ms: millis(plane.settings.lease.expiry),
-        fleet_features: fleet_features(),
+        fleet_features: plane.ledger.view(features::enabled)?,
     }))
 }
 
@@ -110,7 +116,7 @@ pub async fn heartbeat(
         lifecycle,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
         expiry_timeout_ms: millis(plane.settings.lease.expiry),
-        fleet_features: fleet_features(),
+        fleet_features: plane.ledger.view(features::enabled)?,
     }))
 }
 
@@ -177,7 +183,15 @@ fn heard(mut node: Node, leases: &Leases) -> Node {
     node
 }
 
-fn view(node: Node, leases: &Leases) -> NodeView {
+fn views(plane: &Plane, nodes: Vec<Node>) -> Result<Vec<NodeView>, ApiError> {
+    Ok(plane.supervise(|supervisor, _| {
+        let (loads, leases) = (supervisor.loads(), plane.leases());
+        let load = |node: &Node| loads.get(node.node_id.as_str()).copied().unwrap_or_default();
+        nodes.into_iter().map(|node| view(load(&node), node, &leases)).collect()
+    })?)
+}
+
+fn view(load: NodeLoad, node: Node, leases: &Leases) -> NodeView {
     let now = clock::since_boot();
     let late = leases.is_late(&node, now);
     let node = heard(node, leases);
@@ -193,13 +207,9 @@ fn view(node: Node, leases: &Leases) -> NodeView {
     let heartbeat_age_ms = clock::wall_millis().saturating_sub(node.status.last_heartbeat_at_millis);
     let placement =
         NodePlacement { eligible: reasons.is_empty(), routable: serving && !late, reasons, heartbeat_age_ms };
-    NodeView { node, placement, load: None }
+    NodeView { node, placement, load: Some(load) }
 }
 
-fn fleet_features() -> Vec<String> {
-    FLEET_FEATURES.map(str::to_owned).to_vec()
-}
-
-fn millis(duration: std::time::Duration) -> u64 {
+fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

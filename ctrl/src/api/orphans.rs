@@ -103,7 +103,7 @@ fn holders(plane: &Plane, caller: &Caller, id: &str) -> Result<Vec<OrphanView>, 
 }
 
 /// The orphans of running brokers that still need a decision, sorted by id.
-fn unresolved(plane: &Plane, wanted: impl Fn(&OrphanView) -> bool) -> Result<Vec<OrphanView>, ApiError> {
+pub fn unresolved(plane: &Plane, wanted: impl Fn(&OrphanView) -> bool) -> Result<Vec<OrphanView>, ApiError> {
     let mut found = Vec::new();
     for (node_id, views) in plane.orphan_reports().iter() {
         let node: Option<Node> = plane.ledger.get(row::node(node_id))?;

@@ -13,7 +13,7 @@ use felix_wire::control::{CLUSTER_HEADER, ErrorBody};
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
-use super::unknown_fields::{self, UnknownFields};
+use super::warnings::{self, Warnings};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::metrics::StatusLabel;
 use crate::plane::Plane;
@@ -28,11 +28,10 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 pub async fn finish(State(plane): State<Arc<Plane>>, request: Request, next: Next) -> Response {
     let id = request_id(request.headers());
     let inflight = Inflight::begin(&plane);
-    let mut response =
-        match tokio::time::timeout(REQUEST_TIMEOUT, unknown_fields::report(request, next)).await {
-            Ok(response) => response,
-            Err(_) => ApiError::timed_out().into_response(),
-        };
+    let mut response = match tokio::time::timeout(REQUEST_TIMEOUT, warnings::report(request, next)).await {
+        Ok(response) => response,
+        Err(_) => ApiError::timed_out().into_response(),
+    };
     drop(inflight);
     let status = response.status();
     if status.is_client_error() || status.is_server_error() {
@@ -109,7 +108,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
 /// A JSON body that is within the limits but not parsed yet.
 pub struct RawDocument {
     bytes: Bytes,
-    fields: UnknownFields,
+    fields: Warnings,
 }
 
 impl RawDocument {
@@ -123,7 +122,7 @@ impl<S: Send + Sync> FromRequest<S> for RawDocument {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<RawDocument, ApiError> {
-        let fields = request.extensions().get::<UnknownFields>().cloned().unwrap_or_default();
+        let fields = request.extensions().get::<Warnings>().cloned().unwrap_or_default();
         let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
             match rejection.into_response().status() {
                 StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(),

@@ -3,15 +3,16 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use felix_wire::control::{Action, Cache, CacheCreate, Object, Stream, StreamCreate};
 use serde::{Deserialize, Serialize};
 
 use super::auth::TenantCaller;
 use super::error::ApiError;
 use super::request::Document;
+use super::warnings::Warnings;
 use crate::catalog::{self, CatalogError, Creation};
 use crate::ledger::Tx;
 use crate::limits::BATCH_ITEMS_MAX;
@@ -42,6 +43,7 @@ pub async fn create(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
+    Extension(warnings): Extension<Warnings>,
     Document(body): Document<Resources>,
 ) -> Result<(StatusCode, Json<Outcomes>), ApiError> {
     check(&body)?;
@@ -55,6 +57,8 @@ pub async fn create(
         caller.require(Action::CacheManage, object)?;
     }
     let outcomes = plane.ledger.write(move |tx| create_all(tx, &tenant, &namespace, &body)).await?;
+    outcomes.streams.iter().try_for_each(|o| warnings.check_replicas(&plane.ledger, &o.resource))?;
+    outcomes.caches.iter().try_for_each(|o| warnings.check_replicas(&plane.ledger, &o.resource))?;
     let created = outcomes.streams.iter().any(|o| o.status == "created")
         || outcomes.caches.iter().any(|o| o.status == "created");
     if created {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use felix_wire::control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
 
 use crate::ledger::Ledger;
+use crate::redundancy::Redundancy;
 use crate::row;
 use crate::store::StoreError;
 
@@ -38,6 +39,8 @@ impl BrokerDefaults<'_> {
             defaults =
                 shards.iter().map(|shard| self.by_node.get(&shard.leader).copied().flatten()).collect();
         }
-        Ok(StreamView::new(stream, &defaults))
+        let mut view = StreamView::new(stream, &defaults);
+        view.copies = Redundancy::from(&view.stream).copies(self.ledger)?;
+        Ok(view)
     }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use felix_wire::control::{
     Action, Namespace, Object, ObjectKind, Page, Stream, StreamCreate, StreamPatch, StreamView,
 };
@@ -14,6 +14,7 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use super::retention::BrokerDefaults;
+use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::plane::Plane;
 use crate::row;
@@ -41,11 +42,14 @@ pub async fn create(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
+    Extension(warnings): Extension<Warnings>,
     Document(body): Document<StreamCreate>,
 ) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
     let creation =
         plane.ledger.write(move |tx| catalog::create_stream(tx, &tenant, &namespace, &body)).await?;
+    let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
+    warnings.check_replicas(&plane.ledger, resource)?;
     match creation {
         Creation::Created(stream) => {
             plane.wake_placement();
@@ -69,11 +73,13 @@ pub async fn patch(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
+    Extension(warnings): Extension<Warnings>,
     Document(body): Document<StreamPatch>,
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let patched =
         plane.ledger.write(move |tx| catalog::patch_stream(tx, &tenant, &namespace, &name, &body)).await?;
+    warnings.check_replicas(&plane.ledger, &patched)?;
     view(&plane, patched)
 }
 

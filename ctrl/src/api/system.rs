@@ -9,6 +9,7 @@ use axum::response::IntoResponse;
 use felix_wire::control::{SystemFeatures, SystemHealth, SystemInfo};
 
 use super::error::ApiError;
+use crate::health;
 use crate::plane::Plane;
 
 pub async fn info(State(plane): State<Arc<Plane>>) -> Json<SystemInfo> {
@@ -45,6 +46,11 @@ pub async fn ready(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>
 }
 
 pub async fn metrics(State(plane): State<Arc<Plane>>) -> impl IntoResponse {
+    let facts = plane.ledger.view(health::Facts::read);
+    match facts.and_then(|facts| plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))) {
+        Ok(health) => plane.metrics.set_health(&health),
+        Err(error) => plane.note_store_failure(&error),
+    }
     plane.metrics.ready_state.set(i64::from(plane.is_ready()));
     let media = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(CONTENT_TYPE, media)], plane.metrics.render())

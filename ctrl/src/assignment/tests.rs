@@ -54,6 +54,7 @@ fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedSeat {
         leader: leader.into(),
         replicas: Vec::new(),
         state: AssignmentState::Active,
+        quorum: None,
         routing: None,
         replaces,
     }

@@ -75,6 +75,7 @@ fn restore(file: &std::path::Path, config: &Config) -> Result<(), Failure> {
     println!(
         "Repeat any deletions made since the backup. `felix cluster adopt` recovers newer streams and caches."
     );
+    println!("Replicated shards, if any, stay unavailable. `felix cluster health` lists them.");
     Ok(())
 }
 

@@ -1,21 +1,22 @@
 //! Resolves orphaned logs: adopts them into the catalog, or orders their deletion.
 //! Invariants: adoption keeps the incarnation, assigns each shard to the broker that holds it, and replaces nothing. An
-//! incarnation is never both in the catalog and under a tombstone.
+//! incarnation is never both in the catalog and under a tombstone. Replicated shards come back frozen: their voters are
+//! unknown, and a single replica may lack acknowledged records.
 
 use std::collections::BTreeMap;
 
 use felix_wire::control::{
-    Assignment, AssignmentChange, AssignmentKey, AssignmentOp, AssignmentState, Definition, Namespace,
-    NamespaceCreate, Orphan, OrphanView, ResourceKind, Tenant,
+    Assignment, AssignmentKey, AssignmentState, Definition, Namespace, NamespaceCreate, Orphan, OrphanView,
+    Quorum, ResourceKind, Tenant,
 };
 use serde::Deserialize;
 
 use super::{CatalogError, cache, create_namespace, create_tenant, stream};
-use crate::feed::Feed;
 use crate::ledger::{Counter, Ledger, Tx};
+use crate::limits::SHARDS_MAX;
 use crate::store::{Key, StoreError};
 use crate::tokens::SigningKeys;
-use crate::{row, tombstones};
+use crate::{features, row, tombstones};
 
 /// Adoption raises the incarnation counter, which must keep room to count.
 const INCARNATION_MAX: u64 = 1 << 62;
@@ -50,7 +51,7 @@ pub fn adopt_orphan(
     keys: &SigningKeys,
 ) -> Result<(), CatalogError> {
     let best = holders.iter().min_by_key(|holder| holder.orphan.default_settings);
-    let OrphanView { id, orphan, .. } = best.ok_or(CatalogError::NotFound("the orphan"))?;
+    let OrphanView { id, orphan, node_id } = best.ok_or(CatalogError::NotFound("the orphan"))?;
     require_orphan(tx, orphan)?;
     let Some(definition) = &orphan.definition else {
         return Err(CatalogError::Conflict(format!(
@@ -61,7 +62,14 @@ pub fn adopt_orphan(
         return Err(CatalogError::Invalid("the incarnation is out of range"));
     }
     require_free_name(tx, definition)?;
-    let leaders = leaders(definition, holders, accept_loss)?;
+    let frozen = holders.iter().any(|holder| holder.orphan.replicated);
+    if frozen && !features::enable(tx)? {
+        return Err(CatalogError::Conflict(format!("{id} is replicated; upgrade all brokers first")));
+    }
+    let leaders = match frozen {
+        true => (0..definition.shards().min(SHARDS_MAX)).map(|shard| (shard, node_id.as_str())).collect(),
+        false => leaders(definition, holders, accept_loss)?,
+    };
     let [tenant, namespace, _] = definition.path();
     if tx.get::<Tenant>(&row::tenant(tenant))?.is_none() {
         create_tenant(tx, &Tenant { tenant_id: tenant.into(), display_name: String::new() }, keys)?;
@@ -77,7 +85,7 @@ pub fn adopt_orphan(
     let next = tx.counter(Counter::Incarnation)?.max(orphan.incarnation + 1);
     tx.raise(Counter::Incarnation, next)?;
     for (shard, leader) in leaders {
-        assign(tx, definition, shard, leader)?;
+        assign(tx, definition, shard, leader, frozen)?;
     }
     Ok(())
 }
@@ -144,28 +152,32 @@ fn leaders<'a>(
     Ok(leaders)
 }
 
-fn assign(tx: &mut Tx<'_>, definition: &Definition, shard: u32, leader: &str) -> Result<(), StoreError> {
+fn assign(
+    tx: &mut Tx<'_>,
+    definition: &Definition,
+    shard: u32,
+    leader: &str,
+    frozen: bool,
+) -> Result<(), StoreError> {
     let [tenant_id, namespace, stream] = definition.path().map(str::to_owned);
     let key = AssignmentKey { tenant_id, namespace, kind: definition.kind(), stream, shard };
-    let (generation, incarnation) = (tx.counter(Counter::GenerationFloor)? + 1, definition.incarnation());
     let assignment = Assignment {
-        key: key.clone(),
+        key,
         leader: leader.to_owned(),
         replicas: Vec::new(),
-        generation,
+        generation: 0,
         state: AssignmentState::Active,
         successor: None,
         joining: None,
         move_started_at_millis: None,
         move_reason: None,
-        quorum: None,
+        quorum: frozen.then(|| Quorum { frozen, ..Quorum::default() }),
         routing: match definition {
             Definition::Stream(stream) => stream.routing,
             Definition::Cache(_) => None,
         },
-        incarnation,
+        incarnation: definition.incarnation(),
     };
-    tx.put(row::assignment(&key), &assignment);
-    let (op, assignment) = (AssignmentOp::Assigned, Some(assignment));
-    tx.append(Feed::Assignments, |seq| AssignmentChange { seq, op, key, assignment, generation, incarnation })
+    let floor = tx.counter(Counter::GenerationFloor)?;
+    crate::assignment::write(tx, assignment, floor)
 }

@@ -1,8 +1,8 @@
 //! Creating, changing and deleting one stream.
 
 use felix_wire::control::{
-    CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Stream, StreamChange, StreamCreate, StreamKey,
-    StreamPatch, check_name, incarnation_id,
+    Assignment, CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Stream, StreamChange, StreamCreate,
+    StreamKey, StreamPatch, check_name, incarnation_id,
 };
 
 use super::{
@@ -10,6 +10,7 @@ use super::{
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
+use crate::redundancy::Redundancy;
 use crate::{row, tombstones};
 
 /// Creates the stream, or finds it there with the same settings. Without a `routing` in the request a new stream hashes
@@ -64,6 +65,15 @@ pub fn patch_stream(
         durable: patch.durable.unwrap_or(found.durable),
         ..found.clone()
     };
+    if Redundancy::from(&found).wants_quorum() && !Redundancy::from(&patched).wants_quorum() {
+        let shards =
+            tx.list::<Assignment>(&row::assignments_of(tenant, namespace, ResourceKind::Stream, name))?;
+        if shards.iter().any(|(_, shard)| shard.quorum.is_some()) {
+            return Err(CatalogError::Conflict(format!(
+                "`{name}` is replicated, so it must stay durable and keep `quorum` consistency"
+            )));
+        }
+    }
     if found.durable && !patched.durable {
         tx.put(row::once_durable(found.incarnation), &true);
     }

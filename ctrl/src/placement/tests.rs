@@ -9,6 +9,8 @@ fn node(id: &str) -> NodeFacts {
         zone: None,
         shards_max: None,
         standing: Standing::Eligible,
+        replicates: false,
+        just_started: false,
     }
 }
 
@@ -30,6 +32,7 @@ fn shard(stream: &str, index: u32) -> ShardFacts {
         region: None,
         routing: None,
         has_log: false,
+        wants_quorum: false,
         seat: None,
     }
 }
@@ -40,7 +43,7 @@ fn shards(stream: &str, count: u32) -> Vec<ShardFacts> {
 
 fn seat(leader: &str, replicas: &[&str], generation: u64) -> Option<Seat> {
     let replicas = replicas.iter().map(|id| (*id).to_owned()).collect();
-    Some(Seat { leader: leader.into(), replicas, generation })
+    Some(Seat { leader: leader.into(), replicas, generation, quorum: None })
 }
 
 fn leaders(plan: &Plan) -> HashMap<String, usize> {

@@ -16,7 +16,7 @@ use super::{RegistryError, register};
 use crate::ledger::Tx;
 use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
 use crate::store::StoreError;
-use crate::{row, tombstones};
+use crate::{features, row, tombstones};
 
 /// What the last registration of a node presented.
 #[derive(Default, Serialize, Deserialize)]
@@ -44,6 +44,13 @@ pub fn admit(
     let node_id = &body.node.node_id;
     let before: Option<Node> = tx.get(&row::node(node_id))?;
     let mut node = register(tx, &body.node, now_millis)?;
+    if body.process.is_some_and(|process| process.cores == 0 || features::lacks_replication(&node)) {
+        return Err(RegistryError::Invalid(
+            "`process` needs at least one core and the `replication` feature",
+        ));
+    }
+    node.status.process = body.process;
+    tx.put(row::node(node_id), &node);
     let Some(identity) = &body.identity else {
         retire(tx, node_id, false)?;
         return Ok(node);
@@ -203,12 +210,12 @@ fn volume_missing(node_id: &str, what: &str, ids: &str) -> RegistryError {
     let message = format!(
         "node {node_id} has durable shards, but this broker lacks {what}. Check --data-dir, --storage-dir and \
          --node-id, and that the drive is mounted. If the data is lost, start with `--accept-lost-volume {ids}`: \
-         its shards then restart empty"
+         its shards then restart empty, except replicated ones, which lose a voter"
     );
     RegistryError::Rejected(Rejection::VolumeMissing, message)
 }
 
-/// Whether the node leads shards of durable streams, of caches, or both.
+/// Whether the node holds shards of durable streams, of caches, or both.
 fn logged_kinds(tx: &mut Tx<'_>, node_id: &str) -> Result<BTreeSet<ResourceKind>, StoreError> {
     let mut durable = BTreeSet::new();
     for (_, stream) in tx.list::<Stream>(&row::streams())? {
@@ -218,5 +225,8 @@ fn logged_kinds(tx: &mut Tx<'_>, node_id: &str) -> Result<BTreeSet<ResourceKind>
     }
     let assignments = tx.list::<Assignment>(&row::assignments())?.into_iter().map(|(_, a)| a);
     let has_log = |a: &Assignment| a.key.kind == ResourceKind::Cache || durable.contains(&a.incarnation);
-    Ok(assignments.filter(|a| a.leader == node_id && has_log(a)).map(|a| a.key.kind).collect())
+    Ok(assignments
+        .filter(|a| a.members().any(|member| member == node_id) && has_log(a))
+        .map(|a| a.key.kind)
+        .collect())
 }

@@ -8,9 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::memory::Image;
-use super::{Batch, Key, Row, StoreError};
-
-const FORMAT: u32 = 1;
+use super::{Batch, FORMAT, Key, Row, StoreError, format_for};
 
 #[derive(Serialize, Deserialize)]
 struct Line {
@@ -32,16 +30,18 @@ struct Write {
 
 /// Encodes a whole store whose newest commit is `commit`.
 pub fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -> Vec<u8> {
+    let rows: Vec<_> = rows.collect();
     Line::encode(
+        format_for(rows.iter().map(|(key, _)| *key)),
         true,
         commit,
-        rows.map(|(key, row)| Write::new(key, row.version, Some(&row.value))).collect(),
+        rows.iter().map(|(key, row)| Write::new(key, row.version, Some(&row.value))).collect(),
     )
 }
 
 pub(super) fn encode_commit(commit: u64, batch: &Batch) -> Vec<u8> {
     let writes = batch.writes.iter().map(|(key, value)| Write::new(key, commit, value.as_deref()));
-    Line::encode(false, commit, writes.collect())
+    Line::encode(format_for(batch.writes.iter().map(|(key, _)| key)), false, commit, writes.collect())
 }
 
 /// Decodes a file. A bad last line is a commit torn by a crash and is ignored; any other bad line is damage.
@@ -79,8 +79,8 @@ impl Write {
 }
 
 impl Line {
-    fn encode(full: bool, commit: u64, rows: Vec<Write>) -> Vec<u8> {
-        let mut line = Line { format: FORMAT, full, commit, rows, sha256: String::new() };
+    fn encode(format: u32, full: bool, commit: u64, rows: Vec<Write>) -> Vec<u8> {
+        let mut line = Line { format, full, commit, rows, sha256: String::new() };
         line.sha256 = line.checksum();
         let mut bytes = serde_json::to_vec(&line).expect("a line has string keys only");
         bytes.push(b'\n');

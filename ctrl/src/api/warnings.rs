@@ -1,4 +1,5 @@
-//! Warns about request fields that the control plane ignored. They are not rejected, because a newer client may send them.
+//! Warns about parts of a request that have no effect: replicas that cannot be placed, and unknown fields. The latter are
+//! not rejected, because a newer client may send them.
 //!
 //! Each warning appears in a `Warning` header, as in Kubernetes, and in a `warnings` array in the response body.
 
@@ -7,6 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::HeaderValue;
+
+use crate::ledger::Ledger;
+use crate::redundancy::Redundancy;
+use crate::store::StoreError;
 use axum::http::header::{CONTENT_LENGTH, WARNING};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -16,11 +21,24 @@ use serde_json::Value;
 
 const WARNINGS_MAX: usize = 16;
 
-/// A request extension that carries warnings from the body parser back to [`report`].
+/// A request extension that carries warnings from a handler back to [`report`].
 #[derive(Clone, Default)]
-pub struct UnknownFields(Arc<Mutex<Vec<String>>>);
+pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
-impl UnknownFields {
+impl Warnings {
+    /// Warns if a stream or cache gets fewer replicas than it asks for.
+    pub fn check_replicas<'a>(
+        &self,
+        ledger: &Ledger,
+        resource: impl Into<Redundancy<'a>>,
+    ) -> Result<(), StoreError> {
+        let warning = ledger.view(|tx| resource.into().warning(tx))?;
+        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        warnings.extend(warning);
+        warnings.truncate(WARNINGS_MAX);
+        Ok(())
+    }
+
     /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores,
     /// except the `known` ones.
     pub fn parse<T: DeserializeOwned>(&self, json: &[u8], known: &[&str]) -> serde_json::Result<T> {
@@ -41,7 +59,7 @@ impl UnknownFields {
 
 /// Runs the handler and adds the warnings to a successful response.
 pub async fn report(mut request: Request, next: Next) -> Response {
-    let fields = UnknownFields::default();
+    let fields = Warnings::default();
     request.extensions_mut().insert(fields.clone());
     let uri = request.uri().clone();
     let response = next.run(request).await;
@@ -50,7 +68,7 @@ pub async fn report(mut request: Request, next: Next) -> Response {
         return response;
     }
     // A newer broker would repeat the same warning every few seconds.
-    if !uri.path().ends_with("/heartbeat") {
+    if !uri.path().ends_with("/heartbeat") && !uri.path().ends_with("/replicas") {
         tracing::warn!(path = uri.path(), "{}", warnings.join("; "));
     }
     let (mut parts, body) = response.into_parts();

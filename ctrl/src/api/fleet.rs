@@ -1,0 +1,63 @@
+//! `/v1/fleet/features`: what the brokers support, and finishing an upgrade.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use felix_wire::control::{Action, FleetFeatures, Object};
+use serde::Serialize;
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::page::Params;
+use crate::features;
+use crate::ledger::Tx;
+use crate::plane::Plane;
+
+#[derive(Serialize)]
+pub struct Finalized {
+    feature: String,
+    dry_run: bool,
+    enabled: bool,
+    would_enable: bool,
+    lacking: Vec<String>,
+    serving_nodes: usize,
+}
+
+pub async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<FleetFeatures>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    Ok(Json(plane.ledger.view(features::describe)?))
+}
+
+pub async fn finalize(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(feature): Path<String>,
+    params: Params,
+) -> Result<Json<Finalized>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let dry_run = params.get("dry_run").map_or(Ok(false), str::parse);
+    let dry_run = dry_run.map_err(|_| ApiError::invalid("dry_run must be true or false"))?;
+    plane.ledger.write(move |tx| enable(tx, feature.clone(), dry_run)).await.map(Json)
+}
+
+fn enable(tx: &mut Tx<'_>, feature: String, dry_run: bool) -> Result<Finalized, ApiError> {
+    let FleetFeatures { enabled, serving_nodes, features, .. } = features::describe(tx)?;
+    let known = features.into_iter().find(|known| known.feature == feature);
+    let lacking = known.ok_or_else(|| ApiError::not_found("the feature does not exist"))?.lacking;
+    let mut enabled = enabled.contains(&feature);
+    let would_enable = !enabled && lacking.is_empty() && serving_nodes > 0;
+    if !enabled && !dry_run {
+        if serving_nodes == 0 {
+            return Err(ApiError::conflict("no broker is running; start the upgraded brokers first"));
+        }
+        enabled = features::enable(tx)?;
+        if !enabled {
+            return Err(ApiError::conflict(format!(
+                "`{feature}` is missing on {}; upgrade first",
+                lacking.join(", ")
+            )));
+        }
+    }
+    Ok(Finalized { feature, dry_run, enabled, would_enable, lacking, serving_nodes })
+}

@@ -1,0 +1,238 @@
+//! Turns the state of brokers and shards into findings for an operator. Pure.
+//! Invariants: there is at most one finding per code and subject, however many shards it affects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use felix_wire::control::{ClusterHealth, Definition, Finding, Lifecycle, OrphanView, ShardRef};
+
+use crate::features::Replication;
+use crate::ledger::Tx;
+use crate::row;
+use crate::store::StoreError;
+use crate::supervisor::{Condition, ReplicaState, ShardState, Supervisor};
+
+const CRITICAL: &str = "critical";
+const WARNING: &str = "warning";
+const INFO: &str = "info";
+
+/// What the supervisor does not know.
+pub struct Facts {
+    pub resources: Vec<Definition>,
+    pub replication: Replication,
+    pub orphans: Vec<OrphanView>,
+}
+
+impl Facts {
+    /// Reads everything but the orphans, which are not stored.
+    pub fn read(tx: &mut Tx<'_>) -> Result<Facts, StoreError> {
+        let streams = tx.list(&row::streams())?.into_iter().map(|(_, stream)| Definition::Stream(stream));
+        let caches = tx.list(&row::caches())?.into_iter().map(|(_, cache)| Definition::Cache(cache));
+        Ok(Facts {
+            resources: streams.chain(caches).collect(),
+            replication: Replication::read(tx)?,
+            orphans: Vec::new(),
+        })
+    }
+}
+
+/// A kind of finding. `{nodes}` in its texts stands for the brokers concerned.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Kind {
+    severity: &'static str,
+    code: &'static str,
+    problem: &'static str,
+    action: &'static str,
+}
+
+const UNASSIGNED: Kind = Kind {
+    severity: CRITICAL,
+    code: "unassigned",
+    problem: "not assigned to a broker",
+    action: "start a broker in its region, or raise max_shards",
+};
+const LEADER_UNAVAILABLE: Kind = Kind {
+    severity: CRITICAL,
+    code: "leader_unavailable",
+    problem: "unavailable; the only replica is on {nodes}",
+    action: "start {nodes}",
+};
+const NO_MAJORITY: Kind = Kind {
+    severity: CRITICAL,
+    code: "no_majority",
+    problem: "unavailable; no majority without {nodes}",
+    action: "start or reconnect {nodes}",
+};
+const FROZEN: Kind = Kind {
+    severity: CRITICAL,
+    code: "voters_unverified",
+    problem: "unavailable; a restored or adopted catalog cannot verify the voters",
+    action: "start felix-ctrl on its original data directory; the brokers keep the logs",
+};
+const ELECTING: Kind = Kind {
+    severity: CRITICAL,
+    code: "leader_pending",
+    problem: "waiting for a leader to start serving",
+    action: "if this lasts, start all brokers and check their peer addresses and certificates",
+};
+const REPLICA_DOWN: Kind = Kind {
+    severity: WARNING,
+    code: "under_replicated",
+    problem: "cannot reach the replica on {nodes}",
+    action: "start or reconnect {nodes}",
+};
+const REPLICA_LAGGING: Kind = Kind {
+    severity: WARNING,
+    code: "replica_lagging",
+    problem: "catching up on {nodes}",
+    action: "if the lag in `felix shard ls` grows, check the disk and network of {nodes}",
+};
+const REPLICA_LOST: Kind = Kind {
+    severity: WARNING,
+    code: "replica_lost",
+    problem: "the replica on {nodes} lost its files and cannot vote",
+    action: "mount the original volume, or copy the data to a new stream or cache",
+};
+const REPLICA_FAILED: Kind = Kind {
+    severity: WARNING,
+    code: "replica_failed",
+    problem: "cannot read or write the logs on {nodes}",
+    action: "fix the disk error in the broker's log, then restart {nodes}",
+};
+const REPLICA_DIVERGED: Kind = Kind {
+    severity: WARNING,
+    code: "replica_diverged",
+    problem: "the replica on {nodes} conflicts with its leader and has halted",
+    action: "keep its files, and copy the data to a new stream or cache",
+};
+const FEWER_REPLICAS: Kind = Kind {
+    severity: INFO,
+    code: "fewer_replicas",
+    problem: "created with fewer replicas than requested",
+    action: "recreate it as durable with `quorum` consistency, once enough brokers run",
+};
+const NODE_DOWN: Kind = Kind {
+    severity: WARNING,
+    code: "node_down",
+    problem: "the broker is down or cannot reach the control plane",
+    action: "start {nodes}, or run `felix node deregister {nodes}`",
+};
+const ORPHANED_LOGS: Kind = Kind {
+    severity: WARNING,
+    code: "orphaned_logs",
+    problem: "the broker holds logs that are not in the catalog",
+    action: "run `felix cluster orphans`",
+};
+const FEATURES_PENDING: Kind = Kind {
+    severity: INFO,
+    code: "features_pending",
+    problem: "new shards are not replicated until the upgrade is finished",
+    action: "run `felix cluster upgrade`",
+};
+
+impl Kind {
+    fn finding(self, subject: &str, scope: &str, nodes: &str) -> Finding {
+        Finding {
+            severity: self.severity.to_owned(),
+            code: self.code.to_owned(),
+            subject: subject.to_owned(),
+            problem: scope.to_owned() + &self.problem.replace("{nodes}", nodes),
+            action: self.action.replace("{nodes}", nodes),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Affected<'a> {
+    shards: BTreeSet<u32>,
+    nodes: BTreeSet<&'a str>,
+}
+
+/// Checks every broker and shard.
+pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHealth {
+    let nodes = || {
+        supervisor.nodes().filter(|node| node.status.lifecycle != Lifecycle::Left).map(|node| &node.node_id)
+    };
+    let down = nodes().filter(|node| !supervisor.is_up(node, now));
+    let mut findings: Vec<_> = down.map(|node| NODE_DOWN.finding(node, "", node)).collect();
+    let holders: BTreeSet<_> = facts.orphans.iter().map(|orphan| &orphan.node_id).collect();
+    findings.extend(holders.into_iter().map(|node| ORPHANED_LOGS.finding(node, "", node)));
+    if !facts.replication.is_usable() && nodes().count() > 1 {
+        findings.push(FEATURES_PENDING.finding("cluster", "", ""));
+    }
+    let mut health = ClusterHealth {
+        healthy: true,
+        brokers: nodes().count(),
+        shards: 0,
+        replicated_shards: 0,
+        unavailable_shards: 0,
+        under_replicated_shards: 0,
+        max_lag: 0,
+        findings,
+    };
+    for resource in &facts.resources {
+        check_resource(supervisor, resource, now, &mut health);
+    }
+    health.findings.sort_by_key(|finding| (finding.severity != CRITICAL, finding.severity == INFO));
+    health.healthy = health.findings.iter().all(|finding| finding.severity == INFO);
+    health
+}
+
+fn check_resource(supervisor: &Supervisor, resource: &Definition, now: Duration, health: &mut ClusterHealth) {
+    let (noun, wanted) = match resource {
+        Definition::Stream(stream) => ("stream", stream.replication_factor as usize),
+        Definition::Cache(cache) => ("cache", cache.replication_factor as usize),
+    };
+    let mut found = BTreeMap::<Kind, Affected<'_>>::new();
+    for index in 0..resource.shards() {
+        let mut note = |kind, node| {
+            let affected = found.entry(kind).or_default();
+            affected.shards.insert(index);
+            affected.nodes.extend(node);
+        };
+        health.shards += 1;
+        let shard = ShardRef { incarnation: resource.incarnation(), index };
+        let Some(Condition { state, replicas }) = supervisor.condition(shard, now) else {
+            health.unavailable_shards += 1;
+            note(UNASSIGNED, None);
+            continue;
+        };
+        let in_sync = replicas.iter().filter(|replica| replica.state == ReplicaState::InSync).count();
+        health.replicated_shards += usize::from(replicas.len() > 1);
+        health.unavailable_shards += usize::from(state != ShardState::Serving);
+        health.under_replicated_shards += usize::from(wanted > 1 && in_sync < wanted);
+        match state {
+            ShardState::Frozen => note(FROZEN, None),
+            ShardState::Creating | ShardState::Electing => note(ELECTING, None),
+            _ if replicas.len() < wanted => note(FEWER_REPLICAS, None),
+            _ => {}
+        }
+        for replica in &replicas {
+            health.max_lag = health.max_lag.max(replica.lag.unwrap_or(0));
+            if state == ShardState::Unavailable && !replica.state.is_working() {
+                note(
+                    if replicas.len() > 1 { NO_MAJORITY } else { LEADER_UNAVAILABLE },
+                    Some(replica.node_id),
+                );
+            }
+            let kind = match replica.state {
+                ReplicaState::Lost => REPLICA_LOST,
+                ReplicaState::Failed => REPLICA_FAILED,
+                ReplicaState::Diverged => REPLICA_DIVERGED,
+                _ if state != ShardState::Serving => continue,
+                ReplicaState::Down => REPLICA_DOWN,
+                ReplicaState::CatchingUp | ReplicaState::Starting => REPLICA_LAGGING,
+                ReplicaState::InSync => continue,
+            };
+            note(kind, Some(replica.node_id));
+        }
+    }
+    for (kind, Affected { shards, nodes }) in found {
+        let subject = format!("{noun}:{}", resource.path().join("/"));
+        let scope = match shards.first() {
+            Some(only) if shards.len() == 1 => format!("shard {only}: "),
+            _ => format!("{} of {} shards: ", shards.len(), resource.shards()),
+        };
+        health.findings.push(kind.finding(&subject, &scope, &Vec::from_iter(nodes).join(", ")));
+    }
+}
