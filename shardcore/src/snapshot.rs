@@ -13,6 +13,7 @@ use felix_logstore::id::{Run, ShardKey};
 use felix_logstore::log::LogState;
 use felix_logstore::recovery::Recovered;
 use felix_logstore::retention::Retention;
+use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
@@ -112,6 +113,8 @@ pub struct Routes {
     /// Rises with every snapshot; a core ignores an older one.
     pub version: u64,
     pub cluster: Cluster,
+    /// The log keys of durable streams by shard, so that the admin thread hashes each name only once.
+    pub(crate) keys: HashMap<StreamUid, Arc<[[ShardKey; LOGS]]>, HashState>,
     /// By `tenant NUL namespace NUL stream`: catalog names hold no NUL, so no other triple has the same key.
     streams: HashMap<Box<str>, Arc<StreamRoute>, HashState>,
     caches: HashMap<Box<str>, Arc<StreamRoute>, HashState>,
@@ -159,6 +162,14 @@ impl Routes {
     /// A life of a stream; nothing when it is over.
     pub fn route(&self, stream: StreamUid) -> Option<&Arc<StreamRoute>> {
         self.by_uid.get(&stream)
+    }
+
+    /// The log keys of a shard of a durable stream or cache.
+    pub(crate) fn log_keys(&self, route: &StreamRoute, shard: ShardIndex) -> [ShardKey; LOGS] {
+        let cached = self.keys.get(&route.uid).and_then(|keys| keys.get(shard.0 as usize)).copied();
+        cached.unwrap_or_else(|| {
+            std::array::from_fn(|log| route.log_key(LogRole::of(route.resource)[log], shard))
+        })
     }
 
     /// Who serves a shard; nothing when its stream is gone.

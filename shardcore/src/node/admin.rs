@@ -163,7 +163,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         if self.links.is_waiting() {
             until = until.min(now + LANE_RETRY);
         }
-        if let Some(due) = self.agent.next_due() {
+        if let Some(due) = self.agent.next_due().filter(|_| self.shutdown.step() < Step::Stop) {
             until = until.min(due);
         }
         let touched = async |watch: Option<&mut FileWatch>| match watch {
@@ -189,7 +189,8 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 self.status.core_ready();
             }
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),
-            Event::Core(FromCore::Replicas(_) | FromCore::Peer(_)) => {}
+            Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
+            Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {
                 let starts = self.logs.recovered(volumes, self.status.cores(), rand::random);
@@ -245,6 +246,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Step::Predrain => self.status.set_draining(),
             Step::Drain => {
                 self.status.set_draining();
+                self.agent.announce_shutdown();
                 self.links.drain();
             }
             Step::Stop => {

@@ -1,6 +1,6 @@
 //! The control plane's client: registers the node, keeps its heartbeat, follows the catalog and the assignments, fetches
 //! keys. Scope: per process, on the admin thread.
-//! Owns: the machines that decide (`catalog`, `membership`, `keys`, `routes`) and the calls in flight.
+//! Owns: the machines that decide (`catalog`, `membership`, `keys`, `reports`, `routes`) and the calls in flight.
 //! Invariants: this file only carries: what is due becomes a call, an answer goes to its machine, what changed goes to
 //! the cores. A failed call changes nothing that is served. The broker registers only after recovery has locked its
 //! volumes, and reads the catalog only after the control plane has accepted them.
@@ -16,6 +16,7 @@ mod feed;
 mod keys;
 mod membership;
 mod orphans;
+mod reports;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,10 @@ use std::time::Duration;
 
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
-use felix_wire::control::{Heartbeat, Jwks, OrphanOrders, RegisterNode, Registration, Rejection, Retention};
+use felix_wire::control::{
+    Heartbeat, Jwks, NodeProcess, OrphanOrders, RandomId, RegisterNode, Registration, Rejection, ReportAck,
+    Retention,
+};
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
 
@@ -39,6 +43,7 @@ use self::definitions::Definitions;
 use self::keys::{KeyCache, Request};
 use self::membership::{Membership, Said, Say};
 use self::orphans::Orphans;
+use self::reports::Reporter;
 use self::routes::RouteMaker;
 use super::NodeError;
 use super::links::Links;
@@ -61,6 +66,9 @@ const EARLY_MAX: usize = 1_024;
 pub struct AgentSettings {
     pub node: NodeId,
     pub cores: u16,
+    /// Random for each start, and the same on all cores.
+    pub process: u64,
+    pub peer_listener: bool,
     /// See `shards_per_core` in the configuration.
     pub shards_per_core: u32,
     /// Time between two readings of the catalog.
@@ -75,6 +83,7 @@ pub enum Done {
     Catalog(Kind, Result<Answer, ApiError>),
     Registration(Result<Admission, ApiError>),
     Orphans(Result<OrphanOrders, ApiError>),
+    Report(Result<ReportAck, ApiError>),
     Heartbeat(Result<Said, ApiError>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
 }
@@ -90,8 +99,9 @@ enum Phase {
 /// See the module.
 pub struct Agent {
     phase: Phase,
-    /// Distinguishes this process from others with the same node id.
-    process: u64,
+    process: NodeProcess,
+    pub reporter: Reporter,
+    report_trouble: Trouble,
     sync_interval: Duration,
     api: Arc<ControlPlane>,
     clock: Clock,
@@ -125,7 +135,14 @@ impl Agent {
     pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
         Agent {
             phase: Phase::Recovering,
-            process: rand::random(),
+            process: NodeProcess {
+                id: RandomId(settings.process),
+                cores: settings.cores,
+                peer_listener: settings.peer_listener,
+                storage: false,
+            },
+            reporter: Reporter::new(settings.process),
+            report_trouble: Trouble::new("reporting replicas"),
             sync_interval: settings.sync_interval,
             api: Arc::new(api),
             clock,
@@ -155,6 +172,7 @@ impl Agent {
     /// Gives the agent the broker's storage. Call it before `ask`.
     pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf]) {
         self.volumes = volumes;
+        self.process.storage = !roots.is_empty();
         self.names = LogNames::new(roots.to_vec());
         self.definitions = Definitions::open(roots);
     }
@@ -174,10 +192,14 @@ impl Agent {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
             match say {
                 Say::Register => {
-                    let identity = Some(self.volumes.identity(self.process, logs));
+                    let identity = Some(self.volumes.identity(self.process.id.0, logs));
                     let default_retention = Some(self.default_retention);
-                    let body =
-                        Registration { node: (*node).clone(), identity, default_retention, process: None };
+                    let body = Registration {
+                        node: (*node).clone(),
+                        identity,
+                        default_retention,
+                        process: Some(self.process),
+                    };
                     self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
                 }
                 Say::Heartbeat { incarnation } => {
@@ -189,6 +211,13 @@ impl Agent {
         if self.phase != Phase::Joined {
             self.phase = Phase::Registering;
             return;
+        }
+        if self.sends_reports()
+            && let Some(report) = self.reporter.next(now)
+        {
+            let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
+            self.calls.spawn(async move { Done::Report(api.report(&node.node_id, &report).await) });
+            self.reporter.publish(&self.status.replication);
         }
         if let Some(report) = self.orphans.next(now) {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
@@ -231,6 +260,15 @@ impl Agent {
             }
             Done::Registration(outcome) => self.take_registration(outcome, now)?,
             Done::Heartbeat(outcome) => self.take_membership(outcome, now),
+            Done::Report(outcome) => {
+                match &outcome {
+                    Ok(_) => self.report_trouble.over(),
+                    Err(error) => self.report_trouble.note(error),
+                }
+                if self.reporter.answered(outcome.ok(), now) {
+                    self.catalog.retry_now();
+                }
+            }
             Done::Orphans(outcome) => {
                 match &outcome {
                     Ok(_) => self.orphans_trouble.over(),
@@ -312,6 +350,7 @@ impl Agent {
         if self.api.cluster.is_some() {
             // Nothing that the previous cluster sent applies to this one.
             self.calls = JoinSet::new();
+            self.reporter.answered(None, self.clock.now());
             self.catalog = Catalog::new(self.sync_interval);
             self.orphans = Orphans::new(self.sync_interval);
             self.keys = KeyCache::default();
@@ -395,9 +434,10 @@ impl Agent {
             }
             self.status.routes_version.store(routes.version, Relaxed);
             links.routes(&routes);
+            self.reporter.set_routes(&routes);
             self.names.learn(&routes);
             self.definitions.update(&self.catalog, &logs.keys().map(|key| key.incarnation.0).collect());
-            self.orphans.update(logs.keys().collect(), &routes, self.definitions.iter(), &self.names);
+            self.orphans.update(logs, &routes, self.definitions.iter(), &self.names);
         }
         self.names.write();
         self.answer_keys |= self.keys.take_changed();
@@ -413,7 +453,24 @@ impl Agent {
         let told = self.answer_keys.then(|| self.keys_told_at + KEYS_GAP);
         let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
         let membership = self.membership.next_due().filter(|_| self.phase != Phase::Recovering);
-        [catalog, membership, self.orphans.next_due(), self.keys.next_due(), told].into_iter().flatten().min()
+        let report = self.reporter.next_due().filter(|_| self.sends_reports());
+        [catalog, membership, report, self.orphans.next_due(), self.keys.next_due(), told]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    fn sends_reports(&self) -> bool {
+        self.process.peer_listener && self.phase == Phase::Joined
+    }
+
+    /// Asks the control plane to move this broker's leaderships. The call outlives `stop`. If it fails, peers notice the exit.
+    pub fn announce_shutdown(&mut self) {
+        if self.sends_reports() {
+            let (api, node, report) =
+                (Arc::clone(&self.api), Arc::clone(&self.registration), self.reporter.stop());
+            tokio::spawn(async move { api.report(&node.node_id, &report).await });
+        }
     }
 
     /// Ends all calls; nothing is asked any more.

@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-use felix_wire::control::{Capacity, NodeSpec, RegisterNode};
+use felix_wire::control::{Capacity, NodeSpec, REPLICATION_FEATURE, RegisterNode};
 
 use super::config::Settings;
 
@@ -21,7 +21,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             labels: std::collections::BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: Vec::new(),
+        features: vec![REPLICATION_FEATURE.to_owned()],
     }
 }
 

@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use super::status::{FAILURE_KINDS, NodeStatus, Readiness};
+use super::status::{FAILURE_KINDS, NodeStatus, Readiness, ReplicaGauges};
 use super::tenants::SharedTenants;
 use crate::count::counters::{Counter, Kind};
 use crate::count::tenants::TenantCount;
@@ -83,7 +83,7 @@ impl Collector for StatusCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let status = &*self.status;
         let load = |cell: &AtomicU64| cell.load(Relaxed);
-        for (name, help, value) in gauges(status) {
+        for (name, help, value) in gauges(status).into_iter().chain(replica_gauges(&status.replication)) {
             single(&mut encoder, name, help, &ConstGauge::new(value))?;
         }
         if let ends_at @ 1.. = load(&status.credential_ends_at) {
@@ -162,6 +162,19 @@ fn gauges(status: &NodeStatus) -> [(&'static str, &'static str, i64); 8] {
             signed(load(&status.drain_duration_ms)),
         ),
     ]
+}
+
+fn replica_gauges(gauges: &ReplicaGauges) -> [(&'static str, &'static str, i64); 7] {
+    [
+        ("broker_replicas", "Replicas on this broker, in any role.", &gauges.replicas),
+        ("broker_replicas_leading", "Replicas that serve as leader.", &gauges.leaders),
+        ("broker_replicas_pending", "Appointed leaders that are not serving.", &gauges.pending),
+        ("broker_replicas_halted", "Replicas stopped by a disk error or a conflict.", &gauges.halted),
+        ("broker_under_replicated_shards", "Leaders with a follower out of sync.", &gauges.under_replicated),
+        ("broker_replica_lag_max", "Largest lag of a connected follower, in offsets.", &gauges.lag_max),
+        ("broker_peers_unreachable", "Brokers that do not answer pings.", &gauges.suspects),
+    ]
+    .map(|(name, help, cell)| (name, help, signed(cell.load(Relaxed))))
 }
 
 /// One series per tenant; those without a label of their own share one.

@@ -179,7 +179,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
     let started = started.start(group, peers.listeners)?;
-    let StartedCores { links, from_cores, counters, joins } = started;
+    let StartedCores { links, from_cores, counters, joins, boot } = started;
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
     let http = tokio::spawn(http::serve(
@@ -188,7 +188,7 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
         Arc::clone(&status),
         http_ended,
     ));
-    let agent_settings = agent_settings(settings, node, cores, registration);
+    let agent_settings = agent_settings(settings, node, cores, boot, registration);
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
     agent.use_volumes(volumes, &roots);
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
@@ -222,11 +222,14 @@ fn agent_settings(
     settings: &Settings,
     node: NodeId,
     cores: u16,
+    process: u64,
     registration: RegisterNode,
 ) -> AgentSettings {
     AgentSettings {
         node,
         cores,
+        process,
+        peer_listener: settings.has_peers(),
         shards_per_core: u32::try_from(settings.shards_per_core).unwrap_or(u32::MAX),
         sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
         registration,

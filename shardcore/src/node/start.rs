@@ -141,6 +141,8 @@ pub struct StartedCores {
     /// In core order.
     pub counters: Vec<CounterReader>,
     pub joins: Vec<CoreJoin<()>>,
+    /// The id of this process.
+    pub boot: u64,
 }
 
 impl Cores<'_> {
@@ -214,7 +216,7 @@ impl Cores<'_> {
                 }
             }
         }
-        Ok(StartedCores { links: Links::new(lanes), from_cores, counters: readers, joins })
+        Ok(StartedCores { links: Links::new(lanes), from_cores, counters: readers, joins, boot })
     }
 }
 

@@ -55,6 +55,19 @@ pub struct NodeStatus {
     pub drain_duration_ms: AtomicU64,
     /// Cores that did not settle within the drain budget.
     pub drain_forced: AtomicU64,
+    pub replication: ReplicaGauges,
+}
+
+/// Totals over the broker's replicas; `metrics` describes each.
+#[derive(Debug, Default)]
+pub struct ReplicaGauges {
+    pub replicas: AtomicU64,
+    pub leaders: AtomicU64,
+    pub pending: AtomicU64,
+    pub halted: AtomicU64,
+    pub under_replicated: AtomicU64,
+    pub lag_max: AtomicU64,
+    pub suspects: AtomicU64,
 }
 
 impl NodeStatus {

@@ -13,7 +13,8 @@ use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 
-use crate::id::{LogRole, Resource};
+use crate::cluster::ReplicaRoute;
+use crate::id::{LogRole, Resource, ShardId};
 use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key};
 use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
@@ -40,6 +41,8 @@ pub struct LogBook {
     roots: Vec<PathBuf>,
     boot: [u8; 16],
     up: bool,
+    cores: u16,
+    replicas: BTreeSet<ShardKey>,
     places: BTreeMap<ShardKey, Place>,
     refused: BTreeMap<ShardKey, String>,
     /// Volumes that are too full for writes, each with the cores that say so.
@@ -50,7 +53,16 @@ impl LogBook {
     /// For volumes at `roots`; without any, durable streams are not served.
     pub fn new(roots: Vec<PathBuf>, boot: [u8; 16]) -> LogBook {
         let up = roots.is_empty();
-        LogBook { roots, boot, up, places: BTreeMap::new(), refused: BTreeMap::new(), full: BTreeMap::new() }
+        LogBook {
+            roots,
+            boot,
+            up,
+            cores: 1,
+            replicas: BTreeSet::new(),
+            places: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            full: BTreeMap::new(),
+        }
     }
 
     /// The folders of the volumes.
@@ -108,6 +120,7 @@ impl LogBook {
             }
             for state in found.logs {
                 let key = state.key;
+                self.replicas.extend(state.replica.map(|_| key));
                 let place = Place::Held { volume, source: LogSource::Recovered(Box::new(state)) };
                 if self.places.insert(key, place).is_some() {
                     let why = format!(
@@ -118,7 +131,7 @@ impl LogBook {
                 }
             }
         }
-        self.up = true;
+        (self.up, self.cores) = (true, cores);
         let mut start = |(run, reservations): &(Run, Reservations)| VolumeStart {
             run: *run,
             boot: self.boot,
@@ -128,17 +141,36 @@ impl LogBook {
         (0..cores).map(|_| runs.iter().map(&mut start).collect()).collect()
     }
 
-    /// Every durable shard that is led here gets its logs on the core that leads it. To be called before the routes are
-    /// sent.
+    /// Gives every replica, and every other durable shard that is led here, its logs. Call it before sending the routes.
     pub fn follow(&mut self, routes: &Routes, orders: &mut impl CarriesOrders) {
         for route in routes.iter().filter(|route| route.is_durable()) {
-            for (index, owner) in (0..).zip(&route.owners) {
-                for key in route.log_keys(ShardIndex(index)) {
-                    if let Owner::Here { core, .. } = owner {
-                        self.place(key, *core, orders);
+            for (shard, owner) in (0..).map(ShardIndex).zip(&route.owners) {
+                if let Some(replica) = routes.cluster.replicas.get(&ShardId { stream: route.uid, shard }) {
+                    self.place_replica(replica, orders);
+                } else if let Owner::Here { core, .. } = owner {
+                    for key in routes.log_keys(route, shard) {
+                        self.place(key, *core, self.volume_for(key), orders);
                     }
                 }
             }
+        }
+    }
+
+    /// Whether the log belongs to a replica, so that it must never be served alone.
+    pub fn is_replica(&self, key: &ShardKey) -> bool {
+        self.replicas.contains(key)
+    }
+
+    /// Both logs go on one volume, because one commit file holds the replica's state.
+    fn place_replica(&mut self, replica: &ReplicaRoute, orders: &mut impl CarriesOrders) {
+        let found = replica.logs.iter().find_map(|key| match self.places.get(key)? {
+            Place::At { volume, .. } | Place::Held { volume, .. } => Some(*volume),
+            Place::Leaving { .. } | Place::Deleting => None,
+        });
+        let volume = found.unwrap_or_else(|| self.volume_for(replica.logs[0]));
+        for key in replica.logs {
+            self.replicas.insert(key);
+            self.place(key, replica.core(self.cores), volume, orders);
         }
     }
 
@@ -157,14 +189,14 @@ impl LogBook {
         }
     }
 
-    /// The shard of a log is led by a core.
-    fn place(&mut self, key: ShardKey, core: CoreId, orders: &mut impl CarriesOrders) {
+    /// Gives a log to a core. If it does not exist, it is created on `new_volume`.
+    fn place(&mut self, key: ShardKey, core: CoreId, new_volume: u16, orders: &mut impl CarriesOrders) {
         if let Some(why) = self.obstacle(key) {
             return orders.order(core, LogOrder::Refuse { key, why: why.into() });
         }
         let open = |volume, source| LogOrder::Open { key, volume, source };
         let (volume, order) = match self.places.remove(&key) {
-            None => (self.volume_for(key), Some(open(self.volume_for(key), LogSource::New))),
+            None => (new_volume, Some(open(new_volume, LogSource::New))),
             Some(Place::Held { volume, source }) => (volume, Some(open(volume, source))),
             Some(Place::At { volume, core: at }) if at == core => (volume, None),
             Some(Place::At { core: at, .. }) => {
@@ -228,6 +260,7 @@ impl LogBook {
     /// The files of a log are gone.
     pub fn deleted(&mut self, key: ShardKey) {
         self.places.remove(&key);
+        self.replicas.remove(&key);
     }
 
     /// A core refuses writes to a volume for want of space, or takes them again. True when that is news: it is said once for

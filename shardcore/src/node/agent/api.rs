@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use felix_wire::control::{
-    CLUSTER_HEADER, ErrorBody, Heartbeat, HeartbeatAnswer, Jwks, NodeView, OrphanOrders, OrphanReport, Page,
-    RegisterAnswer, Registration, Rejection, Snapshot,
+    BrokerReport, CLUSTER_HEADER, ErrorBody, Heartbeat, HeartbeatAnswer, Jwks, NodePage, OrphanOrders,
+    OrphanReport, REPLICATION_FEATURE, RegisterAnswer, Registration, Rejection, ReportAck, Snapshot,
 };
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
-use super::catalog::{Answer, FeedAnswer, Fetch, Kind};
+use super::catalog::{Answer, FeedAnswer, Fetch, Kind, LONG_POLL};
 use super::credential::Credential;
 use super::feed::FeedItem;
 
@@ -93,7 +93,7 @@ impl ControlPlane {
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .pool_max_idle_per_host(8)
-            .user_agent(concat!("felix-broker/", env!("CARGO_PKG_VERSION")));
+            .user_agent(format!("felix-broker/{} ({REPLICATION_FEATURE})", env!("CARGO_PKG_VERSION")));
         if let Some(pem) = ca_pem {
             builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(pem).map_err(setup)?);
         } else if url.starts_with("http://") {
@@ -164,6 +164,15 @@ impl ControlPlane {
         }
     }
 
+    /// `POST /v1/nodes/{id}/replicas`.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn report(&self, node_id: &str, report: &BrokerReport) -> Result<ReportAck, ApiError> {
+        let path = format!("/v1/nodes/{node_id}/replicas");
+        self.call(CALL, || Ok(self.request(Method::POST, &path).json(report))).await
+    }
+
     /// `POST /v1/nodes/{id}/heartbeat`.
     ///
     /// # Errors
@@ -196,7 +205,7 @@ impl ControlPlane {
             Kind::Caches => Answer::Caches(self.feed("caches", fetch).await?),
             Kind::Streams => Answer::Streams(self.feed("streams", fetch).await?),
             Kind::Assignments => Answer::Assignments(self.feed("shard-assignments", fetch).await?),
-            Kind::Nodes => Answer::Nodes(self.nodes().await?),
+            Kind::Nodes => Answer::Nodes(self.nodes(fetch).await?),
         })
     }
 
@@ -218,17 +227,22 @@ impl ControlPlane {
         Ok(FeedAnswer::Changes { since, changes })
     }
 
-    async fn nodes(&self) -> Result<Vec<NodeView>, ApiError> {
-        let mut nodes = Vec::new();
+    async fn nodes(&self, fetch: Fetch) -> Result<NodePage, ApiError> {
+        let mut nodes = NodePage::default();
         let mut cursor: Option<String> = None;
         for _ in 0..NODE_PAGES_MAX {
             let mut url = reqwest::Url::parse(&format!("{}/v1/nodes?limit={NODES_PER_PAGE}", self.base))
                 .map_err(|e| ApiError::Setup(e.to_string()))?;
             if let Some(cursor) = &cursor {
                 url.query_pairs_mut().append_pair("cursor", cursor);
+            } else if let Fetch::Nodes { since } = fetch {
+                url.query_pairs_mut()
+                    .append_pair("since", &since.to_string())
+                    .append_pair("wait_ms", &LONG_POLL.as_millis().to_string());
             }
-            let page: Page<NodeView> = self.call(CALL, || Ok(self.http.get(url.clone()))).await?;
-            nodes.extend(page.items);
+            let page: NodePage = self.call(LONG_POLL + POLL_SLACK, || Ok(self.http.get(url.clone()))).await?;
+            nodes.items.extend(page.items);
+            nodes.version = nodes.version.or(page.version);
             cursor = page.next_cursor.filter(|cursor| !cursor.is_empty());
             if cursor.is_none() {
                 break;

@@ -1,5 +1,5 @@
 //! What the control plane said, and what to ask it next. Sans-io. Scope: per process, on the admin thread.
-//! Owns: the five feeds, the nodes' addresses, and when each is asked again.
+//! Owns: the five feeds, the brokers, and when each is asked again.
 //! Invariants: each thing is asked at most once at a time; a failed or empty answer removes nothing (see `feed`); the
 //! first snapshots come in the order tenants, namespaces, caches, streams, assignments.
 //! Not here: HTTP (`api`), what a core is told (`routes`).
@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use felix_runtime::Tick;
 use felix_wire::control::{
-    Assignment, AssignmentKey, Cache, Changes, Namespace, NodeView, ResourceKind, Snapshot, Stream,
-    StreamKey, Tenant,
+    Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, Changes, Namespace, Node, NodePage,
+    NodeView, ResourceKind, Snapshot, Stream, StreamKey, Tenant,
 };
+use felix_wire::id::NodeId;
 
 use super::backoff::Backoff;
 use super::feed::{Feed, FeedItem, Taken};
+use crate::cluster::Broker;
 use crate::id::Resource;
 
 /// How long a question for assignment changes may wait for one.
@@ -47,8 +49,10 @@ pub enum Fetch {
         since: u64,
         wait: Duration,
     },
-    /// All nodes.
-    Nodes,
+    /// All nodes. The server waits for a change while its list has this version.
+    Nodes {
+        since: u64,
+    },
 }
 
 impl Fetch {
@@ -56,7 +60,7 @@ impl Fetch {
     pub fn kind(&self) -> Kind {
         match self {
             Fetch::Snapshot(kind) | Fetch::Changes { kind, .. } => *kind,
-            Fetch::Nodes => Kind::Nodes,
+            Fetch::Nodes { .. } => Kind::Nodes,
         }
     }
 }
@@ -78,7 +82,7 @@ pub enum Answer {
     Caches(FeedAnswer<Cache>),
     Streams(FeedAnswer<Stream>),
     Assignments(FeedAnswer<Assignment>),
-    Nodes(Vec<NodeView>),
+    Nodes(NodePage),
     /// No answer, or one that is not understood.
     Failed(Kind),
 }
@@ -90,6 +94,9 @@ struct Pace {
     /// Something happened while the question was in flight: its answer may be too old.
     again: bool,
     due: Tick,
+    sent_at: Tick,
+    /// It has had a response or a failure.
+    tried: bool,
     backoff: Backoff,
 }
 
@@ -101,8 +108,9 @@ pub struct Catalog {
     caches: Feed<Cache>,
     streams: Feed<Stream>,
     assignments: Feed<Assignment>,
-    /// Client address of each node that has one.
-    addresses: BTreeMap<String, Arc<str>>,
+    brokers: BTreeMap<NodeId, Broker>,
+    /// `None` if the control plane cannot wait for node changes.
+    nodes_version: Option<u64>,
     paces: [Pace; KINDS.len()],
     changed: bool,
     /// Assignments changed, and these have not been read since.
@@ -120,7 +128,8 @@ impl Catalog {
             caches: Feed::default(),
             streams: Feed::default(),
             assignments: Feed::default(),
-            addresses: BTreeMap::new(),
+            brokers: BTreeMap::new(),
+            nodes_version: None,
             paces: [Pace::default(); KINDS.len()],
             changed: false,
             streams_may_be_older: false,
@@ -134,7 +143,7 @@ impl Catalog {
             let fetch = self.fetch_of(kind);
             let pace = &mut self.paces[kind as usize];
             if !pace.in_flight && pace.due <= now {
-                pace.in_flight = true;
+                (pace.in_flight, pace.sent_at) = (true, now);
                 return Some(fetch);
             }
             if !self.has_snapshot(kind) {
@@ -159,27 +168,11 @@ impl Catalog {
             Answer::Namespaces(answer) => (Kind::Namespaces, take(&mut self.namespaces, answer)),
             Answer::Caches(answer) => (Kind::Caches, take(&mut self.caches, answer)),
             Answer::Streams(answer) => (Kind::Streams, take(&mut self.streams, answer)),
-            Answer::Assignments(answer) => {
-                let first = !self.assignments.is_synced();
-                let is_about = |wanted| match &answer {
-                    FeedAnswer::Snapshot(_) => true,
-                    FeedAnswer::Changes { changes, .. } => {
-                        changes.items.iter().any(|change| change.key.kind == wanted)
-                    }
-                };
-                let (streams, caches) = (is_about(ResourceKind::Stream), is_about(ResourceKind::Cache));
-                let taken = take(&mut self.assignments, answer);
-                if taken.changed && !first {
-                    self.hurry_catalog(now);
-                    self.streams_may_be_older |= streams;
-                    self.caches_may_be_older |= caches;
-                }
-                (Kind::Assignments, taken)
-            }
+            Answer::Assignments(answer) => (Kind::Assignments, self.take_assignments(answer, now)),
             Answer::Nodes(nodes) => (Kind::Nodes, self.take_nodes(nodes)),
             Answer::Failed(kind) => {
                 let pace = &mut self.paces[kind as usize];
-                pace.in_flight = false;
+                (pace.in_flight, pace.tried) = (false, true);
                 pace.due = now + pace.backoff.failed();
                 self.streams_may_be_older &= kind != Kind::Streams;
                 self.caches_may_be_older &= kind != Kind::Caches;
@@ -189,13 +182,16 @@ impl Catalog {
         // Even an empty catalog has to reach the cores.
         self.changed |= taken.changed || self.is_synced() != was_synced;
         drop((self.namespaces.take_ended(), self.assignments.take_ended()));
+        let long_poll = kind == Kind::Assignments || kind == Kind::Nodes && self.nodes_version.is_some();
         let gap = match kind {
             _ if taken.more => Duration::ZERO,
-            Kind::Assignments => EMPTY_POLL_GAP,
+            _ if long_poll => {
+                EMPTY_POLL_GAP.saturating_sub(now.saturating_since(self.paces[kind as usize].sent_at))
+            }
             _ => self.sync_interval,
         };
         let pace = &mut self.paces[kind as usize];
-        pace.in_flight = false;
+        (pace.in_flight, pace.tried) = (false, true);
         pace.backoff.succeeded();
         let again = std::mem::take(&mut pace.again);
         pace.due = if again { now } else { now + gap };
@@ -214,7 +210,7 @@ impl Catalog {
     /// or could not be: the assignments of a deleted one go with it, and without its end they look like a move.
     pub fn take_changed(&mut self) -> bool {
         let older = self.streams_may_be_older || self.caches_may_be_older;
-        !older && std::mem::take(&mut self.changed)
+        !older && self.paces[Kind::Nodes as usize].tried && std::mem::take(&mut self.changed)
     }
 
     /// Tenants in the order of their ids.
@@ -267,13 +263,23 @@ impl Catalog {
     }
 
     /// Where clients reach a node.
-    pub fn address(&self, node: &str) -> Option<&Arc<str>> {
-        self.addresses.get(node)
+    pub fn address(&self, node: &NodeId) -> Option<Arc<str>> {
+        self.brokers.get(node)?.client_addr.clone()
+    }
+
+    /// Every registered broker.
+    pub fn brokers(&self) -> &BTreeMap<NodeId, Broker> {
+        &self.brokers
+    }
+
+    /// Ends all backoffs, because the control plane is reachable again.
+    pub fn retry_now(&mut self) {
+        self.paces.iter_mut().for_each(|pace| pace.due = Tick::ZERO);
     }
 
     /// Nodes with a client address.
     pub fn node_count(&self) -> usize {
-        self.addresses.len()
+        self.brokers.values().filter(|broker| broker.client_addr.is_some()).count()
     }
 
     fn fetch_of(&self, kind: Kind) -> Fetch {
@@ -283,7 +289,7 @@ impl Catalog {
             Kind::Caches => (self.caches.since(), Duration::ZERO),
             Kind::Streams => (self.streams.since(), Duration::ZERO),
             Kind::Assignments => (self.assignments.since(), LONG_POLL),
-            Kind::Nodes => return Fetch::Nodes,
+            Kind::Nodes => return Fetch::Nodes { since: self.nodes_version.unwrap_or(0) },
         };
         match since {
             Some(since) => Fetch::Changes { kind, since, wait },
@@ -298,7 +304,7 @@ impl Catalog {
             Kind::Caches => self.caches.is_synced(),
             Kind::Streams => self.streams.is_synced(),
             Kind::Assignments => self.assignments.is_synced(),
-            // Addresses only help clients along; nothing waits for them.
+            // The first routes wait for one attempt only.
             Kind::Nodes => true,
         }
     }
@@ -312,17 +318,46 @@ impl Catalog {
         }
     }
 
-    /// A node that is not named keeps its last address: it is only a hint for clients.
-    fn take_nodes(&mut self, nodes: Vec<NodeView>) -> Taken {
-        let mut changed = false;
-        for view in nodes {
-            let Some(addr) = view.node.spec.client_addr else { continue };
-            if self.addresses.get(&view.node.node_id).map(AsRef::as_ref) != Some(addr.as_str()) {
-                self.addresses.insert(view.node.node_id, addr.into());
-                changed = true;
+    fn take_nodes(&mut self, page: NodePage) -> Taken {
+        let entry = |view: &NodeView| Some((view.node.node_id.parse().ok()?, broker(&view.node)));
+        let brokers = page.items.iter().filter_map(entry).collect();
+        let taken = Taken { changed: brokers != self.brokers, more: page.version != self.nodes_version };
+        (self.brokers, self.nodes_version) = (brokers, page.version);
+        taken
+    }
+
+    fn take_assignments(&mut self, answer: FeedAnswer<Assignment>, now: Tick) -> Taken {
+        let first = !self.assignments.is_synced();
+        // A new term needs nothing else from the catalog, and a failover is waiting for it.
+        let is_term = |change: &AssignmentChange| {
+            change.op == AssignmentOp::Updated
+                && change.assignment.as_ref().is_some_and(|row| row.quorum.is_some())
+        };
+        let is_about = |wanted| match &answer {
+            FeedAnswer::Snapshot(_) => true,
+            FeedAnswer::Changes { changes, .. } => {
+                changes.items.iter().any(|change| change.key.kind == wanted && !is_term(change))
             }
+        };
+        let (streams, caches) = (is_about(ResourceKind::Stream), is_about(ResourceKind::Cache));
+        let taken = take(&mut self.assignments, answer);
+        if taken.changed && !first && (streams || caches) {
+            self.hurry_catalog(now);
+            self.streams_may_be_older |= streams;
+            self.caches_may_be_older |= caches;
         }
-        Taken { changed, more: false }
+        taken
+    }
+}
+
+fn broker(node: &Node) -> Broker {
+    let process = node.status.process.unwrap_or_default();
+    Broker {
+        client_addr: node.spec.client_addr.as_deref().map(Arc::from),
+        peer_addr: node.spec.advertise_addr.parse().ok().filter(|_| process.peer_listener),
+        cores: process.cores.max(1),
+        process: process.id.0,
+        live: node.is_serving(),
     }
 }
 

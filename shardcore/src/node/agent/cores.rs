@@ -33,6 +33,11 @@ impl CorePlan {
         CorePlan { cores: cores.max(1), cap, held: BTreeMap::new() }
     }
 
+    /// The number of cores.
+    pub fn cores(&self) -> u16 {
+        self.cores
+    }
+
     /// The core of a shard, if it is led here.
     pub fn core_of(&self, shard: ShardId) -> Option<CoreId> {
         self.held.get(&shard).copied()
@@ -85,7 +90,7 @@ impl CorePlan {
 }
 
 /// Names are hashed, not uids, so that a restart finds the same cores.
-fn name_hash(name: &StreamName) -> u64 {
+pub fn name_hash(name: &StreamName) -> u64 {
     let text = format!("{}/{}/{}", name.tenant, name.namespace, name.stream);
     key_hash(text.as_bytes())
 }

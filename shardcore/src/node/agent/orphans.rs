@@ -17,6 +17,7 @@ use super::routes::SHARDS_MAX;
 use super::stream_name;
 use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
+use crate::node::storage::LogBook;
 use crate::snapshot::{Routes, log_key};
 
 struct Entry {
@@ -46,13 +47,14 @@ impl Orphans {
     /// Compares the `held` logs with new routes.
     pub fn update<'a>(
         &mut self,
-        mut held: BTreeSet<ShardKey>,
+        logs: &LogBook,
         routes: &Routes,
         definitions: impl Iterator<Item = &'a Definition>,
         names: &LogNames,
     ) {
+        let mut held: BTreeSet<ShardKey> = logs.keys().collect();
         for route in routes.iter().filter(|route| route.is_durable()) {
-            for key in (0..route.shards()).flat_map(|shard| route.log_keys(ShardIndex(shard))) {
+            for key in (0..route.shards()).flat_map(|shard| routes.log_keys(route, ShardIndex(shard))) {
                 held.remove(&key);
             }
         }
@@ -84,6 +86,9 @@ impl Orphans {
                 replicated: false,
             };
             self.entries.entry(orphan.id()).or_insert(Entry { orphan, keys: Vec::new() }).keys.push(key);
+        }
+        for Entry { orphan, keys } in self.entries.values_mut() {
+            orphan.replicated = keys.iter().any(|key| logs.is_replica(key));
         }
     }
 

@@ -1,25 +1,30 @@
 //! Makes the routing snapshot that cores serve by. Scope: per process, on the admin thread.
 //! Owns: the number of each life of a stream or cache, the core of each shard led here, the last snapshot's parts.
 //! Invariants: a number is never used for two lives; a shard is here only if the assignment names this node and the
-//! stream's own incarnation; the version rises with every snapshot.
+//! stream's own incarnation; a replicated shard is here only together with its replica; the version always rises.
 //! Not here: what the control plane said (`catalog`), which core (`cores`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
+use felix_replica::{Ballot, LOGS, ReplicaId, Voter};
 use felix_wire::control::{Assignment, AssignmentState, Cache, KeyRouting, Stream, StreamKey};
-use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
+use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::catalog::Catalog;
-use super::cores::{CorePlan, Led};
+use super::cores::{CorePlan, Led, name_hash};
+use crate::cluster::{Cluster, ReplicaRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::node::storage::LogBook;
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key};
 
 /// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.
 pub const SHARDS_MAX: u32 = 65_536;
+/// Stands for a voter that has no replica yet. No replica has this id.
+const VACANT: ReplicaId = ReplicaId(0);
 
 /// A stream or cache of the catalog, as far as its route goes.
 struct Spec {
@@ -30,6 +35,7 @@ struct Spec {
     log: Option<Retention>,
 }
 
+type Replicas = BTreeMap<ShardId, Arc<ReplicaRoute>>;
 type LifeKey = (Resource, StreamKey);
 
 impl Spec {
@@ -79,6 +85,9 @@ struct Life {
     name: StreamName,
     /// The route of the last snapshot, shared with it.
     route: Option<Arc<StreamRoute>>,
+    replicas: Replicas,
+    /// The log keys of each shard; empty until it is durable.
+    keys: Arc<[[ShardKey; LOGS]]>,
 }
 
 /// Turns the catalog into snapshots.
@@ -113,17 +122,27 @@ impl RouteMaker {
         let mut shared = Vec::with_capacity(specs.len());
         for spec in specs {
             let Some(life) = self.lives.get(&spec.key) else { continue };
-            let route = self.route((catalog, logs), &spec, life);
+            let replicas = self.replicas(catalog, &spec, life);
+            let route = self.route((catalog, logs), &spec, life, &replicas);
             let Some(life) = self.lives.get_mut(&spec.key) else { continue };
             let route = match &life.route {
                 Some(held) if **held == route => Arc::clone(held),
                 _ => Arc::new(route),
             };
             life.route = Some(Arc::clone(&route));
+            life.replicas = replicas;
             shared.push(route);
         }
         self.version += 1;
-        Routes::new(self.version, shared, catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())))
+        let mut routes =
+            Routes::new(self.version, shared, catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())));
+        routes.keys = self.lives.values().map(|life| (life.uid, Arc::clone(&life.keys))).collect();
+        routes.cluster = Cluster {
+            node: Some(self.node.clone()),
+            brokers: catalog.brokers().clone(),
+            replicas: self.lives.values().flat_map(|life| life.replicas.clone()).collect(),
+        };
+        routes
     }
 
     fn follow_lives(&mut self, specs: &[Spec]) {
@@ -131,7 +150,7 @@ impl RouteMaker {
         self.lives.retain(|key, life| named.get(key) == Some(&life.incarnation));
         for spec in specs {
             let next_uid = &mut self.next_uid;
-            self.lives.entry(spec.key.clone()).or_insert_with(|| {
+            let life = self.lives.entry(spec.key.clone()).or_insert_with(|| {
                 let uid = StreamUid(*next_uid);
                 *next_uid += 1;
                 let name = StreamName {
@@ -139,8 +158,21 @@ impl RouteMaker {
                     namespace: spec.key.1.namespace.as_str().into(),
                     stream: spec.key.1.stream.as_str().into(),
                 };
-                Life { incarnation: spec.incarnation, uid, name, route: None }
+                Life {
+                    incarnation: spec.incarnation,
+                    uid,
+                    name,
+                    route: None,
+                    replicas: Replicas::new(),
+                    keys: Arc::default(),
+                }
             });
+            if spec.log.is_some() && life.keys.is_empty() {
+                let (roles, incarnation) = (LogRole::of(spec.key.0), Incarnation(spec.incarnation));
+                let keys =
+                    |shard| std::array::from_fn(|log| log_key(roles[log], &life.name, incarnation, shard));
+                life.keys = (0..spec.shards).map(ShardIndex).map(keys).collect();
+            }
         }
     }
 
@@ -150,7 +182,9 @@ impl RouteMaker {
             .iter()
             .filter_map(|spec| {
                 let life = self.lives.get(&spec.key)?;
-                let led_here = |shard: &u32| current(catalog, spec, *shard).is_some_and(|a| a.leader == node);
+                let led_here = |shard: &u32| {
+                    current(catalog, spec, *shard).is_some_and(|a| a.leader == node && a.quorum.is_none())
+                };
                 let shards = (0..spec.shards).filter(led_here).map(ShardIndex).collect();
                 Some(Led { uid: life.uid, name: &life.name, shards })
             })
@@ -158,22 +192,53 @@ impl RouteMaker {
         self.plan.lead(&led);
     }
 
-    fn route(&self, (catalog, logs): (&Catalog, &LogBook), spec: &Spec, life: &Life) -> StreamRoute {
+    /// The replicas of a stream or cache that this node holds. Unchanged ones are shared with the last snapshot.
+    fn replicas(&self, catalog: &Catalog, spec: &Spec, life: &Life) -> Replicas {
+        let seed = name_hash(&life.name);
+        let replica = |(shard, logs): (u32, &[ShardKey; LOGS])| {
+            let row = current(catalog, spec, shard)
+                .filter(|row| row.members().any(|member| member == self.node.as_str()))?;
+            let route = replica_route(row, *logs, seed.wrapping_add(shard.into()))?;
+            let id = ShardId { stream: life.uid, shard: ShardIndex(shard) };
+            let unchanged = life.replicas.get(&id).filter(|held| ***held == route).cloned();
+            Some((id, unchanged.unwrap_or_else(|| Arc::new(route))))
+        };
+        (0..).zip(life.keys.iter().filter(|_| spec.log.is_some())).filter_map(replica).collect()
+    }
+
+    fn route(
+        &self,
+        (catalog, logs): (&Catalog, &LogBook),
+        spec: &Spec,
+        life: &Life,
+        replicas: &Replicas,
+    ) -> StreamRoute {
         let incarnation = Incarnation(spec.incarnation);
         let resource = spec.key.0;
         let owners = (0..spec.shards)
             .map(|shard| {
                 let id = ShardId { stream: life.uid, shard: ShardIndex(shard) };
-                let owner = self.owner(catalog, current(catalog, spec, shard), id);
-                if spec.log.is_none() || !matches!(owner, Owner::Here { .. }) {
+                let replica_core = replicas.get(&id).map(|replica| replica.core(self.plan.cores()));
+                let owner = self.owner(
+                    catalog,
+                    current(catalog, spec, shard),
+                    replica_core.or(self.plan.core_of(id)),
+                );
+                // A replica without its logs halts, and another broker takes over.
+                if spec.log.is_none() || replica_core.is_some() || !matches!(owner, Owner::Here { .. }) {
                     return owner;
                 }
+                let keys = life.keys[shard as usize];
+                if keys.iter().any(|key| logs.is_replica(key)) {
+                    return Owner::NoLog {
+                        why: "it is a replica, but the catalog has lost its voters".into(),
+                    };
+                }
                 // Without its logs a durable shard is not served at all: an ack would promise what is not kept.
-                let obstacle = LogRole::of(resource)
-                    .iter()
-                    .filter(|role| role.is_vital())
-                    .find_map(|role| logs.obstacle(log_key(*role, &life.name, incarnation, id.shard)));
-                obstacle.map_or(owner, |why| Owner::NoLog { why: why.into() })
+                let mut vital = LogRole::of(resource).iter().zip(keys).filter(|(role, _)| role.is_vital());
+                vital
+                    .find_map(|(_, key)| logs.obstacle(key))
+                    .map_or(owner, |why| Owner::NoLog { why: why.into() })
             })
             .collect();
         StreamRoute {
@@ -187,20 +252,25 @@ impl RouteMaker {
         }
     }
 
-    fn owner(&self, catalog: &Catalog, assignment: Option<&Assignment>, id: ShardId) -> Owner {
+    fn owner(&self, catalog: &Catalog, assignment: Option<&Assignment>, core: Option<CoreId>) -> Owner {
         let Some(assignment) = assignment else { return Owner::Nobody { reason: "not_assigned" } };
-        if assignment.state == AssignmentState::Draining {
-            return Owner::Nobody { reason: "moving" };
-        }
-        let generation = Generation(assignment.generation);
+        let generation = Generation(match &assignment.quorum {
+            Some(quorum) if quorum.frozen => return Owner::Nobody { reason: "owner_unavailable" },
+            Some(quorum) if quorum.voters.is_empty() => return Owner::Nobody { reason: "not_ready" },
+            Some(quorum) => quorum.term,
+            None if assignment.state == AssignmentState::Draining => {
+                return Owner::Nobody { reason: "moving" };
+            }
+            None => assignment.generation,
+        });
         if assignment.leader == self.node.as_str() {
-            return match self.plan.core_of(id) {
+            return match core {
                 Some(core) => Owner::Here { core, generation },
                 None => Owner::Nobody { reason: "not_ready" },
             };
         }
         match NodeId::new(&assignment.leader) {
-            Ok(node) => Owner::Node { node, addr: catalog.address(&assignment.leader).cloned(), generation },
+            Ok(node) => Owner::Node { addr: catalog.address(&node), node, generation },
             Err(_) => Owner::Nobody { reason: "owner_unavailable" },
         }
     }
@@ -209,4 +279,22 @@ impl RouteMaker {
 /// The assignment of the shard, if it is about this life of its stream or cache.
 fn current<'a>(catalog: &'a Catalog, spec: &Spec, shard: u32) -> Option<&'a Assignment> {
     catalog.assignment(spec.key.0, &spec.key.1, shard).filter(|a| a.incarnation == spec.incarnation)
+}
+
+/// A member's view of a row, unless the shard is unreplicated or frozen.
+pub fn replica_route(row: &Assignment, logs: [ShardKey; LOGS], spread: u64) -> Option<ReplicaRoute> {
+    let quorum = row.quorum.as_ref().filter(|quorum| !quorum.frozen)?;
+    let voters = quorum.voters.iter().map(|voter| {
+        Some(Voter {
+            node: voter.node_id.parse().ok()?,
+            replica: voter.replica.map_or(VACANT, |id| ReplicaId(id.0)),
+        })
+    });
+    let assignment = felix_replica::Assignment {
+        ballot: Ballot { term: Generation(quorum.term), process: quorum.leader_process.0 },
+        leader: row.leader.parse().ok()?,
+        voters: voters.collect::<Option<_>>()?,
+    };
+    let members = row.members().map(|member| member.parse().ok()).collect::<Option<_>>()?;
+    Some(ReplicaRoute { logs, spread, assignment, members })
 }

@@ -171,6 +171,8 @@ impl World {
             default_retention: Default::default(),
             node: NodeId::new("me").unwrap(),
             cores: 1,
+            process: 7,
+            peer_listener: false,
             shards_per_core: 0,
             sync_interval: Duration::from_millis(20),
             registration: serde_json::from_value(json!({"node_id": "me", "advertise_addr": "127.0.0.1:1"}))

@@ -19,7 +19,7 @@ fn empty_snapshot(kind: Kind) -> Answer {
         Kind::Caches => Answer::Caches(FeedAnswer::Snapshot(snapshot(vec![], 1))),
         Kind::Streams => Answer::Streams(FeedAnswer::Snapshot(snapshot(vec![], 1))),
         Kind::Assignments => Answer::Assignments(FeedAnswer::Snapshot(snapshot(vec![], 1))),
-        Kind::Nodes => Answer::Nodes(Vec::new()),
+        Kind::Nodes => Answer::Nodes(Default::default()),
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 use felix_logstore::id::Run;
 use felix_runtime::Tick;
 use felix_wire::control::{
-    Capacity, KeyRouting, Lifecycle, Node, NodePlacement, NodeSpec, NodeStatus, NodeView,
+    Capacity, KeyRouting, Lifecycle, Node, NodePage, NodePlacement, NodeSpec, NodeStatus, NodeView,
 };
 use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
@@ -79,7 +79,10 @@ fn node(id: &str, addr: &str) -> NodeView {
 #[test]
 fn a_shard_is_here_elsewhere_or_nowhere_as_its_assignment_says() {
     let mut world = World::new(2);
-    world.catalog.answered(Answer::Nodes(vec![node("other", "10.0.0.2:5000")]), Tick::ZERO);
+    world.catalog.answered(
+        Answer::Nodes(NodePage { items: vec![node("other", "10.0.0.2:5000")], ..NodePage::default() }),
+        Tick::ZERO,
+    );
     let mut moving = assignment("s", 2, "me", 4, 1);
     moving.state = AssignmentState::Draining;
     let assignments = vec![

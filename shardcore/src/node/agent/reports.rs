@@ -1,0 +1,193 @@
+//! Collects what the cores report about replicas and peers, and decides when to send it to the control plane. Sans-io.
+//! Scope: per process. Invariants: one report is in flight at a time; a replica's state is sent until the running control
+//! plane has acknowledged it; an idle broker sends one empty report a second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use felix_replica::Halt;
+use felix_runtime::Tick;
+use felix_wire::control::{
+    BrokerReport, FollowerStatus, REPORT_REPLICAS_MAX, RandomId, ReplicaPhase, ReplicaStatus, ReportAck,
+    ShardRef, Suspect,
+};
+use felix_wire::id::{CoreId, NodeId};
+
+use crate::cluster::{FollowerReport, PeerHealth, PeerReport, Phase, ReplicaReport};
+use crate::id::ShardId;
+use crate::node::status::ReplicaGauges;
+use crate::snapshot::Routes;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Short and constant, because a failover may be waiting for the control plane to return.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// See the module.
+#[derive(Default)]
+pub struct Reporter {
+    process: RandomId,
+    routes: Arc<Routes>,
+    replicas: BTreeMap<ShardId, ReplicaReport>,
+    peers: BTreeMap<NodeId, BTreeMap<CoreId, PeerReport>>,
+    /// Unsent changes that may call for a new leader, and those that are only progress.
+    urgent: BTreeSet<ShardId>,
+    progress: BTreeSet<ShardId>,
+    in_flight: Option<Vec<ShardId>>,
+    due: Tick,
+    /// When the last report with progress was sent.
+    progress_at: Tick,
+    seq: u64,
+    epoch: Option<RandomId>,
+    failing: bool,
+    stopping: bool,
+}
+
+impl Reporter {
+    pub fn new(process: u64) -> Reporter {
+        Reporter { process: RandomId(process), ..Reporter::default() }
+    }
+
+    /// Takes the routes that the cores are about to get, and forgets the replicas and peers that they lack.
+    pub fn set_routes(&mut self, routes: &Arc<Routes>) {
+        let cluster = &routes.cluster;
+        self.replicas.retain(|shard, _| cluster.replicas.contains_key(shard));
+        self.urgent.retain(|shard| cluster.replicas.contains_key(shard));
+        self.progress.retain(|shard| cluster.replicas.contains_key(shard));
+        self.peers.retain(|node, _| cluster.brokers.contains_key(node));
+        self.routes = Arc::clone(routes);
+    }
+
+    /// Takes a core's report about its replicas.
+    pub fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
+        let role = |report: &ReplicaReport| (report.replica, report.term, report.phase);
+        for report in
+            reports.into_iter().filter(|report| self.routes.cluster.replicas.contains_key(&report.shard))
+        {
+            match self.replicas.get(&report.shard).map(role) == Some(role(&report)) {
+                true => self.progress.insert(report.shard),
+                false => self.urgent.insert(report.shard),
+            };
+            self.replicas.insert(report.shard, report);
+        }
+    }
+
+    /// Takes a core's report about a peer.
+    pub fn peer_changed(&mut self, report: PeerReport) {
+        let before = self.suspects();
+        self.peers.entry(report.node.clone()).or_default().insert(report.core, report);
+        if self.suspects() != before {
+            self.due = Tick::ZERO;
+        }
+    }
+
+    /// The broker is shutting down. Returns a report that says so, to send even if another is in flight.
+    pub fn stop(&mut self) -> BrokerReport {
+        self.stopping = true;
+        self.report(&[])
+    }
+
+    /// When `next` returns a report.
+    pub fn next_due(&self) -> Option<Tick> {
+        let at_once = !self.urgent.is_empty() && !self.failing;
+        self.in_flight.is_none().then_some(if at_once { Tick::ZERO } else { self.due })
+    }
+
+    /// The report that is due, if any. It is in flight until `answered`.
+    pub fn next(&mut self, now: Tick) -> Option<BrokerReport> {
+        self.next_due().filter(|due| *due <= now)?;
+        if now >= self.progress_at + INTERVAL {
+            self.urgent.append(&mut self.progress);
+            self.progress_at = now;
+        }
+        self.due = self.progress_at + INTERVAL;
+        let limit = if self.failing { 0 } else { REPORT_REPLICAS_MAX };
+        let shards: Vec<_> = std::iter::from_fn(|| self.urgent.pop_first()).take(limit).collect();
+        let report = self.report(&shards);
+        self.in_flight = Some(shards);
+        Some(report)
+    }
+
+    /// Takes the response, `None` if the call failed. Returns true if the control plane is back after an outage.
+    pub fn answered(&mut self, ack: Option<ReportAck>, now: Tick) -> bool {
+        let sent = self.in_flight.take().unwrap_or_default();
+        let Some(ReportAck { epoch }) = ack else {
+            self.urgent.extend(sent);
+            (self.failing, self.due) = (true, now + RETRY);
+            return false;
+        };
+        if self.epoch.replace(epoch).is_some_and(|before| before != epoch) {
+            self.urgent.extend(self.replicas.keys());
+        }
+        std::mem::take(&mut self.failing)
+    }
+
+    /// Updates the metrics.
+    pub fn publish(&self, gauges: &ReplicaGauges) {
+        let count = |wanted: fn(&ReplicaReport) -> bool| {
+            self.replicas.values().filter(|report| wanted(report)).count() as u64
+        };
+        gauges.replicas.store(self.replicas.len() as u64, Relaxed);
+        gauges.leaders.store(count(|r| r.phase == Phase::Serving), Relaxed);
+        gauges.pending.store(
+            count(|r| matches!(r.phase, Phase::Fencing | Phase::Recovering | Phase::Resigned)),
+            Relaxed,
+        );
+        gauges.halted.store(count(|r| matches!(r.phase, Phase::Halted(_))), Relaxed);
+        gauges.under_replicated.store(count(|r| r.followers.iter().any(|f| !f.in_sync)), Relaxed);
+        let lags = self.replicas.values().flat_map(|report| &report.followers).filter_map(|f| f.lag);
+        gauges.lag_max.store(lags.max().unwrap_or(0), Relaxed);
+        gauges.suspects.store(self.suspects().len() as u64, Relaxed);
+    }
+
+    fn report(&mut self, shards: &[ShardId]) -> BrokerReport {
+        self.seq += 1;
+        let replicas = shards.iter().filter_map(|shard| self.status(self.replicas.get(shard)?)).collect();
+        BrokerReport {
+            process: self.process,
+            seq: self.seq,
+            stopping: self.stopping,
+            suspects: self.suspects(),
+            replicas,
+        }
+    }
+
+    /// One core can tell that a process is dead, but it is silent only if no core hears it.
+    fn suspects(&self) -> Vec<Suspect> {
+        let suspect = |(node, cores): (&NodeId, &BTreeMap<CoreId, PeerReport>)| {
+            let process = self.routes.cluster.brokers.get(node)?.process;
+            let any =
+                |health| cores.values().any(|core| core.process == process && core.health == Some(health));
+            (any(PeerHealth::Dead) || any(PeerHealth::Silent) && !any(PeerHealth::Up))
+                .then(|| Suspect { node_id: node.to_string(), process: RandomId(process) })
+        };
+        self.peers.iter().filter_map(suspect).collect()
+    }
+
+    fn status(&self, report: &ReplicaReport) -> Option<ReplicaStatus> {
+        let incarnation = self.routes.route(report.shard.stream)?.incarnation.0;
+        let follower = |f: &FollowerReport| FollowerStatus {
+            node_id: f.node.to_string(),
+            in_sync: f.in_sync,
+            lag: f.lag,
+        };
+        Some(ReplicaStatus {
+            shard: ShardRef { incarnation, index: report.shard.shard.0 },
+            replica: report.replica.map(|id| RandomId(id.0)),
+            term: report.term.0,
+            phase: match report.phase {
+                Phase::Following => ReplicaPhase::Following,
+                Phase::Fencing => ReplicaPhase::Fencing,
+                Phase::Recovering => ReplicaPhase::Recovering,
+                Phase::Serving => ReplicaPhase::Serving,
+                Phase::Resigned => ReplicaPhase::Resigned,
+                Phase::Halted(Halt::Diverged) => ReplicaPhase::Diverged,
+                Phase::Halted(_) => ReplicaPhase::Failed,
+            },
+            intact: report.intact,
+            end: report.ends.iter().fold(0, |sum, end| end.0.saturating_add(sum)),
+            followers: report.followers.iter().map(follower).collect(),
+        })
+    }
+}
