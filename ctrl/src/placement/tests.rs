@@ -1,3 +1,4 @@
+use felix_wire::control::{RandomId, Voter};
 use proptest::prelude::*;
 
 use super::*;
@@ -245,4 +246,60 @@ proptest! {
             }
         }
     }
+}
+
+fn peers(count: usize) -> Vec<NodeFacts> {
+    nodes(count).into_iter().map(|node| NodeFacts { replicates: true, ..node }).collect()
+}
+
+fn quorum_shard(replication_factor: u32) -> [ShardFacts; 1] {
+    [ShardFacts { replication_factor, has_log: true, wants_quorum: true, ..shard("q", 0) }]
+}
+
+#[test]
+fn a_quorum_has_the_brokers_that_can_replicate_even_if_they_are_down() {
+    let followers = |nodes: &[NodeFacts], factor| {
+        let seat = plan(nodes, &quorum_shard(factor)).seats.remove(0);
+        seat.quorum.map(|_| seat.replicas.len())
+    };
+    let mut outage = peers(3);
+    outage[0].standing = Standing::Gone;
+    assert_eq!(followers(&outage, 3), Some(2));
+    outage[0].replicates = false;
+    assert_eq!(followers(&outage, 3), Some(1));
+    assert_eq!(followers(&peers(9), 9), Some(4));
+    assert_eq!((followers(&peers(1), 3), followers(&nodes(3), 3)), (None, None));
+}
+
+#[test]
+fn a_starting_or_full_cluster_does_not_weaken_a_quorum() {
+    let mut nodes = peers(2);
+    nodes[1].just_started = true;
+    assert_eq!(plan(&nodes, &quorum_shard(3)).unplaceable[0].1, Unplaceable::ClusterStarting);
+    assert_eq!(plan(&nodes, &quorum_shard(2)).seats.len(), 1);
+    nodes[1].shards_max = Some(0);
+    assert_eq!(plan(&nodes, &quorum_shard(2)).unplaceable[0].1, Unplaceable::NoRoom);
+}
+
+#[test]
+fn a_lost_member_is_replaced_only_while_it_has_no_vote() {
+    let replan = |brokers, deregistered: bool, votes: &[Option<u64>]| {
+        let mut nodes = peers(brokers);
+        (nodes[2].standing, nodes[2].replicates) = (Standing::Gone, !deregistered);
+        let voters = nodes
+            .iter()
+            .zip(votes)
+            .map(|(node, id)| Voter { node_id: node.node_id.clone(), replica: id.map(RandomId) });
+        let quorum = Some(Quorum { voters: voters.collect(), ..Quorum::default() });
+        let mut shards = quorum_shard(3);
+        shards[0].seat = seat("broker-0", &["broker-1", "broker-2"], 1).map(|seat| Seat { quorum, ..seat });
+        plan(&nodes, &shards).seats.pop()
+    };
+    let vacant = [Some(1), Some(2), None];
+    assert_eq!(replan(4, false, &[]).unwrap().replicas, ["broker-1", "broker-3"]);
+    assert_eq!(replan(4, false, &vacant).unwrap().quorum.unwrap().voters[2].node_id, "broker-3");
+    assert_eq!(replan(3, true, &[]).unwrap().replicas, ["broker-1"]);
+    assert_eq!(replan(3, false, &[]), None);
+    assert_eq!(replan(3, true, &vacant), None);
+    assert_eq!(replan(4, true, &[Some(1), Some(2), Some(3)]), None);
 }

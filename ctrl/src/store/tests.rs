@@ -1,6 +1,9 @@
 use std::path::Path;
 
+use felix_wire::control::Assignment;
+
 use super::*;
+use crate::row;
 
 fn key(text: &str) -> Key {
     text.as_bytes().to_vec()
@@ -116,13 +119,37 @@ fn a_newer_format_is_refused_and_left_as_it_is() {
     let folder = tempfile::tempdir().unwrap();
     drop(SledStore::open(folder.path()).unwrap());
     change_raw(folder.path(), |db| {
-        db.insert(b"\0format", &2_u32.to_be_bytes()).unwrap();
+        db.insert(b"\0format", &3_u32.to_be_bytes()).unwrap();
     });
     let refused = SledStore::open(folder.path()).err();
-    assert!(matches!(refused, Some(StoreError::NewerFormat { found: 2, known: 1 })), "{refused:?}");
+    assert!(matches!(refused, Some(StoreError::NewerFormat { found: 3, known: 2 })), "{refused:?}");
     change_raw(folder.path(), |db| {
-        assert_eq!(db.get(b"\0format").unwrap().unwrap().as_ref(), 2_u32.to_be_bytes());
+        assert_eq!(db.get(b"\0format").unwrap().unwrap().as_ref(), 3_u32.to_be_bytes());
     });
+}
+
+#[test]
+fn enabling_replication_makes_both_copies_format_2() {
+    let directory = written();
+    let expect_format = |format: u32| {
+        change_raw(directory.path(), |db| {
+            assert_eq!(db.get(b"\0format").unwrap().unwrap().as_ref(), format.to_be_bytes());
+        })
+    };
+    expect_format(1);
+    let golden = include_str!("../../tests/golden/v2-journal.jsonl");
+    let row: Assignment =
+        serde_json::from_str(include_str!("../../tests/golden/v2-assignment.json")).unwrap();
+    let writes = vec![
+        (row::replication_enabled(), Some(b"true"[..].into())),
+        (row::assignment(&row.key), Some(serde_json::to_vec(&row).unwrap().into())),
+    ];
+    SledStore::open(directory.path()).unwrap().commit(&Batch { expect: Vec::new(), writes }).unwrap();
+    assert_eq!(std::fs::read_to_string(directory.path().join("journal")).unwrap(), golden);
+    expect_format(2);
+    std::fs::write(directory.path().join("db"), "").unwrap();
+    drop(SledStore::open(directory.path()).expect("the journal repairs it"));
+    expect_format(2);
 }
 
 type Damage = fn(&::sled::Db);

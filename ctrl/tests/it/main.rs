@@ -9,5 +9,6 @@ mod kill;
 mod placement;
 mod process;
 mod program;
+mod replication;
 mod resources;
 mod rights;

@@ -252,7 +252,6 @@ async fn routes_that_are_not_built_are_not_found() {
         ("GET", "/v1/shard-moves"),
         ("POST", "/v1/placement/pause"),
         ("POST", "/v1/nodes/b/replica-status"),
-        ("GET", "/v1/fleet/features"),
         ("GET", "/v1/openapi.json"),
     ] {
         let answer = world.send(method, path, Some(&world.admin), None).await;

@@ -1,0 +1,216 @@
+//! Replicated shards through the REST API: voters, promotion, health, warnings, upgrades and restores.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::Request;
+use felix_ctrl::ledger::WriteError;
+use felix_ctrl::plane::Settings;
+use felix_ctrl::store::{MemoryStore, SledStore};
+use felix_ctrl::{backup, row};
+use serde_json::{Value, json};
+
+use crate::harness::{World, call, eventually, stream};
+
+/// The names are hex, so they double as process and replica ids.
+const ALL: [&str; 3] = ["a", "b", "c"];
+const STREAM: &str = "/v1/tenants/t/namespaces/n/streams/q";
+const FINALIZE: &str = "/v1/fleet/features/replication/finalize";
+
+fn quorum_stream(name: &str) -> Value {
+    let mut body = stream(name);
+    (body["shards"], body["replication_factor"], body["consistency"]) = (json!(6), json!(3), json!("Quorum"));
+    body
+}
+
+impl World {
+    async fn with_peers(self) -> World {
+        for (port, node) in (7_000..).zip(ALL) {
+            let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
+                "features": ["replication"],
+                "process": {"id": node, "cores": 2, "peer_listener": true, "storage": true}});
+            let answer = self.post("/v1/nodes", body).await;
+            assert_eq!((answer.status.as_u16(), answer.headers.get("warning")), (200, None));
+        }
+        self.start_loops();
+        self
+    }
+
+    /// Reports as the `running` brokers would, until health has exactly these codes. Returns the health document.
+    async fn settle(&self, running: &[&str], codes: &[&str]) -> Value {
+        let dead = ALL.iter().filter(|node| !running.contains(node));
+        let suspects: Vec<_> = dead.map(|node| json!({"node_id": node, "process": node})).collect();
+        let followers = ALL.map(|node| json!({"node_id": node, "in_sync": true, "lag": 7}));
+        eventually(async || {
+            for node in running {
+                let status = |row: Value| {
+                    json!({"shard": {"incarnation": row["incarnation"], "index": row["shard"]},
+                        "replica": node, "term": row["quorum"]["term"], "intact": true, "end": 0,
+                        "phase": if row["leader"] == *node { "serving" } else { "following" },
+                        "followers": followers})
+                };
+                let replicas: Vec<_> = self.assignments(6).await.into_iter().map(status).collect();
+                let body = json!({"process": node, "seq": 1, "stopping": false, "suspects": suspects,
+                    "replicas": replicas});
+                let token = self.token("t", &[&format!("node.manage:node:{node}")]).await;
+                let path = format!("/v1/nodes/{node}/replicas");
+                assert_eq!(self.send("POST", &path, Some(&token), Some(body)).await.status, 200);
+            }
+            let health = self.get("/v1/cluster/health").await.json();
+            let found = health["findings"].as_array().unwrap().iter().map(|finding| &finding["code"]);
+            found.eq(codes).then_some(health)
+        })
+        .await
+    }
+
+    async fn store_format(&self) -> Value {
+        self.get("/v1/cluster/backup").await.json()["format"].take()
+    }
+}
+
+#[tokio::test]
+async fn a_dead_broker_loses_its_leaderships_and_health_shows_it() {
+    // So short a feed makes the supervisor reload from snapshots too.
+    let settings = Settings { change_retention_rows: 4, ..Settings::default() };
+    let world = World::over(Arc::new(MemoryStore::default()), settings).await.with_peers().await;
+    let created = world.create_stream(quorum_stream("q")).await.json();
+    assert_eq!((&created["copies"], created.get("warnings")), (&json!(3), None));
+    assert_eq!(world.settle(&ALL, &[]).await["max_lag"], 7);
+    let rows = world.assignments(6).await;
+    let dead = rows[0]["leader"].as_str().unwrap();
+    let survivors: Vec<_> = ALL.into_iter().filter(|node| *node != dead).collect();
+
+    let health = world.settle(&survivors, &["node_down", "under_replicated"]).await;
+    assert_eq!(health["findings"][1]["action"], format!("start or reconnect {dead}"));
+    let node = world.get(&format!("/v1/nodes/{dead}")).await.json();
+    assert_eq!(node["load"], json!({"leaders": 0, "replicas": 6}));
+    assert_eq!(world.get("/v1/cluster/events").await.json()["items"][0]["subject"], dead);
+
+    world.settle(&survivors[..1], &["no_majority", "node_down", "node_down"]).await;
+    let metrics = call(&world.operations, Request::get("/metrics").body(Body::empty()).unwrap()).await;
+    assert!(String::from_utf8_lossy(&metrics.bytes).contains("felix_shards_unavailable 6\n"));
+    world.delete(STREAM).await;
+    assert_eq!(world.get("/v1/nodes/a").await.json()["load"]["replicas"], 0);
+}
+
+#[tokio::test]
+async fn only_the_registered_process_can_report() {
+    let world = World::new().await.with_peers().await;
+    let token = world.token("t", &["node.manage:node:a"]).await;
+    for (node, process, status) in [("a", "a", 200), ("b", "b", 403), ("a", "f", 409), ("a", "xyz", 400)] {
+        let body = json!({"process": process, "seq": 1, "stopping": false, "suspects": [], "replicas": []});
+        let path = format!("/v1/nodes/{node}/replicas");
+        assert_eq!(world.send("POST", &path, Some(&token), Some(body)).await.status, status);
+    }
+    for (method, path) in [
+        ("GET", "/v1/cluster/health"),
+        ("GET", "/v1/cluster/events"),
+        ("GET", "/v1/fleet/features"),
+        ("POST", FINALIZE),
+    ] {
+        assert_eq!(world.send(method, path, Some(&token), None).await.status, 403);
+    }
+}
+
+#[tokio::test]
+async fn a_registration_ends_a_wait_for_the_node_list() {
+    let world = World::new().await;
+    let version = world.get("/v1/nodes?since=0").await.json()["version"].take();
+    let path = format!("/v1/nodes?since={version}&wait_ms=25000");
+    let (list, _) = tokio::join!(world.get(&path), world.register("a", 7_000));
+    assert_eq!(list.json()["items"][0]["node"]["node_id"], "a");
+    assert_ne!(list.json()["version"], version);
+}
+
+#[tokio::test]
+async fn fewer_replicas_than_requested_give_a_warning_and_a_patch_cannot_remove_any() {
+    let world = World::new().await.with_peers().await;
+    for (field, value, copies, why) in [
+        ("durable", json!(false), 1, "in-memory"),
+        ("consistency", json!("Leader"), 1, "needs `quorum`"),
+        ("replication_factor", json!(5), 3, "too few brokers"),
+    ] {
+        let mut body = quorum_stream(field);
+        body[field] = value;
+        let created = world.create_stream(body).await.json();
+        assert_eq!(created["copies"], copies);
+        assert!(created["warnings"][0].as_str().unwrap().contains(why), "{created}");
+    }
+    world.create_stream(quorum_stream("q")).await;
+    world.assignments(24).await;
+    for (patch, status) in [
+        (json!({"durable": false}), 409),
+        (json!({"consistency": "Leader"}), 409),
+        (json!({"retention": {"max_age_seconds": 9}}), 200),
+    ] {
+        assert_eq!(world.patch(STREAM, patch).await.status, status);
+    }
+    let late = world.patch(&STREAM.replace("/q", "/consistency"), json!({"consistency": "Quorum"})).await;
+    assert!(late.json()["warnings"][0].as_str().unwrap().contains("fixed at creation"));
+}
+
+#[tokio::test]
+async fn an_upgraded_cluster_keeps_the_old_format_until_it_is_finalized() {
+    let world = World::new().await.with_peers().await;
+    let make_old = world.plane.ledger.write(|tx| {
+        tx.delete(row::automatic_features());
+        Ok::<_, WriteError>(())
+    });
+    make_old.await.unwrap();
+    let early = world.create_stream(quorum_stream("early")).await.json();
+    assert!(early["warnings"][0].as_str().unwrap().contains("felix cluster upgrade"));
+    world.assignments(6).await;
+    let old_feed = async || {
+        let request = Request::get("/v1/shard-assignments/snapshot")
+            .header("user-agent", "felix-broker/0.1.0")
+            .header("authorization", format!("Bearer {}", world.admin));
+        call(&world.public, request.body(Body::empty()).unwrap()).await.status
+    };
+    assert_eq!(world.register("old", 9_000).await.status, 200);
+    assert_eq!(world.post(FINALIZE, json!({})).await.status, 409);
+    world.post("/v1/nodes/old/deregister", json!({})).await;
+    assert_eq!(world.post(&format!("{FINALIZE}?dry_run=true"), json!({})).await.json()["would_enable"], true);
+    assert_eq!(world.store_format().await, 1);
+    assert_eq!(old_feed().await, 200);
+
+    assert_eq!(world.post(FINALIZE, json!({})).await.json()["enabled"], true);
+    assert_eq!(world.store_format().await, 2);
+    assert_eq!(world.register("old", 9_000).await.status, 409);
+    assert_eq!(old_feed().await, 409);
+    world.create_stream(quorum_stream("q")).await;
+    assert!(
+        world.assignments(12).await.iter().all(|row| row["quorum"].is_object() == (row["stream"] == "q"))
+    );
+}
+
+#[tokio::test]
+async fn a_new_cluster_replicates_nothing_while_an_old_broker_serves() {
+    let world = World::new().await.with_peers().await;
+    world.register("old", 9_000).await;
+    world.create_stream(quorum_stream("q")).await;
+    assert!(world.assignments(6).await.iter().all(|row| row["quorum"].is_null()));
+    assert_eq!(world.store_format().await, 1);
+}
+
+#[tokio::test]
+async fn restored_and_adopted_shards_stay_unavailable() {
+    let world = World::new().await.with_peers().await;
+    let definition = world.create_stream(quorum_stream("q")).await.json();
+    world.settle(&ALL, &[]).await;
+    let directory = tempfile::tempdir().unwrap();
+    let [file, data] = ["backup", "data"].map(|name| directory.path().join(name));
+    std::fs::write(&file, world.get("/v1/cluster/backup").await.bytes).unwrap();
+    backup::restore(&file, &data).unwrap();
+    let restored = World::over(Arc::new(SledStore::open(&data).unwrap()), Settings::default()).await;
+    restored.with_peers().await.settle(&ALL, &["voters_unverified"]).await;
+
+    let adopter = World::new().await.with_peers().await;
+    let orphan = json!({"incarnation": definition["incarnation"], "definition": {"stream": definition},
+        "shards": [0], "replicated": true});
+    adopter.post("/v1/nodes/a/orphans", json!({"items": [orphan]})).await;
+    let request = json!({"id": format!("stream:t/n/q@{}", orphan["incarnation"])});
+    tokio::join!(adopter.post("/v1/cluster/orphans/adopt", request), async {
+        adopter.settle(&ALL, &["voters_unverified"]).await;
+        adopter.post("/v1/nodes/a/orphans", json!({"items": []})).await
+    });
+}
