@@ -10,11 +10,13 @@ use felix_wire::control::{ErrorBody, Page};
 use felix_wire::input::{excerpt, host_port};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use ureq::http::Method;
 use ureq::{Agent, Timeout};
 
 use super::claims::explain;
 use super::failure::{Failure, Kind, Outcome, silent};
+use super::output::remark;
 use super::settings::{Secret, Settings};
 
 /// Connecting to the API.
@@ -280,8 +282,13 @@ fn unexpected(status: u16, body: &[u8]) -> String {
     )
 }
 
-/// Parses the response to a write. If it is not the expected document, nothing shows whether the write was applied.
+/// Parses the response to a write and prints its warnings.
+/// If it is not the expected document, nothing shows whether the write was applied.
 fn confirmation<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
+    let response: Value = serde_json::from_slice(answer).unwrap_or_default();
+    for warning in response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        remark(&format!("warning: {warning}"));
+    }
     document(answer).map_err(|failure| Failure::new(Kind::OutcomeUnknown, failure.message))
 }
 

@@ -31,3 +31,8 @@ fn show_created<T: serde::Serialize>(format: Format, answer: &Answer<T>) -> Outc
     remark(if answer.created { "created" } else { "already exists with these settings" });
     format.one(&answer.document)
 }
+
+/// A table cell with a list of names, or a dash.
+fn joined(names: &[String]) -> String {
+    if names.is_empty() { "-".to_owned() } else { names.join(",") }
+}

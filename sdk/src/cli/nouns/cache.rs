@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use felix_wire::control::{Cache as CacheDocument, CacheCreate, Consistency};
+use felix_wire::control::{CacheCreate, CacheView};
 use serde::Serialize;
 
 use super::served::wait_until_known;
+use super::stream::{ConsistencyArg, copies, warn_if_unsupported};
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm, remark, show_created};
 use crate::cache::{Cache, Condition, Conditional};
 use crate::cli::argument;
@@ -77,9 +78,12 @@ pub struct CreateArgs {
     /// Number of shards, fixed at creation
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Replicas of each shard, including the leader (recorded, not yet enforced)
+    /// Replicas of each shard, including the leader. More than 1 needs --consistency quorum
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: u32,
+    /// Which replicas must store a write before it is acknowledged
+    #[arg(long, value_enum, default_value = "leader")]
+    consistency: ConsistencyArg,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -176,33 +180,31 @@ impl Verb {
         match self {
             Verb::Ls(_) => {
                 let headers = ["CACHE", "SHARDS", "COPIES", "CONSISTENCY"];
-                let caches = api.list::<CacheDocument>(&all, "").map_err(no_namespace)?;
-                context.format.rows(&caches, &headers, |cache| {
+                let caches = api.list::<CacheView>(&all, "").map_err(no_namespace)?;
+                context.format.rows(&caches, &headers, |CacheView { cache, copies: actual }| {
                     vec![
                         cache.cache.clone(),
                         cache.shards.to_string(),
-                        super::stream::copies(cache.replication_factor),
+                        copies(*actual, cache.replication_factor),
                         format!("{:?}", cache.consistency),
                     ]
                 })
             }
             Verb::Info { cache, .. } => {
                 let path = [&all[..], &[&cache]].concat();
-                context.format.one(&api.get::<CacheDocument>(&path).map_err(no_cache(&cache))?)
+                context.format.one(&api.get::<CacheView>(&path).map_err(no_cache(&cache))?)
             }
             Verb::Create(args) => {
-                if args.replication_factor > 1 {
-                    remark("replication is not implemented yet: each shard has one copy");
-                }
                 let body = CacheCreate {
                     display_name: args.cache.clone(),
                     cache: args.cache,
                     shards: args.shards,
                     replication_factor: args.replication_factor,
-                    consistency: Consistency::Leader,
+                    consistency: args.consistency.into(),
                 };
-                let made = api.post::<CacheDocument>(&all, &body).map_err(no_namespace)?;
-                wait_until_known(&context.settings, &made.document.cache);
+                let made = api.post::<CacheView>(&all, &body).map_err(no_namespace)?;
+                warn_if_unsupported(made.document.copies, body.replication_factor);
+                wait_until_known(&context.settings, &body.cache);
                 show_created(context.format, &made)
             }
             Verb::Rm { cache, yes } => {

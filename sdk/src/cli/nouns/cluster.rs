@@ -1,10 +1,11 @@
 //! `felix cluster`: operations on the cluster as a whole.
 
 pub mod orphans;
+mod status;
 
 use std::path::{Path, PathBuf};
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use super::{Api, Context, Failure, Outcome, OutputArgs, remark};
@@ -12,6 +13,17 @@ use crate::cli::private_file;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
+    /// Show what is unavailable or degraded, and what to do (exit status 1 unless healthy)
+    Health(#[command(flatten)] OutputArgs),
+    /// List recent leader changes, oldest first
+    Events(#[command(flatten)] OutputArgs),
+    /// Show which features are enabled, and which brokers lack them
+    Upgrade {
+        /// Step to run [default: only show the features]
+        step: Option<UpgradeStep>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Save the catalog and signing keys (not the records) for `felix-ctrl restore`
     Backup {
         /// File to create or replace
@@ -44,11 +56,20 @@ pub enum Verb {
     },
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum UpgradeStep {
+    /// Enable all features. Older releases can then no longer run this cluster
+    Finish,
+}
+
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
             Verb::Backup { output, .. }
             | Verb::Orphans(output)
+            | Verb::Health(output)
+            | Verb::Events(output)
+            | Verb::Upgrade { output, .. }
             | Verb::Adopt { output, .. }
             | Verb::Discard { output, .. } => *output,
         }
@@ -59,6 +80,9 @@ impl Verb {
     pub fn run(self, context: &Context) -> Outcome {
         let api = Api::of(&context.settings)?;
         match self {
+            Verb::Health(_) => status::health(context.format, &api),
+            Verb::Events(_) => status::events(context.format, &api),
+            Verb::Upgrade { step, .. } => status::upgrade(context.format, &api, step.is_some()),
             Verb::Backup { file, .. } => backup(context, &api, &file),
             Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),
             Verb::Adopt { ids, accept_loss, .. } => {

@@ -60,7 +60,17 @@ impl Verb {
         let api = Api::of(&context.settings)?;
         match self {
             Verb::Ls(_) => {
-                let headers = ["NODE", "STATE", "ADDRESS", "ZONE", "ELIGIBLE", "HEARTBEAT_AGE_MS"];
+                let headers = [
+                    "NODE",
+                    "STATE",
+                    "ADDRESS",
+                    "ZONE",
+                    "ELIGIBLE",
+                    "HEARTBEAT_AGE_MS",
+                    "LEADERS",
+                    "REPLICAS",
+                    "PEER_ADDRESS",
+                ];
                 context.format.rows(&api.list::<NodeView>(&["v1", "nodes"], "")?, &headers, row)
             }
             Verb::Info { node_id, .. } => {
@@ -85,6 +95,7 @@ impl Verb {
 
 fn row(view: &NodeView) -> Vec<String> {
     let spec = &view.node.spec;
+    let has_peers = view.node.status.process.is_some_and(|process| process.peer_listener);
     vec![
         view.node.node_id.clone(),
         view.node.status.lifecycle.as_str().to_owned(),
@@ -92,5 +103,8 @@ fn row(view: &NodeView) -> Vec<String> {
         spec.zone.clone().unwrap_or_else(|| "-".to_owned()),
         view.placement.eligible.to_string(),
         view.placement.heartbeat_age_ms.to_string(),
+        view.load.map_or_else(|| "-".to_owned(), |load| load.leaders.to_string()),
+        view.load.map_or_else(|| "-".to_owned(), |load| load.replicas.to_string()),
+        if has_peers { spec.advertise_addr.clone() } else { "-".to_owned() },
     ]
 }

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use felix_wire::control::{Assignment, ResourceKind};
+use felix_wire::control::{Assignment, ResourceKind, ShardView};
 use serde::Serialize;
 
-use super::{Api, Context, Failure, Kind, Outcome, OutputArgs};
+use super::{Api, Context, Failure, Kind, Outcome, OutputArgs, joined};
 use crate::cli::api::encode;
 use crate::cli::connect::connect;
 use crate::cli::on_runtime;
@@ -54,7 +54,7 @@ impl Verb {
     /// What the control plane said; `NotFound` for a shard that is not assigned.
     pub fn run(self, context: &Context) -> Outcome {
         let api = Api::of(&context.settings)?;
-        let list = |query: &str| api.list::<Assignment>(&["v1", "shard-assignments"], query);
+        let list = |query: &str| api.list::<ShardView>(&["v1", "shard-assignments"], query);
         let here = |item: &Assignment| -> Outcome<bool> {
             Ok(item.key.tenant_id == context.settings.tenant()?
                 && item.key.namespace == context.settings.namespace())
@@ -64,8 +64,8 @@ impl Verb {
                 let query = leader.map(|leader| format!("leader={}", encode(&leader))).unwrap_or_default();
                 let mut shown = Vec::new();
                 for item in list(&query)? {
-                    let named = name.as_ref().is_none_or(|name| *name == item.key.stream);
-                    if named && (all || here(&item)?) {
+                    let named = name.as_ref().is_none_or(|name| *name == item.assignment.key.stream);
+                    if named && (all || here(&item.assignment)?) {
                         shown.push(item);
                     }
                 }
@@ -74,7 +74,8 @@ impl Verb {
             }
             Verb::Info { name, shard, .. } => {
                 for item in list("")? {
-                    if item.key.stream == name && item.key.shard == shard && here(&item)? {
+                    let key = &item.assignment.key;
+                    if key.stream == name && key.shard == shard && here(&item.assignment)? {
                         return context.format.one(&item);
                     }
                 }
@@ -94,14 +95,15 @@ type Cores = BTreeMap<(String, u32), u16>;
 #[derive(Serialize)]
 struct Row {
     #[serde(flatten)]
-    assignment: Assignment,
+    view: ShardView,
     #[serde(skip_serializing_if = "Option::is_none")]
     core: Option<u16>,
 }
 
-fn served_by(settings: &Settings, shown: &[Assignment]) -> Outcome<Cores> {
+fn served_by(settings: &Settings, shown: &[ShardView]) -> Outcome<Cores> {
     let streams: BTreeSet<&str> = shown
         .iter()
+        .map(|view| &view.assignment)
         .filter(|item| item.key.kind == ResourceKind::Stream)
         .map(|item| item.key.stream.as_str())
         .collect();
@@ -118,30 +120,36 @@ fn served_by(settings: &Settings, shown: &[Assignment]) -> Outcome<Cores> {
     })
 }
 
-fn show(context: &Context, shown: Vec<Assignment>, cores: bool, served: &Cores) -> Outcome {
+fn show(context: &Context, shown: Vec<ShardView>, cores: bool, served: &Cores) -> Outcome {
     let core_of = |item: &Assignment| served.get(&(item.key.stream.clone(), item.key.shard)).copied();
     let rows: Vec<Row> =
-        shown.into_iter().map(|item| Row { core: core_of(&item), assignment: item }).collect();
+        shown.into_iter().map(|view| Row { core: core_of(&view.assignment), view }).collect();
     let mut headers =
         vec!["TENANT", "NAMESPACE", "KIND", "NAME", "SHARD", "LEADER", "REPLICAS", "GENERATION", "STATE"];
     if cores {
         headers.push("CORE");
     }
+    headers.extend(["IN_SYNC", "LAG"]);
     context.format.rows(&rows, &headers, |row| {
-        let mut cells = cells(&row.assignment);
+        let mut cells = cells(&row.view);
         if cores {
             cells.push(row.core.map_or_else(|| "-".to_owned(), |core| core.to_string()));
         }
+        let replicas = || row.view.status.iter().flat_map(|status| &status.replicas);
+        let in_sync = replicas().filter(|replica| replica.state == "in_sync");
+        cells.push(joined(&in_sync.map(|replica| replica.node_id.clone()).collect::<Vec<_>>()));
+        let lag = replicas().skip(1).filter_map(|replica| replica.lag).max();
+        cells.push(lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()));
         cells
     })
 }
 
-fn cells(item: &Assignment) -> Vec<String> {
+fn cells(ShardView { assignment: item, status }: &ShardView) -> Vec<String> {
     let kind = match item.key.kind {
         ResourceKind::Cache => "cache",
         ResourceKind::Stream => "stream",
     };
-    let replicas = if item.replicas.is_empty() { "-".to_owned() } else { item.replicas.join(",") };
+    let replicas = joined(if item.quorum.is_some() { &item.replicas } else { &[] });
     vec![
         item.key.tenant_id.clone(),
         item.key.namespace.clone(),
@@ -151,6 +159,9 @@ fn cells(item: &Assignment) -> Vec<String> {
         item.leader.clone(),
         replicas,
         item.generation.to_string(),
-        format!("{:?}", item.state).to_lowercase(),
+        match status {
+            Some(status) if status.state != "serving" => status.state.clone(),
+            _ => format!("{:?}", item.state).to_lowercase(),
+        },
     ]
 }

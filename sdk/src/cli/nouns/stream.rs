@@ -45,7 +45,7 @@ pub struct CreateArgs {
     /// Number of shards, fixed at creation. Records without a key go to shard 0
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Replicas of each shard, including the leader (recorded, not yet enforced)
+    /// Replicas of each shard, including the leader. More than 1 needs --durable and --consistency quorum
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: u32,
     /// Keep records on disk
@@ -107,7 +107,7 @@ impl Limit {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum ConsistencyArg {
+pub(super) enum ConsistencyArg {
     Leader,
     Quorum,
 }
@@ -209,8 +209,8 @@ impl Verb {
                 args.mutable.check_retention(args.durable)?;
                 let wait = !args.no_wait;
                 let body = args.body();
-                remark_unserved(body.replication_factor, body.consistency);
                 let made = api.post::<StreamView>(&all, &body).map_err(no_namespace)?;
+                warn_if_unsupported(made.document.copies, body.replication_factor);
                 if wait {
                     wait_until_served(&context.settings, &body.stream, body.shards);
                 }
@@ -233,13 +233,6 @@ impl Verb {
     }
 }
 
-/// What is recorded and not done yet (docs/status.md).
-fn remark_unserved(copies: u32, consistency: Consistency) {
-    if copies > 1 || consistency == Consistency::Quorum {
-        remark("replication is not implemented yet: each shard has one copy");
-    }
-}
-
 fn list(format: Format, streams: &[StreamView]) -> Outcome {
     let headers = ["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
     format.rows(streams, &headers, |view| {
@@ -247,7 +240,7 @@ fn list(format: Format, streams: &[StreamView]) -> Outcome {
         vec![
             stream.stream.clone(),
             stream.shards.to_string(),
-            copies(stream.replication_factor),
+            copies(view.copies, stream.replication_factor),
             format!("{:?}", stream.consistency),
             format!("{:?}", stream.delivery),
             stream.durable.to_string(),
@@ -256,9 +249,17 @@ fn list(format: Format, streams: &[StreamView]) -> Outcome {
     })
 }
 
-/// Actual copies, followed by the requested number where it differs. Brokers do not replicate yet.
-pub(super) fn copies(replication_factor: u32) -> String {
-    if replication_factor > 1 { format!("1/{replication_factor}") } else { "1".to_owned() }
+/// Actual replicas, followed by the requested number where it differs.
+pub(super) fn copies(actual: Option<u32>, requested: u32) -> String {
+    let actual = actual.unwrap_or(1);
+    if actual == requested { actual.to_string() } else { format!("{actual}/{requested}") }
+}
+
+/// Newer control planes return their own warnings.
+pub(super) fn warn_if_unsupported(copies: Option<u32>, requested: u32) {
+    if copies.is_none() && requested > 1 {
+        remark("warning: this control plane does not support replication; each shard has one replica");
+    }
 }
 
 /// The enforced limits, marking those that come from the broker. A dash if there are none that we know of.
@@ -279,7 +280,7 @@ fn shown(own: Retention, effective: Option<Retention>) -> String {
 fn details(format: Format, view: &StreamView) -> Value {
     let mut document = json!(view);
     if format == Format::Table {
-        document["copies"] = copies(view.stream.replication_factor).into();
+        document["copies"] = copies(view.copies, view.stream.replication_factor).into();
         document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
         for name in ["max_age_seconds", "max_size_bytes"] {
             if document["retention"][name] == Retention::UNLIMITED {

@@ -47,6 +47,9 @@ pub fn adopt(api: &Api, mut ids: Vec<String>, accept_loss: bool) -> Outcome<Vec<
                     false => "",
                 };
                 remark(&format!("adopted {}{note}", escape(&id)));
+                if holders.iter().any(|view| view.orphan.replicated) {
+                    remark("warning: it is replicated and its voters are unknown, so it stays unavailable");
+                }
                 adopted.extend(holders);
             }
             Err(failure) if failure.kind == Kind::Conflict => conflicts.push(failure.message),

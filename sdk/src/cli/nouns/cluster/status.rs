@@ -1,0 +1,68 @@
+//! `felix cluster health`, `events` and `upgrade`.
+
+use felix_wire::control::{ClusterEvent, ClusterHealth, FleetFeatures};
+use serde_json::Value;
+
+use crate::cli::api::Api;
+use crate::cli::date;
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::nouns::joined;
+use crate::cli::output::{Format, print_line, remark};
+
+pub(super) fn health(format: Format, api: &Api) -> Outcome {
+    let health: ClusterHealth = api.get(&["v1", "cluster", "health"]).map_err(too_old)?;
+    let summary = format!(
+        "{} broker(s), {} shard(s), {} replicated, {} unavailable, {} under-replicated, largest lag {}",
+        health.brokers,
+        health.shards,
+        health.replicated_shards,
+        health.unavailable_shards,
+        health.under_replicated_shards,
+        health.max_lag
+    );
+    if format == Format::Json {
+        format.one(&health)?;
+    } else if !health.findings.is_empty() {
+        format.rows(&health.findings, &["SEVERITY", "CODE", "SUBJECT", "PROBLEM", "ACTION"], |row| {
+            [&row.severity, &row.code, &row.subject, &row.problem, &row.action].map(String::clone).into()
+        })?;
+    }
+    match format {
+        _ if !health.healthy => Err(Failure::other(format!("unhealthy: {summary}"))),
+        Format::Table => print_line(&format!("healthy: {summary}")),
+        Format::Json => Ok(()),
+    }
+}
+
+pub(super) fn events(format: Format, api: &Api) -> Outcome {
+    let events: Vec<ClusterEvent> = api.list(&["v1", "cluster", "events"], "").map_err(too_old)?;
+    format.rows(&events, &["TIME", "KIND", "SUBJECT", "MESSAGE"], |event| {
+        let time = date::show(event.at_millis / 1_000, date::now_s());
+        vec![time, event.kind.clone(), event.subject.clone(), event.message.clone()]
+    })
+}
+
+pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {
+    let read =
+        || api.get::<FleetFeatures>(&["v1", "fleet", "features"]).map(|all| all.features).map_err(too_old);
+    if finish {
+        for pending in read()?.iter().filter(|row| row.state != "enabled") {
+            api.post_empty::<Value>(&["v1", "fleet", "features", &pending.feature, "finalize"])?;
+        }
+    }
+    let features = read()?;
+    format.rows(&features, &["FEATURE", "STATE", "MISSING_ON"], |row| {
+        vec![row.feature.clone(), row.state.clone(), joined(&row.lacking)]
+    })?;
+    if features.iter().any(|row| row.state == "ready") {
+        remark("run `felix cluster upgrade finish` to enable what is ready; you cannot downgrade afterwards");
+    }
+    Ok(())
+}
+
+fn too_old(failure: Failure) -> Failure {
+    failure.if_not_found(Failure::new(
+        Kind::NotFound,
+        "the control plane lacks this command; upgrade felix-ctrl",
+    ))
+}
