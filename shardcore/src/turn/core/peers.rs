@@ -45,15 +45,26 @@ impl Core {
 
     /// Hands out what other brokers have sent.
     pub(super) fn read_peers(&mut self) {
-        let Context { env, peers: Some(peers), .. } = &mut self.cx else { return };
+        let Context { env, hosts, peers: Some(peers), .. } = &mut self.cx else { return };
         peers.run(env);
-        while peers.poll_event().is_some() {}
+        loop {
+            // What the hosts queued before a reset must not travel on the next connection.
+            std::iter::from_fn(|| hosts.poll_peer()).for_each(|envelope| peers.send(envelope));
+            let Some(event) = peers.poll_event() else { break };
+            hosts.link_event(event, env);
+        }
         self.deliver();
     }
 
     /// Writes everything that this turn has for other brokers. Returns whether that caused new events.
     pub(super) fn write_peers(&mut self) -> bool {
-        let Context { env, peers: Some(peers), .. } = &mut self.cx else { return false };
+        let Context { env, hosts, peers, .. } = &mut self.cx;
+        let envelopes = std::iter::from_fn(|| hosts.poll_peer());
+        let Some(peers) = peers else {
+            envelopes.for_each(drop);
+            return false;
+        };
+        envelopes.for_each(|envelope| peers.send(envelope));
         peers.flush(env);
         peers.has_work()
     }
