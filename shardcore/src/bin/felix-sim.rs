@@ -24,6 +24,9 @@ struct Args {
     /// Also use caches, counters and consumer groups.
     #[arg(long)]
     asks: bool,
+    /// Replicate every shard across a cluster, with failovers and partitions.
+    #[arg(long)]
+    cluster: bool,
     /// Independent brokers on one network. They run the plans of consecutive seeds.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     brokers: u8,
@@ -45,14 +48,15 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn defect(text: &str) -> Result<Defect, String> {
-    let known = Defect::ALL.into_iter().find(|defect| format!("{defect:?}") == text);
-    known.ok_or_else(|| format!("one of {:?}", Defect::ALL))
+    let known = Defect::ALL.into_iter().chain(Defect::CLUSTER).find(|defect| format!("{defect:?}") == text);
+    known.ok_or_else(|| format!("one of {:?} or {:?}", Defect::ALL, Defect::CLUSTER))
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
     plant(args.plant);
     let kind = match (args.asks, args.durable) {
+        _ if args.cluster => sim::Kind::Cluster,
         (true, _) => sim::Kind::Asks,
         (false, true) => sim::Kind::Durable,
         (false, false) => sim::Kind::Memory,

@@ -3,6 +3,7 @@
 
 mod admin;
 mod cores;
+mod member;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::NodeId;
 
 use self::cores::CoreThread;
+use self::member::Member;
 use super::catalog::Catalog;
 use super::plan::Plan;
 use super::storage::{Phase, Storage};
@@ -45,11 +47,26 @@ impl Machine {
     pub fn addr(self) -> SocketAddr {
         SocketAddr::from(([10, self.index, 0, 1], 5_000))
     }
+
+    pub fn peer_addr(self) -> SocketAddr {
+        SocketAddr::new(self.addr().ip(), 5_001)
+    }
+
+    /// The random id of one of its processes.
+    fn boot(self, restarts: u64) -> u64 {
+        (BOOT ^ u64::from(self.index) << 56) + (restarts << 8)
+    }
+
+    /// This broker and the others of its plan.
+    pub fn cluster(self, plan: &Plan) -> impl Iterator<Item = Machine> {
+        (0..plan.brokers).map(move |index| Machine { index: self.index + index, ..self })
+    }
 }
 
 pub struct Broker {
     pub machine: Machine,
     pub catalog: Catalog,
+    pub member: Member,
     /// `None` for an in-memory plan.
     pub storage: Option<Storage>,
     plan: Plan,
@@ -64,6 +81,8 @@ pub struct Broker {
     /// The latest version of routes or keys.
     version: u64,
     routes_version: u64,
+    /// The version of the routes that last changed the catalog.
+    catalog_version: u64,
 }
 
 impl Broker {
@@ -79,6 +98,8 @@ impl Broker {
             wall: WallClock::new(&plan.clock_errors_ms),
             past: vec![0; Counter::ALL.len()],
             starts: 0,
+            member: Member::default(),
+            catalog_version: 0,
             rng,
             batch: Transmits::new(16),
             version: 0,
@@ -97,6 +118,12 @@ impl Broker {
             return true;
         }
         self.threads.iter().any(|thread| thread.core.has_stopped_log())
+            || self
+                .member
+                .reports
+                .replicas
+                .values()
+                .any(|report| matches!(report.phase, felix_replica::Phase::Halted(_)))
     }
 
     /// Whether the process serves as far as it can.
@@ -126,6 +153,7 @@ impl Broker {
             *past += self.threads.iter().map(|thread| thread.core.count(*counter)).sum::<u64>();
         }
         self.threads.clear();
+        self.member = Member { cut_off: self.member.cut_off, ..Member::default() };
         if let Some(storage) = &mut self.storage {
             storage.ended(how, until);
         }
@@ -187,6 +215,13 @@ impl Broker {
 
     /// Whether every core has the newest routes. Until then two cores may both serve a shard that has moved.
     pub fn agrees(&self) -> bool {
+        if self.plan.brokers > 1 {
+            // Stale assignments excuse nothing in a cluster; a stale catalog does.
+            return self.threads.iter().all(|thread| {
+                thread.routes_version >= self.catalog_version
+                    || thread.routes_version == 0 && thread.admin.is_empty()
+            });
+        }
         let heard = self.threads.iter().all(|thread| thread.routes_version == self.routes_version);
         heard && !self.threads.is_empty() && self.is_up()
     }

@@ -127,7 +127,8 @@ pub struct Client {
     /// It is there to look at everything after healing.
     pub probes: bool,
     quic: Quic,
-    broker: SocketAddr,
+    /// A cluster gets one connection per broker.
+    brokers: Vec<SocketAddr>,
     readable: BTreeSet<WireKey>,
     batch: Transmits,
     token: (u64, Arc<str>),
@@ -163,7 +164,8 @@ impl Client {
             ..QuicSettings::new([1; KEY_BYTES], [2; KEY_BYTES])
         };
         let mine = plan.clients[index].clone();
-        let links = if mine.ours { usize::from(plan.cores) } else { 1 };
+        let links =
+            usize::from(if mine.ours && plan.brokers == 1 { plan.cores } else { plan.brokers.into() });
         Client {
             index,
             addr: SocketAddr::from(([10, broker.index, 1, 1], 40_000 + index as u16)),
@@ -184,7 +186,7 @@ impl Client {
             drained: false,
             probes: false,
             quic: Quic::new(settings, None, broker.zero).expect("settings of a client"),
-            broker: broker.addr(),
+            brokers: broker.cluster(plan).map(Machine::addr).collect(),
             readable: BTreeSet::new(),
             batch: Transmits::new(16),
             token: (0, Arc::from("")),
@@ -353,9 +355,10 @@ impl Client {
             if self.closing || redial_at > around.now {
                 continue;
             }
-            let core = self.plan.ours.then_some(at as u16);
+            let core = self.plan.ours.then_some((at / self.brokers.len()) as u16);
             let tls = Arc::clone(&Credentials::get().client);
-            let key = self.quic.connect(around.now, tls, self.broker, "localhost", core);
+            let key =
+                self.quic.connect(around.now, tls, self.brokers[at % self.brokers.len()], "localhost", core);
             self.links[at] = Link::Dialing(key.expect("a connection can be begun"));
         }
     }

@@ -99,7 +99,7 @@ struct Cost {
 fn warm(batch_max: u32, durable: bool, publishes: u64) -> (World, Tick) {
     let mut world = World::new(plan(batch_max, durable));
     let mut at = Tick::ZERO;
-    while world.scenarios[0].broker.count(Counter::PublishesWritten) < publishes {
+    while world.scenarios[0].brokers[0].count(Counter::PublishesWritten) < publishes {
         at += MS * 10;
         assert!(
             at < Tick::ZERO + MS * 20_000,

@@ -10,6 +10,8 @@ mod broker;
 mod catalog;
 mod check;
 mod client;
+mod cluster_plan;
+mod control;
 #[cfg(test)]
 pub(crate) mod cost;
 pub(crate) mod credentials;
@@ -39,6 +41,7 @@ pub fn regressions(kind: Kind) -> impl Iterator<Item = u64> {
     let text = match kind {
         Kind::Memory => include_str!("regressions.txt"),
         Kind::Durable => include_str!("regressions_durable.txt"),
+        Kind::Cluster => include_str!("regressions_cluster.txt"),
         Kind::Asks => include_str!("regressions_asks.txt"),
     };
     let words = text.lines().filter_map(|line| line.split_whitespace().next());

@@ -8,6 +8,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::{Faults, SimRng};
 
 use super::ask_plan::{self, AskPlan, AskerPlan, WatchPlan};
+use super::cluster_plan::{self, ClusterFault};
 use super::rough;
 use super::storage_plan::StoragePlan;
 use crate::snapshot::{CoreLimits, SlowSubscriber};
@@ -50,6 +51,10 @@ pub enum Happening {
     CreateCache {
         cache: usize,
     },
+    Cluster {
+        broker: u8,
+        fault: ClusterFault,
+    },
 }
 
 /// What is simulated.
@@ -61,6 +66,8 @@ pub enum Kind {
     Durable,
     /// The same with caches, counters and consumer groups.
     Asks,
+    /// Brokers that replicate the shards of a durable plan (even seeds) or a plan of requests (odd seeds).
+    Cluster,
 }
 
 impl Kind {
@@ -70,6 +77,7 @@ impl Kind {
             Kind::Memory => "",
             Kind::Durable => " --durable",
             Kind::Asks => " --asks",
+            Kind::Cluster => " --cluster",
         }
     }
 }
@@ -159,6 +167,8 @@ impl ClientPlan {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
+    /// More than one form a cluster.
+    pub brokers: u8,
     pub cores: u16,
     pub limits: CoreLimits,
     pub send_window: u64,
@@ -187,6 +197,7 @@ impl Plan {
     pub(super) fn plain(clients: Vec<ClientPlan>, heal_at: Tick) -> Plan {
         Plan {
             seed: 1,
+            brokers: 1,
             cores: 1,
             limits: CoreLimits::default(),
             send_window: 1 << 20,
@@ -241,6 +252,12 @@ impl Plan {
     /// The plan of a seed.
     pub fn of(seed: u64, kind: Kind) -> Plan {
         let mut plan = match kind {
+            Kind::Cluster => {
+                let mut plan =
+                    Plan::of(seed, if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Asks });
+                cluster_plan::add(&mut plan);
+                return plan;
+            }
             Kind::Memory => Plan::draw(seed),
             Kind::Durable => Plan::draw_durable(seed),
             Kind::Asks => {

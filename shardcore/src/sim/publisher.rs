@@ -60,6 +60,8 @@ pub struct Publisher {
     init: Option<u64>,
     /// It was told that it cannot go on with its numbers here, before anything was taken of it again.
     stuck: bool,
+    /// It ends its stream and tries any broker next.
+    redirected: bool,
 }
 
 impl Publisher {
@@ -70,6 +72,7 @@ impl Publisher {
             numbered: plan.numbered.then(Numbered::default),
             init: None,
             stuck: false,
+            redirected: false,
             plan,
             wire: None,
             lane: 0,
@@ -125,7 +128,7 @@ impl Publisher {
 
     /// Its stream authenticated.
     pub fn ready(&mut self, window: usize, model: &mut Model) {
-        self.is_ready = true;
+        (self.is_ready, self.redirected) = (true, false);
         if self.numbered.as_ref().is_none_or(|numbered| numbered.producer.is_none()) {
             self.lane = model.lane();
         }
@@ -137,7 +140,7 @@ impl Publisher {
     pub fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         let settled = self.numbered.as_ref().is_none_or(Numbered::is_settled) && self.init.is_none();
         let done = (self.left == 0 || around.now >= around.heal_at) && self.unanswered.is_empty() && settled;
-        self.wire.filter(|_| self.is_ready && done)
+        self.wire.filter(|_| self.is_ready && (done || self.redirected && self.unanswered.is_empty()))
     }
 
     /// The stream to publish on, if it wants to publish now.
@@ -152,7 +155,7 @@ impl Publisher {
             Some(Numbered { producer: None, .. }) => self.left > 0,
             Some(numbered) => numbered.has_unsent() || (self.left > 0 && numbered.has_room()),
         };
-        self.wire.filter(|_| self.is_ready && room && due && wants)
+        self.wire.filter(|_| self.is_ready && !self.redirected && room && due && wants)
     }
 
     /// The next request: a publish, a publish again, or one for a producer.
@@ -243,7 +246,7 @@ impl Publisher {
         let Some(due) = self.unanswered.pop_front() else {
             return Err(format!("lane {} got answer {request_id} to nothing", self.lane));
         };
-        let refused_number = matches!(outcome, Outcome::Number(_));
+        let refused_number = matches!(outcome, Outcome::Number(_) | Outcome::Redirected);
         if due.request_id != request_id || (due.json != json && !refused_number) {
             return Err(format!("lane {} got answer {request_id} where {due:?} is due", self.lane));
         }
@@ -258,6 +261,11 @@ impl Publisher {
                 (Fate::Acked, offset)
             }
             Outcome::Refused(code, retry) => (self.excused(&due, &code, retry, around)?, None),
+            Outcome::Redirected if around.excuses.cluster => {
+                self.redirected = true;
+                (Fate::Refused, None)
+            }
+            Outcome::Redirected => return Err("a single broker redirected a publish".to_owned()),
             Outcome::Number(reason) => (self.number_refused(&due, &reason, around)?, None),
         };
         let fate = self.take_fate(&due, fate);
@@ -333,6 +341,7 @@ impl Publisher {
         let excused = match code {
             ErrorCode::Overloaded | ErrorCode::ShardUnavailable => !unknown,
             ErrorCode::Storage | ErrorCode::LeadershipLost if unknown => excuses.unsettled,
+            ErrorCode::QuorumTimeout | ErrorCode::Unacknowledged => unknown && excuses.cluster,
             ErrorCode::Storage => excuses.refused,
             ErrorCode::NotFound => around.catalog.streams[due.shard.0].was_deleted() && !unknown,
             ErrorCode::Unauthenticated => {
@@ -530,6 +539,7 @@ fn encode(
 
 /// What an answer says.
 enum Outcome {
+    Redirected,
     Ok(Option<u64>),
     Refused(ErrorCode, RetryClass),
     Number(RefusalReason<'static>),
@@ -553,6 +563,7 @@ fn read_answer(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
         },
         Message::PublishRefused(m) => {
             let reason = match m.reason {
+                RefusalReason::NotLeader { .. } => return Ok((m.request_id.0, Outcome::Redirected, true)),
                 RefusalReason::SequenceGap { expected } => RefusalReason::SequenceGap { expected },
                 RefusalReason::UnknownProducer => RefusalReason::UnknownProducer,
                 RefusalReason::SequenceExpired => RefusalReason::SequenceExpired,

@@ -1,6 +1,7 @@
-//! One plan in progress: a broker, its clients, the faults injected into both, and the checks of what clients saw.
+//! One plan in progress: a broker or a cluster, its clients, the faults injected into both, and the checks of what clients saw.
 //! Not here: time and the network (`world`), disk faults and restarts (`durable`), the models (`check`, `history`).
 
+mod cluster;
 mod durable;
 
 use std::net::SocketAddr;
@@ -14,6 +15,7 @@ use super::broker::{Broker, Machine};
 use super::catalog::{Catalog, Change};
 use super::check::Model;
 use super::client::{Client, Surroundings};
+use super::control::Control;
 use super::history::Histories;
 use super::plan::{Happening, Plan};
 use super::trace::Trace;
@@ -61,7 +63,10 @@ pub struct Scenario {
     pub plan: Plan,
     /// Set by the world.
     pub now: Tick,
-    pub broker: Broker,
+    pub brokers: Vec<Broker>,
+    /// `None` for a single broker.
+    control: Option<Control>,
+    next_control: Option<Tick>,
     pub clients: Vec<Client>,
     pub shared: Shared,
     durable: Durable,
@@ -72,7 +77,18 @@ pub struct Scenario {
 impl Scenario {
     pub fn new(plan: Plan, machine: Machine) -> Scenario {
         let mut rng = SimRng::new(plan.seed);
-        let broker = Broker::new(&plan, machine, rng.fork());
+        let start = |(machine, index): (Machine, u64)| {
+            // Brokers of a cluster differ in their cores and in their disks' luck.
+            let mut own = Plan {
+                cores: plan.cores + u16::from(index == 1 && plan.seed.is_multiple_of(3)),
+                ..plan.clone()
+            };
+            own.storage.iter_mut().for_each(|storage| storage.seed ^= index);
+            Broker::new(&own, machine, rng.fork())
+        };
+        let brokers = machine.cluster(&plan).zip(0..).map(start).collect();
+        let control =
+            (plan.brokers > 1).then(|| Control::new(machine.cluster(&plan).map(Machine::node_id).collect()));
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
         let caches = plan.asks.as_ref().map_or(Vec::new(), |asks| asks.caches.clone());
         let shared = Shared {
@@ -84,25 +100,68 @@ impl Scenario {
             excuses: Excuses::new(&plan),
         };
         let (now, durable) = (Tick::ZERO, Durable::new(&plan));
-        Scenario { plan, now, broker, clients, shared, durable, next_happening: 0, draining: false }
+        Scenario {
+            plan,
+            now,
+            brokers,
+            next_control: control.is_some().then_some(now),
+            control,
+            clients,
+            shared,
+            durable,
+            next_happening: 0,
+            draining: false,
+        }
     }
 
     pub fn has_address(&self, addr: SocketAddr) -> bool {
-        addr == self.broker.machine.addr() || self.clients.iter().any(|client| client.addr == addr)
+        self.broker_at(addr).is_some() || self.clients.iter().any(|client| client.addr == addr)
     }
 
     pub fn receive(&mut self, delivery: Delivery) {
-        match self.clients.iter_mut().find(|client| client.addr == delivery.to) {
-            Some(client) => client.receive(self.now, delivery),
-            None => self.broker.receive(delivery),
+        if let Some(client) = self.clients.iter_mut().find(|client| client.addr == delivery.to) {
+            return client.receive(self.now, delivery);
         }
+        match (self.broker_at(delivery.from), self.broker_at(delivery.to)) {
+            (Some(from), Some(to)) if self.brokers[to].is_down() => {
+                self.brokers[from].unreachable(delivery.to)
+            }
+            (_, Some(to)) => self.brokers[to].receive(delivery),
+            (_, None) => {}
+        }
+    }
+
+    fn broker_at(&self, addr: SocketAddr) -> Option<usize> {
+        self.brokers.iter().position(|broker| broker.machine.addr().ip() == addr.ip())
+    }
+
+    /// Changes the catalog at every broker. Returns false if the change does not apply.
+    fn change(&mut self, resource: Resource, index: usize, change: Change) -> bool {
+        self.brokers.iter_mut().all(|broker| broker.change(self.now, resource, index, change))
+    }
+
+    fn count(&self, counter: Counter) -> u64 {
+        self.brokers.iter().map(|broker| broker.count(counter)).sum()
+    }
+
+    fn held(&self, connections: bool) -> Vec<String> {
+        self.brokers.iter().flat_map(|broker| broker.held(connections)).collect()
     }
 
     /// When it must next run if no datagram arrives.
     pub fn next(&mut self) -> Option<Tick> {
         let happening = self.plan.happenings.get(self.next_happening).map(|(at, _)| *at);
         let clients = self.clients.iter_mut().filter_map(|c| c.next(self.now)).min();
-        [happening, clients, self.broker.next(), self.next_storage()].into_iter().flatten().min()
+        [
+            happening,
+            clients,
+            self.brokers.iter().filter_map(Broker::next).min(),
+            self.next_control,
+            self.next_storage(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Applies the planned events that are due.
@@ -120,7 +179,7 @@ impl Scenario {
     /// Ends all network and disk faults.
     pub fn heal(&mut self) {
         self.plan.faults = Faults::none(Duration::from_millis(1));
-        if let Some(storage) = &mut self.broker.storage {
+        for storage in self.brokers.iter_mut().flat_map(|broker| &mut broker.storage) {
             storage.heal();
         }
         self.shared.trace.note(self.now, "healed", [0; 3]);
@@ -129,12 +188,15 @@ impl Scenario {
     /// Runs the broker, then its clients. The datagrams they send suffer this plan's network faults.
     pub fn step(&mut self, net: &mut SimNet) -> Result<(), String> {
         net.set_faults(self.plan.faults);
-        #[cfg(test)]
-        let ran = super::cost::counted(|| self.broker.run(self.now, net, &mut self.shared.trace));
-        #[cfg(not(test))]
-        let ran = self.broker.run(self.now, net, &mut self.shared.trace);
-        ran?;
-        let moving = !self.broker.agrees();
+        for broker in &mut self.brokers {
+            #[cfg(test)]
+            let ran = super::cost::counted(|| broker.run(self.now, net, &mut self.shared.trace));
+            #[cfg(not(test))]
+            let ran = broker.run(self.now, net, &mut self.shared.trace);
+            ran?;
+        }
+        self.run_control();
+        let moving = !self.brokers.iter().all(Broker::agrees);
         let (rules, excuses) = (&mut self.shared.histories.rules, &self.shared.excuses);
         rules.attempts_max = self.plan.limits.groups.attempts_max;
         (rules.lossy, rules.unsteady, rules.unreadable) =
@@ -148,7 +210,7 @@ impl Scenario {
             self.lives_agreed();
         }
         for client in &mut self.clients {
-            let mut around = self.shared.around(self.now, &self.broker.catalog, moving, client.probes);
+            let mut around = self.shared.around(self.now, &self.brokers[0].catalog, moving, client.probes);
             client.step(net, &mut around)?;
         }
         Ok(())
@@ -157,51 +219,53 @@ impl Scenario {
     fn delete(&mut self, stream: usize) {
         self.shared.trace.note(self.now, "delete", [stream as u64, 0, 0]);
         self.shared.excuses.unsettled = true;
-        if !self.broker.change(self.now, Resource::Stream, stream, Change::Delete) {
+        if !self.change(Resource::Stream, stream, Change::Delete) {
             // Cores must also cope with a snapshot that changes nothing.
-            self.broker.send_routes(self.now);
+            self.brokers[0].send_routes(self.now);
         }
     }
 
     fn happen(&mut self, what: Happening, net: &mut SimNet) {
-        let (now, shared, broker) = (self.now, &mut self.shared, &mut self.broker);
+        let now = self.now;
         match what {
             Happening::Move { stream, shard, core } => {
-                shared.trace.note(now, "move", [stream as u64, u64::from(shard), u64::from(core)]);
-                broker.change(now, Resource::Stream, stream, Change::Move { shard, core });
-                shared.histories.void_claims(now);
-                shared.excuses.unsettled = true;
+                self.shared.trace.note(now, "move", [stream as u64, u64::from(shard), u64::from(core)]);
+                self.change(Resource::Stream, stream, Change::Move { shard, core });
+                self.shared.histories.void_claims(now);
+                self.shared.excuses.unsettled = true;
             }
             Happening::MoveCache { cache, shard, core } => {
-                shared.trace.note(now, "move cache", [cache as u64, u64::from(shard), u64::from(core)]);
-                broker.change(now, Resource::Cache, cache, Change::Move { shard, core });
-                shared.excuses.unsettled = true;
+                self.shared.trace.note(now, "move cache", [cache as u64, u64::from(shard), u64::from(core)]);
+                self.change(Resource::Cache, cache, Change::Move { shard, core });
+                self.shared.excuses.unsettled = true;
             }
             Happening::DeleteCache { cache } => {
-                shared.trace.note(now, "delete cache", [cache as u64, 0, 0]);
-                if broker.change(now, Resource::Cache, cache, Change::Delete) {
-                    shared.histories.cache_deleted(cache, now);
-                    shared.excuses.unsettled = true;
+                self.shared.trace.note(now, "delete cache", [cache as u64, 0, 0]);
+                if self.change(Resource::Cache, cache, Change::Delete) {
+                    self.shared.histories.cache_deleted(cache, now);
+                    self.shared.excuses.unsettled = true;
                 }
             }
             Happening::CreateCache { cache } => {
-                shared.trace.note(now, "create cache", [cache as u64, 0, 0]);
-                broker.change(now, Resource::Cache, cache, Change::Recreate);
+                self.shared.trace.note(now, "create cache", [cache as u64, 0, 0]);
+                self.change(Resource::Cache, cache, Change::Recreate);
             }
             Happening::Delete { stream } => self.delete(stream),
             Happening::Pause { core, time } => {
-                shared.trace.note(now, "pause", [u64::from(core), time.as_micros() as u64, 0]);
-                broker.pause(core, now + time);
+                self.shared.trace.note(now, "pause", [u64::from(core), time.as_micros() as u64, 0]);
+                let victim = self.victim();
+                self.brokers[victim].pause(core, now + time);
             }
             Happening::Kill { client, silent } => {
-                shared.trace.note(now, "kill", [client as u64, u64::from(silent), 0]);
-                let mut around = shared.around(now, &broker.catalog, false, false);
+                self.shared.trace.note(now, "kill", [client as u64, u64::from(silent), 0]);
+                let mut around = self.shared.around(now, &self.brokers[0].catalog, false, false);
                 self.clients[client].end(now, silent, net, &mut around);
             }
+            Happening::Cluster { broker, fault } => self.inject(usize::from(broker), fault, net),
             Happening::Drain => {
-                shared.trace.note(now, "drain", [0; 3]);
+                self.shared.trace.note(now, "drain", [0; 3]);
                 self.draining = true;
-                broker.drain(now);
+                self.brokers[0].drain(now);
                 for client in &mut self.clients {
                     client.drained = true;
                 }
@@ -227,16 +291,19 @@ impl Scenario {
     /// What is still to be waited for.
     pub fn unfinished(&self) -> Option<String> {
         if self.draining {
-            return (!self.broker.is_drained()).then(|| "a core is not drained".to_owned());
+            return (!self.brokers[0].is_drained()).then(|| "a core is not drained".to_owned());
         }
-        if !self.broker.is_up() {
+        if !self.brokers.iter().all(Broker::is_up) {
             return Some("the broker is not up".to_owned());
+        }
+        if let Some(why) = self.unconverged() {
+            return Some(why);
         }
         for client in self.clients.iter().filter(|c| !c.dead) {
             for publisher in &client.publishers {
                 if publisher.wire.is_some() {
                     let wire = publisher.wire.and_then(|key| client.wires.get(&key));
-                    let held = self.broker.held(true);
+                    let held = self.held(true);
                     return Some(format!("client {}: {publisher:?} on {wire:?}; {held:?}", client.index));
                 }
             }
@@ -257,7 +324,7 @@ impl Scenario {
             }
         }
         let silent = self.clients.iter().any(|c| c.dead);
-        let held = self.broker.held(false);
+        let held = self.held(false);
         if !held.is_empty() && !silent {
             return Some(format!("the broker holds {held:?}"));
         }
@@ -293,7 +360,7 @@ impl Scenario {
 
     /// Checks the broker after its last connection has ended.
     pub fn check_idle(&self) -> Result<(), String> {
-        let held = self.broker.held(true);
+        let held = self.held(true);
         if !held.is_empty() {
             return Err(format!("an idle broker holds {held:?}"));
         }
@@ -319,7 +386,7 @@ impl Scenario {
 
     /// Once every subscription has ended: what was skipped was counted, and without skipping nothing lacks.
     fn check_drops(&self) -> Result<(), String> {
-        let dropped = self.broker.count(Counter::SubscribeDropped);
+        let dropped = self.count(Counter::SubscribeDropped);
         let gaps: u64 = self.shared.model.readers().map(|(_, r)| r.gaps).sum();
         if gaps > dropped {
             return Err(format!("{gaps} records lack between others and {dropped} are counted"));
@@ -335,12 +402,15 @@ impl Scenario {
 
     pub fn add_to(&self, report: &mut Report) {
         let planned = |pick: fn(&Happening) -> bool| u64::from(self.plan.has(pick));
-        let counted = |counter| self.broker.count(counter);
+        let counted = |counter| self.count(counter);
         report.hash = report.hash.rotate_left(1) ^ self.shared.trace.hash();
         report.happened += self.shared.trace.len();
         report.acked += self.shared.model.acked;
         report.refused += self.shared.model.refused;
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
+        if let Some(met) = self.met_cluster() {
+            return report.met.extend(met);
+        }
         let met = [
             ("block", u64::from(self.blocks())),
             ("move", planned(|h| matches!(h, Happening::Move { .. }))),

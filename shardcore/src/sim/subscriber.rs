@@ -135,9 +135,12 @@ impl Subscriber {
                 self.broken(around.model);
                 self.state = State::Idle { until: around.now };
             }
+            Message::NotLeader(_) if around.excuses.cluster => self.state = State::Idle { until: around.now },
             Message::Error(error) => {
                 let code = error.code.ok_or("a refusal without a code")?;
-                self.broken(around.model);
+                if !around.excuses.cluster || code != ErrorCode::ShardUnavailable {
+                    self.broken(around.model);
+                }
                 self.state = match code {
                     ErrorCode::ShardUnavailable => State::Idle { until: around.now + RETRY },
                     ErrorCode::NotFound if self.may_come_back(around) => {

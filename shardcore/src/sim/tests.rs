@@ -278,7 +278,7 @@ fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
         let mut world = World::with_plans(plans);
         let [killed, still_down, recovered] = [3_900, 4_900, 19_000].map(|ms| {
             world.until(at(ms)).unwrap();
-            assert_eq!([0, 1].map(|index| world.scenarios[index].broker.is_up()), [ms > 5_000, true]);
+            assert_eq!([0, 1].map(|index| world.scenarios[index].brokers[0].is_up()), [ms > 5_000, true]);
             [0, 1].map(|index| world.scenarios[index].shared.model.acked)
         });
         assert!(killed[0] > 0 && recovered[0] > still_down[0], "seed {seed}: {killed:?}, {recovered:?}");

@@ -93,6 +93,7 @@ impl Watcher {
             {
                 self.begin_anew(around.now);
             }
+            Message::NotLeader(_) if around.excuses.cluster => self.state = State::Idle { until: around.now },
             Message::Error(error) => {
                 let code = error.code.ok_or("a refusal without a code")?;
                 let excuses = around.excuses;

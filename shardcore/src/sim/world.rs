@@ -55,12 +55,17 @@ impl World {
         World::with_plans([plan])
     }
 
-    /// A world with one broker per plan, of which there must be 1 to 256. Failures name the first plan's seed.
+    /// A world with one broker or cluster per plan, and 1 to 256 brokers in all. Failures name the first plan's seed.
     pub fn with_plans(plans: impl IntoIterator<Item = Plan>) -> World {
         let zero = Instant::now();
-        let machine = |index| Machine { index: u8::try_from(index).expect("at most 256 brokers"), zero };
-        let mut scenarios: Vec<_> =
-            plans.into_iter().enumerate().map(|(index, plan)| Scenario::new(plan, machine(index))).collect();
+        let mut next = 0;
+        let start = |plan: Plan| {
+            next += usize::from(plan.brokers);
+            let last = u8::try_from(next - 1).expect("at most 256 brokers");
+            let index = last - (plan.brokers - 1);
+            Scenario::new(plan, Machine { index, zero })
+        };
+        let mut scenarios: Vec<_> = plans.into_iter().map(start).collect();
         let net = SimNet::new(scenarios[0].shared.rng.next_u64(), scenarios[0].plan.faults);
         World { scenarios, now: Tick::ZERO, net }
     }
@@ -163,7 +168,7 @@ impl World {
         let seed = self.scenarios[0].plan.seed;
         for scenario in &mut self.scenarios {
             if let Err(why) = step(scenario, &mut self.net) {
-                let what = format!("{}: {why}", scenario.broker.machine.node_id());
+                let what = format!("{}: {why}", scenario.brokers[0].machine.node_id());
                 return Err(Failure { seed, at: self.now, what, last: scenario.shared.trace.last() });
             }
         }

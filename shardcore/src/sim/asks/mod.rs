@@ -106,6 +106,8 @@ pub struct Asker {
     errand: Errand,
     /// It was told why what it asks about is not served here, and nothing else since.
     stuck: Option<String>,
+    /// It ends its stream and tries any broker next.
+    redirected: bool,
 }
 
 impl Asker {
@@ -128,6 +130,7 @@ impl Asker {
             next_at: Tick::ZERO,
             errand,
             stuck: None,
+            redirected: false,
         }
     }
 
@@ -169,7 +172,7 @@ impl Asker {
 
     /// Its stream authenticated.
     pub fn ready(&mut self) {
-        (self.is_ready, self.next_request) = (true, 0);
+        (self.is_ready, self.redirected, self.next_request) = (true, false, 0);
         if let Errand::Group(group) = &mut self.errand {
             group.opened();
         }
@@ -180,7 +183,7 @@ impl Asker {
         if around.now >= around.heal_at {
             self.left = 0;
         }
-        self.wire.filter(|_| self.is_ready && !self.is_busy())
+        self.wire.filter(|_| self.is_ready && (!self.is_busy() || self.redirected && self.due.is_empty()))
     }
 
     /// The stream to ask on, if it wants to ask now.
@@ -190,7 +193,7 @@ impl Asker {
             Errand::Counter(counter) => counter.may_ask(self.left > 0),
             Errand::Cache(_) | Errand::Group(_) | Errand::Commit(_) => self.left > 0,
         };
-        self.wire.filter(|_| self.is_ready && room && wants)
+        self.wire.filter(|_| self.is_ready && !self.redirected && room && wants)
     }
 
     /// The next request.
@@ -237,6 +240,11 @@ impl Asker {
             return self.refused(due, (code, retry), around).map_err(|why| format!("{told}; {why}"));
         }
         self.stuck = None;
+        if around.excuses.cluster && matches!(message, Message::NotLeader(_)) {
+            self.redirected = true;
+            self.fail(due.ticket, &Refused { code: ErrorCode::NotLeader, unknown: false }, around);
+            return Ok(());
+        }
         let named = request_of(&message);
         if named != Some(due.request_id) {
             return Err(format!("{} {named:?} where {due:?} is due", message.type_name()));
@@ -277,6 +285,7 @@ impl Asker {
                 excuses.unsettled
             }
             ErrorCode::Storage => excuses.refused || excuses.unreadable,
+            ErrorCode::QuorumTimeout => unknown && excuses.cluster,
             ErrorCode::StaleClaim => of_group && !unknown,
             ErrorCode::NotFound => {
                 !unknown && self.cache().is_some_and(|cache| around.catalog.caches[cache].was_deleted())

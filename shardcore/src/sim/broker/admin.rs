@@ -11,6 +11,7 @@ use super::cores::Delayed;
 use crate::id::{LogRole, Resource};
 use crate::sim::catalog::Change;
 use crate::sim::credentials::{Credentials, TENANT};
+use crate::sim::trace::Trace;
 use crate::snapshot::{FromCore, Owner, Routes, StreamRoute, ToCore};
 
 impl Broker {
@@ -19,6 +20,7 @@ impl Broker {
         let changed = self.catalog.apply(resource, index, change, &mut self.rng);
         if changed {
             self.send_routes(now);
+            self.catalog_version = self.routes_version;
         }
         changed
     }
@@ -28,7 +30,7 @@ impl Broker {
         self.broadcast(now, |_| ToCore::Keys(Credentials::get().keys(version, now, filled)));
     }
 
-    pub(super) fn handle_reports(&mut self, now: Tick, id: usize) -> Result<(), String> {
+    pub(super) fn handle_reports(&mut self, now: Tick, id: usize, trace: &mut Trace) -> Result<(), String> {
         while let Some(message) = self.threads[id].core.poll_admin() {
             match message {
                 FromCore::NeedKeys { .. } => {
@@ -38,7 +40,12 @@ impl Broker {
                     self.threads[id].admin.push_back(Delayed { at, message: ToCore::Keys(keys) });
                 }
                 FromCore::Drained { .. } => self.threads[id].drained = true,
-                FromCore::Ready { .. } | FromCore::Tenants(_) | FromCore::Replicas(_) | FromCore::Peer(_) => {
+                FromCore::Ready { .. } | FromCore::Tenants(_) => {}
+                FromCore::Replicas(reports) => {
+                    reports.into_iter().try_for_each(|report| self.take_report(report, now, trace))?
+                }
+                FromCore::Peer(report) => {
+                    self.member.reports.peers.insert((report.node.clone(), report.core), report);
                 }
                 FromCore::StoreFailed { why, .. } | FromCore::Recovered(Err(why)) => return Err(why),
                 // Recovery is driven by `storage`; space reports need no action.
@@ -69,11 +76,15 @@ impl Broker {
     pub fn send_routes(&mut self, now: Tick) {
         self.version += 1;
         self.routes_version = self.version;
-        let routes = self.catalog.routes().map(|mut route| {
-            self.hide_refused(&mut route);
-            Arc::new(route)
-        });
-        let routes = Arc::new(Routes::new(self.version, routes, [Arc::from(TENANT)]));
+        let mut streams: Vec<_> = self.catalog.routes().collect();
+        streams.iter_mut().for_each(|route| self.hide_refused(route));
+        let cluster = self.member.view.as_ref().map(|view| view.route(&self.machine.node_id(), &mut streams));
+        if cluster.is_none() && self.plan.brokers > 1 {
+            return;
+        }
+        let mut routes = Routes::new(self.version, streams.into_iter().map(Arc::new), [Arc::from(TENANT)]);
+        routes.cluster = cluster.unwrap_or_default();
+        let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
             if !storage.is_up() {
                 return;

@@ -12,8 +12,9 @@ use felix_runtime::quic::{KEY_BYTES, Quic, QuicSettings};
 use felix_runtime::sim::{Delivery, OpKind, SimNet, SimRng};
 use felix_wire::id::CoreId;
 
-use super::{BOOT, Broker, Machine, UNIX_S};
+use super::{Broker, Machine, UNIX_S};
 use crate::count::counters::{CoreCounters, Counter};
+use crate::peer::{self, PeerParts, TestCa};
 use crate::sim::credentials::Credentials;
 use crate::sim::plan::Plan;
 use crate::sim::storage::Storage;
@@ -47,7 +48,7 @@ pub struct CoreThread {
     pub routes_version: u64,
     datagrams: VecDeque<Delivery>,
     /// When it runs next, if nothing arrives.
-    wake: Option<Tick>,
+    pub wake: Option<Tick>,
     pool: BufPool,
     /// An operation that the disks had no room for.
     held: Option<(Token, Op)>,
@@ -71,18 +72,26 @@ impl CoreThread {
             ..QuicSettings::new([1 ^ machine.index; KEY_BYTES], [2 ^ machine.index; KEY_BYTES])
         };
         let tls = Arc::clone(&Credentials::get().server);
-        let quic = Quic::new(settings, Some(tls), machine.zero).expect("settings of the plan");
+        let quic = Quic::new(settings.clone(), Some(tls), machine.zero).expect("settings of the plan");
         let (writer, _) = counters(Counter::ALL.len());
         let parts = CoreParts {
             id: CoreId(id),
             cores: plan.cores,
-            boot: (BOOT ^ u64::from(machine.index) << 56) + (restarts << 8),
+            boot: machine.boot(restarts),
             limits: Arc::new(plan.limits.clone()),
             counters: CoreCounters::new(writer),
             quic,
         };
+        let mut core = Core::new(parts);
+        if plan.brokers > 1 {
+            let tls = TestCa::get().tls(&machine.node_id());
+            let settings = peer::quic_settings(QuicSettings { seed: Some(rng.seed_bytes()), ..settings });
+            let quic = Quic::new(settings, Some(Arc::clone(&tls.server)), machine.zero)
+                .expect("settings of the plan");
+            core.enable_peers(PeerParts { quic, tls });
+        }
         CoreThread {
-            core: Core::new(parts),
+            core,
             admin: VecDeque::new(),
             mail: (0..plan.cores).map(|_| VecDeque::new()).collect(),
             datagrams: VecDeque::new(),
@@ -188,7 +197,10 @@ impl Broker {
         }
         while let Some(Delivery { from, to, bytes, .. }) = thread.datagrams.pop_front() {
             trace.note(now, "net to core", [id as u64, u64::from(from.port()), bytes.len() as u64]);
-            thread.core.handle_datagram(
+            let handle =
+                if to == self.machine.addr() { Core::handle_datagram } else { Core::handle_peer_datagram };
+            handle(
+                &mut thread.core,
                 now,
                 Datagram { remote: from, local_ip: Some(to.ip()), ecn: None, data: bytes },
             );
@@ -247,7 +259,7 @@ impl Broker {
             }
             self.transmit(now, id, net, trace);
             self.post(now, id);
-            self.handle_reports(now, id)?;
+            self.handle_reports(now, id, trace)?;
         }
         let thread = &mut self.threads[id];
         let due = thread.core.next_timeout().is_some_and(|at| at <= now);
@@ -266,6 +278,11 @@ impl Broker {
         let thread = &mut self.threads[id];
         loop {
             thread.core.poll_transmit(now, &mut self.batch);
+            let mut from = self.machine.addr();
+            if self.batch.is_empty() && self.plan.brokers > 1 {
+                thread.core.poll_peer_transmit(now, &mut self.batch);
+                from = self.machine.peer_addr();
+            }
             if self.batch.is_empty() {
                 return;
             }
@@ -273,7 +290,7 @@ impl Broker {
                 let port = u64::from(transmit.remote.port());
                 for datagram in transmit.datagrams() {
                     trace.note(now, "net from core", [id as u64, port, datagram.len() as u64]);
-                    net.send(now, self.machine.addr(), transmit.remote, datagram);
+                    net.send(now, from, transmit.remote, datagram);
                 }
             }
             self.batch.clear();

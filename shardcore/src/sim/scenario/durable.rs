@@ -3,6 +3,7 @@
 //! shard takes writes, and every log is read from its beginning.
 //! Not here: what is drawn (`storage_plan`), what a log must hold (`log_check`).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use felix_logstore::id::Fsync;
@@ -30,6 +31,8 @@ pub const DOWN: Duration = Duration::from_millis(5);
 pub struct Excuses {
     /// The streams are durable.
     pub durable: bool,
+    /// Brokers may redirect, and lose their peers.
+    pub cluster: bool,
     /// A process has ended.
     pub restarted: bool,
     /// Disks have failed or had no space: logs may refuse writes.
@@ -52,6 +55,7 @@ pub struct Durable {
     pub lives: Vec<Vec<Life>>,
     /// When power was lost.
     pub losses: Vec<Tick>,
+    lost_power: BTreeSet<usize>,
     /// Restarts because a log had failed.
     pub failure_restarts: u32,
     pub restarts: u64,
@@ -77,7 +81,15 @@ impl Excuses {
     pub fn new(plan: &Plan) -> Excuses {
         let Some(storage) = &plan.storage else { return Excuses::default() };
         let retention = storage.retention.bytes.is_some() || storage.retention.age_ms.is_some();
-        Excuses { durable: true, retention, ..Excuses::default() }
+        let cluster = plan.brokers > 1;
+        Excuses {
+            durable: true,
+            retention,
+            cluster,
+            restarted: cluster,
+            unsettled: cluster,
+            ..Excuses::default()
+        }
     }
 }
 
@@ -99,15 +111,15 @@ impl Scenario {
     }
 
     fn happen_to_storage(&mut self, what: StorageHappening) {
-        let (now, shared) = (self.now, &mut self.shared);
-        let Some(storage) = &mut self.broker.storage else { return };
+        let (victim, now, shared) = (self.victim(), self.now, &mut self.shared);
+        let Some(storage) = &mut self.brokers[victim].storage else { return };
         match what {
-            StorageHappening::Restart { how, down } => self.restart(how, down),
+            StorageHappening::Restart { how, down } => self.restart(victim, how, down),
             StorageHappening::Delete { stream } => self.delete(stream),
             StorageHappening::Create { stream } => {
-                if self.broker.change(now, Resource::Stream, stream, Change::Recreate) {
-                    let number = self.broker.catalog.streams[stream].incarnation;
-                    shared.trace.note(now, "create", [stream as u64, number, 0]);
+                if self.change(Resource::Stream, stream, Change::Recreate) {
+                    let number = self.brokers[0].catalog.streams[stream].incarnation;
+                    self.shared.trace.note(now, "create", [stream as u64, number, 0]);
                     self.durable.lives[stream].push(Life { number, created: now, agreed: None });
                 }
             }
@@ -135,16 +147,18 @@ impl Scenario {
         }
     }
 
-    fn restart(&mut self, how: End, down: Duration) {
-        if !self.broker.end(self.now, how, down) {
+    pub(super) fn restart(&mut self, index: usize, how: End, down: Duration) {
+        if !self.brokers[index].end(self.now, how, down) {
             return;
         }
         let shared = &mut self.shared;
-        shared.trace.note(self.now, "process ends", [how as u64, down.as_micros() as u64, 0]);
+        shared.trace.note(self.now, "process ends", [how as u64, down.as_micros() as u64, index as u64]);
         shared.excuses.restarted = true;
         shared.excuses.unsettled |= how == End::Stop;
         self.durable.restarts += 1;
-        if how == End::Power {
+        self.durable.lost_power.extend((how == End::Power).then_some(index));
+        // A loss is excused only once the brokers that never lost power are no majority.
+        if how == End::Power && 2 * self.durable.lost_power.len() >= self.brokers.len() {
             self.durable.losses.push(self.now);
             let synced = self.plan.storage.as_ref().is_none_or(|storage| storage.policy == Fsync::OnCommit);
             shared.excuses.lossy |= !synced;
@@ -161,32 +175,35 @@ impl Scenario {
     /// Performs the plan's final restart, if it has one.
     pub fn restart_last(&mut self) -> bool {
         let last = self.plan.storage.as_ref().and_then(|storage| storage.last);
-        last.inspect(|how| self.restart(*how, DOWN)).is_some()
+        let victim = self.victim();
+        last.inspect(|how| self.restart(victim, *how, DOWN)).is_some()
     }
 
     /// Restarts a broker whose log has failed, as an operator would.
     pub fn restart_if_stuck(&mut self) -> Result<(), String> {
         let stuck = self.shared.excuses.unreadable && self.clients.iter().any(Client::is_stuck);
-        if self.broker.has_stopped_log() || stuck {
+        let failed: Vec<_> =
+            (0..self.brokers.len()).filter(|index| stuck || self.brokers[*index].has_stopped_log()).collect();
+        if !failed.is_empty() {
             self.durable.failure_restarts += 1;
             if self.durable.failure_restarts > RESTARTS_MAX {
                 return Err("a log fails on a sound disk".to_owned());
             }
             self.clients.iter_mut().for_each(Client::unstick);
-            self.restart(End::Kill, DOWN);
+            failed.into_iter().for_each(|index| self.restart(index, End::Kill, DOWN));
         }
         Ok(())
     }
 
     /// The shards of the streams that are there.
     fn there(&self) -> Vec<(usize, u32)> {
-        self.plan.all_shards().filter(|(stream, _)| !self.broker.catalog.streams[*stream].gone).collect()
+        self.plan.all_shards().filter(|(stream, _)| !self.brokers[0].catalog.streams[*stream].gone).collect()
     }
 
     fn probe(&mut self, plan: ClientPlan) {
         self.plan.clients.push(ClientPlan { ours: true, renews: true, ..plan });
         let index = self.clients.len();
-        let mut client = Client::new(index, &self.plan, self.broker.machine, &mut self.shared.rng);
+        let mut client = Client::new(index, &self.plan, self.brokers[0].machine, &mut self.shared.rng);
         client.probes = true;
         self.clients.push(client);
     }
@@ -219,7 +236,7 @@ impl Scenario {
     /// Starts a client that reads every key and counter and drains every group.
     pub fn request_all(&mut self) -> bool {
         let Some(asks) = &self.plan.asks else { return false };
-        let askers = last_askers(asks, &self.broker.catalog.caches, &self.there(), self.now);
+        let askers = last_askers(asks, &self.brokers[0].catalog.caches, &self.there(), self.now);
         self.probe(ClientPlan { askers, ..ClientPlan::idle() });
         true
     }
@@ -266,14 +283,14 @@ impl Scenario {
             ("power lost", ends(End::Power)),
             ("restarts", self.durable.restarts),
             ("acks before the sync", u64::from(storage.policy != Fsync::OnCommit)),
-            ("stream came back", self.broker.catalog.streams.iter().map(|s| s.incarnation - 1).sum()),
+            ("stream came back", self.brokers[0].catalog.streams.iter().map(|s| s.incarnation - 1).sum()),
             ("disk too small", u64::from(storage.has(|what| matches!(what, StorageHappening::Size { .. })))),
             ("reads failed", reads(|reads| reads.error_ppm > 0)),
             ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
             ("a log failed", u64::from(self.durable.failure_restarts)),
             ("retention", u64::from(self.shared.excuses.retention)),
             ("numbered publisher", numbered as u64),
-            ("outcome unknown", self.broker.count(Counter::PublishesUnknown)),
+            ("outcome unknown", self.count(Counter::PublishesUnknown)),
             ("offsets without records", self.shared.model.skipped),
         ];
         met.into_iter().chain(asked).collect()

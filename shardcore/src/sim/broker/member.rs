@@ -1,0 +1,108 @@
+//! A simulated broker as a member of a cluster: what it reports to the control plane, and what it has heard back.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use felix_replica::Halt;
+use felix_runtime::clock::Tick;
+
+use super::Broker;
+use crate::cluster::{self, Phase, ReplicaReport};
+use crate::sim::control::{Control, Reports, View};
+use crate::sim::storage::Storage;
+use crate::sim::storage_plan::End;
+use crate::sim::trace::Trace;
+
+/// See the module.
+#[derive(Default)]
+pub struct Member {
+    /// `None` until this process has registered.
+    pub view: Option<View>,
+    pub reports: Reports,
+    /// A replica started or stopped serving since this was last cleared.
+    pub changed_phase: bool,
+    /// It cannot reach the control plane.
+    pub cut_off: bool,
+}
+
+impl Broker {
+    /// Registers, reports, and takes the newest assignments, if it can.
+    pub fn exchange(&mut self, control: &mut Control, now: Tick) {
+        if self.member.cut_off || !self.is_up() || self.threads.iter().all(|thread| thread.paused_until > now)
+        {
+            return;
+        }
+        let registration = cluster::Broker {
+            client_addr: Some(self.machine.addr().to_string().into()),
+            peer_addr: Some(self.machine.peer_addr()),
+            cores: self.plan.cores,
+            process: self.machine.boot(self.starts - 1),
+            live: true,
+        };
+        control.view.brokers.insert(self.machine.node_id(), registration);
+        control.reports.insert(self.machine.node_id(), self.member.reports.clone());
+        if self.member.view.as_ref() != Some(&control.view) {
+            self.member.view = Some(control.view.clone());
+            self.send_routes(now);
+        }
+    }
+
+    /// Whether its ports are closed.
+    pub fn is_down(&self) -> bool {
+        self.threads.is_empty()
+    }
+
+    /// Takes the ICMP error for a datagram that it sent to a closed port.
+    pub fn unreachable(&mut self, addr: SocketAddr) {
+        if let Some(thread) = self.threads.first_mut() {
+            thread.core.handle_peer_unreachable(addr);
+            thread.wake = Some(Tick::ZERO);
+        }
+    }
+
+    /// Restarts it with empty volumes.
+    pub fn wipe(&mut self, now: Tick) {
+        self.end(now, End::Kill, Duration::ZERO);
+        self.storage = self.storage.take().map(|old| Storage::new(&old.plan, self.plan.cores));
+    }
+
+    pub(super) fn take_report(
+        &mut self,
+        report: ReplicaReport,
+        now: Tick,
+        trace: &mut Trace,
+    ) -> Result<(), String> {
+        let last = self.member.reports.replicas.get(&report.shard);
+        if last.is_some_and(|last| last.committed.iter().zip(&report.committed).any(|(last, now)| now < last))
+        {
+            return Err(format!("a commit offset went back from {last:?} to {report:?}"));
+        }
+        if last.is_none_or(|last| (last.term, last.phase) != (report.term, report.phase)) {
+            let phase = match report.phase {
+                Phase::Following => "replica follows",
+                Phase::Fencing => "replica fences",
+                Phase::Recovering => "replica recovers",
+                Phase::Serving => "replica serves",
+                Phase::Resigned => "replica resigns",
+                Phase::Halted(Halt::DiskFailed) if self.storage.as_ref().is_some_and(Storage::fails) => {
+                    "replica halts"
+                }
+                Phase::Halted(_) => {
+                    return Err(format!("{} halted on a sound disk: {report:?}", self.machine.node_id()));
+                }
+            };
+            trace.note(
+                now,
+                phase,
+                [
+                    u64::from(self.machine.index),
+                    report.shard.stream.0 * 100 + u64::from(report.shard.shard.0),
+                    report.term.0,
+                ],
+            );
+            self.member.changed_phase = true;
+        }
+        self.member.reports.replicas.insert(report.shard, report);
+        Ok(())
+    }
+}

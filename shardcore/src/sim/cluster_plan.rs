@@ -1,0 +1,102 @@
+//! Turns a durable plan into one for a cluster: several brokers that replicate every shard, and the faults between them.
+//! Invariants: faults leave a way to recover without an operator, so at most one broker loses its disk; acknowledged
+//! writes can be lost only in plans whose histories can judge that.
+
+use std::time::Duration;
+
+use felix_logstore::id::Fsync;
+use felix_runtime::clock::Tick;
+use felix_runtime::sim::SimRng;
+
+use super::plan::{Happening, Plan, before, chance, on};
+use super::storage_plan::End;
+
+const MS: Duration = Duration::from_millis(1);
+
+/// What happens to one broker of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterFault {
+    Restart {
+        how: End,
+        down: Duration,
+    },
+    /// It restarts with empty volumes.
+    Wipe,
+    /// All of its cores stop.
+    Pause(Duration),
+    /// Its datagrams no longer reach that peer.
+    Cut {
+        to: u8,
+    },
+    /// It loses the control plane, but not its clients.
+    CutControl,
+    /// Undoes every cut to and from it.
+    Reconnect,
+    /// The control plane makes it the leader of about half of the shards, for no reason.
+    Appoint,
+}
+
+/// Adds brokers and their faults, and spreads the workload over a longer run.
+pub fn add(plan: &mut Plan) {
+    let mut rng = SimRng::new(plan.seed ^ 0xc105_fe11);
+    let rng = &mut rng;
+    plan.brokers = [3, 3, 3, 3, 3, 3, 2, 5][rng.below(8) as usize];
+    plan.cores = plan.cores.min(2);
+    plan.heal_at += MS * rng.below(8_000) as u32;
+    plan.happenings.retain(|(_, what)| !matches!(what, Happening::Move { .. } | Happening::MoveCache { .. }));
+    let length = plan.heal_at.saturating_since(Tick::ZERO);
+    for client in &mut plan.clients {
+        for publisher in &mut client.publishers {
+            // Idempotent publishes are not forwarded, so one stream can follow only one leader.
+            publisher.only =
+                publisher.numbered.then(|| rng.below(u64::from(plan.shards[publisher.stream])) as u32);
+            if chance(rng, 75) {
+                publisher.pace = length / publisher.publishes;
+            }
+        }
+        for asker in &mut client.askers {
+            asker.requests *= 2;
+            asker.pace = length / asker.requests;
+        }
+    }
+    let victim = rng.below(u64::from(plan.brokers)) as u8;
+    for _ in 0..1 + rng.below(5) {
+        add_incident(plan, victim, rng);
+    }
+    plan.happenings.sort_by_key(|(at, _)| *at);
+}
+
+/// Only `victim` loses data, except in a blackout.
+fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
+    let (at, broker) = (before(rng, plan.heal_at), rng.below(u64::from(plan.brokers)) as u8);
+    let down = (MS * (30 << rng.below(9))).min(plan.heal_at.saturating_since(at));
+    let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
+    let others = (0..plan.brokers).filter(move |other| *other != broker);
+    let mut add = |at, broker, fault| plan.happenings.push((at, Happening::Cluster { broker, fault }));
+    match rng.below(10) {
+        0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
+        1 if synced || plan.asks.is_none() => {
+            for lost in others.chain(on(rng).then_some(broker)) {
+                add(at, lost, ClusterFault::Restart { how: End::Power, down: rng.duration(down) });
+            }
+        }
+        2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
+        1..=3 => add(at, broker, ClusterFault::Restart { how: End::Kill, down }),
+        4 => add(at, broker, ClusterFault::Pause(down)),
+        5 => add(at, broker, ClusterFault::Appoint),
+        kind => {
+            for other in others {
+                for (from, to) in [(broker, other), (other, broker)] {
+                    if kind > 6 || on(rng) {
+                        add(at, from, ClusterFault::Cut { to });
+                    }
+                }
+            }
+            if kind > 7 {
+                add(at, broker, ClusterFault::CutControl);
+                add(at, (broker + 1) % plan.brokers, ClusterFault::Appoint);
+            }
+            add((at + down * 4).min(plan.heal_at), broker, ClusterFault::Reconnect);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The cluster part of a scenario: carries reports and assignments, injects faults, and checks that replicas converge.
+
+use std::time::Duration;
+
+use felix_runtime::sim::SimNet;
+use felix_wire::id::ShardIndex;
+
+use super::Scenario;
+use crate::cluster::Phase;
+use crate::count::counters::Counter;
+use crate::id::ShardId;
+use crate::sim::cluster_plan::ClusterFault;
+use crate::sim::plan::on;
+
+/// How often brokers may exchange news with the control plane.
+const CONTROL_EVERY: Duration = Duration::from_millis(25);
+
+impl Scenario {
+    /// The broker that a fault of the underlying plan hits.
+    pub(super) fn victim(&mut self) -> usize {
+        if self.control.is_some() { self.shared.rng.below(self.brokers.len() as u64) as usize } else { 0 }
+    }
+
+    pub(super) fn run_control(&mut self) {
+        for broker in &mut self.brokers {
+            if std::mem::take(&mut broker.member.changed_phase) {
+                self.shared.histories.void_claims(self.now);
+            }
+        }
+        if self.next_control.take_if(|at| *at <= self.now).is_none() {
+            return;
+        }
+        self.next_control = Some(self.now + CONTROL_EVERY);
+        let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+        for broker in self.brokers.iter_mut().filter(|_| on(&mut self.shared.rng)) {
+            broker.exchange(control, self.now);
+        }
+        shards.into_iter().for_each(|shard| control.decide(shard, self.now, &mut self.shared.rng));
+    }
+
+    pub(super) fn inject(&mut self, index: usize, fault: ClusterFault, net: &mut SimNet) {
+        let (now, machine) = (self.now, self.brokers[index].machine);
+        match fault {
+            ClusterFault::Restart { how, down } => self.restart(index, how, down),
+            ClusterFault::Wipe => self.brokers[index].wipe(now),
+            ClusterFault::Pause(time) => {
+                (0..=self.plan.cores).for_each(|core| self.brokers[index].pause(core, now + time))
+            }
+            ClusterFault::Cut { to } => {
+                net.cut(machine.peer_addr(), self.brokers[usize::from(to)].machine.peer_addr())
+            }
+            ClusterFault::CutControl => self.brokers[index].member.cut_off = true,
+            ClusterFault::Reconnect => {
+                self.brokers[index].member.cut_off = false;
+                for other in &self.brokers {
+                    net.heal(machine.peer_addr(), other.machine.peer_addr());
+                    net.heal(other.machine.peer_addr(), machine.peer_addr());
+                }
+            }
+            ClusterFault::Appoint => {
+                let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+                for shard in shards.into_iter().filter(|_| on(&mut self.shared.rng)) {
+                    control.appoint(shard, &machine.node_id(), now);
+                }
+            }
+        }
+    }
+
+    /// A shard whose leader is not serving, or whose replicas do not all hold and know what it has committed.
+    pub(super) fn unconverged(&self) -> Option<String> {
+        let view = &self.control.as_ref()?.view;
+        self.shards().into_iter().find_map(|shard| {
+            let assignment = view.assignments.get(&shard);
+            let reports: Vec<_> =
+                self.brokers.iter().filter_map(|broker| broker.member.reports.replicas.get(&shard)).collect();
+            let converged = reports.len() == self.brokers.len()
+                && reports.iter().filter(|report| report.phase == Phase::Serving).count() == 1
+                && reports.iter().all(|report| {
+                    Some(report.term) == assignment.map(|assignment| assignment.ballot.term)
+                        && matches!(report.phase, Phase::Serving | Phase::Following)
+                        && report.intact
+                        && [report.ends, report.committed] == [reports[0].ends; 2]
+                });
+            (!converged).then(|| format!("replicas have not converged: {reports:?} under {assignment:?}"))
+        })
+    }
+
+    pub(super) fn met_cluster(&self) -> Option<Vec<(&'static str, u64)>> {
+        Some(vec![
+            ("failovers", self.control.as_ref()?.failovers),
+            ("quorum timeouts", self.count(Counter::QuorumTimeouts)),
+            ("a majority lost power", self.count(Counter::QuorumLostPower)),
+            ("compacted segments", self.count(Counter::LogCompactedSegments)),
+            ("outcome unknown", self.count(Counter::PublishesUnknown)),
+            ("resumed subscriptions", self.shared.model.went_on),
+        ])
+    }
+
+    fn shards(&self) -> Vec<ShardId> {
+        let routes = self.brokers[0].catalog.routes();
+        routes
+            .flat_map(|route| {
+                (0..route.shards()).map(move |shard| ShardId { stream: route.uid, shard: ShardIndex(shard) })
+            })
+            .collect()
+    }
+}
