@@ -51,6 +51,8 @@ pub struct Principal {
     pub grants: Grants,
     /// Seconds since 1970.
     pub expires_s: u64,
+    /// Kept so that the owner of a forwarded request can check it too.
+    pub token: Arc<str>,
 }
 
 /// Outcome of looking at a token.
@@ -347,5 +349,6 @@ fn check_claims(
         subject: claims.sub.as_str().into(),
         grants,
         expires_s: claims.exp,
+        token: token.into(),
     })
 }

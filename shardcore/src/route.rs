@@ -2,9 +2,10 @@
 //! Invariants: a keyed publish whose declared width or mapping is not the stream's is refused before anything is taken.
 //! Not here: whether the request is allowed (`access`), what the shard does (`shard`).
 
-use felix_wire::id::{CoreId, Generation, ShardIndex};
+use felix_wire::id::{CoreId, Generation, NodeId, ShardIndex};
 use felix_wire::routing::{KeyMapping, shard_for};
 
+use crate::cluster::Cluster;
 use crate::id::ShardId;
 use crate::snapshot::{Owner, StreamRoute};
 
@@ -16,6 +17,9 @@ pub enum Placing<'a> {
     /// By number.
     Shard(ShardIndex),
 }
+
+/// The core of a [`Place`] on another broker, to which requests are forwarded. No broker has this many cores.
+pub const ELSEWHERE: CoreId = CoreId(u16::MAX);
 
 /// Where a shard is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +46,29 @@ pub enum RouteError<'r> {
 
 /// The shard of a publish or subscription and who serves it.
 pub fn place<'r>(route: &'r StreamRoute, by: Placing<'_>) -> Result<Place, RouteError<'r>> {
+    locate(route, by, None)
+}
+
+/// Like [`place`], for a request that may be forwarded.
+pub fn place_or_forward<'r>(
+    route: &'r StreamRoute,
+    by: Placing<'_>,
+    cluster: &Cluster,
+) -> Result<Place, RouteError<'r>> {
+    locate(route, by, Some(cluster))
+}
+
+/// Whether this broker and `owner` both have a peer listener.
+pub fn can_forward(cluster: &Cluster, owner: &NodeId) -> bool {
+    let listens = |node| cluster.brokers.get(node).is_some_and(|broker| broker.peer_addr.is_some());
+    cluster.node.as_ref().is_some_and(|ours| ours != owner && listens(ours) && listens(owner))
+}
+
+fn locate<'r>(
+    route: &'r StreamRoute,
+    by: Placing<'_>,
+    cluster: Option<&Cluster>,
+) -> Result<Place, RouteError<'r>> {
     let shards = route.shards();
     let index = match by {
         Placing::Shard(index) if index.0 < shards => index,
@@ -51,10 +78,13 @@ pub fn place<'r>(route: &'r StreamRoute, by: Placing<'_>) -> Result<Place, Route
         }
         Placing::Key { key, .. } => shard_for(key, shards, route.mapping),
     };
+    let shard = ShardId { stream: route.uid, shard: index };
     match route.owners.get(index.0 as usize) {
-        Some(Owner::Here { core, generation }) => {
-            let shard = ShardId { stream: route.uid, shard: index };
-            Ok(Place { shard, core: *core, generation: *generation })
+        Some(Owner::Here { core, generation }) => Ok(Place { shard, core: *core, generation: *generation }),
+        Some(Owner::Node { node, generation, .. })
+            if cluster.is_some_and(|cluster| can_forward(cluster, node)) =>
+        {
+            Ok(Place { shard, core: ELSEWHERE, generation: *generation })
         }
         Some(Owner::Node { node, addr, generation }) => {
             Err(RouteError::OtherNode { node: node.as_str(), addr: addr.as_deref(), generation: *generation })

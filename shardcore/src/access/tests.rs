@@ -173,7 +173,13 @@ fn an_unknown_key_is_asked_for_once() {
 #[test]
 fn a_missing_right_is_named_as_a_permission_spells_it() {
     let grants = Grants::from_permissions([]);
-    let nobody = Arc::new(Principal { tenant: "t".into(), subject: "p".into(), grants, expires_s: 0 });
+    let nobody = Arc::new(Principal {
+        tenant: "t".into(),
+        subject: "p".into(),
+        grants,
+        token: "".into(),
+        expires_s: 0,
+    });
     let name = ("t", "n", "s");
     let read = Action::CacheRead;
     let told = [

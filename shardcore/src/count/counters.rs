@@ -96,6 +96,9 @@ counters! {
     PeerSentBytes Counter "peer_sent_bytes" "Bytes of frames sent to other brokers.";
     PeerReceivedBytes Counter "peer_received_bytes" "Bytes of frames received from other brokers.";
     PeerBacklogBytes Gauge "peer_backlog_bytes" "Bytes waiting to be sent to other brokers.";
+    Forwards Counter "broker_forwards" "Forwards sent to a shard's owner: one per cache request, publish or run of small publishes.";
+    ForwardsReceived Counter "broker_forwards_received" "Forwards received from other brokers.";
+    ForwardsLost Counter "broker_forwards_lost" "Forwards with an unknown outcome because their link failed.";
     RingBytes Gauge "ring_bytes" "Bytes held in replay rings.";
     Shards Gauge "shards" "Shards served.";
     LogReadErrors Counter "log_read_errors" "Log reads that failed or found damage.";

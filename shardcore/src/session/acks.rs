@@ -7,10 +7,11 @@
 mod tests;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use felix_wire::client::{
-    AckCode, AckOutcome, Message, PublishAck, PublishError, PublishOk, PublishRefused, encode_ok,
+    AckCode, AckOutcome, AckOwner, Message, PublishAck, PublishError, PublishOk, PublishRefused, encode_ok,
 };
 use felix_wire::flags::Flags;
 use felix_wire::id::{Offset, RequestId};
@@ -36,7 +37,24 @@ pub enum Outcome {
         base: Offset,
         logged: bool,
     },
+    /// Written by another broker.
+    Forwarded {
+        base: Offset,
+        logged: bool,
+        owner: Arc<AckOwner<'static>>,
+    },
     Refused(Box<Refusal>),
+}
+
+impl Outcome {
+    /// The outcome of a publish that follows `records` records in the same batch.
+    pub fn after(&self, records: u64) -> Outcome {
+        let mut outcome = self.clone();
+        if let Outcome::Written { base, .. } | Outcome::Forwarded { base, .. } = &mut outcome {
+            base.0 = base.0.saturating_add(records);
+        }
+        outcome
+    }
 }
 
 /// What the client understands of answers.
@@ -123,12 +141,21 @@ fn write_answer(entry: &Unanswered, outcome: &Outcome, dialect: AckDialect, out:
         return;
     }
     match (outcome, entry.form) {
-        (Outcome::Written { base, logged }, form) => {
+        (Outcome::Written { base, logged } | Outcome::Forwarded { base, logged, .. }, form) => {
             let told = (*logged || dialect.positions) && dialect.flags.contains(Flags::ACK_OFFSET);
             let offset = told.then_some(*base);
-            match form {
-                AckForm::Binary => encode_ok(entry.request_id, offset, out),
-                AckForm::Json => {
+            match (form, outcome) {
+                (AckForm::Binary, Outcome::Forwarded { owner, .. })
+                    if dialect.flags.contains(Flags::ACK_OWNER) =>
+                {
+                    let (node_id, addr) =
+                        (owner.node_id.as_ref().into(), owner.addr.as_deref().map(Into::into));
+                    let owner = Some(AckOwner { node_id, addr, generation: owner.generation });
+                    PublishAck { request_id: entry.request_id, outcome: AckOutcome::Ok { offset }, owner }
+                        .encode_frame(out);
+                }
+                (AckForm::Binary, _) => encode_ok(entry.request_id, offset, out),
+                (AckForm::Json, _) => {
                     Message::PublishOk(PublishOk { request_id: entry.request_id, offset }).encode_frame(out);
                 }
             }

@@ -200,6 +200,7 @@ impl Session {
         self.no_identity_since = None;
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.phase = Phase::Open { identity };
+        stream.identity = Some(identity);
         stream.reader.set_max_payload(cx.limits.frame_bytes_max);
         stream.reader.trust(cx.limits.partial_frame_bytes_max / TRUSTED_SHARE);
         stream.features = words.features;

@@ -27,7 +27,7 @@ use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
 use crate::projection::record::KEY_BYTES_MAX;
-use crate::route::{Place, Placing, place};
+use crate::route::{ELSEWHERE, Place, Placing, place_or_forward};
 use crate::shard::cache::{KeyReply, Seen};
 use crate::shard::mail::Served;
 use crate::shard::request::{Reply, Request};
@@ -212,8 +212,10 @@ fn submit(
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
     let by = Placing::Key { key: Some(request.key.as_bytes()), declared: None };
-    let place = route.try_map(|route| place(route, by)).map_err(|error| Refusal::from_route(&error))?;
-    if !reply_now(stream, request, &place, cx) {
+    let place = route
+        .try_map(|route| place_or_forward(route, by, &cx.routes.cluster))
+        .map_err(|error| Refusal::from_route(&error))?;
+    if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
         // A slice of the receive buffer would keep all of it alive.
         let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
         let (request, answering) = understood(request, value, route.get(), stream)?;
@@ -274,7 +276,7 @@ fn understood(
 }
 
 /// Writes the refusal of a request.
-fn write_refusal(answering: &Answering, refusal: &Refusal, wording: Wording, out: &mut BytesMut) {
+pub(super) fn write_refusal(answering: &Answering, refusal: &Refusal, wording: Wording, out: &mut BytesMut) {
     if let Answering::Sum { request_id, reads_reused } = answering
         && let Some(reason) = refusal.told_number(*reads_reused)
     {
@@ -341,7 +343,7 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
             message
         }
         (_, _) => {
-            debug_assert!(false, "the answer of another request: {reply:?}");
+            tracing::error!("a shard's reply does not fit its request");
             Refusal::internal().to_message(wording.codes).encode_frame_as(wording.form, out);
             return;
         }

@@ -13,7 +13,7 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, queue_request, write_error};
 use crate::access::Principal;
-use crate::route::{Placing, place};
+use crate::route::{Placing, place_or_forward};
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Request};
 
 /// Hands the request on, or refuses it.
@@ -34,7 +34,8 @@ fn hand_on(
     let (name, prefix) = ((&*m.tenant_id, &*m.namespace, &*m.cache), m.prefix.as_bytes());
     let granted = principal.cache_prefix(Right::CacheRead, name, prefix, ()).map_err(Refusal::forbidden)?;
     let route = cx.routes.cache(name, cx.scratch).ok_or_else(|| Refusal::no_cache(cx.routes))?;
-    let placed = place(route, Placing::Shard(m.shard)).map_err(|error| Refusal::from_route(&error))?;
+    let placed = place_or_forward(route, Placing::Shard(m.shard), &cx.routes.cluster)
+        .map_err(|error| Refusal::from_route(&error))?;
     let from = m.from.map(|place| (place.life, place.slot));
     let ask = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
     let (ask, answering) = (Request::Keys(Box::new(ask)), Answering::Log(LogAnswer::keys(m.request_id)));

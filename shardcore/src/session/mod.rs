@@ -51,7 +51,7 @@ use crate::shard::request::{Reply, Request};
 use crate::snapshot::{CoreLimits, Keys, Routes};
 use acks::{AckSlot, Outcome};
 use answers::{AnswerSlot, ReplyTo};
-use cache::{Answering, Wording, write_answer};
+use cache::{Answering, Wording, write_answer, write_refusal};
 use inspect::ListQuery;
 use refusal::Refusal;
 use stream::{OUT_BYTES_MAX, Phase, Stream};
@@ -186,7 +186,7 @@ pub struct ListAction {
 }
 
 /// A granted subscription.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SubscribeAction {
     pub stream: StreamId,
     pub slot: AnswerSlot,
@@ -319,6 +319,11 @@ impl Session {
         }
     }
 
+    /// Who a stream has authenticated as.
+    pub fn principal_of(&self, stream: StreamId) -> Option<&Arc<Principal>> {
+        Some(&self.identities.get(self.streams.get(&stream)?.identity?)?.principal)
+    }
+
     /// Where the identity's tenant is counted.
     pub fn tenant_slot(&self, identity: usize) -> TenantSlot {
         self.identities.get(identity).map_or(TenantSlot::SHARED, |i| i.tenant)
@@ -429,8 +434,9 @@ impl Session {
         refusal: &Refusal,
         cx: &mut Cx<'_>,
     ) {
-        let codes = self.streams.get(&id).is_some_and(|stream| stream.dialect.codes);
-        self.answer(ReplyTo { stream: id, slot }, &refusal.to_message(codes), cx);
+        if let Some(message) = self.streams.get(&id).map(|stream| stream.refusal(refusal)) {
+            self.answer(ReplyTo { stream: id, slot }, &message, cx);
+        }
     }
 
     /// Whether the records or value in `reply` can be queued for the client.
@@ -450,12 +456,16 @@ impl Session {
         let answer = answer.and_then(|reply| if self.has_room_for(reply) { Ok(reply) } else { Err(&unread) });
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let wording = Wording { codes: stream.dialect.codes, form: slot.form };
-        stream.answer(slot, |out| match answer {
-            Ok(reply) => write_answer(answering, reply, wording, out),
-            Err(refusal) => {
-                refusal.to_message(wording.codes).encode_frame_as(wording.form, out);
+        match answer {
+            Ok(reply) => stream.answer(slot, |out| write_answer(answering, reply, wording, out)),
+            Err(refusal) if refusal.number.is_some() => {
+                stream.answer(slot, |out| write_refusal(answering, refusal, wording, out));
             }
-        });
+            Err(refusal) => {
+                let message = stream.refusal(refusal);
+                stream.answer(slot, |out| _ = message.encode_frame_as(wording.form, out));
+            }
+        }
         let now = stream.out_bytes();
         self.unread_bytes = self.unread_bytes + now - std::mem::replace(&mut stream.unread_counted, now);
     }

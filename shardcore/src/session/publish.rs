@@ -23,7 +23,7 @@ use super::{Action, Cx, Identity, Part, Publish, PublishRun, Session, is_full, w
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
-use crate::route::{Place, Placing, RouteError, place};
+use crate::route::{ELSEWHERE, Place, Placing, RouteError, place_or_forward};
 
 /// Frames with larger payloads are not copied out of the piece they arrived in.
 const IN_PLACE_BYTES_MAX: usize = 2 << 10;
@@ -144,7 +144,7 @@ impl Session {
             Some(_) => Refusal::of_numbered(&error),
             None => Refusal::from_route(&error),
         };
-        place_publish(stream, memo, incoming.shard, incoming.key.as_deref()).map_err(refuse)
+        place_publish(stream, memo, incoming.shard, incoming.key.as_deref(), cx).map_err(refuse)
     }
 }
 
@@ -162,13 +162,14 @@ fn place_publish<'m>(
     memo: &'m Memo,
     shard: Option<ShardIndex>,
     key: Option<&[u8]>,
+    cx: &Cx<'_>,
 ) -> Result<Granted<Place>, RouteError<'m>> {
     let by = match (shard, key, memo.unkeyed) {
         (None, None, Some(place)) => return Ok(place),
         (Some(index), ..) => Placing::Shard(index),
         (None, ..) => Placing::Key { key, declared: stream.declared_width(memo) },
     };
-    memo.granted.try_map(|route| place(route, by))
+    memo.granted.try_map(|route| place_or_forward(route, by, &cx.routes.cluster))
 }
 
 /// Counts a publish and reserves the place of its ack.
@@ -204,12 +205,12 @@ pub(super) fn take_in_place(
         && let Some(publish) = PublishAgain::decode(flags, payload, &memo.names)
         && let Ok(records) = RecordRun::read(publish.count, publish.run)
         && check_count(publish.count).is_ok()
-        && let Ok(place) = place_publish(stream, &memo, None, publish.key)
+        && let Ok(place) = place_publish(stream, &memo, None, publish.key, cx)
     {
         let ack = publish.request_id.map(|request_id| (request_id, AckForm::Binary));
         let ack = receive(stream, ack, publish.count, records.payload_bytes(), cx);
         stream.begin_publish(records.encoded_len());
-        if memo.granted.get().is_durable() {
+        if memo.granted.get().is_durable() && place.get().core != ELSEWHERE {
             // A log copies what it takes, and stores each publish as its own batch.
             let records = records.shared(piece);
             cx.actions.push(Action::Publish(Publish {
@@ -241,8 +242,7 @@ pub(super) fn take_in_place(
     taken
 }
 
-/// Publishes that lie behind one another and go to the same shard in memory: a ring keeps their records together, and not
-/// the piece they came in.
+/// Consecutive publishes to one shard that is in memory or on another broker. They are stored or forwarded as one batch.
 struct Run<'p> {
     stream: StreamId,
     tenant: TenantSlot,
@@ -290,7 +290,8 @@ fn publish_route(
     let granted = right.map(|()| Arc::clone(route));
     // Nothing that is served has a name too long for a frame.
     let names = encode_names(name).unwrap_or_default();
-    let unkeyed = granted.try_map(|route| place(route, Placing::Key { key: None, declared: None })).ok();
+    let by = Placing::Key { key: None, declared: None };
+    let unkeyed = granted.try_map(|route| place_or_forward(route, by, &cx.routes.cluster)).ok();
     *memo = Some(Memo { routes_version: version, principal: Arc::clone(principal), granted, names, unkeyed });
     Ok(())
 }

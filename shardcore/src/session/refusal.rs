@@ -4,9 +4,9 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use felix_wire::client::{Error, Message, RefusalReason};
+use felix_wire::client::{Error, Message, NotLeader, RefusalReason};
 use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, NodeId, Offset};
 
 use crate::access::Forbidden;
 use crate::projection::group::GroupRefused;
@@ -31,6 +31,10 @@ pub struct Refusal {
     pub retry_after_ms: Option<u64>,
     /// Answers a numbered publish with `publish_refused` instead.
     pub number: Option<Box<RefusalReason<'static>>>,
+    /// Replaces `reason` in a refusal from another broker.
+    pub relayed_reason: Option<Arc<str>>,
+    /// Sent instead of the error where the request and the client allow a redirect.
+    pub leader: Option<Box<NotLeader<'static>>>,
 }
 
 impl Refusal {
@@ -44,6 +48,8 @@ impl Refusal {
             reason: None,
             retry_after_ms: None,
             number: None,
+            relayed_reason: None,
+            leader: None,
         }
     }
 
@@ -309,6 +315,18 @@ impl Refusal {
         Refusal::new(ErrorCode::NotLeader, "another node serves the shard")
     }
 
+    /// As [`Refusal::other_node`], naming the node.
+    pub fn redirect(node: &NodeId, addr: Option<&str>, generation: Generation) -> Refusal {
+        let (node_id, addr) = (node.to_string().into(), addr.map(|addr| addr.to_owned().into()));
+        Refusal { leader: Some(Box::new(NotLeader { node_id, addr, generation })), ..Refusal::other_node() }
+    }
+
+    /// The link to the shard's owner failed while a forward was in flight.
+    pub fn link_failed() -> Refusal {
+        let message = "the link to the shard's owner failed; the outcome of this request is unknown";
+        Refusal { reason: Some("owner_unavailable"), ..Refusal::new(ErrorCode::Unacknowledged, message) }
+    }
+
     /// The answer of a numbered publish that cannot be routed; these are not passed on to another node.
     pub fn of_numbered(error: &RouteError<'_>) -> Refusal {
         let mut refusal = Refusal::from_route(error);
@@ -349,9 +367,11 @@ impl Refusal {
 
     /// The structured part, when there is one.
     pub fn detail(&self) -> Option<ErrorDetail> {
-        (self.reason.is_some() || self.retry_after_ms.is_some()).then(|| ErrorDetail {
-            reason: self.reason.map(Cow::Borrowed),
-            retry_after_ms: self.retry_after_ms,
-        })
+        let reason = self
+            .reason
+            .map(Cow::Borrowed)
+            .or_else(|| Some(self.relayed_reason.as_deref()?.to_owned().into()));
+        (reason.is_some() || self.retry_after_ms.is_some())
+            .then_some(ErrorDetail { reason, retry_after_ms: self.retry_after_ms })
     }
 }

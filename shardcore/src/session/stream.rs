@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, Dir, Quic, StreamId, WriteState};
-use felix_wire::client::{KeyHeads, KeyRequest};
+use felix_wire::client::{KeyHeads, KeyRequest, Message};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::FrameReader;
@@ -18,6 +18,7 @@ use felix_wire::routing::KeyMapping;
 
 use super::acks::{AckDialect, AckRing};
 use super::answers::{AnswerRing, AnswerSlot};
+use super::refusal::Refusal;
 use crate::access::{Granted, Principal};
 use crate::route::Place;
 use crate::snapshot::StreamRoute;
@@ -127,6 +128,8 @@ pub struct Stream {
     pub id: StreamId,
     pub reader: FrameReader,
     pub phase: Phase,
+    /// Its identity once it has authenticated, even after `phase` is over.
+    pub identity: Option<usize>,
     pub dialect: AckDialect,
     pub features: Features,
     pub acks: AckRing,
@@ -162,11 +165,20 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// A refusal as this client reads it: a redirect if it names the leader, or else an error.
+    pub fn refusal<'r>(&self, refusal: &'r Refusal) -> Message<'r> {
+        match refusal.leader.as_deref().filter(|_| self.features.contains(Features::REDIRECT)) {
+            Some(leader) => Message::NotLeader(leader.clone()),
+            None => refusal.to_message(self.dialect.codes),
+        }
+    }
+
     /// A stream the client opened.
     pub fn new(id: StreamId, dir: Dir, frame_max: u32) -> Stream {
         Stream {
             id,
             reader: FrameReader::new(frame_max),
+            identity: None,
             phase: Phase::Silent,
             dialect: AckDialect { flags: Flags::UNANNOUNCED, ..AckDialect::default() },
             features: Features::NONE,

@@ -5,6 +5,7 @@ mod asked;
 mod caches;
 mod cost;
 mod forms;
+mod forwards;
 mod leases;
 mod logs;
 mod watches;
@@ -47,6 +48,8 @@ const BOTH: [&str; 2] = ["stream.publish", "stream.subscribe"];
 /// One core and one client, and a network between them that loses nothing.
 struct Pair {
     core: Core,
+    /// The cores of further brokers.
+    others: Vec<Core>,
     quic: Quic,
     conn: ConnKey,
     net: SimNet,
@@ -76,6 +79,17 @@ fn quic(seed: u8, tls: Option<Arc<rustls::ServerConfig>>, limits: &CoreLimits) -
     Quic::new(settings, tls, Instant::now()).unwrap()
 }
 
+fn core(limits: &Arc<CoreLimits>) -> Core {
+    Core::new(CoreParts {
+        id: CoreId(0),
+        cores: 1,
+        boot: 1,
+        counters: CoreCounters::new(counters(Counter::ALL.len()).0),
+        quic: quic(1, Some(Arc::clone(&Credentials::get().server)), limits),
+        limits: Arc::clone(limits),
+    })
+}
+
 impl Pair {
     /// A connection to a core that knows the tenant, a stream `s` of two shards and, with `keys`, its keys.
     fn new(limits: CoreLimits, keys: bool) -> Pair {
@@ -88,19 +102,12 @@ impl Pair {
     fn unread(limits: CoreLimits) -> Pair {
         let held = Credentials::get();
         let limits = Arc::new(limits);
-        let core = Core::new(CoreParts {
-            id: CoreId(0),
-            cores: 1,
-            boot: 1,
-            counters: CoreCounters::new(counters(Counter::ALL.len()).0),
-            quic: quic(1, Some(Arc::clone(&held.server)), &limits),
-            limits: Arc::clone(&limits),
-        });
         let mut client = quic(2, None, &limits);
         let tls = Arc::clone(&held.client);
         let conn = client.connect(Tick::ZERO, tls, addr(1), "localhost", None).unwrap();
         Pair {
-            core,
+            core: core(&limits),
+            others: Vec::new(),
             quic: client,
             conn,
             net: SimNet::new(1, Faults::none(MS)),
@@ -148,8 +155,8 @@ impl Pair {
         loop {
             self.settle();
             let next = [self.net.next_delivery(), self.quic.next_timeout(), self.core.next_timeout()];
-            let next =
-                next.into_iter().flatten().min().unwrap_or(Tick::MAX).max(self.now + Duration::from_nanos(1));
+            let next = next.into_iter().chain(self.others.iter_mut().map(Core::next_timeout));
+            let next = next.flatten().min().unwrap_or(Tick::MAX).max(self.now + Duration::from_nanos(1));
             if next > end {
                 self.now = end;
                 return;
@@ -166,8 +173,10 @@ impl Pair {
                 let (remote, data) = (delivery.from, delivery.bytes);
                 let datagram = Datagram { remote, local_ip: local, ecn: None, data };
                 counted(|| self.core.handle_datagram(now, datagram));
-            } else {
+            } else if delivery.to == addr(2) {
                 self.quic.handle_datagram(now, delivery.from, local, None, delivery.bytes);
+            } else {
+                self.deliver_to_peer(delivery);
             }
         }
         let unix_s = UNIX_S + now.as_micros() / 1_000_000;
@@ -183,6 +192,7 @@ impl Pair {
             }
             batch.clear();
         }
+        self.run_peers(unix_s, &mut batch);
         self.quic.handle_timeouts(now);
         self.client_events();
         while self.quic.poll_transmit(now, &mut batch) > 0 {

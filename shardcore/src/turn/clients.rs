@@ -9,7 +9,7 @@ use bytes::Bytes;
 use felix_runtime::quic::{ConnKey, Quic, StreamId, VarInt};
 
 use super::ready::Ready;
-use crate::access::Access;
+use crate::access::{Access, TokenClock, Verdict};
 use crate::count::counters::Counter;
 use crate::count::tenants::Tenants;
 use crate::env::Env;
@@ -175,12 +175,23 @@ impl Clients {
     /// Carries out an action that concerns the connection itself.
     pub fn control(&mut self, conn: ConnKey, action: Action, env: &Env) {
         match action {
-            Action::NeedKeys { tenant, kid } => self.admin.push_back(FromCore::NeedKeys { tenant, kid }),
+            Action::NeedKeys { tenant, kid } => self.request_keys(tenant, kid),
             Action::Close { code, reason } => {
                 self.quic.close(env.now, conn, VarInt::from_u32(code), Bytes::from_static(reason.as_bytes()));
             }
             _ => unreachable!("only a read produces requests"),
         }
+    }
+
+    /// Checks a token that another broker has relayed. That broker had its key, so a missing one is worth waiting for.
+    pub fn verify(&mut self, tenant: &str, token: &str, env: &Env) -> Verdict {
+        let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
+        self.access.verify(tenant, token, clock, &self.keys, false)
+    }
+
+    /// Asks the admin thread for a tenant's keys.
+    pub fn request_keys(&mut self, tenant: Arc<str>, kid: Arc<str>) {
+        self.admin.push_back(FromCore::NeedKeys { tenant, kid });
     }
 
     /// Replaces the verification keys. Call `retry_auth` next.

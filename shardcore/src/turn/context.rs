@@ -3,18 +3,21 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use bytes::BytesMut;
-use felix_runtime::quic::ConnKey;
+use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::id::CoreId;
 
 use super::clients::Clients;
+use super::forward::{Inbound, Outbound, Ticket};
 use super::listing::ListMail;
+use crate::access::Principal;
 use crate::env::Env;
 use crate::host::Hosts;
 use crate::id::{Resource, ShardId};
 use crate::peer::Peers;
-use crate::route::Place;
+use crate::route::{ELSEWHERE, Place, can_forward};
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session};
 use crate::shard::mail::{FromShard, ShardInput, ToShard};
@@ -41,6 +44,17 @@ pub enum Mail {
     Unreachable(SocketAddr),
 }
 
+/// Who waits for the outcome of a publish or request.
+#[derive(Clone, Copy, Debug)]
+pub enum Origin {
+    Client {
+        conn: ConnKey,
+        stream: StreamId,
+    },
+    /// Another broker, which has forwarded it.
+    Peer(Ticket),
+}
+
 /// What publishes, pending requests and readers act on.
 pub struct Context {
     pub env: Env,
@@ -48,6 +62,8 @@ pub struct Context {
     pub hosts: Hosts,
     /// `None` on a broker without a peer listener.
     pub peers: Option<Box<Peers>>,
+    pub inbound: Inbound,
+    pub outbound: Outbound,
     /// Unsent mail, by destination core.
     pub outbox: Vec<VecDeque<Mail>>,
 }
@@ -79,6 +95,31 @@ impl Context {
         self.clients.call(conn, &mut self.hosts, &self.env, call)
     }
 
+    /// Whether the connection or link is still open.
+    pub fn is_open(&mut self, origin: Origin) -> bool {
+        match origin {
+            Origin::Client { conn, .. } => self.clients.get(conn).is_some(),
+            Origin::Peer(ticket) => self.inbound.has_link(ticket.conn),
+        }
+    }
+
+    /// The credential to forward a request with. There is none without peers, or after the first hop.
+    #[inline]
+    pub fn credential(&mut self, origin: Origin) -> Option<Arc<Principal>> {
+        let (Some(_), Origin::Client { conn, stream }) = (&self.peers, origin) else { return None };
+        self.clients.get(conn)?.principal_of(stream).cloned()
+    }
+
+    /// The place of a shard whose owner takes forwards from this broker.
+    pub fn forward_place(&self, shard: ShardId) -> Option<Place> {
+        let Owner::Node { node, generation, .. } = self.env.routes.owner(shard)? else { return None };
+        can_forward(&self.env.routes.cluster, node).then_some(Place {
+            shard,
+            core: ELSEWHERE,
+            generation: *generation,
+        })
+    }
+
     /// Where to retry a request that a host gave back.
     ///
     /// # Errors
@@ -89,7 +130,9 @@ impl Context {
                 return Ok(Place { shard, core, generation });
             }
             Some(Owner::Here { .. }) => Refusal::unavailable("not_ready"),
-            Some(Owner::Node { .. }) => Refusal::other_node(),
+            Some(Owner::Node { node, addr, generation }) => {
+                Refusal::redirect(node, addr.as_deref(), *generation)
+            }
             Some(Owner::Nobody { reason }) => Refusal::unavailable(reason),
             Some(Owner::NoLog { why }) => Refusal::no_log(why),
             None if resource == Resource::Stream => Refusal::unknown_stream(),

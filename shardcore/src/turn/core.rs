@@ -5,6 +5,7 @@
 
 mod dispatch;
 mod drain;
+mod forwards;
 #[cfg(any(test, feature = "sim"))]
 mod held;
 mod peers;
@@ -22,6 +23,7 @@ use felix_wire::id::CoreId;
 
 use super::clients::Clients;
 use super::context::Context;
+use super::forward::{Inbound, Outbound};
 use super::listing::Listings;
 use super::pending::PendingRequests;
 use super::publishes::Publishes;
@@ -78,6 +80,8 @@ impl Core {
                 clients: Clients::new(quic, &env),
                 hosts: Hosts::default(),
                 peers: None,
+                inbound: Inbound::default(),
+                outbound: Outbound::default(),
                 env,
                 outbox,
             },
@@ -110,6 +114,7 @@ impl Core {
 
         // Requests go down.
         self.read_peers();
+        self.read_forwards();
         self.handle_quic_events();
         self.publishes.serve_credit(&mut self.cx);
         self.read_clients();
@@ -141,7 +146,8 @@ impl Core {
     pub fn next_timeout(&mut self) -> Option<Tick> {
         let busy = self.cx.clients.sessions().len() + self.publishes.len() + self.requests.len() > 0
             || self.cx.hosts.needs_sweep()
-            || self.drain != Drain::No
+            || !self.cx.inbound.is_idle()
+|| self.drain != Drain::No
             // Stale metrics count as work, since nothing else may ever wake a core without connections.
             || self.cx.clients.tenants().is_untold()
             || self.gauges().into_iter().any(|(gauge, value)| self.cx.env.counters.get(gauge) != value);
@@ -176,6 +182,8 @@ impl Core {
         self.publishes.reroute(&mut self.cx);
         self.requests.retry(&mut self.cx);
         self.readers.retry_watches(&mut self.cx);
+        self.readers.retry_subscriptions(&mut self.cx);
+        self.retry_forwards();
     }
 
     fn flush_shards(&mut self) {
@@ -195,6 +203,8 @@ impl Core {
         self.publishes.sweep(cx);
         self.requests.retry(cx);
         self.readers.sweep(cx);
+        self.readers.retry_subscriptions(cx);
+        self.retry_forwards();
         self.deliver();
         for (gauge, value) in self.gauges() {
             self.cx.env.counters.set(gauge, value);

@@ -90,7 +90,20 @@ impl Lane {
 
     /// Bytes of the publish that would be sent next, if one may be sent.
     pub fn next_bytes(&self) -> Option<usize> {
-        (self.state == State::Open).then(|| self.queue.front().map(|j| j.records.encoded_len())).flatten()
+        self.peek().map(|job| job.records.encoded_len())
+    }
+
+    /// The publish that `send` would return.
+    pub fn peek(&self) -> Option<&Job> {
+        self.queue.front().filter(|_| self.state == State::Open)
+    }
+
+    /// Whether the shard's last bounce said that it is not served, rather than full.
+    pub fn is_unserved(&self) -> bool {
+        matches!(
+            self.state,
+            State::Returning { why: Bounce::Moved, .. } | State::Waiting { why: Bounce::Moved, .. }
+        )
     }
 
     /// The next publish to send, with its position. Afterwards it is outstanding.

@@ -4,6 +4,7 @@ mod clients;
 mod context;
 pub mod core;
 pub(crate) mod disks;
+mod forward;
 pub mod lane;
 pub mod listing;
 mod pending;

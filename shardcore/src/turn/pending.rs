@@ -3,13 +3,19 @@
 //! in number and bytes, which also bounds the mail between cores.
 //! Not here: what a request does (`shard`), how a reply is encoded (`session`).
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, StreamId};
 use slab::Slab;
 
-use super::context::Context;
+use super::context::{Context, Origin};
+use super::forward::{Response, Ticket, Token, Work};
+use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::id::{RequestToken, Resource, ShardId};
+use crate::route::{ELSEWHERE, Place};
 use crate::session::RequestAction;
 use crate::session::answers::AnswerSlot;
 use crate::session::cache::Answering;
@@ -24,15 +30,17 @@ pub struct PendingRequests {
     bytes: usize,
     /// Requests to send with the next sweep or routes.
     retries: Vec<(RequestToken, Request)>,
+    /// Shards with a request in `retries` that waits to be forwarded. Later requests queue after it.
+    held: BTreeSet<ShardId>,
 }
 
 #[derive(Debug)]
 struct InFlight {
-    conn: ConnKey,
-    stream: StreamId,
-    slot: AnswerSlot,
-    /// `None` once the client has its response and only a release is in flight.
-    answering: Option<Answering>,
+    origin: Origin,
+    /// `None` for a forward, and once the client has its response and only a release is in flight.
+    answering: Option<(AnswerSlot, Answering)>,
+    /// Set if it may be forwarded.
+    credential: Option<Arc<Principal>>,
     /// The group, for a poll.
     polled: Option<Box<str>>,
     shard: ShardId,
@@ -42,16 +50,47 @@ struct InFlight {
 }
 
 impl InFlight {
+    fn new(origin: Origin, place: &Place, request: &Request, cx: &Context) -> InFlight {
+        let (shard, bytes, deadline) =
+            (place.shard, request.bytes(), cx.env.now + cx.env.limits.publish_queue_wait);
+        InFlight { origin, answering: None, credential: None, polled: None, shard, bytes, deadline }
+    }
+
     fn respond(&self, response: Result<&Reply, &Refusal>, cx: &mut Context) {
-        let Some(answering) = &self.answering else { return };
+        let (conn, stream) = match self.origin {
+            Origin::Client { conn, stream } => (conn, stream),
+            Origin::Peer(ticket) => return relay(ticket, response, cx),
+        };
+        let Some((slot, answering)) = &self.answering else { return };
         if matches!(response, Err(_) | Ok(Reply::Refused(_))) {
             cx.env.counters.add(Counter::AsksRefused, 1);
         }
-        if let Some(session) = cx.clients.get(self.conn) {
-            session.answer_ask(self.stream, self.slot, answering, response);
-            cx.clients.touch(self.conn, self.stream);
+        if let Some(session) = cx.clients.get(conn) {
+            session.answer_ask(stream, *slot, answering, response);
+            cx.clients.touch(conn, stream);
         }
     }
+
+    fn is_release(&self) -> bool {
+        self.answering.is_none() && matches!(self.origin, Origin::Client { .. })
+    }
+
+    fn can_deliver(&self, reply: &Reply, cx: &mut Context) -> bool {
+        let Origin::Client { conn, .. } = self.origin else { return true };
+        cx.clients.get(conn).is_some_and(|session| session.has_room_for(reply))
+    }
+}
+
+/// Answers a forward. A congested link gets no further values of reads, which can be repeated.
+fn relay(ticket: Ticket, response: Result<&Reply, &Refusal>, cx: &mut Context) {
+    let congested = || !cx.peers.as_ref().is_some_and(|peers| peers.has_room(ticket.conn));
+    let refusal = match response {
+        Ok(Reply::Refused(why)) => Refusal::of_ask(why),
+        Ok(reply) if reply.read_bytes().is_some() && congested() => Refusal::too_many_asks(),
+        Ok(reply) => return cx.respond(ticket, Response::Reply(reply.clone())),
+        Err(refusal) => refusal.clone(),
+    };
+    cx.respond(ticket, Response::Refused(Box::new(refusal)));
 }
 
 impl PendingRequests {
@@ -67,25 +106,35 @@ impl PendingRequests {
             Request::Group(request) if answering.is_poll() => Some(request.group.clone()),
             _ => None,
         };
-        let (limits, shard, bytes) = (&cx.env.limits, place.get().shard, request.bytes());
-        let deadline = cx.env.now + limits.publish_queue_wait;
+        let (origin, answering) = (Origin::Client { conn, stream }, Some((slot, answering)));
+        let credential = if request.is_of_stream() { None } else { cx.credential(origin) };
         let entry =
-            InFlight { conn, stream, slot, answering: Some(answering), polled, shard, bytes, deadline };
-        if self.len() >= limits.asks_max as usize || self.bytes + bytes > limits.asks_bytes_max {
-            return entry.respond(Err(&Refusal::too_many_asks()), cx);
+            InFlight { answering, credential, polled, ..InFlight::new(origin, place.get(), &request, cx) };
+        self.start(entry, place.get(), request, cx);
+    }
+
+    /// Sends a request that another broker has forwarded to its shard.
+    pub fn serve_forward(
+        &mut self,
+        ticket: Ticket,
+        place: &Granted<Place>,
+        request: Request,
+        cx: &mut Context,
+    ) {
+        self.start(InFlight::new(Origin::Peer(ticket), place.get(), &request, cx), place.get(), request, cx);
+    }
+
+    /// Fails a request.
+    pub fn refuse(&mut self, token: RequestToken, refusal: &Refusal, cx: &mut Context) {
+        if let Some(entry) = self.remove(token) {
+            entry.respond(Err(refusal), cx);
         }
-        self.bytes += bytes;
-        let token = RequestToken(self.in_flight.insert(entry) as u64);
-        cx.send(place.get(), ShardInput::Ask { token, ask: request });
     }
 
     /// Passes a shard's reply to the client. Polled records that cannot be delivered are released, without costing an attempt.
     pub fn complete(&mut self, token: RequestToken, reply: &Reply, cx: &mut Context) {
         let Some(mut entry) = self.remove(token) else { return };
-        let undelivered = entry
-            .polled
-            .take()
-            .filter(|_| !cx.clients.get(entry.conn).is_some_and(|s| s.has_room_for(reply)));
+        let undelivered = entry.polled.take().filter(|_| !entry.can_deliver(reply, cx));
         entry.respond(Ok(reply), cx);
         if let (Some(group), Reply::Polled(records)) = (undelivered, reply)
             && !records.is_empty()
@@ -99,7 +148,7 @@ impl PendingRequests {
 
     /// Takes back a request that had no effect.
     pub fn returned(&mut self, token: RequestToken, request: Request) {
-        if self.in_flight.get(token.0 as usize).is_some_and(|entry| entry.answering.is_none()) {
+        if self.in_flight.get(token.0 as usize).is_some_and(InFlight::is_release) {
             // The shard has closed, and the claims to release ended with it.
             self.remove(token);
         } else {
@@ -110,8 +159,9 @@ impl PendingRequests {
     /// Cancels the polls of a stream or of a whole connection. Other requests finish soon anyway.
     pub fn cancel(&mut self, conn: ConnKey, stream: Option<StreamId>, cx: &mut Context) {
         for (token, entry) in &mut self.in_flight {
-            let matches = entry.conn == conn && stream.is_none_or(|stream| entry.stream == stream);
-            if matches && entry.answering.as_ref().is_some_and(Answering::is_poll) {
+            let Origin::Client { conn: from, stream: on } = entry.origin else { continue };
+            let matches = from == conn && stream.is_none_or(|stream| on == stream);
+            if matches && entry.answering.as_ref().is_some_and(|(_, answering)| answering.is_poll()) {
                 entry.deadline = cx.env.now;
                 if let Ok(place) = cx.retry_place(entry.shard, Resource::Stream, false) {
                     cx.send(&place, ShardInput::Cancel { token: RequestToken(token as u64) });
@@ -122,16 +172,23 @@ impl PendingRequests {
 
     /// Resends the returned requests, or refuses them after their deadline.
     pub fn retry(&mut self, cx: &mut Context) {
+        self.held.clear();
         for (token, request) in std::mem::take(&mut self.retries) {
             let Some(entry) = self.in_flight.get(token.0 as usize) else { continue };
-            let late = entry.deadline <= cx.env.now || cx.clients.get(entry.conn).is_none();
-            let resource = if request.is_of_stream() { Resource::Stream } else { Resource::Cache };
-            match cx.retry_place(entry.shard, resource, late && entry.answering.is_some()) {
-                Ok(place) => cx.send(&place, ShardInput::Ask { token, ask: request }),
-                Err(refusal) => {
-                    entry.respond(Err(&refusal), cx);
-                    self.remove(token);
+            let late = entry.deadline <= cx.env.now || !cx.is_open(entry.origin);
+            if entry.credential.is_some() && cx.forward_place(entry.shard).is_some() {
+                match late {
+                    true => self.refuse(token, &Refusal::unavailable("owner_unavailable"), cx),
+                    false => self.forward(token, request, cx),
                 }
+                continue;
+            }
+            let resource = if request.is_of_stream() { Resource::Stream } else { Resource::Cache };
+            match cx.retry_place(entry.shard, resource, late && !entry.is_release()) {
+                Ok(place) => cx.send(&place, ShardInput::Ask { token, ask: request }),
+                Err(refusal) if resource == Resource::Stream => self.refuse(token, &refusal, cx),
+                // Clients treat a redirect of a cache request as a protocol violation.
+                Err(refusal) => self.refuse(token, &Refusal { leader: None, ..refusal }, cx),
             }
         }
     }
@@ -139,6 +196,32 @@ impl PendingRequests {
     #[cfg(any(test, feature = "sim"))]
     pub fn held(&self) -> [(&'static str, usize); 2] {
         [("asks", self.len() + self.retries.len()), ("ask bytes", self.bytes)]
+    }
+
+    #[inline]
+    fn start(&mut self, entry: InFlight, place: &Place, request: Request, cx: &mut Context) {
+        let limits = &cx.env.limits;
+        if self.len() >= limits.asks_max as usize || self.bytes + entry.bytes > limits.asks_bytes_max {
+            return entry.respond(Err(&Refusal::too_many_asks()), cx);
+        }
+        self.bytes += entry.bytes;
+        let token = RequestToken(self.in_flight.insert(entry) as u64);
+        match place.core {
+            ELSEWHERE => self.forward(token, request, cx),
+            _ => cx.send(place, ShardInput::Ask { token, ask: request }),
+        }
+    }
+
+    fn forward(&mut self, token: RequestToken, request: Request, cx: &mut Context) {
+        let InFlight { shard, credential: Some(credential), .. } = &self.in_flight[token.0 as usize] else {
+            return self.refuse(token, &Refusal::other_node(), cx);
+        };
+        if self.held.contains(shard)
+            || !cx.forward(*shard, Token::Request(token), credential, Work::Request(request.clone()))
+        {
+            self.held.insert(*shard);
+            self.retries.push((token, request));
+        }
     }
 
     fn remove(&mut self, token: RequestToken) -> Option<InFlight> {

@@ -1,8 +1,12 @@
 //! Publishes in flight between sessions and shards. Scope: one per core. Owns: the lanes and the credit at other cores.
 //! Invariants: a lane keeps submit order; a publish to another core holds credit until it is answered; every publish is
-//! completed once, even after its connection closes; only acked publishes time out, and only `shed` drops the others.
+//! completed once, even after its connection closes; unacked publishes wait without a deadline, unless `shed` is on or
+//! their owner is unreachable.
+
+mod forwarding;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::mailbox::Credit;
@@ -11,14 +15,16 @@ use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Offset};
 use slab::Slab;
 
-use super::context::{Context, Mail};
+use super::context::{Context, Mail, Origin};
+use super::forward::Response;
 use super::lane::Lane;
+use crate::access::Principal;
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
 use crate::hash::Map;
 use crate::id::{JobToken, Resource, ShardId};
-use crate::route::Place;
+use crate::route::{ELSEWHERE, Place};
 use crate::session::acks::{AckSlot, Outcome};
 use crate::session::refusal::Refusal;
 use crate::session::{Part, Publish, PublishRun};
@@ -36,11 +42,10 @@ pub struct Publishes {
     credit_queues: Vec<VecDeque<ShardId>>,
 }
 
-/// Where some publishes came from, and their size.
+/// Where some publishes came from, and their size. A forward is counted by the broker that received it from the client.
 #[derive(Clone, Copy, Debug)]
 struct Receipt {
-    conn: ConnKey,
-    stream: StreamId,
+    origin: Origin,
     tenant: TenantSlot,
     publishes: usize,
     records: u32,
@@ -51,17 +56,29 @@ struct Receipt {
 #[derive(Debug)]
 struct InFlight {
     receipt: Receipt,
-    ack: Option<AckSlot>,
+    acks: Acks,
+    /// Set if it may be forwarded.
+    credential: Option<Arc<Principal>>,
     /// When it stops waiting in its lane, if it is acked or its connection has closed.
     deadline: Tick,
     /// The core whose credit it holds.
     credit_of: Option<CoreId>,
 }
 
+#[derive(Debug)]
+enum Acks {
+    None,
+    One(AckSlot),
+    /// Publishes that were joined for forwarding.
+    Run(Box<[Part]>),
+    /// The broker that forwarded it owes the ack.
+    Remote,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     One,
-    /// The lane is empty or closed.
+    /// The lane is empty or closed, or waits for a link.
     Nothing,
     /// The lane is now queued for credit.
     NoCredit,
@@ -70,7 +87,14 @@ enum Sent {
 impl Receipt {
     fn new(conn: ConnKey, stream: StreamId, tenant: TenantSlot, records: &Records) -> Receipt {
         let (bytes, payload_bytes) = (records.encoded_len(), records.payload_bytes());
-        Receipt { conn, stream, tenant, publishes: 1, records: records.count(), bytes, payload_bytes }
+        Receipt {
+            origin: Origin::Client { conn, stream },
+            tenant,
+            publishes: 1,
+            records: records.count(),
+            bytes,
+            payload_bytes,
+        }
     }
 
     fn count_written(&self, cx: &mut Context) {
@@ -81,9 +105,10 @@ impl Receipt {
 
     /// Completes the publishes at their session.
     fn complete(&self, acks: impl Iterator<Item = (AckSlot, Outcome)>, cx: &mut Context) {
-        let Some(session) = cx.clients.get(self.conn) else { return };
-        if session.settle(self.stream, self.publishes, self.bytes, acks) {
-            cx.clients.touch(self.conn, self.stream);
+        let Origin::Client { conn, stream } = self.origin else { return };
+        let Some(session) = cx.clients.get(conn) else { return };
+        if session.settle(stream, self.publishes, self.bytes, acks) {
+            cx.clients.touch(conn, stream);
         }
     }
 }
@@ -123,6 +148,13 @@ impl Publishes {
     pub fn publish_run(&mut self, conn: ConnKey, run: PublishRun, cx: &mut Context) {
         let PublishRun { stream, tenant, place, records, parts } = run;
         let receipt = Receipt { publishes: parts.len(), ..Receipt::new(conn, stream, tenant, &records) };
+        if place.get().core == ELSEWHERE
+            && parts.iter().all(|part| part.ack.is_some() == parts[0].ack.is_some())
+        {
+            let acks = if parts[0].ack.is_some() { Acks::Run(parts.into()) } else { Acks::None };
+            let token = self.track(receipt, acks, true, cx);
+            return self.enqueue(place.get(), Job { token, records, producer: None }, cx);
+        }
         let Served::Later(mut rest) = self.append_now(receipt, place.get(), records, &parts, cx) else {
             return;
         };
@@ -235,17 +267,36 @@ impl Publishes {
     fn submit(&mut self, conn: ConnKey, publish: Publish, cx: &mut Context) {
         let Publish { stream, tenant, place, records, producer, ack } = publish;
         let receipt = Receipt::new(conn, stream, tenant, &records);
-        let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
-        let token =
-            JobToken(self.in_flight.insert(InFlight { receipt, ack, deadline, credit_of: None }) as u64);
-        let lane = self.lane(place.get());
-        if cx.env.limits.shed && ack.is_none() && !lane.is_open() {
-            cx.env.counters.add(Counter::PublishesShed, 1);
-            cx.clients.tenants().add(tenant, TenantCount::Shed, 1);
-            return self.complete(token, None, cx);
+        let token = self.track(receipt, ack.map_or(Acks::None, Acks::One), producer.is_none(), cx);
+        let job = Job { token, records, producer };
+        if producer.is_some() && place.get().core == ELSEWHERE {
+            return self.redirect(place.get().shard, &job, cx);
         }
-        lane.submit(Job { token, records, producer });
-        self.run_lane(place.get().shard, cx);
+        self.enqueue(place.get(), job, cx);
+    }
+
+    #[inline]
+    fn track(&mut self, receipt: Receipt, acks: Acks, may_forward: bool, cx: &mut Context) -> JobToken {
+        let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
+        let credential = if may_forward { cx.credential(receipt.origin) } else { None };
+        JobToken(
+            self.in_flight.insert(InFlight { receipt, acks, credential, deadline, credit_of: None }) as u64
+        )
+    }
+
+    #[inline]
+    fn enqueue(&mut self, place: &Place, job: Job, cx: &mut Context) {
+        if cx.env.limits.shed
+            && let InFlight { receipt, acks: Acks::None, .. } = self.in_flight[job.token.0 as usize]
+            && !self.lane(place).is_open()
+            && !cx.outbound.is_cut_off(place.shard, &cx.env)
+        {
+            cx.env.counters.add(Counter::PublishesShed, receipt.publishes as u64);
+            cx.clients.tenants().add(receipt.tenant, TenantCount::Shed, receipt.publishes as u64);
+            return self.complete(job.token, Outcome::Refused(Box::new(Refusal::overloaded(0))), cx);
+        }
+        self.lane(place).submit(job);
+        self.run_lane(place.shard, cx);
     }
 
     /// Sends what the lane and the credit allow.
@@ -264,6 +315,9 @@ impl Publishes {
     fn send_one(&mut self, shard: ShardId, cx: &mut Context) -> Sent {
         let Some(lane) = self.lanes.get_mut(&shard) else { return Sent::Nothing };
         let Some(bytes) = lane.next_bytes() else { return Sent::Nothing };
+        if lane.owner == ELSEWHERE {
+            return self.forward_one(shard, cx);
+        }
         let remote = lane.owner != cx.env.core;
         if remote && !self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
             self.wait_for_credit(shard);
@@ -285,6 +339,10 @@ impl Publishes {
 
     fn wait_for_credit(&mut self, shard: ShardId) {
         let Some(lane) = self.lanes.get_mut(&shard) else { return };
+        if lane.owner == ELSEWHERE {
+            // It was rerouted while it waited for a core.
+            return;
+        }
         if lane.next_bytes().is_some() && !std::mem::replace(&mut lane.queued_for_credit, true) {
             self.credit_queues[usize::from(lane.owner.0)].push_back(shard);
         }
@@ -293,13 +351,10 @@ impl Publishes {
     fn take_reply(&mut self, reply: FromShard, cx: &mut Context) {
         match reply.what {
             ShardOutput::Published { token, base, logged } => {
-                self.complete(token, Some(Outcome::Written { base, logged }), cx)
+                self.complete(token, Outcome::Written { base, logged }, cx)
             }
             ShardOutput::Refused { token, why } => self.refuse(token, Refusal::not_written(why), cx),
-            ShardOutput::Unknown { token, why } => {
-                cx.env.counters.add(Counter::PublishesUnknown, 1);
-                self.complete(token, Some(Outcome::Refused(Box::new(Refusal::outcome_unknown(why)))), cx);
-            }
+            ShardOutput::Unknown { token, why } => self.doubt(token, Refusal::outcome_unknown(why), cx),
             ShardOutput::Bounced { job, why } => {
                 cx.env.counters.add(Counter::PublishesBounced, 1);
                 self.return_credit(job.token);
@@ -319,7 +374,10 @@ impl Publishes {
     /// Resumes a lane at the shard's current owner, or refuses what it holds. Publishes in flight bounce and are refused then.
     fn reroute_lane(&mut self, shard: ShardId, cx: &mut Context) {
         let Some(lane) = self.lanes.get_mut(&shard) else { return };
-        let refusal = match cx.retry_place(shard, Resource::Stream, false) {
+        let refusal = match cx
+            .forward_place(shard)
+            .map_or_else(|| cx.retry_place(shard, Resource::Stream, false), Ok)
+        {
             Ok(place) => {
                 lane.reroute(place.core, place.generation);
                 lane.handle_timeout(cx.env.now);
@@ -337,38 +395,60 @@ impl Publishes {
 
     fn expire_lane(&mut self, shard: ShardId, cx: &mut Context) {
         let Some(lane) = self.lanes.get_mut(&shard) else { return };
+        let cut_off = cx.outbound.is_cut_off(shard, &cx.env);
         let expired = lane.expire(|token| {
-            let InFlight { receipt, ack, deadline, .. } = &self.in_flight[token.0 as usize];
-            *deadline <= cx.env.now && (ack.is_some() || cx.clients.get(receipt.conn).is_none())
+            let InFlight { receipt, acks, deadline, .. } = &self.in_flight[token.0 as usize];
+            *deadline <= cx.env.now && (cut_off || !matches!(acks, Acks::None) || !cx.is_open(receipt.origin))
         });
-        let wait_ms = u64::try_from(cx.env.limits.publish_queue_wait.as_millis()).unwrap_or(u64::MAX);
+        let refusal = if cut_off {
+            Refusal::unavailable("owner_unavailable")
+        } else if lane.is_unserved() && cx.env.routes.cluster.replicas.contains_key(&shard) {
+            Refusal::unavailable("not_ready")
+        } else {
+            Refusal::overloaded(
+                u64::try_from(cx.env.limits.publish_queue_wait.as_millis() / 4).unwrap_or(u64::MAX),
+            )
+        };
         for Job { token, .. } in expired {
-            cx.env.counters.add(Counter::PublishesExpired, 1);
-            cx.clients.tenants().add(
-                self.in_flight[token.0 as usize].receipt.tenant,
-                TenantCount::Expired,
-                1,
-            );
-            self.refuse(token, Refusal::overloaded(wait_ms / 4), cx);
+            let Receipt { tenant, publishes, .. } = self.in_flight[token.0 as usize].receipt;
+            cx.env.counters.add(Counter::PublishesExpired, publishes as u64);
+            cx.clients.tenants().add(tenant, TenantCount::Expired, publishes as u64);
+            self.refuse(token, refusal.clone(), cx);
         }
     }
 
     fn refuse(&mut self, token: JobToken, refusal: Refusal, cx: &mut Context) {
-        let Some(InFlight { receipt, ack, .. }) = self.in_flight.get(token.0 as usize) else { return };
-        cx.clients.tenants().add(receipt.tenant, TenantCount::Refused, 1);
-        cx.env
-            .counters
-            .add(if ack.is_some() { Counter::PublishesRefused } else { Counter::PublishesDropped }, 1);
-        self.complete(token, Some(Outcome::Refused(Box::new(refusal))), cx);
+        let Some(InFlight { receipt, acks, .. }) = self.in_flight.get(token.0 as usize) else { return };
+        let counter =
+            if matches!(acks, Acks::None) { Counter::PublishesDropped } else { Counter::PublishesRefused };
+        cx.clients.tenants().add(receipt.tenant, TenantCount::Refused, receipt.publishes as u64);
+        cx.env.counters.add(counter, receipt.publishes as u64);
+        self.complete(token, Outcome::Refused(Box::new(refusal)), cx);
     }
 
-    fn complete(&mut self, token: JobToken, outcome: Option<Outcome>, cx: &mut Context) {
+    /// Fails a publish that may have been written.
+    fn doubt(&mut self, token: JobToken, refusal: Refusal, cx: &mut Context) {
+        let Some(InFlight { receipt, .. }) = self.in_flight.get(token.0 as usize) else { return };
+        cx.env.counters.add(Counter::PublishesUnknown, receipt.publishes as u64);
+        self.complete(token, Outcome::Refused(Box::new(refusal)), cx);
+    }
+
+    fn complete(&mut self, token: JobToken, outcome: Outcome, cx: &mut Context) {
         self.return_credit(token);
-        let Some(InFlight { receipt, ack, .. }) = self.in_flight.try_remove(token.0 as usize) else { return };
-        if matches!(outcome, Some(Outcome::Written { .. })) {
+        let Some(InFlight { receipt, acks, .. }) = self.in_flight.try_remove(token.0 as usize) else {
+            return;
+        };
+        if let Origin::Peer(ticket) = receipt.origin {
+            return cx.respond(ticket, Response::from(outcome));
+        }
+        if !matches!(outcome, Outcome::Refused(_)) {
             receipt.count_written(cx);
         }
-        receipt.complete(ack.zip(outcome).into_iter(), cx);
+        match acks {
+            Acks::One(slot) => receipt.complete(std::iter::once((slot, outcome)), cx),
+            Acks::Run(parts) => receipt.complete(forwarding::split(&outcome, &parts), cx),
+            Acks::None | Acks::Remote => receipt.complete(std::iter::empty(), cx),
+        }
     }
 
     fn return_credit(&mut self, token: JobToken) {

@@ -26,7 +26,7 @@ use crate::session::refusal::Refusal;
 use crate::shard::cache::watch::WatchRequest;
 use crate::shard::mail::PageLoss;
 use crate::snapshot::{CoreLimits, Owner};
-use subscriptions::{FeedKey, Sub};
+use subscriptions::{FeedKey, Returned, Sub};
 use watches::Watch;
 
 /// Bytes written to one reader before the next has its turn.
@@ -45,6 +45,8 @@ pub struct Readers {
     watched_bytes: usize,
     /// Watches to retry because their shard was not served.
     retries: Vec<(SubToken, WatchRequest)>,
+    /// The same for subscriptions.
+    returned: Vec<Returned>,
     serial: u64,
     by_stream: Map<(ConnKey, StreamId), SubToken>,
     /// Readers with something to write.
@@ -260,17 +262,17 @@ impl Outlet {
         if !self.reads_moved || resume_from.is_none() {
             return Bytes::new();
         }
-        let generation = match env.routes.owner(self.place.shard) {
-            Some(Owner::Here { generation, .. } | Owner::Node { generation, .. }) => *generation,
-            _ => self.place.generation,
-        };
-        encode(&Message::ShardMoved(ShardMoved {
-            subscription_id: self.id(env),
-            resume_from,
-            node_id: None,
-            addr: None,
-            generation,
-        }))
+        let (subscription_id, generation) = (self.id(env), self.place.generation);
+        let mut moved = ShardMoved { subscription_id, resume_from, node_id: None, addr: None, generation };
+        match env.routes.owner(self.place.shard) {
+            Some(Owner::Here { generation, .. }) => moved.generation = *generation,
+            Some(Owner::Node { node, addr, generation }) => {
+                (moved.node_id, moved.addr) = (Some(node.as_str().into()), addr.as_deref().map(Into::into));
+                moved.generation = *generation;
+            }
+            _ => {}
+        }
+        encode(&Message::ShardMoved(moved))
     }
 
     /// The last frame when the log cannot be read.

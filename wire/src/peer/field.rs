@@ -45,7 +45,7 @@ macro_rules! peer_layout {
             }
         }
     };
-    (enum $name:ident { $($tag:literal => $variant:ident $(($inner:ident))? $({ $($field:ident),+ })?),+ $(,)? }) => {
+    (enum $name:ident { $($tag:literal => $variant:ident $(($inner:ident))? $({ $($field:ident),+ })?),+ $(,)? } $(except $unsent:pat)?) => {
         impl $crate::peer::Field for $name {
             fn put(&self, out: &mut $crate::peer::Writer) {
                 match self {
@@ -54,6 +54,7 @@ macro_rules! peer_layout {
                         $($crate::peer::Field::put($inner, out);)?
                         $($($crate::peer::Field::put($field, out);)+)?
                     })+
+                    $($unsent => unreachable!("this variant is never sent to a peer"),)?
                 }
             }
 
@@ -163,6 +164,17 @@ impl Field for Bytes {
     fn get(from: &mut Bytes) -> Result<Self, Malformed> {
         let length = usize::get(from)?;
         if length <= from.len() { Ok(from.split_to(length)) } else { Err(Malformed::Truncated) }
+    }
+}
+
+impl Field for Box<[u8]> {
+    fn put(&self, out: &mut Writer) {
+        self.len().put(out);
+        out.raw(self);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Ok(<Bytes as Field>::get(from)?.as_ref().into())
     }
 }
 

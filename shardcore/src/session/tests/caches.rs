@@ -9,7 +9,7 @@ use felix_wire::id::{ProducerId, Sequence, ShardIndex};
 
 use super::*;
 
-fn client(pair: &mut Pair) -> StreamId {
+pub(super) fn client(pair: &mut Pair) -> StreamId {
     let token = token("c", &["cache.read", "cache.write"]);
     pair.authed(&token)
 }
@@ -26,7 +26,7 @@ pub(super) fn put(request: u64, key: &str, value: &[u8]) -> BytesMut {
     }))
 }
 
-fn get(request: u64, cache: &str, key: &str) -> BytesMut {
+pub(super) fn get(request: u64, cache: &str, key: &str) -> BytesMut {
     encoded(&Message::CacheGet(CacheGet {
         tenant_id: TENANT.into(),
         namespace: NAMESPACE.into(),
@@ -43,7 +43,7 @@ pub(super) fn encoded(message: &Message<'_>) -> BytesMut {
 }
 
 /// One word for each answer that has come.
-fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
+pub(super) fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
     let mut found = Vec::new();
     while let Some(frame) = pair.next(stream) {
         found.push(match Message::decode(&frame.payload).expect("a message") {

@@ -68,6 +68,7 @@ impl Core {
             ToCore::Keys(keys) => {
                 clients.set_keys(keys);
                 clients.retry_auth(hosts, env);
+                self.retry_forwards();
             }
             ToCore::Logs(orders) => orders.into_iter().for_each(|order| hosts.apply_order(order, env)),
             ToCore::Tls(tls) => {

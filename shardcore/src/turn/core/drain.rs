@@ -9,7 +9,7 @@ use crate::session::Session;
 use crate::snapshot::FromCore;
 use crate::turn::context::Context;
 
-/// How long the last replies get to reach their clients.
+/// How long the last replies get to reach their clients and other brokers.
 const LEAVE: Duration = Duration::from_millis(250);
 
 /// The phases of a shutdown, with their deadlines.
@@ -28,6 +28,10 @@ pub(super) enum Drain {
 }
 
 impl Drain {
+    pub fn allows_forwards(self) -> bool {
+        self.allows_reads()
+    }
+
     pub fn allows_reads(self) -> bool {
         matches!(self, Drain::No | Drain::Settling(_))
     }
@@ -43,18 +47,22 @@ impl Core {
         if self.drain == Drain::No {
             self.drain = Drain::Settling(self.cx.env.now + self.cx.env.limits.drain_timeout / 2);
             self.cx.clients.drain();
+            self.cx.peers.iter_mut().for_each(|peers| self.cx.inbound.drain(peers));
             self.cx.hosts.cancel_all(&self.cx.env);
         }
     }
 
     pub(super) fn advance_drain(&mut self) {
-        let Context { env, clients, .. } = &mut self.cx;
+        let Context { env, clients, inbound, peers, .. } = &mut self.cx;
         self.drain = match self.drain {
             Drain::Settling(until)
                 if env.now >= until
-                    || self.publishes.len() == 0 && clients.sessions().all(Session::is_settled) =>
+                    || self.publishes.len() == 0
+                        && inbound.is_idle()
+                        && clients.sessions().all(Session::is_settled) =>
             {
-                let wait = if clients.sessions().len() == 0 { Duration::ZERO } else { LEAVE };
+                let wait =
+                    if clients.sessions().len() == 0 && peers.is_none() { Duration::ZERO } else { LEAVE };
                 Drain::Leaving(env.now + wait.min(env.limits.close_wait))
             }
             Drain::Leaving(until) if env.now >= until => {

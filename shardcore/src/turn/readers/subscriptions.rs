@@ -17,7 +17,7 @@ use super::{Outlet, Readers, Wrote, encode};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
-use crate::id::{ShardId, SubToken};
+use crate::id::{Resource, ShardId, SubToken};
 use crate::projection::stream::feed::{Feed, PULL_BYTES};
 use crate::projection::stream::frame::{Frame, FrameLimits};
 use crate::projection::stream::ring::Page;
@@ -58,11 +58,39 @@ pub(super) struct Sub {
     queue: QueueLimits,
     /// Set once the shard has confirmed.
     cursor: Option<Subscription>,
+    /// It ends only to be retried.
+    returned: bool,
+}
+
+/// A subscription that waits for a replicated shard's leader to serve.
+pub(super) struct Returned {
+    conn: ConnKey,
+    request: SubscribeAction,
+    since: Tick,
 }
 
 impl Readers {
     /// Sends a granted subscription to its shard.
     pub fn subscribe(&mut self, conn: ConnKey, request: SubscribeAction, cx: &mut Context) {
+        self.subscribe_since(conn, request, cx.env.now, cx);
+    }
+
+    /// Resends the returned subscriptions, or redirects them, or refuses them after their deadline.
+    pub fn retry_subscriptions(&mut self, cx: &mut Context) {
+        for Returned { conn, request, since } in std::mem::take(&mut self.returned) {
+            let late = since + cx.env.limits.publish_queue_wait <= cx.env.now
+                || cx.clients.get(conn).is_none_or(|session| session.is_expired(request.identity));
+            match request.place.try_map(|place| cx.retry_place(place.shard, Resource::Stream, late)) {
+                Ok(place) => self.subscribe_since(conn, SubscribeAction { place, ..request }, since, cx),
+                Err(refusal) => {
+                    let reply_to = ReplyTo { stream: request.stream, slot: request.slot };
+                    cx.session(conn, |session, cx| session.answer_refusal(reply_to, &refusal, cx));
+                }
+            }
+        }
+    }
+
+    fn subscribe_since(&mut self, conn: ConnKey, request: SubscribeAction, since: Tick, cx: &mut Context) {
         let SubscribeAction { identity, start, reads_moved, reads_codes, .. } = request;
         let (place, reply_to, limits) =
             (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
@@ -82,7 +110,14 @@ impl Readers {
         let token = self.next_token(self.subs.0.vacant_key());
         self.subs.0.insert((
             Outlet { token, conn, identity, place, reply_to, stream: None, reads_moved, reads_codes },
-            Sub { request, since: cx.env.now, tenant: session.tenant_slot(identity), queue, cursor: None },
+            Sub {
+                request,
+                since,
+                tenant: session.tenant_slot(identity),
+                queue,
+                cursor: None,
+                returned: false,
+            },
         ));
         self.feeds
             .entry(FeedKey::of(&place))
@@ -103,6 +138,18 @@ impl Readers {
             ShardOutput::SubscribeRefused { token, too_old, requested, available } => {
                 let reason = if too_old { CursorErrorReason::TooOld } else { CursorErrorReason::InFuture };
                 self.refuse_cursor(token, SubscribeCursorError { reason, requested, available }, cx);
+            }
+            ShardOutput::SubscribeMoved { token }
+                if cx.env.routes.cluster.replicas.contains_key(&key.shard) =>
+            {
+                let Some((outlet, sub)) = self.subs.get(token) else { return };
+                sub.returned = true;
+                self.returned.push(Returned {
+                    conn: outlet.conn,
+                    request: sub.request.clone(),
+                    since: sub.since,
+                });
+                self.end(token, cx);
             }
             ShardOutput::SubscribeMoved { token } => {
                 self.refuse(token, &Refusal::unavailable("not_ready"), cx)
@@ -169,7 +216,7 @@ impl Readers {
 
     pub(super) fn remove_subscription(&mut self, token: SubToken, cx: &mut Context) -> Option<Outlet> {
         let (outlet, sub) = self.subs.remove(token)?;
-        cx.env.counters.add(Counter::SubscriberDisconnects, 1);
+        cx.env.counters.add(Counter::SubscriberDisconnects, u64::from(!sub.returned));
         cx.env
             .counters
             .add(Counter::SubscribeDropped, sub.cursor.map_or(0, |mut cursor| cursor.take_dropped()));

@@ -286,7 +286,13 @@ fn groups_are_moved_described_and_deleted_and_that_survives_a_kill() {
 fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>, bool) {
     let permissions = permissions.iter().map(|text| Permission::parse(text).unwrap());
     let grants = Grants::from_permissions(permissions);
-    let who = Arc::new(Principal { tenant: "t".into(), subject: "p".into(), grants, expires_s: u64::MAX });
+    let who = Arc::new(Principal {
+        tenant: "t".into(),
+        subject: "p".into(),
+        grants,
+        token: "".into(),
+        expires_s: u64::MAX,
+    });
     let managed = who.managed_groups(("t", "n", "s")).unwrap().get().clone();
     let ask = GroupRequest { group: after.into(), lease: None, what: GroupWhat::List(managed) };
     world.ask(0, ShardInput::Ask { token: RequestToken(9), ask: Request::Group(Box::new(ask)) });

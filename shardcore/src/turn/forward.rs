@@ -1,0 +1,24 @@
+//! Relays publishes and cache requests to the broker that owns their shard. Sans-io. Scope: one per core.
+//! Invariants: a forward travels one hop and is sent at most once, so a link keeps each shard's order; it holds credit
+//! until its reply; if the link fails first, its outcome is unknown.
+//! Not here: the links (`peer`), waiting for a link or for credit (`publishes`, `pending`).
+
+mod frame;
+mod inbound;
+mod outbound;
+
+use felix_runtime::mailbox::Credit;
+
+pub use self::frame::{Response, Work};
+pub use self::inbound::{Admitted, Inbound, Ticket};
+pub use self::outbound::{Finished, Outbound, Token};
+
+/// Forwards, and their bytes, in flight on one link. Both ends enforce them.
+const FORWARDS_MAX: u32 = 4_096;
+const FORWARD_BYTES_MAX: u64 = 32 << 20;
+/// Memory for one link's bindings. The sender starts again at number 0 when it is used up.
+const BINDING_BYTES_MAX: usize = 4 << 20;
+
+fn link_credit() -> Credit {
+    Credit::new(FORWARDS_MAX, FORWARD_BYTES_MAX)
+}

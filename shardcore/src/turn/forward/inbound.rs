@@ -1,0 +1,269 @@
+//! The owner's end of the forwarding links. Scope: one per core.
+//! Invariants: the owner checks the client's token and permission itself; a forward that waits for keys or routes holds
+//! back the later ones to its shard, and is dropped with its link.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use felix_runtime::clock::Tick;
+use felix_runtime::mailbox::Credit;
+use felix_runtime::planted::{self, Defect};
+use felix_runtime::quic::ConnKey;
+use felix_wire::control::Action;
+use felix_wire::id::ShardIndex;
+use felix_wire::peer::{Malformed, decode};
+
+use super::frame::{Binding, Forward, FromOwner, Response, ToOwner, Work, key_of};
+use super::{BINDING_BYTES_MAX, link_credit};
+use crate::access::{Granted, Principal, Verdict};
+use crate::count::counters::Counter;
+use crate::env::Env;
+use crate::peer::Peers;
+use crate::route::{Place, Placing, RouteError, place};
+use crate::session::refusal::Refusal;
+use crate::shard::request::Request;
+use crate::snapshot::StreamName;
+use crate::turn::clients::Clients;
+use crate::turn::context::Context;
+
+/// See the module.
+#[derive(Default)]
+pub struct Inbound {
+    links: BTreeMap<ConnKey, Link>,
+    draining: bool,
+    scratch: String,
+}
+
+/// Identifies a forward that is owed a response.
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket {
+    pub conn: ConnKey,
+    id: u32,
+    bytes: u32,
+}
+
+/// A forward that has been checked.
+pub struct Admitted {
+    pub ticket: Ticket,
+    pub place: Result<Granted<Place>, Refusal>,
+    pub work: Work,
+}
+
+struct Link {
+    credit: Credit,
+    bindings: Vec<Arc<Bound>>,
+    binding_bytes: usize,
+    waiting: BTreeMap<(StreamName, ShardIndex), VecDeque<Arrival>>,
+}
+
+struct Bound {
+    binding: Binding,
+    /// Set once the token has been verified.
+    principal: OnceLock<Arc<Principal>>,
+}
+
+struct Arrival {
+    forward: Forward,
+    bound: Arc<Bound>,
+    since: Tick,
+    requested_keys: bool,
+}
+
+enum Denied {
+    Finally(Refusal),
+    /// Newer keys or routes may admit it.
+    ForNow(Refusal),
+}
+
+impl Context {
+    /// Answers a forward, if its link is still up.
+    pub fn respond(&mut self, ticket: Ticket, response: Response) {
+        if let (Some(link), Some(peers)) = (self.inbound.links.get_mut(&ticket.conn), &mut self.peers) {
+            link.credit.give(ticket.bytes.into());
+            peers.write(ticket.conn, &FromOwner::Response { id: ticket.id as usize, response });
+        }
+    }
+}
+
+impl Inbound {
+    pub fn has_link(&self, conn: ConnKey) -> bool {
+        self.links.contains_key(&conn)
+    }
+
+    /// Whether every forward has been answered.
+    pub fn is_idle(&self) -> bool {
+        self.links.values().all(|link| link.credit.outstanding() == 0)
+    }
+
+    pub fn link_up(&mut self, conn: ConnKey, peers: &mut Peers) {
+        let link =
+            Link { credit: link_credit(), bindings: Vec::new(), binding_bytes: 0, waiting: BTreeMap::new() };
+        self.links.insert(conn, link);
+        if self.draining {
+            peers.write(conn, &FromOwner::Draining);
+        }
+    }
+
+    pub fn link_down(&mut self, conn: ConnKey) {
+        self.links.remove(&conn);
+    }
+
+    /// Asks the other brokers to keep their forwards for the next owner.
+    pub fn drain(&mut self, peers: &mut Peers) {
+        self.draining = true;
+        self.links.keys().for_each(|conn| peers.write(*conn, &FromOwner::Draining));
+    }
+
+    /// Takes a frame, and returns its forward unless that has to wait.
+    ///
+    /// # Errors
+    /// The frame does not decode, or exceeds a limit of the link.
+    pub fn receive(
+        &mut self,
+        conn: ConnKey,
+        frame: Bytes,
+        clients: &mut Clients,
+        env: &Env,
+    ) -> Result<Option<Admitted>, Malformed> {
+        let Some(link) = self.links.get_mut(&conn) else { return Ok(None) };
+        let forward = match decode(frame)? {
+            ToOwner::Bind { number, binding } => return link.bind(number, binding).map(|()| None),
+            ToOwner::Forward(forward) => forward,
+        };
+        let bound = link.bindings.get(forward.binding).ok_or(Malformed::Value("binding number"))?;
+        if !link.credit.take(forward.work.bytes()) {
+            return Err(Malformed::Value("forward, which exceeds the link's credit"));
+        }
+        env.counters.add(Counter::ForwardsReceived, 1);
+        let shard = forward.shard;
+        let key = || (bound.binding.name.clone(), shard);
+        let mut arrival =
+            Arrival { forward, bound: Arc::clone(bound), since: env.now, requested_keys: false };
+        if (link.waiting.is_empty() || !link.waiting.contains_key(&key()))
+            && let Some(place) = arrival.decide(clients, env, &mut self.scratch)
+        {
+            return Ok(Some(arrival.admit(conn, place)));
+        }
+        link.waiting.entry(key()).or_default().push_back(arrival);
+        Ok(None)
+    }
+
+    /// The waiting forwards that can now be served or refused.
+    pub fn retry(&mut self, clients: &mut Clients, env: &Env) -> Vec<Admitted> {
+        let mut admitted = Vec::new();
+        for (conn, link) in &mut self.links {
+            link.waiting.retain(|_, queue| {
+                while let Some(place) =
+                    queue.front_mut().and_then(|first| first.decide(clients, env, &mut self.scratch))
+                {
+                    admitted.extend(queue.pop_front().map(|arrival| arrival.admit(*conn, place)));
+                }
+                !queue.is_empty()
+            });
+        }
+        if planted::is(Defect::ForwardReordered) {
+            admitted.reverse();
+        }
+        admitted
+    }
+}
+
+impl Link {
+    fn bind(&mut self, number: usize, binding: Binding) -> Result<(), Malformed> {
+        if number == 0 {
+            (self.bindings, self.binding_bytes) = Default::default();
+        }
+        self.binding_bytes += binding.bytes();
+        if number != self.bindings.len() || self.binding_bytes > BINDING_BYTES_MAX {
+            return Err(Malformed::Value("binding"));
+        }
+        self.bindings.push(Arc::new(Bound { binding, principal: OnceLock::new() }));
+        Ok(())
+    }
+}
+
+impl Arrival {
+    /// `None` while it waits.
+    fn decide(
+        &mut self,
+        clients: &mut Clients,
+        env: &Env,
+        scratch: &mut String,
+    ) -> Option<Result<Granted<Place>, Refusal>> {
+        match self.authorize(clients, env).and_then(|granted| granted.try_map(|()| self.place(env, scratch)))
+        {
+            Ok(place) => Some(Ok(place)),
+            Err(Denied::ForNow(_)) if env.now < self.since + env.limits.publish_queue_wait => None,
+            Err(Denied::ForNow(refusal) | Denied::Finally(refusal)) => Some(Err(refusal)),
+        }
+    }
+
+    fn authorize(&mut self, clients: &mut Clients, env: &Env) -> Result<Granted<()>, Denied> {
+        let Bound { binding: Binding { token, name, .. }, principal } = &*self.bound;
+        let unauthenticated = || Denied::Finally(Refusal::unauthenticated());
+        let principal = match principal.get() {
+            Some(principal) => principal,
+            None if !env.routes.has_tenant(&name.tenant) => return Err(stale()),
+            None => match clients.verify(&name.tenant, token, env) {
+                Verdict::Accepted(verified) => principal.get_or_init(|| verified),
+                Verdict::Refused { .. } => return Err(unauthenticated()),
+                Verdict::NeedKeys { kid } => {
+                    if !std::mem::replace(&mut self.requested_keys, true) {
+                        clients.request_keys(name.tenant.clone(), kid);
+                    }
+                    return Err(Denied::ForNow(Refusal::no_keys()));
+                }
+            },
+        };
+        if principal.expires_s.saturating_add(env.limits.token_leeway.as_secs()) <= env.unix_ms / 1_000 {
+            return Err(unauthenticated());
+        }
+        let name = (&*name.tenant, &*name.namespace, &*name.stream);
+        let granted = match &self.forward.work {
+            Work::Publish { .. } => principal.stream(Action::StreamPublish, name, ()),
+            Work::Request(Request::Keys(list)) => {
+                principal.cache_prefix(Action::CacheRead, name, &list.prefix, ())
+            }
+            Work::Request(request) => {
+                let reads = matches!(request, Request::CacheGet { .. } | Request::CounterGet { .. });
+                let action = if reads { Action::CacheRead } else { Action::CacheWrite };
+                principal.cache_key(action, name, key_of(request).unwrap_or_default(), ())
+            }
+        };
+        granted.map_err(|missing| Denied::Finally(Refusal::forbidden(missing)))
+    }
+
+    fn place(&self, env: &Env, scratch: &mut String) -> Result<Place, Denied> {
+        let Binding { name, incarnation, shards, .. } = &self.bound.binding;
+        let name = (&*name.tenant, &*name.namespace, &*name.stream);
+        let route = match self.forward.work {
+            Work::Publish { .. } => env.routes.stream(name, scratch),
+            Work::Request(_) => env.routes.cache(name, scratch),
+        };
+        let route = route.filter(|route| route.incarnation == *incarnation && route.shards() == *shards);
+        match place(route.ok_or_else(stale)?, Placing::Shard(self.forward.shard)) {
+            Ok(Place { generation, .. }) | Err(RouteError::OtherNode { generation, .. })
+                if generation < self.forward.generation =>
+            {
+                Err(stale())
+            }
+            Ok(place) => Ok(place),
+            Err(RouteError::Unavailable { reason }) => Err(Denied::ForNow(Refusal::unavailable(reason))),
+            Err(error) => Err(Denied::Finally(Refusal::from_route(&error))),
+        }
+    }
+
+    fn admit(self, conn: ConnKey, place: Result<Granted<Place>, Refusal>) -> Admitted {
+        let Forward { id, mut work, .. } = self.forward;
+        // A cache would keep the whole receive buffer alive with these slices.
+        if let Work::Request(Request::CachePut { key, value, .. }) = &mut work {
+            (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        }
+        Admitted { ticket: Ticket { conn, id: id as u32, bytes: work.bytes() as u32 }, place, work }
+    }
+}
+
+fn stale() -> Denied {
+    Denied::ForNow(Refusal::unavailable("stale"))
+}

@@ -1,0 +1,126 @@
+//! Publishes to and from other brokers. Scope: part of [`Publishes`].
+//! Invariants: forwards use the shard's ordinary lane, so a change of owner keeps their order.
+
+use std::sync::Arc;
+
+use felix_wire::client::{AckOwner, Records};
+use felix_wire::error_code::RetryClass;
+
+use super::{Acks, InFlight, Publishes, Receipt, Sent};
+use crate::access::Granted;
+use crate::count::tenants::TenantSlot;
+use crate::id::{JobToken, ShardId};
+use crate::route::{Place, RouteError};
+use crate::session::Part;
+use crate::session::acks::{AckSlot, Outcome};
+use crate::session::refusal::Refusal;
+use crate::shard::mail::Job;
+use crate::snapshot::Owner;
+use crate::turn::context::{Context, Origin};
+use crate::turn::forward::{Response, Ticket, Token, Work};
+
+impl Publishes {
+    /// Takes a publish that another broker has forwarded.
+    pub fn serve_forward(
+        &mut self,
+        ticket: Ticket,
+        place: &Granted<Place>,
+        records: Records,
+        acked: bool,
+        cx: &mut Context,
+    ) {
+        let (origin, tenant, bytes) = (Origin::Peer(ticket), TenantSlot::SHARED, records.encoded_len());
+        let receipt = Receipt { origin, tenant, bytes, publishes: 0, records: 0, payload_bytes: 0 };
+        let token = self.track(receipt, if acked { Acks::Remote } else { Acks::None }, false, cx);
+        self.enqueue(place.get(), Job { token, records, producer: None }, cx);
+    }
+
+    /// Takes the outcome of a forward, and resumes its lane.
+    pub fn finish_forward(&mut self, shard: ShardId, token: JobToken, response: Response, cx: &mut Context) {
+        match (response, cx.env.routes.owner(shard)) {
+            (Response::Published { base, logged }, Some(Owner::Node { node, addr, generation })) => {
+                let (node_id, addr) =
+                    (node.as_str().to_owned().into(), addr.as_deref().map(|addr| addr.to_owned().into()));
+                let owner = Arc::new(AckOwner { node_id, addr, generation: *generation });
+                self.complete(token, Outcome::Forwarded { base, logged, owner }, cx);
+            }
+            (Response::Published { base, logged }, _) => {
+                self.complete(token, Outcome::Written { base, logged }, cx)
+            }
+            (Response::Refused(refusal), _) if refusal.retry == RetryClass::OutcomeUnknown => {
+                self.doubt(token, *refusal, cx)
+            }
+            (Response::Refused(refusal), _) => self.refuse(token, *refusal, cx),
+            (Response::Reply(_), _) => self.doubt(token, Refusal::link_failed(), cx),
+        }
+        let Some(lane) = self.lanes.get_mut(&shard) else { return };
+        lane.published(cx.env.now);
+        // Otherwise `resume` follows, and shares the credit among the lanes.
+        if lane.queued() > 0 && !cx.outbound.waiting {
+            self.run_lane(shard, cx);
+        }
+    }
+
+    /// Runs the lanes that hold publishes back, starting with another one each time.
+    pub fn resume(&mut self, cx: &mut Context) {
+        for at in 0..self.blocked.len() {
+            self.run_lane(self.blocked[at], cx);
+        }
+        if !self.blocked.is_empty() {
+            self.blocked.rotate_left(1);
+        }
+    }
+
+    /// Forwards the next publish of a lane, or redirects it if it may not be forwarded.
+    pub(super) fn forward_one(&mut self, shard: ShardId, cx: &mut Context) -> Sent {
+        let Some(lane) = self.lanes.get_mut(&shard) else { return Sent::Nothing };
+        // Sending to a newer owner before the lane is rerouted could overtake the forwards in flight.
+        let current = matches!(cx.env.routes.owner(shard), Some(Owner::Node { generation, .. }) if *generation == lane.generation);
+        let Some(job) = lane.peek().filter(|_| current) else { return Sent::Nothing };
+        let InFlight { credential, acks, .. } = &self.in_flight[job.token.0 as usize];
+        if let Some(credential) = credential {
+            let work = Work::Publish { acked: !matches!(acks, Acks::None), records: job.records.clone() };
+            if !cx.forward(shard, Token::Publish(job.token), credential, work) {
+                return Sent::Nothing;
+            }
+            lane.send();
+        } else if let Some((_, job)) = lane.send() {
+            lane.published(cx.env.now);
+            self.redirect(shard, &job, cx);
+        }
+        Sent::One
+    }
+
+    /// Refuses a publish to another broker's shard. An idempotent producer gets the owner's address.
+    pub(super) fn redirect(&mut self, shard: ShardId, job: &Job, cx: &mut Context) {
+        let refusal = match cx.env.routes.owner(shard) {
+            Some(Owner::Node { node, addr, generation }) if job.producer.is_some() => {
+                let (node, addr, generation) = (node.as_str(), addr.as_deref(), *generation);
+                Refusal::of_numbered(&RouteError::OtherNode { node, addr, generation })
+            }
+            _ => Refusal::other_node(),
+        };
+        self.refuse(job.token, refusal, cx);
+    }
+}
+
+impl From<Outcome> for Response {
+    fn from(outcome: Outcome) -> Response {
+        match outcome {
+            Outcome::Written { base, logged } | Outcome::Forwarded { base, logged, .. } => {
+                Response::Published { base, logged }
+            }
+            Outcome::Refused(refusal) => Response::Refused(refusal),
+        }
+    }
+}
+
+/// The acks of the publishes that were joined into one batch.
+pub(super) fn split(outcome: &Outcome, parts: &[Part]) -> impl Iterator<Item = (AckSlot, Outcome)> {
+    let mut before = 0;
+    parts.iter().filter_map(move |part| {
+        let outcome = outcome.after(before);
+        before += u64::from(part.records);
+        Some((part.ack?, outcome))
+    })
+}
