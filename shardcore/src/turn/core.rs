@@ -138,7 +138,7 @@ impl Core {
         self.advance_drain();
         self.write_peers()
             || self.cx.hosts.has_work()
-            || self.cx.clients.has_work()
+            || self.cx.clients.has_work() && !self.drain.is_yielding()
             || self.readers.has_work()
     }
 
@@ -161,7 +161,11 @@ impl Core {
     }
 
     fn read_clients(&mut self) {
-        if !self.drain.allows_reads() {
+        self.resign_when_quiet();
+        if self.drain.is_yielding() {
+            return;
+        }
+        if !self.drain.takes_requests() {
             return self.cx.clients.skip_reads();
         }
         let mut bytes = 0;

@@ -12,10 +12,19 @@ use crate::turn::context::Context;
 /// How long the last replies get to reach their clients and other brokers.
 const LEAVE: Duration = Duration::from_millis(250);
 
+/// How long a broker with replicas waits for writes in flight before it resigns: at least for those of its other cores
+/// and of other brokers to arrive, and at most until waiting would be worse than a crash.
+const YIELD_MIN: Duration = Duration::from_millis(20);
+const YIELD_MAX: Duration = Duration::from_millis(500);
+
 /// The phases of a shutdown, with their deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Drain {
     No,
+    /// Since then clients have not been read, so that leaders can resign with no write in doubt.
+    Yielding {
+        since: Tick,
+    },
     /// New connections and streams are refused while accepted requests finish.
     Settling(Tick),
     /// The last replies are in flight.
@@ -28,12 +37,12 @@ pub(super) enum Drain {
 }
 
 impl Drain {
-    pub fn allows_forwards(self) -> bool {
-        self.allows_reads()
+    pub fn is_yielding(self) -> bool {
+        matches!(self, Drain::Yielding { .. })
     }
 
-    pub fn allows_reads(self) -> bool {
-        matches!(self, Drain::No | Drain::Settling(_))
+    pub fn takes_requests(self) -> bool {
+        matches!(self, Drain::No | Drain::Yielding { .. } | Drain::Settling(_))
     }
 }
 
@@ -45,10 +54,22 @@ impl Core {
 
     pub(super) fn begin_drain(&mut self) {
         if self.drain == Drain::No {
-            self.drain = Drain::Settling(self.cx.env.now + self.cx.env.limits.drain_timeout / 2);
+            self.drain = Drain::Yielding { since: self.cx.env.now };
             self.cx.clients.drain();
             self.cx.peers.iter_mut().for_each(|peers| self.cx.inbound.drain(peers));
             self.cx.hosts.cancel_all(&self.cx.env);
+            self.resign_when_quiet();
+        }
+    }
+
+    /// Ends `Yielding` when it is time. Afterwards requests for this broker's quorum shards go to their next leaders.
+    pub(super) fn resign_when_quiet(&mut self) {
+        let Drain::Yielding { since } = self.drain else { return };
+        let Context { env, hosts, .. } = &mut self.cx;
+        let wait = if self.publishes.len() + self.requests.len() == 0 { YIELD_MIN } else { YIELD_MAX };
+        if env.routes.cluster.replicas.is_empty() || env.now >= since + wait {
+            hosts.resign_all(env);
+            self.drain = Drain::Settling(since + env.limits.drain_timeout / 2);
         }
     }
 

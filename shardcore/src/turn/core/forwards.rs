@@ -58,7 +58,7 @@ impl Core {
 
     fn serve_forward(&mut self, Admitted { ticket, place, work }: Admitted) {
         let cx = &mut self.cx;
-        let place = if self.drain.allows_forwards() { place } else { Err(Refusal::unavailable("moving")) };
+        let place = if self.drain.takes_requests() { place } else { Err(Refusal::unavailable("moving")) };
         match (place, work) {
             (Ok(place), Work::Publish { acked, records }) => {
                 self.publishes.serve_forward(ticket, &place, records, acked, cx);
