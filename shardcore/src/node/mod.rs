@@ -26,6 +26,7 @@ mod tenants;
 mod tls;
 mod transport;
 mod volumes;
+mod watchdog;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -159,9 +160,8 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let api = control_plane(settings)?;
     let group = machine.bind(settings)?;
     let peers = PeerSetup::open(settings, &node, cores)?;
-    let listener = TcpListener::bind(settings.metrics_bind)
-        .await
-        .map_err(NodeError::io(format!("metrics_bind {}", settings.metrics_bind)))?;
+    let listener = TcpListener::bind(settings.metrics_bind).await;
+    let listener = listener.map_err(NodeError::io(format!("metrics_bind {}", settings.metrics_bind)))?;
     let metrics_addr = listener.local_addr().map_err(NodeError::io("metrics_bind"))?;
     let broker_addr = group.local_addr;
     let data_dir = settings.data_dir.as_deref();
@@ -179,7 +179,8 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
     let started = started.start(group, peers.listeners)?;
-    let StartedCores { links, from_cores, counters, joins, boot } = started;
+    let StartedCores { links, from_cores, counters, watchdog, joins, boot } = started;
+    tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
     let http = tokio::spawn(http::serve(

@@ -25,6 +25,7 @@ use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
 use super::transport::{TransportKeys, boot_number};
+use super::watchdog::Watchdog;
 use crate::count::counters::Counter;
 use crate::snapshot::FromCore;
 use crate::turn::{CoreArgs, CoreStorage, PeerListener, run_core};
@@ -140,6 +141,7 @@ pub struct StartedCores {
     pub from_cores: AsyncReceiver<FromCore>,
     /// In core order.
     pub counters: Vec<CounterReader>,
+    pub watchdog: Watchdog,
     pub joins: Vec<CoreJoin<()>>,
     /// The id of this process.
     pub boot: u64,
@@ -180,6 +182,7 @@ impl Cores<'_> {
         let mut lanes = Vec::new();
         let mut readers = Vec::new();
         let mut joins = Vec::new();
+        let mut watchdog = Watchdog::default();
         let mut peers = peers.into_iter();
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for (core, ((socket, mailboxes), waker)) in (0..cores).zip(sockets) {
@@ -187,6 +190,9 @@ impl Cores<'_> {
             let (counters, reader) = counters(Counter::ALL.len());
             let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.machine.pin);
             lanes.push(to_core);
+            if self.settings.has_peers() {
+                watchdog.watch(reader.clone(), waker.clone());
+            }
             readers.push(reader);
             let started = run_core(CoreArgs {
                 core: CoreId(core),
@@ -216,7 +222,7 @@ impl Cores<'_> {
                 }
             }
         }
-        Ok(StartedCores { links: Links::new(lanes), from_cores, counters: readers, joins, boot })
+        Ok(StartedCores { links: Links::new(lanes), from_cores, counters: readers, watchdog, joins, boot })
     }
 }
 
