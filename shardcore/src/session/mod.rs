@@ -21,7 +21,7 @@ mod request;
 pub mod stream;
 #[cfg(test)]
 mod tests;
-mod topology;
+pub mod topology;
 mod watch;
 
 use std::collections::HashMap;
@@ -271,6 +271,8 @@ pub struct Session {
     pub subscriptions: u32,
     /// Bytes of the keys and prefixes of its watches; kept by the core.
     pub watched_bytes: usize,
+    /// The stream that last asked for `watch_leaders` notices.
+    leader_watch: Option<StreamId>,
 }
 
 impl Session {
@@ -298,6 +300,7 @@ impl Session {
             window_bytes: 0,
             subscriptions: 0,
             watched_bytes: 0,
+            leader_watch: None,
         }
     }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use felix_runtime::quic::StreamId;
+use felix_wire::client::topology::WATCH_LEADERS;
 use felix_wire::client::{
     AckRequest, Message, ProducerInitOk, Records, StartPosition, Subscribe, Unsupported,
 };
@@ -113,6 +114,10 @@ impl Session {
             Message::CacheWatch(m) => watch_request(stream, (&principal, identity), &m, cx),
             Message::Auth(_) => write_error(stream, &Refusal::invalid("the stream is already authenticated")),
             Message::Unknown(unknown) => unsupported(stream, &unknown.type_name, None, unknown.request_id),
+            Message::Extension(m) if m.name == WATCH_LEADERS => {
+                self.leader_watch = Some(id);
+                self.announce_leaders();
+            }
             Message::Extension(m) if status_request(stream, &principal, &m, cx) => {}
             Message::Extension(m) => unsupported(stream, "extension", Some(&m.name), m.request_id),
             other if cache_request(stream, &principal, &other, cx) => {}

@@ -2,7 +2,10 @@
 //! Invariants: a lone broker does not name itself, so its clients keep using the address that they dialled.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
+use felix_runtime::quic::StreamId;
+use felix_wire::client::topology::watch_leaders;
 use felix_wire::client::{
     Broker, Message, ShardKind, ShardOwner, ShardOwners, ShardOwnersView, StreamShards, StreamShardsView,
     TopologyView,
@@ -12,12 +15,35 @@ use felix_wire::id::{Generation, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::refusal::Refusal;
-use super::stream::Stream;
-use super::{Cx, write_error};
+use super::stream::{OUT_BYTES_MAX, Stream};
+use super::{Cx, Session, write_error};
 use crate::access::Principal;
 use crate::cluster::Cluster;
 use crate::id::ShardId;
-use crate::snapshot::Owner;
+use crate::snapshot::{Owner, Routes};
+
+impl Session {
+    /// Queues a `watch_leaders` notice if the client asked for them, and returns the stream to flush.
+    pub fn announce_leaders(&mut self) -> Option<StreamId> {
+        let stream = self.streams.get_mut(&self.leader_watch?)?;
+        // Notices are all alike, so a client with unread ones misses nothing.
+        if stream.can_answer() && stream.unread_counted < OUT_BYTES_MAX / 2 {
+            watch_leaders().encode_frame(stream.answers());
+        }
+        Some(stream.id)
+    }
+}
+
+/// Whether clients should look their shards up again. Creating or deleting a stream does not count.
+pub fn leaders_changed(old: &Routes, new: &Routes) -> bool {
+    let placed = |owner: &Owner| !matches!(owner, Owner::Nobody { reason: "not_assigned" | "not_ready" });
+    let differs = |(old, new)| old != new && placed(old);
+    old.cluster.brokers != new.cluster.brokers
+        || new.iter().any(|route| {
+            let before = old.route(route.uid).filter(|before| !Arc::ptr_eq(before, route));
+            before.is_some_and(|before| before.owners.iter().zip(&route.owners).any(differs))
+        })
+}
 
 /// Lists the live brokers.
 pub(super) fn topology(cluster: &Cluster) -> TopologyView<'_> {

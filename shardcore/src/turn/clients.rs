@@ -17,8 +17,9 @@ use crate::hash::Map;
 use crate::host::Hosts;
 use crate::projection::group::claims::ConnectionId;
 use crate::projection::producer::ProducerIds;
+use crate::session::topology::leaders_changed;
 use crate::session::{Action, CLOSE_SHUTDOWN, Cx, Pumped, Session};
-use crate::snapshot::{FromCore, Keys};
+use crate::snapshot::{FromCore, Keys, Routes};
 
 /// See the module.
 pub struct Clients {
@@ -208,6 +209,15 @@ impl Clients {
             for stream in self.call(conn, hosts, env, Session::keys_changed).unwrap_or_default() {
                 self.make_ready(conn, stream);
             }
+        }
+    }
+
+    /// Notifies the clients that watch for failovers, if the new routes contain one.
+    pub fn announce_leaders(&mut self, old: &Routes, new: &Routes) {
+        if leaders_changed(old, new) {
+            let watching =
+                self.sessions.iter_mut().filter_map(|(conn, s)| Some((*conn, s.announce_leaders()?)));
+            self.touched.extend(watching);
         }
     }
 

@@ -4,9 +4,18 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use super::json;
+use super::{Extension, Message, json};
 use crate::id::{CoreId, Generation, RequestId, ShardIndex};
 use crate::routing::KeyMapping;
+
+/// The name of the [`watch_leaders`] extension.
+pub const WATCH_LEADERS: &str = "watch_leaders";
+
+/// A request for notices of failovers, and also each notice. The broker sends one at once, and one whenever a broker or
+/// a shard's leader changes, until the client finishes the stream. The stream should carry no other requests.
+pub fn watch_leaders() -> Message<'static> {
+    Message::Extension(Extension { name: WATCH_LEADERS.into(), request_id: None, body: None })
+}
 
 /// `topology_view`: the client keeps its seeds, so an empty list is fine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

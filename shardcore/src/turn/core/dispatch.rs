@@ -56,6 +56,7 @@ impl Core {
         env.now = now;
         match message {
             ToCore::Routes(routes) if routes.version >= env.routes.version => {
+                clients.announce_leaders(&env.routes, &routes);
                 env.routes = routes;
                 clients.retry_auth(hosts, env);
                 hosts.apply_routes(env);
