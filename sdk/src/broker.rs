@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use felix_wire::id::CoreId;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::address::HostPort;
@@ -52,6 +53,11 @@ impl Broker {
         self.any_core.live().first().map(|link| link.remote())
     }
 
+    /// A connection for requests, if there is one already.
+    pub(crate) fn connected(&self) -> Option<Arc<Link>> {
+        self.any_core.seat(Use::Requests).map(|(link, _)| link)
+    }
+
     /// A live connection for requests, whichever core it is on; dials when there is none.
     ///
     /// # Errors
@@ -75,7 +81,7 @@ impl Broker {
             return self.on_any_core(what).await;
         }
         let slot = self.lock_cores().entry(aim).or_default().clone();
-        let (link, seat) = slot.get(what, || self.connect(Some(aim))).await?;
+        let (link, seat) = slot.get(what, &self.identity.cluster_changed, || self.connect(Some(aim))).await?;
         if link.granted().core == Some(core) {
             return Ok((link, seat));
         }
@@ -89,7 +95,7 @@ impl Broker {
         let aim = self.any_core.live().first().and_then(|link| link.granted().core);
         let aim = aim.filter(|_| self.aimable.load(Ordering::Relaxed));
         let aim = aim.and_then(|core| u8::try_from(core.get()).ok());
-        self.any_core.get(what, || self.connect(aim)).await
+        self.any_core.get(what, &self.identity.cluster_changed, || self.connect(aim)).await
     }
 
     /// Every live connection.
@@ -137,7 +143,12 @@ impl LinkSlot {
         self.live().into_iter().find_map(|link| link.seat(what).map(|seat| (link, seat)))
     }
 
-    async fn get<F>(&self, what: Use, connect: impl FnOnce() -> F) -> Result<(Arc<Link>, Seat), Error>
+    async fn get<F>(
+        &self,
+        what: Use,
+        redial: &Notify,
+        connect: impl FnOnce() -> F,
+    ) -> Result<(Arc<Link>, Seat), Error>
     where
         F: Future<Output = Result<Link, Error>>,
     {
@@ -155,7 +166,7 @@ impl LinkSlot {
             return Err(Error::NoStream { message });
         }
         if let Some(not_before) = attempts.not_before {
-            tokio::time::sleep_until(not_before).await;
+            drop(tokio::time::timeout_at(not_before, redial.notified()).await);
         }
         match connect().await {
             Ok(link) => {

@@ -5,24 +5,27 @@
 
 mod builder;
 pub(crate) mod env;
+mod monitor;
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use felix_wire::error_code::ErrorCode;
-use felix_wire::features::Features;
 use tokio::time::Instant;
 
 use crate::address::HostPort;
 use crate::broker::Broker;
 use crate::connection::{Identity, Link, Seat, Use};
 use crate::error::Error;
-use crate::limits::OWNER_PAUSE;
+use crate::limits::{DIAL_STAGGER, OWNER_PAUSE};
 use crate::name::StreamName;
 use crate::publish::PublisherBuilder;
 use crate::subscribe::SubscribeBuilder;
-use crate::topology::{self, ShardOwner};
+use crate::topology::ShardOwner;
 
 pub use builder::ClientBuilder;
 
@@ -82,6 +85,7 @@ impl Client {
     /// takes a few milliseconds, and a second at most. Writes in flight get an unknown outcome, so flush publishers first.
     pub async fn close(&self) {
         self.shared.closed.store(true, Ordering::Release);
+        self.shared.monitor.stop();
         let links = self.shared.live_links();
         let before: Vec<u64> = links.iter().map(|link| link.datagrams_sent()).collect();
         for link in &links {
@@ -108,6 +112,7 @@ pub(crate) struct Shared {
     namespace: Option<Arc<str>>,
     server_name: Option<Arc<str>>,
     brokers: Mutex<Brokers>,
+    pub(crate) monitor: monitor::Monitor,
     closed: AtomicBool,
 }
 
@@ -116,8 +121,6 @@ struct Brokers {
     known: Vec<Known>,
     /// The one in use.
     current: usize,
-    /// The connection whose broker was last asked for the others.
-    learned_from: Weak<Link>,
 }
 
 struct Known {
@@ -141,8 +144,15 @@ impl Shared {
                 avoid_until: None,
             })
             .collect();
-        let brokers = Mutex::new(Brokers { known, current: 0, learned_from: Weak::new() });
-        Arc::new(Self { identity, namespace, server_name, brokers, closed: AtomicBool::new(false) })
+        let brokers = Mutex::new(Brokers { known, current: 0 });
+        Arc::new(Self {
+            identity,
+            namespace,
+            server_name,
+            brokers,
+            monitor: monitor::Monitor::default(),
+            closed: AtomicBool::new(false),
+        })
     }
 
     /// `name` with its namespace.
@@ -166,22 +176,68 @@ impl Shared {
         self.entry_broker().await.map(|(_, link)| link)
     }
 
-    async fn entry_broker(self: &Arc<Self>) -> Result<(Arc<Broker>, Arc<Link>), Error> {
+    async fn entry_broker(&self) -> Result<(Arc<Broker>, Arc<Link>), Error> {
+        let first = self.candidates().into_iter().next().filter(|_| !self.closed.load(Ordering::Acquire));
+        match first.and_then(|broker| broker.connected().map(|link| (broker, link))) {
+            Some(connected) => Ok(connected),
+            None => Box::pin(self.race(0, |link| std::future::ready(Ok(link)))).await,
+        }
+    }
+
+    /// Makes a request that any broker can serve and that may be repeated.
+    pub(crate) async fn query<T, F>(&self, request: impl Fn(Arc<Link>) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.query_from(0, request).await
+    }
+
+    /// Like [`Shared::query`], but tries the first `skip` brokers last.
+    pub(crate) async fn query_from<T, F>(
+        &self,
+        skip: usize,
+        request: impl Fn(Arc<Link>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.race(skip, request).await.map(|(_, response)| response)
+    }
+
+    /// Tries the brokers in turn, without waiting long for a silent one. The first to respond becomes the one in use.
+    async fn race<T, F>(
+        &self,
+        skip: usize,
+        request: impl Fn(Arc<Link>) -> F,
+    ) -> Result<(Arc<Broker>, T), Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
         }
+        let (brokers, request) = (self.candidates(), &request);
+        let mut untried = brokers.iter().cycle().skip(skip).take(brokers.len());
+        let mut attempts = Vec::new();
         let mut last = Error::config("no broker is configured");
-        for (index, broker) in self.candidates() {
-            match broker.link().await {
-                Ok(link) => {
-                    self.chose(index, &link);
-                    return Ok((broker, link));
-                }
-                Err(error @ (Error::Auth(_) | Error::Token { .. })) => return Err(error),
-                Err(error) => last = error,
+        loop {
+            if let Some(broker) = untried.next() {
+                attempts.push(Box::pin(async move {
+                    let link = broker.link().await?;
+                    let response =
+                        request(link.clone()).await.inspect_err(|error| self.note(error, &link))?;
+                    self.prefer(broker);
+                    Ok::<_, Error>((broker.clone(), response))
+                }));
+            } else if attempts.is_empty() {
+                return Err(last);
+            }
+            match tokio::time::timeout(DIAL_STAGGER, first_done(&mut attempts)).await {
+                Ok(Err(error)) if !is_same_everywhere(&error) => last = error,
+                Ok(result) => return result,
+                Err(_) => {}
             }
         }
-        Err(last)
     }
 
     /// A live connection with room for one more stream of that kind to the owner of a shard, on its core when that is known;
@@ -233,7 +289,7 @@ impl Shared {
     }
 
     /// Brokers in the order to try: the one in use, the others, then the avoided ones.
-    fn candidates(&self) -> Vec<(usize, Arc<Broker>)> {
+    fn candidates(&self) -> Vec<Arc<Broker>> {
         let now = Instant::now();
         let brokers = self.lock();
         let count = brokers.known.len();
@@ -242,28 +298,14 @@ impl Shared {
             .map(|index| (brokers.known[index].avoid_until.is_some_and(|until| until > now), index))
             .collect();
         order.sort_by_key(|(avoided, _)| *avoided);
-        order.into_iter().map(|(_, index)| (index, brokers.known[index].broker.clone())).collect()
+        order.into_iter().map(|(_, index)| brokers.known[index].broker.clone()).collect()
     }
 
-    /// Remembers the broker in use; a new connection is asked for the other brokers, once.
-    fn chose(self: &Arc<Self>, index: usize, link: &Arc<Link>) {
+    /// Makes `broker` the one in use.
+    fn prefer(&self, broker: &Arc<Broker>) {
         let mut brokers = self.lock();
-        brokers.current = index;
-        let seen = std::ptr::eq(brokers.learned_from.as_ptr(), Arc::as_ptr(link));
-        if seen || !link.granted().features.contains(Features::TOPOLOGY) {
-            return;
-        }
-        brokers.learned_from = Arc::downgrade(link);
-        let shared = Arc::downgrade(self);
-        let link = link.clone();
-        tokio::spawn(async move {
-            // Only used when the broker in use fails, so an error here changes nothing.
-            let Ok(found) = topology::fetch_brokers(&link).await else { return };
-            let Some(shared) = shared.upgrade() else { return };
-            for address in found.iter().filter_map(|broker| HostPort::parse(&broker.addr).ok()) {
-                drop(shared.broker_at(&address).await);
-            }
-        });
+        brokers.current =
+            brokers.known.iter().position(|known| Arc::ptr_eq(&known.broker, broker)).unwrap_or(0);
     }
 
     /// The broker at `address`; one already known by another name is the same one. `None` while it is avoided.
@@ -279,7 +321,12 @@ impl Shared {
         // Learned by name: the certificate must be for that name.
         let server_name = self.server_name.clone().filter(|_| address.dns_name().is_none());
         let broker = Arc::new(Broker::new(address.clone(), server_name, self.identity.clone()));
-        self.lock().known.push(Known { broker: broker.clone(), avoid_until: None });
+        let known = &mut self.lock().known;
+        // Another task may have added it while the name was being resolved.
+        if let Some(added) = known.iter().find(|known| known.broker.address() == address) {
+            return Some(added.broker.clone());
+        }
+        known.push(Known { broker: broker.clone(), avoid_until: None });
         Some(broker)
     }
 
@@ -292,10 +339,13 @@ impl Shared {
     }
 
     fn avoid(&self, broker: &Arc<Broker>) {
-        let until = Instant::now() + OWNER_PAUSE;
+        self.set_avoided(broker, Some(Instant::now() + OWNER_PAUSE));
+    }
+
+    fn set_avoided(&self, broker: &Arc<Broker>, until: Option<Instant>) {
         for known in &mut self.lock().known {
             if Arc::ptr_eq(&known.broker, broker) {
-                known.avoid_until = Some(until);
+                known.avoid_until = until;
             }
         }
     }
@@ -303,6 +353,25 @@ impl Shared {
     fn lock(&self) -> std::sync::MutexGuard<'_, Brokers> {
         self.brokers.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Whether another broker would return this error too.
+fn is_same_everywhere(error: &Error) -> bool {
+    matches!(error, Error::Auth(_)) || error.is_code(&ErrorCode::NotFound) || !error.is_worth_another_read()
+}
+
+/// Waits for any of `futures` to complete, and removes it.
+async fn first_done<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> F::Output {
+    poll_fn(|cx| {
+        for index in 0..futures.len() {
+            if let Poll::Ready(output) = futures[index].as_mut().poll(cx) {
+                futures.remove(index);
+                return Poll::Ready(output);
+            }
+        }
+        Poll::Pending
+    })
+    .await
 }
 
 /// Replaces the token when two thirds of its life are over and presents the new one on every live connection,
@@ -322,9 +391,9 @@ async fn keep_identity_fresh(shared: Weak<Shared>) {
         }
         // A failure is tried again after the pause that the token's owner keeps.
         if client.identity.tokens.current().await.is_ok() {
-            for link in client.live_links() {
-                drop(link.renew().await);
-            }
+            // Concurrently, so that a dead broker does not delay the others.
+            let renewals = client.live_links().into_iter().map(|link| async move { link.renew().await });
+            renewals.collect::<tokio::task::JoinSet<_>>().join_all().await;
         }
     }
 }

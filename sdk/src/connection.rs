@@ -22,11 +22,13 @@ use felix_wire::frame::{DecodeError, Frame};
 use felix_wire::id::CoreId;
 use felix_wire::quic::{Backlog, CloseAwareCubic};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
+use tokio::sync::Notify;
 
 use crate::address::HostPort;
 use crate::error::{Error, Refusal};
 use crate::limits::{
-    CONNECTION_WINDOW_BYTES, EVENT_STREAMS_PER_CONNECTION, LANES_PER_CONNECTION, STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_PER_CONNECTION, LANES_PER_CONNECTION,
+    STREAM_WINDOW_BYTES,
 };
 use crate::request::Pools;
 use crate::retry::{OnRetry, Retry};
@@ -88,6 +90,8 @@ pub(crate) struct Identity {
     pub(crate) transport: Transport,
     pub(crate) deadlines: Deadlines,
     pub(crate) on_retry: Option<OnRetry>,
+    /// A broker reported a change, so one that was unreachable may be back.
+    pub(crate) cluster_changed: Notify,
 }
 
 impl Identity {
@@ -159,8 +163,8 @@ pub(crate) struct Link {
     lanes: Arc<AtomicU32>,
     /// Falls when the broker turns out to allow fewer streams.
     lanes_max: AtomicU32,
-    /// Streams that wait until the broker allows them.
-    opening: AtomicU32,
+    /// Each wait for the broker to allow a stream holds a clone, so cancelled waits are not counted.
+    opening: Arc<()>,
 }
 
 impl Link {
@@ -176,7 +180,7 @@ impl Link {
     ) -> Result<Self, Error> {
         let backlog = Arc::new(Backlog::default());
         let config = identity.transport.client_config(core, &backlog);
-        let connection = dial::dial(broker, server_name, config, identity.deadlines.connect).await?;
+        let connection = dial::dial(broker, server_name, config, &identity).await?;
         let router = EventRouter::default();
         tokio::spawn(router.clone().run(connection.clone(), backlog.clone()));
         let mut link = Self {
@@ -189,7 +193,7 @@ impl Link {
             subscriptions: Arc::default(),
             lanes: Arc::default(),
             lanes_max: AtomicU32::new(LANES_PER_CONNECTION),
-            opening: AtomicU32::new(0),
+            opening: Arc::default(),
         };
         let mut first = link.open().await?;
         link.granted = first.granted;
@@ -254,14 +258,13 @@ impl Link {
     /// now on.
     async fn open_bi(&self) -> Result<(SendStream, RecvStream), Error> {
         let waited = self.identity.deadlines.request;
-        self.opening.fetch_add(1, Ordering::Relaxed);
+        let waiting = self.opening.clone();
         let opened = tokio::time::timeout(waited, self.connection.open_bi()).await;
         if opened.is_err() {
-            let opening = self.opening.load(Ordering::Relaxed);
+            let opening = u32::try_from(Arc::strong_count(&waiting) - 1).unwrap_or(u32::MAX);
             let open = self.lanes.load(Ordering::Relaxed).saturating_sub(opening);
             self.lanes_max.fetch_min((open - open / 4).saturating_sub(1), Ordering::Relaxed);
         }
-        self.opening.fetch_sub(1, Ordering::Relaxed);
         let message =
             format!("the connection is at the broker's stream limit, and no stream ended within {waited:?}");
         opened.map_err(|_| Error::NoStream { message })?.map_err(Error::lost_by)
@@ -355,6 +358,12 @@ impl Link {
             Message::Unsupported(_) => Err(Error::NotServed { what }),
             _ => Ok(frame),
         }
+    }
+
+    /// Sends something in the background, to find out early if the broker has lost the connection.
+    pub(crate) fn probe(self: &Arc<Self>) {
+        let link = self.clone();
+        tokio::spawn(async move { tokio::time::timeout(DIAL_STAGGER, link.renew()).await });
     }
 
     /// Presents the current token on a throw-away stream: a newer one extends everything on this connection.

@@ -50,6 +50,7 @@ mod counter;
 mod debug;
 mod error;
 mod group;
+mod leaders;
 pub mod limits;
 mod log;
 mod name;

@@ -52,6 +52,15 @@ pub const IDENTITY_PATIENCE: Duration = Duration::from_secs(30);
 /// Pause before retrying an unreachable shard owner.
 pub const OWNER_PAUSE: Duration = Duration::from_secs(30);
 
+/// Brokers that a client watches for failovers. One of them survives the two failures that five replicas tolerate.
+pub(crate) const BROKERS_WATCHED: usize = 3;
+/// Streams and caches that are looked up concurrently after a failover.
+pub(crate) const LOOKUPS_MAX: usize = 32;
+/// How long a deposed leader's responses are still awaited, since they tell whether a write was stored.
+pub(crate) const DEPOSED_GRACE: Duration = Duration::from_millis(20);
+/// Initial delay between attempts to use a new leader, which may learn of its appointment after the client does.
+pub(crate) const FAILOVER_RETRY: Duration = Duration::from_millis(10);
+
 /// Maximum redirects followed for one request.
 pub const REDIRECT_HOPS_MAX: usize = 3;
 

@@ -24,9 +24,9 @@ use tokio::task::JoinSet;
 use crate::client::Shared;
 use crate::debug::debug_fields;
 use crate::error::{Error, SubscribeError};
+use crate::leaders::Leaders;
 use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
 use crate::name::StreamName;
-use crate::topology::known_route;
 use cursor::Cursor;
 pub use progress::{Item, Notice, ShardProgress};
 use reader::{Outlet, Reader};
@@ -151,7 +151,8 @@ impl SubscribeBuilder {
     /// out of range, or the broker's error.
     pub async fn open(self) -> Result<Subscription, SubscribeError> {
         let name = self.shared.resolve(self.stream)?;
-        let route = known_route(&self.shared, &name, ShardKind::Stream).await.map_err(|error| {
+        let leaders = Leaders::new(self.shared, name, ShardKind::Stream);
+        let route = leaders.route().await.map_err(|error| {
             if error.is_code(&ErrorCode::NotFound) {
                 SubscribeError::UnknownStream
             } else {
@@ -173,12 +174,11 @@ impl SubscribeBuilder {
                 Outlet { queue: queue.clone(), budget: budget.clone(), budget_bytes: self.buffer_bytes };
             let mut cursor = cursor_for(shard, &self.start);
             cursor.enter(self.incarnation);
-            let owner = route.owner(shard).cloned();
-            let reader = Reader::new(self.shared.clone(), name.clone(), shard, cursor, outlet);
+            let reader = Reader::new(leaders.clone(), shard, cursor, outlet);
             let gate = gate.clone();
             opening.spawn(async move {
                 let _turn = gate.acquire().await;
-                reader.open(owner).await
+                reader.open().await
             });
         }
         drop(queue);

@@ -82,16 +82,13 @@ impl Route {
 }
 
 impl Client {
-    /// Lists the cluster's brokers. The list is empty if the broker does not support this request.
+    /// Lists the cluster's brokers. The list is empty for a single broker.
     ///
     /// # Errors
     /// Any connection or request error.
     pub async fn topology(&self) -> Result<Vec<BrokerInfo>, Error> {
-        let link = self.shared.entry().await?;
-        if !link.granted().features.contains(Features::TOPOLOGY) {
-            return Ok(Vec::new());
-        }
-        fetch_brokers(&link).await
+        let fetch = |link: Arc<Link>| async move { fetch_brokers(&link).await };
+        self.shared.query(fetch).await
     }
 
     /// Returns a stream's shard count and key mapping. The count is 0 if the stream does not exist.
@@ -99,9 +96,9 @@ impl Client {
     /// # Errors
     /// Any connection or request error.
     pub async fn stream_shards(&self, stream: impl Into<StreamName>) -> Result<StreamShards, Error> {
-        let name = self.shared.resolve(stream.into())?;
-        let link = self.shared.entry().await?;
-        fetch_shards(&link, self.tenant(), &name).await.map(|(shards, _)| shards.unwrap_or(ONE_SHARD))
+        let name = &self.shared.resolve(stream.into())?;
+        let fetch = |link: Arc<Link>| async move { fetch_shards(&link, self.tenant(), name).await };
+        self.shared.query(fetch).await.map(|(shards, _)| shards.unwrap_or(ONE_SHARD))
     }
 
     /// Returns the owner of each shard, in shard order, or an empty list for an unknown stream.
@@ -109,10 +106,12 @@ impl Client {
     /// # Errors
     /// [`Error::NotServed`] if the broker does not support this request, or any connection or request error.
     pub async fn shard_owners(&self, stream: impl Into<StreamName>) -> Result<Vec<ShardOwner>, Error> {
-        let name = self.shared.resolve(stream.into())?;
-        let link = self.shared.entry().await?;
-        link.granted().require(Features::SHARD_OWNERS, "shard_owners")?;
-        fetch_owners(&link, self.tenant(), &name, ShardKind::Stream).await
+        let name = &self.shared.resolve(stream.into())?;
+        let fetch = |link: Arc<Link>| async move {
+            link.granted().require(Features::SHARD_OWNERS, "shard_owners")?;
+            fetch_owners(&link, self.tenant(), name, ShardKind::Stream).await
+        };
+        self.shared.query(fetch).await
     }
 }
 
@@ -123,9 +122,9 @@ impl Client {
     /// # Errors
     /// What connecting or the request said.
     pub(crate) async fn knows(&self, name: StreamName, kind: ShardKind) -> Result<bool, Error> {
-        let name = self.shared.resolve(name)?;
-        let link = self.shared.entry().await?;
-        match fetch_route(&link, self.tenant(), &name, kind).await {
+        let name = &self.shared.resolve(name)?;
+        let fetch = |link: Arc<Link>| async move { fetch_route(&link, self.tenant(), name, kind).await };
+        match self.shared.query(fetch).await {
             Ok(route) => Ok(route.shards.shards > 0),
             Err(error) if error.is_code(&ErrorCode::NotFound) => Ok(false),
             Err(error) => Err(error),
@@ -173,6 +172,9 @@ pub(crate) async fn fetch_producer(link: &Link) -> Result<ProducerId, Error> {
 }
 
 pub(crate) async fn fetch_brokers(link: &Link) -> Result<Vec<BrokerInfo>, Error> {
+    if !link.granted().features.contains(Features::TOPOLOGY) {
+        return Ok(Vec::new());
+    }
     let frame = link.request("topology", &Message::Topology).await?;
     match decode(&frame)? {
         Message::TopologyView(view) => Ok(view
@@ -232,7 +234,7 @@ async fn fetch_cache_shards(
     }
 }
 
-async fn fetch_owners(
+pub(crate) async fn fetch_owners(
     link: &Link,
     tenant: &str,
     name: &StreamName,
@@ -272,15 +274,16 @@ pub(crate) async fn known_route(
     let started = Instant::now();
     let mut backoff = Backoff::default();
     loop {
-        let link = shared.entry().await?;
-        let (error, patience) = match fetch_route(&link, &shared.identity.tenant, name, kind).await {
+        let fetch =
+            |link: Arc<Link>| async move { fetch_route(&link, &shared.identity.tenant, name, kind).await };
+        let (error, patience) = match shared.query(fetch).await {
             Ok(route) if route.shards.shards > 0 => return Ok(route),
             Ok(_) => (Error::Refused(unknown_name(kind)), shared.identity.deadlines.not_found),
             Err(error) if error.is_code(&ErrorCode::NotFound) => (error, shared.identity.deadlines.not_found),
+            Err(error @ (Error::Unreachable { .. } | Error::Auth(_))) => return Err(error),
             Err(error) if error.is_worth_another_read() => (error, shared.identity.deadlines.request),
             Err(error) => return Err(error),
         };
-        shared.note(&error, &link);
         if started.elapsed() >= patience {
             return Err(error);
         }

@@ -32,7 +32,8 @@ pub struct ClientBuilder {
 debug_fields!(ClientBuilder { brokers, server_name, tenant, namespace, deadlines });
 
 impl ClientBuilder {
-    /// Adds a broker, `host:port`; the first that answers is used, the others when it fails.
+    /// Adds a broker, `host:port`; the first that answers is used, the others when it fails. The client learns the
+    /// rest of a cluster from any one of its brokers.
     pub fn broker(mut self, address: impl Into<String>) -> Self {
         self.brokers.push(address.into());
         self
@@ -132,10 +133,13 @@ impl ClientBuilder {
             transport,
             deadlines: self.deadlines,
             on_retry: self.on_retry,
+            cluster_changed: tokio::sync::Notify::new(),
         };
         let server_name = self.server_name.map(Into::into);
         let shared = Shared::new(identity, self.namespace.map(Into::into), server_name, seeds);
-        shared.entry().await?;
+        let link = shared.entry().await?;
+        // After a failure, the first route that names another broker triggers a new attempt.
+        drop(shared.discover(&link).await);
         tokio::spawn(keep_identity_fresh(Arc::downgrade(&shared)));
         Ok(Client { shared })
     }

@@ -6,14 +6,15 @@
 //! Not here: authentication and everything after it.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 
 use quinn::{ClientConfig, Connection, Endpoint};
 use rustls_pki_types::ServerName;
 use socket2::SockRef;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::address::HostPort;
+use crate::connection::Identity;
 use crate::error::Error;
 use crate::limits::{DIAL_AGAIN, DIAL_STAGGER, UDP_BUFFER_BYTES};
 
@@ -23,17 +24,20 @@ const WRONG_NAME_ADVICE: &str = "to expect another name, pass --server-name (`se
 /// host. The connection owns its socket.
 ///
 /// # Errors
-/// [`Error::Unreachable`] with what the last address said, within `timeout` at the latest.
+/// [`Error::Unreachable`] with what the last address said, within the connect deadline at the latest.
 pub(crate) async fn dial(
     broker: &HostPort,
     server_name: Option<&str>,
     config: ClientConfig,
-    timeout: Duration,
+    identity: &Identity,
 ) -> Result<Connection, Error> {
+    let timeout = identity.deadlines.connect;
     let unreachable = |message: String| Error::Unreachable { broker: broker.to_string(), message };
     let race = async {
         let addresses = broker.resolve().await?;
-        race(addresses, expected_name(broker, server_name), config).await.map_err(unreachable)
+        race(addresses, expected_name(broker, server_name), config, &identity.cluster_changed)
+            .await
+            .map_err(unreachable)
     };
     match tokio::time::timeout(timeout, race).await {
         Ok(outcome) => outcome,
@@ -51,6 +55,7 @@ async fn race(
     addresses: Vec<SocketAddr>,
     server_name: Option<&str>,
     config: ClientConfig,
+    redial: &Notify,
 ) -> Result<Connection, String> {
     let ordered = interleave(addresses);
     let mut attempts = JoinSet::new();
@@ -73,7 +78,11 @@ async fn race(
         attempts.spawn(handshake(*address, name, config.clone()));
         let more = round + 1 < ordered.len();
         let stagger = if more { DIAL_STAGGER } else { DIAL_AGAIN };
-        match tokio::time::timeout(stagger, attempts.join_next()).await {
+        let attempt = tokio::select! {
+            attempt = tokio::time::timeout(stagger, attempts.join_next()) => attempt,
+            () = redial.notified() => continue,
+        };
+        match attempt {
             Ok(Some(Ok(Ok(connection)))) => return Ok(connection),
             Ok(Some(Ok(Err(message)))) => last = message,
             Ok(Some(Err(join))) => last = join.to_string(),

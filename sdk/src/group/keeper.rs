@@ -179,7 +179,7 @@ impl Keeper {
         let told = self.holdings.released().to_vec();
         let (membership, asked_term, term) = (self.membership, self.asked_term, self.term);
         Box::pin(async move {
-            tokio::time::sleep(after).await;
+            group.place.leaders.back_off(after).await;
             let asked = Instant::now();
             let Some(Membership { session, version }) = membership else {
                 let said = group.join(&member, instance, asked_term).await;

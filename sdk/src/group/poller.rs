@@ -118,7 +118,7 @@ impl Poller {
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
             tokio::select! {
-                () = tokio::time::sleep(backoff.next_delay(jitter_seed()).max(wait)) => {}
+                () = self.group.place.leaders.back_off(backoff.next_delay(jitter_seed()).max(wait)) => {}
                 _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
             }
         }

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
-use crate::connection::{AuthedStream, Granted};
+use crate::connection::{AuthedStream, Granted, Use};
 use crate::error::Error;
 use crate::limits::{
     ATTEMPT_MIN, FLUSH_TIMEOUT, KNOWN_BEFORE_FACTOR, OWNER_PAUSE, ROUTE_REFRESH, WRITE_AHEAD_BYTES,
@@ -103,15 +103,30 @@ impl Driver {
 
     /// Runs until the publisher is closed or the lane's items go to another table.
     pub(crate) async fn run(mut self) {
+        let leaders = self.core.leaders.clone();
         while self.wait_for_work().await {
-            let outcome = match self.open_in_time().await {
-                Ok(stream) => self.use_stream(stream).await,
+            let owner = leaders.owner(self.shard, self.leader.take());
+            let owner = owner.as_ref();
+            let outcome = match leaders.unless_deposed(owner, Box::pin(self.open_in_time(owner))).await {
+                Ok(stream) => self.use_stream(stream, owner).await,
                 Err(error) => Leave::Lost(error),
             };
+            let lost = matches!(outcome, Leave::Lost(_));
             match outcome {
-                Leave::Done | Leave::Confirm | Leave::Retire => {}
-                Leave::Relook => self.look_again().await,
-                Leave::Lost(error) => self.recover(error).await,
+                Leave::Done | Leave::Confirm | Leave::Retire => continue,
+                Leave::Relook => {}
+                Leave::Lost(error) => self.stream_lost(error),
+            }
+            // After a failover the successor is already known, and hundreds of lanes need not look for it.
+            let generation = |owner: Option<&ShardOwner>| owner.map(|owner| owner.generation);
+            let succeeded = generation(leaders.owner(self.shard, None).as_ref()) > generation(owner);
+            if leaders.is_followed() && succeeded {
+                self.lane.resume();
+            } else if !lost || self.lane.has_waiting() {
+                if leaders.is_followed() {
+                    self.pause().await;
+                }
+                self.look_again().await;
             }
         }
         if let Some(retiring) = self.retiring.take() {
@@ -152,16 +167,16 @@ impl Driver {
     }
 
     /// As [`Driver::open_stream`], but not longer than what waits is to be tried.
-    async fn open_in_time(&mut self) -> Result<AuthedStream, Error> {
-        let Some(until) = self.lane.try_until() else { return self.open_stream().await };
+    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<AuthedStream, Error> {
+        let Some(until) = self.lane.try_until() else { return self.open_stream(owner).await };
         let started = Instant::now();
         let until = until.max(started + ATTEMPT_MIN);
         let late = Error::TimedOut { what: "opening a stream", waited: until - started };
-        timeout(until - started, self.open_stream()).await.map_err(|_| late)?
+        timeout(until - started, self.open_stream(owner)).await.map_err(|_| late)?
     }
 
-    async fn open_stream(&mut self) -> Result<AuthedStream, Error> {
-        let (link, seat) = self.core.link_to(self.shard, self.leader.take()).await?;
+    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<AuthedStream, Error> {
+        let (link, seat) = self.core.leaders.link_to(owner, Use::Lane).await?;
         let opened = async {
             let stream = AuthedStream { _seat: Some(seat), ..link.open().await? };
             let granted = &stream.granted;
@@ -171,7 +186,7 @@ impl Driver {
             let numbered = numbered(self.core.options(), granted, self.core.durable())?;
             self.lane.set_numbered(numbered);
             if self.lane.wants_producer() {
-                match self.core.producer(&link, self.producer).await {
+                match self.core.producer(self.producer).await {
                     Ok(producer) => {
                         self.producer = Some(producer);
                         self.lane.start_producer(producer);
@@ -187,17 +202,13 @@ impl Driver {
         opened.await.inspect_err(|error| self.core.shared().note(error, &link))
     }
 
-    /// Tells the lane, then looks for the owner, who may be another one now.
-    async fn recover(&mut self, error: Error) {
+    fn stream_lost(&mut self, error: Error) {
         let cause = error.to_string();
         self.lane.stream_lost(&cause);
         let now = Instant::now();
         self.lane.cannot_send_or_wait(now, &error, jitter_seed());
         self.core.count_lost(self.lane.take_lost());
         self.report_retry(error);
-        if self.lane.has_waiting() {
-            self.look_again().await;
-        }
     }
 
     fn report_retry(&self, error: Error) {
@@ -249,9 +260,13 @@ impl Driver {
 
     /// Until the lane may send again, or its end is asked for.
     async fn pause(&mut self) {
-        while let Some(until) = self.lane.next_timeout().filter(|until| *until > Instant::now()) {
-            if timeout(until - Instant::now(), self.inbox.bell.notified()).await.is_err() {
-                return;
+        let Some(until) = self.lane.paused_until() else { return };
+        let leaders = self.core.leaders.clone();
+        let mut over = std::pin::pin!(leaders.back_off(until - Instant::now()));
+        loop {
+            tokio::select! {
+                () = self.inbox.bell.notified() => {}
+                () = &mut over => return self.lane.resume(),
             }
             self.take_mail();
             if self.retiring.is_some() {
@@ -260,16 +275,18 @@ impl Driver {
         }
     }
 
-    async fn use_stream(&mut self, mut stream: AuthedStream) -> Leave {
+    async fn use_stream(&mut self, mut stream: AuthedStream, owner: Option<&ShardOwner>) -> Leave {
         let granted = stream.granted;
         self.lane.stream_opened(grant(&granted, self.core.options()));
         let mut encoder = self.encoder(&granted);
-        let mut leave = self.serve(&mut stream, &mut encoder).await;
-        if !matches!(leave, Leave::Lost(_))
-            && let Err(error) = self.confirm(&mut stream).await
-        {
-            leave = Leave::Lost(error);
-        }
+        let leaders = self.core.leaders.clone();
+        let served = async {
+            match self.serve(&mut stream, &mut encoder, leaders.succeeded(owner)).await {
+                Leave::Lost(error) => Err(error),
+                leave => self.confirm(&mut stream).await.map(|()| leave),
+            }
+        };
+        let leave = leaders.unless_deposed(owner, served).await.unwrap_or_else(Leave::Lost);
         if let Leave::Lost(_) = leave {
             // Whatever is still in the transport's hands for this stream must not arrive after a second try.
             drop(stream.send.reset(quinn::VarInt::from_u32(0)));
@@ -297,9 +314,15 @@ impl Driver {
         Ok(())
     }
 
-    async fn serve(&mut self, stream: &mut AuthedStream, encoder: &mut Encoder) -> Leave {
+    async fn serve(
+        &mut self,
+        stream: &mut AuthedStream,
+        encoder: &mut Encoder,
+        succeeded: impl Future<Output = ()>,
+    ) -> Leave {
         let timer = tokio::time::sleep(Duration::MAX);
-        tokio::pin!(timer);
+        tokio::pin!(timer, succeeded);
+        let mut leads = true;
         loop {
             self.take_mail();
             if let Err(error) = self.fill(encoder) {
@@ -336,6 +359,10 @@ impl Driver {
                     Err(e) => return Leave::Lost(Error::lost(e)),
                 },
                 () = self.inbox.bell.notified() => {}
+                () = &mut succeeded, if leads => {
+                    leads = false;
+                    self.lane.request_relook();
+                }
                 () = timer.as_mut() => {
                     if self.lane.is_overdue(Instant::now()) {
                         let waited = self.core.shared().identity.deadlines.ack;

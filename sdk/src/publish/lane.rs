@@ -392,6 +392,16 @@ impl Lane {
         }
     }
 
+    /// The end of the current backoff, if something waits for it.
+    pub(crate) fn paused_until(&self) -> Option<Instant> {
+        self.resume_at.filter(|_| self.has_waiting())
+    }
+
+    /// Ends the current backoff.
+    pub(crate) fn resume(&mut self) {
+        self.resume_at = None;
+    }
+
     /// Asks for a look at the route once the flights have ended.
     pub(crate) fn request_relook(&mut self) {
         self.relook = true;
@@ -434,8 +444,7 @@ impl Lane {
         let answer =
             if self.rules.acked { self.flights.front().map(|flight| flight.answer_due) } else { None };
         let send = self.waiting.front().filter(|_| self.is_lingering()).map(|item| self.linger_end(item));
-        let resume = self.resume_at.filter(|_| self.has_waiting());
-        [answer, resume.or(send)].into_iter().flatten().min()
+        [answer, self.paused_until().or(send)].into_iter().flatten().min()
     }
 
     /// True when the oldest answer is overdue: the stream must be given up.

@@ -12,19 +12,18 @@ use bytes::Bytes;
 use felix_wire::client::ShardKind;
 use felix_wire::id::ProducerId;
 use felix_wire::routing::shard_for;
+use tokio::time::Instant;
 
 use crate::client::Shared;
-use crate::connection::{Link, Seat, Use};
 use crate::debug::debug_fields;
 use crate::error::{Error, PublishError};
+use crate::leaders::Leaders;
 use crate::name::StreamName;
 use crate::publish::Options;
 use crate::publish::driver::Driver;
 use crate::publish::inbox::{Inbox, Look, Mode, Pushed};
 use crate::publish::item::Item;
-use crate::topology::{
-    Route, ShardOwner, StreamShards, fetch_producer, fetch_route, known_route, unknown_name,
-};
+use crate::topology::{Route, StreamShards, fetch_producer, unknown_name};
 
 /// The publisher is closed.
 #[derive(Debug)]
@@ -34,6 +33,7 @@ pub(crate) struct Rejected;
 pub(crate) struct Core {
     shared: Arc<Shared>,
     name: StreamName,
+    pub(crate) leaders: Arc<Leaders>,
     options: Options,
     table: RwLock<Arc<Table>>,
     looking: tokio::sync::Mutex<()>,
@@ -63,14 +63,8 @@ impl Drop for Hurry {
 struct Table {
     version: u64,
     shards: StreamShards,
-    place: Mutex<Place>,
+    durable: Mutex<Option<bool>>,
     lanes: Vec<Arc<Inbox>>,
-}
-
-/// What a look at the route may change without changing the lanes.
-struct Place {
-    owners: Vec<ShardOwner>,
-    durable: Option<bool>,
 }
 
 impl Core {
@@ -80,11 +74,13 @@ impl Core {
         name: StreamName,
         options: Options,
     ) -> Result<Arc<Self>, PublishError> {
-        let route = known_route(&shared, &name, ShardKind::Stream).await?;
-        let table = RwLock::new(Arc::new(Table::new(0, route, Mode::Open)));
+        let leaders = Leaders::new(shared.clone(), name.clone(), ShardKind::Stream);
+        let route = leaders.route().await?;
+        let table = RwLock::new(Arc::new(Table::new(0, &route, Mode::Open)));
         Ok(Arc::new(Self {
             shared,
             name,
+            leaders,
             options,
             table,
             looking: tokio::sync::Mutex::default(),
@@ -205,31 +201,21 @@ impl Core {
         self.table().lanes.iter().for_each(|inbox| inbox.bell.notify_one());
     }
 
-    /// A connection with room for one more publish stream to `leader`, else to whoever owns `shard`.
-    pub(crate) async fn link_to(
-        &self,
-        shard: u32,
-        leader: Option<ShardOwner>,
-    ) -> Result<(Arc<Link>, Seat), Error> {
-        let owner = leader.or_else(|| self.table().owner(shard));
-        self.shared.link_to(owner.as_ref(), Use::Lane).await
-    }
-
     /// The stream is on disk, as far as a broker told.
     pub(crate) fn durable(&self) -> Option<bool> {
-        self.table().lock().durable
+        *self.table().durable()
     }
 
     /// A producer for a lane whose last one was `spent`; one for all lanes that have not spent it.
     ///
     /// # Errors
     /// What the request said.
-    pub(crate) async fn producer(&self, link: &Link, spent: Option<ProducerId>) -> Result<ProducerId, Error> {
+    pub(crate) async fn producer(&self, spent: Option<ProducerId>) -> Result<ProducerId, Error> {
         let mut current = self.producer.lock().await;
         if let Some(producer) = current.filter(|producer| Some(*producer) != spent) {
             return Ok(producer);
         }
-        let producer = fetch_producer(link).await?;
+        let producer = self.shared.query(|link| async move { fetch_producer(&link).await }).await?;
         *current = Some(producer);
         self.numbered.store(true, Ordering::Release);
         Ok(producer)
@@ -243,33 +229,27 @@ impl Core {
     /// Asks for the route again, for a lane of the table `seen`. Lanes learn the outcome by their inbox: another
     /// number of shards retires them all, anything else is a [`Look`].
     pub(crate) async fn look_again(self: Arc<Self>, seen: u64) {
+        let since = Instant::now();
         let _one_at_a_time = self.looking.lock().await;
         let old = self.table();
         if old.version != seen {
             return;
         }
-        let link = match self.shared.entry().await {
-            Ok(link) => link,
-            Err(error) => return old.tell(&Look::Failed(error)),
-        };
-        let route = match fetch_route(&link, self.tenant(), &self.name, ShardKind::Stream).await {
+        let route = match self.leaders.refresh(since).await {
             Ok(route) => route,
-            Err(error) => {
-                self.shared.note(&error, &link);
-                return old.tell(&Look::Failed(error));
-            }
+            Err(error) => return old.tell(&Look::Failed(error)),
         };
         if route.shards.shards == 0 {
             return old.tell(&Look::Gone(PublishError::Refused(unknown_name(ShardKind::Stream))));
         }
         if route.shards == old.shards {
-            *old.lock() = Place { owners: route.owners, durable: route.durable };
+            *old.durable() = route.durable;
             return old.tell(&Look::SameShards);
         }
-        self.change_table(&old, route).await;
+        self.change_table(&old, &route).await;
     }
 
-    async fn change_table(self: &Arc<Self>, old: &Arc<Table>, route: Route) {
+    async fn change_table(self: &Arc<Self>, old: &Arc<Table>, route: &Route) {
         // Another stream under the name, so its shards have not seen the producer; but nobody should depend on that.
         *self.producer.lock().await = None;
         let next = Arc::new(Table::new(old.version + 1, route, Mode::Held));
@@ -306,22 +286,17 @@ impl Core {
 }
 
 impl Table {
-    fn new(version: u64, route: Route, mode: Mode) -> Self {
+    fn new(version: u64, route: &Route, mode: Mode) -> Self {
         let lanes = (0..route.shards.shards).map(|_| Arc::new(Inbox::new(mode))).collect();
-        let place = Mutex::new(Place { owners: route.owners, durable: route.durable });
-        Self { version, shards: route.shards, place, lanes }
+        Self { version, shards: route.shards, durable: Mutex::new(route.durable), lanes }
     }
 
     fn shard_of(&self, key: Option<&Bytes>) -> u32 {
         shard_for(key.map(|key| &**key), self.shards.shards, self.shards.mapping).get()
     }
 
-    fn owner(&self, shard: u32) -> Option<ShardOwner> {
-        self.lock().owners.get(shard as usize).cloned()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Place> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+    fn durable(&self) -> std::sync::MutexGuard<'_, Option<bool>> {
+        self.durable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn tell(&self, look: &Look) {

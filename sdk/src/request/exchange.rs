@@ -63,7 +63,7 @@ impl Failed {
     }
 }
 
-/// Asks over one of the connection's request streams.
+/// Asks over one of the connection's request streams, and gives up when `deposed` completes.
 ///
 /// # Errors
 /// When there is no answer; it says whether something was sent.
@@ -72,11 +72,17 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     terms: Terms,
     message: &(impl Fn(RequestId) -> Message<'m> + Sync),
     read: Read<T>,
+    deposed: impl Future<Output = Error>,
 ) -> Result<Said<T>, Failed> {
     let Terms { what, shard, pace, due } = terms;
     let asked = Instant::now();
     let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(asked) });
-    let room = timeout_at(due, link.pools().of(pace).room(link)).await;
+    tokio::pin!(deposed);
+    let room = tokio::select! {
+        biased;
+        room = timeout_at(due, link.pools().of(pace).room(link)) => room,
+        error = &mut deposed => return Err(Failed::unsent(error)),
+    };
     let (lane, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;
     let id = lane.next_id();
     let (frame, tail) = encode(&message(id), lane.form());
@@ -97,7 +103,11 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     });
     lane.send(Request { what, frame: frame.freeze(), tail, due, tell, room });
     let gone = || NoAnswer { error: Error::lost("the client was shut down"), sent: true };
-    told.await.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoAnswer)
+    tokio::select! {
+        biased;
+        said = told => said.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoAnswer),
+        error = deposed => Err(Failed::NoAnswer(NoAnswer { error, sent: true })),
+    }
 }
 
 /// The frame of a request, up to an end that is better not copied.

@@ -120,10 +120,7 @@ impl Numbers {
         let deadlines: Deadlines = place.shared().identity.deadlines;
         let mut plan = Plan::new(Repeat::Read, Instant::now(), &deadlines);
         loop {
-            let asked = async {
-                let link = place.shared().entry().await?;
-                fetch_producer(&link).await
-            };
+            let asked = place.shared().query(|link| async move { fetch_producer(&link).await });
             let error = match asked.await {
                 Ok(id) => return Ok(Producer { id, next: HashMap::new() }),
                 Err(error) => error,

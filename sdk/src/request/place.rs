@@ -1,10 +1,9 @@
 //! One stream or cache: where its shards are, and asking their owners. Scope: per handle of the application.
-//! Owns: the route as it was last seen, and owners that were learned since.
-//! Invariants: at most one look at the route at a time; a request goes to the owner that is known, else to the broker in
+//! Invariants: a request goes to the owner that is known, else to the broker in
 //! use; whoever leads, the broker decides which shard a key belongs to.
-//! Not here: whether to ask again (`plan`), one attempt (`exchange`).
+//! Not here: the route (`leaders`), whether to ask again (`plan`), one attempt (`exchange`).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::client::{Message, ShardKind};
@@ -17,15 +16,16 @@ use tokio::time::Instant;
 
 use crate::backoff::jitter_seed;
 use crate::client::Shared;
-use crate::connection::{Link, Use};
+use crate::connection::Use;
 use crate::debug::debug_fields;
 use crate::error::Error;
+use crate::leaders::Leaders;
 use crate::name::StreamName;
 use crate::request::error::RequestError;
 use crate::request::exchange::{Failed, Read, Said, Terms, exchange};
 use crate::request::plan::{Next, Plan, Repeat};
 use crate::request::pool::Pace;
-use crate::topology::{Route, ShardOwner, fetch_route, known_route};
+use crate::topology::ShardOwner;
 
 /// What a request needs and may.
 #[derive(Debug, Clone, Copy)]
@@ -57,26 +57,18 @@ pub(crate) struct Outcome<T> {
 pub(crate) struct Place {
     shared: Arc<Shared>,
     name: StreamName,
-    kind: ShardKind,
-    route: Mutex<Option<Seen>>,
-    looking: tokio::sync::Mutex<()>,
+    pub(crate) leaders: Arc<Leaders>,
 }
 
 debug_fields!(Place { name });
-
-#[derive(Clone)]
-struct Seen {
-    route: Arc<Route>,
-    at: Instant,
-}
 
 impl Place {
     /// # Errors
     /// [`Error::Config`] when the name has no namespace and the client no default.
     pub(crate) fn new(shared: Arc<Shared>, name: StreamName, kind: ShardKind) -> Result<Arc<Self>, Error> {
         let name = shared.resolve(name)?;
-        let (route, looking) = (Mutex::default(), tokio::sync::Mutex::default());
-        Ok(Arc::new(Self { shared, name, kind, route, looking }))
+        let leaders = Leaders::new(shared.clone(), name.clone(), kind);
+        Ok(Arc::new(Self { shared, name, leaders }))
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
@@ -96,7 +88,7 @@ impl Place {
     /// # Errors
     /// `not_found` for a name that is not known for a while, else what asking said.
     pub(crate) async fn shard_count(&self) -> Result<u32, RequestError> {
-        Ok(self.route().await?.shards.shards.max(1))
+        Ok(self.leaders.route().await?.shards.shards.max(1))
     }
 
     /// The shard of a key.
@@ -104,13 +96,8 @@ impl Place {
     /// # Errors
     /// As [`Place::shard_count`].
     pub(crate) async fn shard_of(&self, key: &[u8]) -> Result<u32, RequestError> {
-        let shards = self.route().await?.shards;
+        let shards = self.leaders.route().await?.shards;
         Ok(shard_for(Some(key), shards.shards, shards.mapping).get())
-    }
-
-    /// Who serves a shard, as far as it is known without asking.
-    pub(crate) fn owner(&self, shard: u32) -> Option<ShardOwner> {
-        self.seen()?.route.owner(shard).cloned()
     }
 
     /// Makes one request, wherever the shard is, as often as it may be made. `message` makes it for a request number.
@@ -127,8 +114,12 @@ impl Place {
         let started = Instant::now();
         let mut plan = Plan::new(ask.repeat, started, &deadlines);
         let mut named: Option<ShardOwner> = None;
+        if self.leaders.is_followed() {
+            // A request that names its shard needs the route too, or it could not follow a failover.
+            self.leaders.route().await?;
+        }
         loop {
-            let owner = named.take().or_else(|| self.owner(ask.shard));
+            let owner = self.leaders.owner(ask.shard, named.take());
             let outcome = self.attempt(owner, ask, &message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
             let cause = match &outcome {
@@ -148,14 +139,14 @@ impl Place {
             };
             match next {
                 Next::Ask(owner) => {
-                    self.learn(&owner);
+                    self.leaders.learn(&owner);
                     named = Some(owner);
                 }
                 Next::Again { after, look } => {
                     if let Some(error) = cause {
                         self.shared.identity.retrying(ask.what, error, now - started);
                     }
-                    tokio::time::sleep(after).await;
+                    self.leaders.back_off(after).await;
                     if look {
                         self.look_again(now).await;
                     }
@@ -191,12 +182,14 @@ impl Place {
         message: &(impl Fn(RequestId) -> Message<'m> + Sync),
         read: Read<T>,
     ) -> Result<Said<T>, Failed> {
-        let link = self.link_to(owner.as_ref()).await.map_err(Failed::unsent)?;
+        let (leaders, owner) = (&self.leaders, owner.as_ref());
+        let connected = leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests)).await;
+        let (link, _) = connected.map_err(Failed::unsent)?;
         link.granted().require(ask.needs, ask.what).map_err(Failed::unsent)?;
         let pace = if ask.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + ask.waits.unwrap_or_default();
         let terms = Terms { what: ask.what, shard: ask.shard, pace, due: Instant::now() + patience };
-        let said = exchange(&link, terms, message, read).await;
+        let said = exchange(&link, terms, message, read, leaders.deposed(owner)).await;
         match &said {
             Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
             Err(Failed::NoAnswer(none)) => self.shared.note(&none.error, &link),
@@ -205,63 +198,13 @@ impl Place {
         said
     }
 
-    /// A connection to the owner, or to the broker in use.
-    pub(crate) async fn link_to(&self, owner: Option<&ShardOwner>) -> Result<Arc<Link>, Error> {
-        self.shared.link_to(owner, Use::Requests).await.map(|(link, _)| link)
-    }
-
     /// What the broker in use announced.
     pub(crate) async fn features(&self) -> Result<Features, RequestError> {
         Ok(self.shared.entry().await?.granted().features)
     }
 
-    async fn route(&self) -> Result<Arc<Route>, RequestError> {
-        if let Some(seen) = self.seen() {
-            return Ok(seen.route);
-        }
-        let _one = self.looking.lock().await;
-        if let Some(seen) = self.seen() {
-            return Ok(seen.route);
-        }
-        let route = Arc::new(known_route(&self.shared, &self.name, self.kind).await?);
-        self.see(route.clone());
-        Ok(route)
-    }
-
     /// Looks at the route once more, unless somebody did since `since`. What is known stays when nobody answers.
     pub(crate) async fn look_again(&self, since: Instant) {
-        let _one = self.looking.lock().await;
-        if self.seen().is_some_and(|seen| seen.at > since) {
-            return;
-        }
-        let Ok(link) = self.shared.entry().await else { return };
-        let Ok(route) = fetch_route(&link, self.tenant(), &self.name, self.kind).await else { return };
-        if route.shards.shards > 0 {
-            self.see(Arc::new(route));
-        }
-    }
-
-    fn learn(&self, owner: &ShardOwner) {
-        let mut held = self.lock();
-        let Some(seen) = held.as_mut() else { return };
-        let mut route = (*seen.route).clone();
-        let Some(place) = usize::try_from(owner.shard).ok().and_then(|shard| route.owners.get_mut(shard))
-        else {
-            return;
-        };
-        *place = owner.clone();
-        seen.route = Arc::new(route);
-    }
-
-    fn seen(&self) -> Option<Seen> {
-        self.lock().clone()
-    }
-
-    fn see(&self, route: Arc<Route>) {
-        *self.lock() = Some(Seen { route, at: Instant::now() });
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Seen>> {
-        self.route.lock().unwrap_or_else(PoisonError::into_inner)
+        drop(Box::pin(self.leaders.refresh(since)).await);
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_wire::client::{
-    CursorErrorReason, EventBatch, Message, NotLeader, Records, ShardKind, StartPosition, Subscribe,
+    CursorErrorReason, EventBatch, Message, NotLeader, Records, StartPosition, Subscribe,
     SubscribeCursorError, Subscribed,
 };
 use felix_wire::error_code::ErrorCode;
@@ -24,12 +24,12 @@ use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Shared;
 use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
+use crate::leaders::Leaders;
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
-use crate::name::StreamName;
 use crate::request::owner_of;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::{Batch, Content, Gap, Notice, Parcel, Position};
-use crate::topology::{ShardOwner, fetch_route};
+use crate::topology::ShardOwner;
 
 /// The way to the application.
 pub(crate) struct Outlet {
@@ -48,6 +48,7 @@ pub(crate) struct Source {
     incarnation: Option<u64>,
     start: Option<Offset>,
     live: Option<Offset>,
+    leader: Option<ShardOwner>,
     /// The connection lives as long as its stream is read.
     _link: Arc<Link>,
     _seat: Seat,
@@ -94,7 +95,7 @@ struct Patience {
 /// See the module.
 pub(crate) struct Reader {
     shared: Arc<Shared>,
-    name: StreamName,
+    leaders: Arc<Leaders>,
     shard: u32,
     cursor: Cursor,
     outlet: Outlet,
@@ -102,14 +103,8 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn new(
-        shared: Arc<Shared>,
-        name: StreamName,
-        shard: u32,
-        cursor: Cursor,
-        outlet: Outlet,
-    ) -> Self {
-        Self { shared, name, shard, cursor, outlet, backoff: Backoff::default() }
+    pub(crate) fn new(leaders: Arc<Leaders>, shard: u32, cursor: Cursor, outlet: Outlet) -> Self {
+        Self { shared: leaders.shared.clone(), leaders, shard, cursor, outlet, backoff: Backoff::default() }
     }
 
     pub(crate) fn shard(&self) -> u32 {
@@ -124,14 +119,14 @@ impl Reader {
     ///
     /// # Errors
     /// A cursor out of range, and what did not pass within the request deadline.
-    pub(crate) async fn open(mut self, owner: Option<ShardOwner>) -> Result<(Self, Source), SubscribeError> {
+    pub(crate) async fn open(mut self) -> Result<(Self, Source), SubscribeError> {
         let deadlines = self.shared.identity.deadlines;
         let patience = Patience {
             any: Some(deadlines.request),
             identity: Duration::ZERO,
             not_found: deadlines.not_found,
         };
-        let source = self.join(owner, patience).await?;
+        let source = self.join(None, patience).await?;
         Ok((self, source))
     }
 
@@ -146,17 +141,18 @@ impl Reader {
                 End::Lost(error) => (None, Some((Instant::now(), error))),
             };
             drop(source);
+            let ended = Instant::now();
             self.cursor.lost();
             let mut since = None;
             if let Some((at, error)) = away {
                 self.notify(Notice::Away { shard: self.shard, error }).await;
                 since = Some(at);
-                tokio::time::sleep(self.backoff.next_delay(jitter_seed())).await;
+                self.leaders.back_off(self.backoff.next_delay(jitter_seed())).await;
             }
-            let owner = match owner.filter(|owner| owner.dialable().is_some()) {
-                Some(named) => Some(named),
-                None => self.find_owner().await,
-            };
+            let owner = owner.filter(|owner| owner.dialable().is_some());
+            if owner.is_none() {
+                self.find_owner(ended).await;
+            }
             let identity = self.shared.identity.tokens.patience();
             let patience = Patience { any: None, identity, not_found: known };
             source = match self.join(owner, patience).await {
@@ -211,8 +207,9 @@ impl Reader {
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
             self.shared.identity.retrying("subscribe", error, started.elapsed());
-            tokio::time::sleep(self.backoff.next_delay(jitter_seed()).max(wait)).await;
-            owner = self.find_owner().await;
+            let failed = Instant::now();
+            self.leaders.back_off(self.backoff.next_delay(jitter_seed()).max(wait)).await;
+            self.find_owner(failed).await;
         }
     }
 
@@ -220,9 +217,14 @@ impl Reader {
     async fn ask(&self, mut owner: Option<ShardOwner>, start: StartPosition) -> Result<Reply, Error> {
         let mut seen: Vec<String> = Vec::new();
         for _hop in 0..=REDIRECT_HOPS_MAX {
-            let (link, seat) = self.shared.link_to(owner.as_ref(), Use::Events).await?;
-            let reply =
-                self.subscribe((&link, seat), start).await.inspect_err(|e| self.shared.note(e, &link))?;
+            let leader = self.leaders.owner(self.shard, owner);
+            let attempt = async {
+                let (link, seat) = self.leaders.link_to(leader.as_ref(), Use::Events).await?;
+                self.subscribe((&link, seat), leader.clone(), start)
+                    .await
+                    .inspect_err(|e| self.shared.note(e, &link))
+            };
+            let reply = self.leaders.unless_deposed(leader.as_ref(), Box::pin(attempt)).await?;
             let Reply::Elsewhere(next) = reply else { return Ok(reply) };
             let node = next.node_id.clone().unwrap_or_default();
             if next.dialable().is_none() || seen.contains(&node) {
@@ -234,17 +236,15 @@ impl Reader {
         Err(Error::lost("too many redirects"))
     }
 
-    /// Who serves the shard, as the entry broker sees it; failing that, the entry broker itself is asked.
-    async fn find_owner(&self) -> Option<ShardOwner> {
-        let link = self.shared.entry().await.ok()?;
-        let route =
-            fetch_route(&link, &self.shared.identity.tenant, &self.name, ShardKind::Stream).await.ok()?;
-        route.owner(self.shard).cloned()
+    /// If the lookup fails, the next attempt goes to the last known owner.
+    async fn find_owner(&self, since: Instant) {
+        drop(self.leaders.refresh(since).await);
     }
 
     async fn subscribe(
         &self,
         (link, seat): (&Arc<Link>, Seat),
+        leader: Option<ShardOwner>,
         start: StartPosition,
     ) -> Result<Reply, Error> {
         if start != StartPosition::Latest && !link.granted().flags.contains(Flags::EVENT_OFFSETS) {
@@ -253,8 +253,8 @@ impl Reader {
         let mut stream = link.open().await?;
         let request = Subscribe {
             tenant_id: Cow::Borrowed(&self.shared.identity.tenant),
-            namespace: Cow::Borrowed(self.name.namespace()),
-            stream: Cow::Borrowed(self.name.stream()),
+            namespace: Cow::Borrowed(self.leaders.name.namespace()),
+            stream: Cow::Borrowed(self.leaders.name.stream()),
             subscription_id: None,
             start: (start != StartPosition::Latest).then_some(start),
             shard: (self.shard != 0).then_some(ShardIndex(self.shard)),
@@ -276,7 +276,8 @@ impl Reader {
                 let recv = link.router().claim(id).await?;
                 let (start, live) = (answer.start_offset, answer.live_offset);
                 let incarnation = Message::incarnation(&frame.payload);
-                let source = Source { id, recv, incarnation, start, live, _link: link.clone(), _seat: seat };
+                let source =
+                    Source { id, recv, incarnation, start, live, leader, _link: link.clone(), _seat: seat };
                 Ok(Reply::Subscribed(answer, Box::new(source)))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
@@ -287,8 +288,18 @@ impl Reader {
     }
 
     async fn read(&mut self, source: &mut Source) -> End {
+        let leaders = self.leaders.clone();
+        let mut deposed = std::pin::pin!(leaders.deposed(source.leader.as_ref()));
         loop {
-            let frame = match source.recv.next().await {
+            let next = tokio::select! {
+                biased;
+                next = source.recv.next() => next,
+                _ = &mut deposed => {
+                    self.notify(Notice::Moved { shard: self.shard }).await;
+                    return End::Again(None);
+                }
+            };
+            let frame = match next {
                 Ok(Some(frame)) => frame,
                 // Nothing but an end, or a lost connection: the shard is somewhere.
                 Ok(None) => return End::Lost(Error::lost("the broker ended the subscription")),

@@ -41,6 +41,7 @@ struct Gone;
 pub(crate) struct Source {
     recv: FrameRecv,
     incarnation: Option<u64>,
+    leader: Option<ShardOwner>,
     /// The connection lives as long as its stream is read.
     _link: Arc<Link>,
     _seat: Seat,
@@ -48,7 +49,7 @@ pub(crate) struct Source {
 
 /// What a broker says to `cache_watch`.
 enum Reply {
-    Started(CacheWatchStarted, Source),
+    Started(CacheWatchStarted, Box<Source>),
     Cursor(SubscribeCursorError),
     Elsewhere(ShardOwner),
 }
@@ -124,7 +125,7 @@ impl Reader {
             if let Some((at, error)) = away {
                 self.notify(WatchNotice::Away { shard: self.shard, error }).await;
                 since = Some(at);
-                tokio::time::sleep(self.backoff.next_delay(jitter_seed())).await;
+                self.place.leaders.back_off(self.backoff.next_delay(jitter_seed())).await;
                 self.place.look_again(at).await;
             }
             let identity = self.place.shared().identity.tokens.patience();
@@ -148,8 +149,7 @@ impl Reader {
         let started = Instant::now();
         loop {
             let wanted = self.cursor.wanted();
-            let asked = owner.take().or_else(|| self.place.owner(self.shard));
-            let error = match self.ask(asked, wanted).await {
+            let error = match self.ask(owner.take(), wanted).await {
                 Ok(Reply::Started(answer, source)) => {
                     if !self.cursor.enter(source.incarnation) {
                         continue;
@@ -161,7 +161,7 @@ impl Reader {
                     if let Some(values) = begun.values {
                         self.notify(WatchNotice::Current { shard: self.shard, values }).await;
                     }
-                    return Ok(source);
+                    return Ok(*source);
                 }
                 Ok(Reply::Cursor(error)) => match self.cursor.missed(error.reason) {
                     Missed::Fail => return Err(self.cursor_error(&error)),
@@ -176,7 +176,7 @@ impl Reader {
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
             self.place.shared().identity.retrying("cache_watch", error, started.elapsed());
             let failed = Instant::now();
-            tokio::time::sleep(self.backoff.next_delay(jitter_seed()).max(wait)).await;
+            self.place.leaders.back_off(self.backoff.next_delay(jitter_seed()).max(wait)).await;
             self.place.look_again(failed).await;
         }
     }
@@ -186,8 +186,14 @@ impl Reader {
         let shared = self.place.shared();
         let mut seen: Vec<String> = Vec::new();
         for _hop in 0..=REDIRECT_HOPS_MAX {
-            let (link, seat) = shared.link_to(owner.as_ref(), Use::Events).await?;
-            let reply = self.register((&link, seat), wanted).await.inspect_err(|e| shared.note(e, &link))?;
+            let leader = self.place.leaders.owner(self.shard, owner);
+            let attempt = async {
+                let (link, seat) = self.place.leaders.link_to(leader.as_ref(), Use::Events).await?;
+                self.register((&link, seat), leader.clone(), wanted)
+                    .await
+                    .inspect_err(|e| shared.note(e, &link))
+            };
+            let reply = self.place.leaders.unless_deposed(leader.as_ref(), Box::pin(attempt)).await?;
             let Reply::Elsewhere(next) = reply else { return Ok(reply) };
             let node = next.node_id.clone().unwrap_or_default();
             if next.dialable().is_none() || seen.contains(&node) {
@@ -199,7 +205,12 @@ impl Reader {
         Err(Error::lost("too many redirects"))
     }
 
-    async fn register(&self, (link, seat): (&Arc<Link>, Seat), wanted: Wanted) -> Result<Reply, Error> {
+    async fn register(
+        &self,
+        (link, seat): (&Arc<Link>, Seat),
+        leader: Option<ShardOwner>,
+        wanted: Wanted,
+    ) -> Result<Reply, Error> {
         link.granted().require(Features::CACHE_WATCH, "cache_watch")?;
         if wanted.current {
             link.granted().require(Features::CACHE_WATCH_RETAINED, "current values of a watch")?;
@@ -222,7 +233,10 @@ impl Reader {
                 }
                 let recv = link.router().claim(answer.subscription_id).await?;
                 let incarnation = Message::incarnation(&frame.payload);
-                Ok(Reply::Started(answer, Source { recv, incarnation, _link: link.clone(), _seat: seat }))
+                Ok(Reply::Started(
+                    answer,
+                    Box::new(Source { recv, incarnation, leader, _link: link.clone(), _seat: seat }),
+                ))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
             Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
@@ -255,8 +269,18 @@ impl Reader {
     }
 
     async fn read(&mut self, source: &mut Source) -> End {
+        let leaders = self.place.leaders.clone();
+        let mut deposed = std::pin::pin!(leaders.deposed(source.leader.as_ref()));
         loop {
-            let frame = match source.recv.next().await {
+            let next = tokio::select! {
+                biased;
+                next = source.recv.next() => next,
+                _ = &mut deposed => {
+                    self.notify(WatchNotice::Moved { shard: self.shard }).await;
+                    return End::Again(None);
+                }
+            };
+            let frame = match next {
                 Ok(Some(frame)) => frame,
                 // Nothing but an end, or a lost connection: the shard is somewhere.
                 Ok(None) => return End::Lost(Error::lost("the broker ended the watch")),

@@ -1,0 +1,304 @@
+//! The current leaders of one stream or cache. Scope: per handle; `client::monitor` updates all handles.
+//! Owns: the last route seen, and the waits that a new leader ends.
+//! Invariants: one lookup runs at a time; a lagging broker cannot undo a failover that was just seen.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_wire::client::ShardKind;
+use felix_wire::error_code::{ErrorCode, RetryClass};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::client::Shared;
+use crate::connection::{Link, Seat, Use, refusal};
+use crate::error::{Error, Refusal};
+use crate::limits::{BACKOFF_MAX, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, OWNER_PAUSE, ROUTE_REFRESH};
+use crate::name::StreamName;
+use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route};
+
+/// See the module.
+pub(crate) struct Leaders {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) name: StreamName,
+    pub(crate) kind: ShardKind,
+    /// Receivers wake only when a shard gets a new leader.
+    view: watch::Sender<View>,
+    lookups: Mutex<Lookups>,
+    /// When each broker, by node id, was last asked which cores its shards are on.
+    cores_asked: Mutex<HashMap<String, Instant>>,
+}
+
+#[derive(Default)]
+struct View {
+    route: Option<Arc<Route>>,
+    /// When a shard last got a new leader.
+    changed: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Lookups {
+    started: Option<Instant>,
+    result: Option<Result<Arc<Route>, Error>>,
+}
+
+impl Leaders {
+    pub(crate) fn new(shared: Arc<Shared>, name: StreamName, kind: ShardKind) -> Arc<Self> {
+        let (view, lookups, cores_asked) = Default::default();
+        let leaders = Arc::new(Self { shared, name, kind, view, lookups, cores_asked });
+        leaders.shared.monitor.register(&leaders);
+        leaders
+    }
+
+    /// The last route seen. The first call looks it up, and retries for a while if the name is unknown.
+    pub(crate) async fn route(&self) -> Result<Arc<Route>, Error> {
+        if let Some(route) = self.seen() {
+            return Ok(route);
+        }
+        let _one = self.lookups.lock().await;
+        match self.seen() {
+            Some(route) => Ok(route),
+            None => Ok(self.update(Box::pin(known_route(&self.shared, &self.name, self.kind)).await?)),
+        }
+    }
+
+    /// Looks the route up, unless a lookup has started after `since`. A deleted stream has no shards.
+    pub(crate) async fn refresh(&self, since: Instant) -> Result<Arc<Route>, Error> {
+        let mut changes = self.view.subscribe();
+        let lookup = async {
+            let mut last = self.lookups.lock().await;
+            if let Some(result) = last.result.as_ref().filter(|_| last.started > Some(since)) {
+                return result.clone();
+            }
+            // If lookups keep coming and change nothing, the broker in use may be cut off from the cluster.
+            let repeated = last.started.is_some_and(|at| at.elapsed() < ROUTE_REFRESH);
+            let elsewhere = repeated && self.is_followed() && self.view.borrow().age() > BACKOFF_MAX;
+            let started = Some(Instant::now());
+            let fetch = |link: Arc<Link>| async move { self.fetch(&link).await };
+            let result =
+                self.shared.query_from(elsewhere.into(), fetch).await.map(|route| self.update(route));
+            *last = Lookups { started, result: Some(result.clone()) };
+            result
+        };
+        tokio::select! {
+            biased;
+            Some(route) = async { changes.changed().await.ok().and_then(|()| self.seen()) } => Ok(route),
+            result = lookup => result,
+        }
+    }
+
+    pub(crate) async fn fetch(&self, link: &Link) -> Result<Route, Error> {
+        fetch_route(link, &self.shared.identity.tenant, &self.name, self.kind).await
+    }
+
+    /// Merges a broker's view into ours, and returns the result. A route without shards is only returned.
+    pub(crate) fn update(&self, route: Route) -> Arc<Route> {
+        if route.owners.iter().any(|owner| owner.node_id.is_some()) {
+            self.shared.discover_again();
+        }
+        let mut route = Arc::new(route);
+        if route.shards.shards > 0 {
+            self.view.send_if_modified(|view| {
+                let changed = self.is_followed() && view.merge_into(Arc::make_mut(&mut route));
+                view.route = Some(route.clone());
+                changed
+            });
+        }
+        route
+    }
+
+    /// Remembers the target of a redirect, unless a later leader is known.
+    pub(crate) fn learn(&self, owner: &ShardOwner) {
+        let Some(seen) = self.seen().filter(|_| !self.is_outdated(owner)) else { return };
+        let mut route = Route::clone(&seen);
+        if let Some(known) = route.owners.get_mut(owner.shard as usize) {
+            known.clone_from(owner);
+            self.update(route);
+        }
+    }
+
+    /// Where to send the next attempt: to the target of a `redirect`, unless a later leader is known.
+    pub(crate) fn owner(&self, shard: u32, redirect: Option<ShardOwner>) -> Option<ShardOwner> {
+        redirect.filter(|owner| !self.is_outdated(owner)).or_else(|| self.view.borrow().owner(shard).cloned())
+    }
+
+    /// A connection to the owning core, as [`Shared::link_to`].
+    pub(crate) async fn link_to(
+        &self,
+        owner: Option<&ShardOwner>,
+        what: Use,
+    ) -> Result<(Arc<Link>, Seat), Error> {
+        let Some(owner) = owner.filter(|_| self.is_followed()) else {
+            return self.shared.link_to(owner, what).await;
+        };
+        // Only a broker can explain a storage failure.
+        if let Some(reason) = owner.unavailable.clone().filter(|reason| reason != "storage") {
+            let code = Some(ErrorCode::ShardUnavailable);
+            let unavailable = refusal(code, RetryClass::Retry, "the shard is not available", None);
+            return Err(Error::Refused(Refusal { reason: Some(reason), ..unavailable }));
+        }
+        let (link, seat) = self.shared.link_to(Some(owner), what).await?;
+        if owner.core.is_some() || link.granted().cores <= Some(1) {
+            return Ok((link, seat));
+        }
+        drop(seat);
+        Box::pin(self.learn_cores(owner, &link)).await;
+        let known = self.owner(owner.shard, None).filter(|known| known.node_id == owner.node_id);
+        self.shared.link_to(known.as_ref().or(Some(owner)), what).await
+    }
+
+    /// Completes once the shard has a later leader than `owner`, which may be the same broker again.
+    pub(crate) async fn succeeded(&self, owner: Option<&ShardOwner>) {
+        self.until_successor(owner, |_| true).await;
+    }
+
+    /// Completes once another broker has taken the shard from `owner`, who may never respond again.
+    pub(crate) async fn deposed(&self, owner: Option<&ShardOwner>) -> Error {
+        self.until_successor(owner, |next| owner.is_some_and(|owner| owner.addr != next.addr)).await;
+        sleep(DEPOSED_GRACE).await;
+        Error::lost("the shard has a new leader")
+    }
+
+    /// Runs `attempt`, and cancels it if `owner` is deposed.
+    pub(crate) async fn unless_deposed<T>(
+        &self,
+        owner: Option<&ShardOwner>,
+        attempt: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        tokio::select! {
+            biased;
+            result = attempt => result,
+            error = self.deposed(owner) => Err(error),
+        }
+    }
+
+    /// Waits before a retry. A new leader ends the wait, and the following waits start short again.
+    pub(crate) async fn back_off(&self, delay: Duration) {
+        let mut changes = self.view.subscribe();
+        let longest = (changes.borrow().age() / 2).max(FAILOVER_RETRY);
+        drop(timeout(delay.min(longest), changes.changed()).await);
+    }
+
+    /// Whether the brokers form a cluster that reports its leaders and their generations.
+    pub(crate) fn is_followed(&self) -> bool {
+        self.shared.monitor.is_running()
+    }
+
+    async fn until_successor(&self, owner: Option<&ShardOwner>, counts: impl Fn(&ShardOwner) -> bool) {
+        let Some(owner) = owner.filter(|owner| owner.node_id.is_some()) else {
+            return std::future::pending().await;
+        };
+        let succeeds =
+            |next: &ShardOwner| next.node_id.is_some() && next.generation > owner.generation && counts(next);
+        let found = |view: &View| self.is_followed() && view.owner(owner.shard).is_some_and(succeeds);
+        // The sender lives as long as `self`.
+        drop(self.view.subscribe().wait_for(found).await);
+    }
+
+    /// Asks a leader for the cores of its shards, which a broker without a replica does not know.
+    async fn learn_cores(&self, owner: &ShardOwner, link: &Link) {
+        let Some(node) = &owner.node_id else { return };
+        let mut asked = self.cores_asked.lock().await;
+        asked.retain(|_, at| at.elapsed() < BACKOFF_MAX);
+        if asked.contains_key(node) {
+            return;
+        }
+        asked.insert(node.clone(), Instant::now());
+        // Any core serves the shard, so this is not worth a long wait.
+        let fetch = fetch_owners(link, &self.shared.identity.tenant, &self.name, self.kind);
+        if let Ok(Ok(owners)) = timeout(DIAL_STAGGER, fetch).await
+            && let Some(seen) = self.seen().filter(|seen| seen.owners.len() == owners.len())
+        {
+            self.update(Route { owners, ..*seen });
+        }
+    }
+
+    fn is_outdated(&self, owner: &ShardOwner) -> bool {
+        let later = |known: &ShardOwner| known.generation >= owner.generation;
+        self.is_followed() && self.view.borrow().owner(owner.shard).is_some_and(later)
+    }
+
+    fn seen(&self) -> Option<Arc<Route>> {
+        self.view.borrow().route.clone()
+    }
+}
+
+impl View {
+    fn owner(&self, shard: u32) -> Option<&ShardOwner> {
+        self.route.as_ref()?.owner(shard)
+    }
+
+    fn age(&self) -> Duration {
+        self.changed.map_or(Duration::MAX, |at| at.elapsed())
+    }
+
+    /// Corrects `route` where this view knows better. Returns whether it has a new leader.
+    fn merge_into(&mut self, route: &mut Route) -> bool {
+        let Some(before) = self.route.as_ref().filter(|before| before.shards == route.shards) else {
+            return false;
+        };
+        // Generations could fall if a catalog is restored, so ours do not win forever.
+        let recent = self.age() < OWNER_PAUSE;
+        let mut changed = false;
+        for (old, new) in before.owners.iter().zip(&mut route.owners) {
+            if new.node_id.is_none() {
+                new.generation = old.generation;
+            } else if new.generation < old.generation && recent {
+                new.clone_from(old);
+            } else if new.generation == old.generation && new.addr == old.addr {
+                new.core = new.core.or(old.core);
+            } else {
+                changed |= new.generation >= old.generation;
+            }
+        }
+        self.changed = changed.then(Instant::now).or(self.changed);
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use felix_wire::id::CoreId;
+    use felix_wire::routing::KeyMapping;
+
+    use super::*;
+    use crate::topology::StreamShards;
+
+    fn route(node: Option<&str>, generation: u64, core: Option<u16>) -> Route {
+        let node_id = node.map(str::to_owned);
+        let unavailable = node.is_none().then(|| "owner_unavailable".to_owned());
+        let owner = ShardOwner {
+            shard: 0,
+            addr: node_id.clone(),
+            node_id,
+            core: core.map(CoreId),
+            generation,
+            unavailable,
+        };
+        Route {
+            shards: StreamShards { shards: 1, mapping: KeyMapping::Modulo },
+            owners: vec![owner],
+            durable: None,
+        }
+    }
+
+    #[test]
+    fn a_lagging_broker_cannot_undo_a_failover() {
+        let mut view = View::default();
+        let mut see = |mut seen: Route, merged: Route| {
+            let changed = view.merge_into(&mut seen);
+            assert_eq!(seen, merged);
+            view.route = Some(Arc::new(seen));
+            changed
+        };
+        let (old, new) = (|| route(Some("a"), 1, None), || route(Some("b"), 2, Some(3)));
+        assert!(!see(old(), old()));
+        assert!(see(new(), new()));
+        assert!(!see(old(), new()));
+        assert!(!see(route(Some("b"), 2, None), new()), "the core is remembered");
+        assert!(!see(route(None, 0, None), route(None, 2, None)));
+        assert!(!see(old(), route(None, 2, None)));
+        assert!(see(new(), new()), "the shard is available again");
+    }
+}
