@@ -56,6 +56,8 @@ impl Engine {
         let claim = self.claim_if(true, log, head.kind, (count, payload_bytes));
         if let Some(shard) = self.logs.get_mut(&log) {
             shard.copy_waits.take_if(|_| !matches!(claim, Err(ClaimError::NoRoom)));
+            // The last attempt to create a segment may have had no access to the reserve.
+            shard.starved &= shard.copy_waits.is_none();
         }
         let claim = claim?;
         self.with(log, |log| log.append_copy(claim, batch)).ok_or(ClaimError::Unknown)

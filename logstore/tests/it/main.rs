@@ -1,6 +1,7 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
 mod crash;
+mod cuts;
 mod damage;
 mod engine;
 mod faults;

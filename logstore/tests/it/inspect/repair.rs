@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_logstore::commit::VoterState;
 use felix_logstore::repair::{self, RepairError, Repaired};
 
 use super::*;
@@ -116,6 +117,27 @@ fn an_older_backup_is_accepted_whole_even_if_the_start_has_moved_since() {
         let (repaired, kept) = repair_and_read(&Dir::of(&refusing.close().sim().image()));
         assert_eq!((kept, repaired.next), ((0..50).collect(), Offset(60)));
     }
+}
+
+#[test]
+fn a_repaired_replica_stays_marked_as_damaged() {
+    let voter = VoterState { id: Some(7), intact: true, ..VoterState::default() };
+    let mut world = World::empty(1);
+    for key in [LOG, OTHER] {
+        let log = world.create(key, Fsync::OnCommit);
+        assert!(world.engine.replicate(log));
+        world.engine.save_voter(log, voter);
+        append(&mut world, key, 0..3);
+    }
+    let dir = Dir::of(&world.close().sim().image());
+    assert!(look(&dir).shards.iter().all(|row| row.replica.unwrap().voter == voter));
+    fs::remove_file(find(&dir, 1).0).unwrap();
+    assert!(run(&dir, false).unwrap().logs[0].replica.unwrap().damaged);
+    let world = World::start(start(&dir).close(), 1);
+    let [repaired, other] =
+        [LOG, OTHER].map(|key| world.engine.log(world.engine.find(key).unwrap()).unwrap().replica().unwrap());
+    assert!(repaired.damaged && !repaired.voter.intact);
+    assert!(!other.damaged && other.voter == voter);
 }
 
 #[test]

@@ -1,0 +1,46 @@
+//! Cuts that overlap other work on their log.
+
+use std::time::Duration;
+
+use felix_logstore::engine::Event;
+use felix_logstore::id::Fsync;
+use felix_logstore::log::LogConfig;
+use felix_runtime::sim::{Fault, OpKind};
+use felix_wire::id::{Generation, Offset};
+
+use crate::support::*;
+
+#[test]
+fn a_cut_does_not_cancel_a_later_deletion() {
+    let mut world = World::empty(1);
+    let log = world.create(key(1, 1), Fsync::OnCommit);
+    world.publish(log, &[vec![1]]);
+    world.publish(log, &[vec![2]]);
+    world.pass(Duration::from_secs(1));
+    world.engine.cut(log, Offset(1));
+    world.turn();
+    world.engine.delete(log);
+    world.run_until(|world| !world.engine.is_leaving(log));
+    assert!(world.engine.log(log).is_none());
+}
+
+#[test]
+fn dropping_a_segment_that_is_being_copied_to_does_not_stop_the_log() {
+    let mut world = World::empty(1);
+    let config = LogConfig { segment_bytes_first: 4 << 20, ..LogConfig::default() };
+    let log = world.engine.create(key(1, 1), config).unwrap();
+    assert!(world.engine.replicate(log));
+    world.disk.sim().choose_faults(|asked| {
+        let to_segment = asked.kind == OpKind::Write && asked.path?.name().ends_with(".seg");
+        to_segment.then_some(Fault::Stall(Duration::from_millis(900)))
+    });
+    // These fill one slot, which takes two writes to copy.
+    for _ in 0..260 {
+        world.publish(log, &[vec![1; 3_500]]);
+        world.settle(log);
+    }
+    world.engine.reset(log, Offset(500), Generation(1));
+    world.pass(Duration::from_secs(3));
+    assert!(!world.events.iter().any(|event| matches!(event, Event::Stopped { .. })));
+    assert_eq!(world.publish(log, &[vec![2]]), Offset(500));
+}
