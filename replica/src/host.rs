@@ -97,7 +97,7 @@ pub struct Read {
     pub log: usize,
     pub from: Offset,
     pub peer: NodeId,
-    pub(crate) session: Session,
+    pub session: Session,
 }
 
 /// Why a replica stopped.

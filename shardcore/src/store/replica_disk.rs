@@ -8,6 +8,8 @@ mod batches;
 mod pages;
 mod state;
 mod terms;
+#[cfg(test)]
+mod tests;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,0 +1,368 @@
+//! The disk contract of a replica, on real engines and a simulated disk.
+
+mod crash;
+mod world;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_logstore::checksum::Epoch;
+use felix_logstore::commit::SlotHead;
+use felix_logstore::engine::{ReadId, Snapshot};
+use felix_logstore::id::{Fsync, Lineage, SegmentSeq, ShardKey};
+use felix_logstore::log::{AppendMeta, LogState};
+use felix_logstore::names;
+use felix_logstore::record::{BatchHead, BatchKind, Encoder};
+use felix_logstore::sidecar::Kind;
+use felix_replica::{Ballot, Content};
+use felix_runtime::file::VolumeId;
+use felix_runtime::sim::{DiskFaults, DiskImage, Fault, OpKind, SimRng};
+use felix_wire::id::{Generation, ProducerId, Sequence};
+
+use super::*;
+use world::{LOW_BYTES, World, empty, key};
+
+fn in_term(term: u64) -> State {
+    State { ballot: Ballot { term: Generation(term), process: term + 100 }, ..State::new(ReplicaId(1)) }
+}
+
+/// A batch of two records of `bytes` each.
+fn records(term: u64, base: u64, bytes: usize) -> Batch {
+    let head = BatchHead {
+        kind: BatchKind::Data,
+        base: Offset(base),
+        count: 2,
+        generation: Generation(term),
+        lineage: Lineage(0),
+        durable_end: Offset(0),
+        timestamp_ms: 1_000,
+        producer: Some((ProducerId(7), Sequence(base))),
+    };
+    let mut encoder = Encoder::new(head, Epoch(5), 2 * bytes);
+    encoder.push(990, &vec![base as u8; bytes]);
+    encoder.push(1_010, &vec![term as u8; bytes]);
+    batches::to_replica(&encoder.finish())
+}
+
+fn marker(term: u64, offsets: Range<u64>, content: Content) -> Batch {
+    Batch { term: Generation(term), offsets: Offset(offsets.start)..Offset(offsets.end), content }
+}
+
+/// Removes what is local to one replica.
+fn normalize(batch: &Batch) -> Batch {
+    let stored = batches::to_stored(batch).unwrap();
+    let mut encoder = Encoder::new(
+        BatchHead { lineage: Lineage(0), durable_end: Offset(0), ..*stored.head() },
+        Epoch(5),
+        0,
+    );
+    stored.record_refs().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
+    batches::to_replica(&encoder.finish())
+}
+
+fn assert_history(world: &World, log: usize, start: Position, batches: &[Batch]) {
+    let DiskEvent::Opened { histories, .. } = &world.events[0] else { panic!("not opened") };
+    let mut expected = History::new(start);
+    batches.iter().for_each(|batch| expected.push(batch.position()));
+    assert_eq!(format!("{:?}", histories[log]), format!("{expected:?}"));
+}
+
+/// Appends a record as a leader's machine does.
+fn write(world: &mut World, at: LogAt, payload: &[u8]) {
+    let meta = AppendMeta { generation: Generation(9), timestamp_ms: 1, producer: None };
+    while let Err(error) = world.store.ask(at).write(at.log, meta, payload) {
+        assert_eq!(error, ClaimError::NoRoom);
+        world.step();
+        world.step();
+    }
+}
+
+fn filled(policy: Fsync, batches: u64) -> World {
+    let mut world = World::new(policy);
+    (0..batches).for_each(|index| world.append(records(9, 2 * index, 10_000)));
+    world.settle();
+    world
+}
+
+fn close(mut world: World) -> World {
+    world.store.close();
+    world.until(|world| world.store.is_closed());
+    world
+}
+
+#[test]
+fn a_leader_ships_the_batches_that_it_stores_even_if_they_settle_first() {
+    let mut world = filled(Fsync::Periodic, 1);
+    let (at, mut shipped) = (world.replicas[0].logs[0], Vec::new());
+    assert_eq!(world.store.poll_appended(), None, "copies are not shipped");
+    for turn in 0..6 {
+        world.push(DiskOp::Sync(in_term(9 + turn)));
+        (0..3).for_each(|_| write(&mut world, at, b"value"));
+        if turn % 3 == 2 {
+            world.settle();
+            let known = Offset(2 + 3 * turn);
+            assert!(
+                !world
+                    .events
+                    .iter()
+                    .any(|event| matches!(event, DiskEvent::Settled { end, .. } if *end > known))
+            );
+            assert_eq!(world.read(0, Offset(2)), shipped);
+        }
+        assert_eq!([world.store.poll_appended(), world.store.poll_appended()], [Some(at), None]);
+        shipped.extend(world.replicas[0].take_appended(0, &mut world.store).iter().map(normalize));
+        world.poll(0);
+    }
+    assert!(matches!(world.events.last(), Some(DiskEvent::Settled { log: 0, end: Offset(20) })));
+    assert_eq!(shipped.len(), 6);
+    let mut world = world.restart(1);
+    world.open(2).unwrap();
+    assert_eq!(world.read(0, Offset(2)), shipped);
+}
+
+#[test]
+fn a_reader_reaches_the_end_of_a_log_that_keeps_growing() {
+    let mut world = filled(Fsync::OnCommit, 150);
+    let (mut from, mut end, mut pages) = (Offset(0), 300, 0);
+    world.request(0, from);
+    while from.0 < end {
+        world.append(records(9, end, 3_000));
+        end += 2;
+        world.step();
+        if let Some(page) = world.take_page() {
+            assert_eq!(page[0].offsets.start, from);
+            (from, pages) = (page.last().unwrap().offsets.end, pages + 1);
+            world.request(0, from);
+        }
+        assert!(pages < 20);
+    }
+    assert!(pages >= 3);
+}
+
+#[test]
+fn a_page_is_empty_if_its_offset_is_trimmed_cut_or_inside_a_batch() {
+    let start = Position { term: Generation(9), end: Offset(10) };
+    for op in [
+        DiskOp::Trim { log: 0, start },
+        DiskOp::Reset { log: 0, start },
+        DiskOp::Truncate { log: 0, end: Offset(2) },
+    ] {
+        let mut world = filled(Fsync::OnCommit, 20);
+        assert_eq!(world.read(0, Offset(5)), []);
+        (0..20).for_each(|_| world.request(0, Offset(4)));
+        world.push(op);
+        world.settle();
+        assert_eq!(std::iter::from_fn(|| world.take_page()).collect::<Vec<_>>(), vec![vec![]; 20]);
+        assert_eq!(world.read(0, Offset(4)), []);
+    }
+}
+
+#[test]
+fn a_bad_batch_fails_the_replica_and_is_not_stored() {
+    let Content::Records(good) = records(9, 0, 10).content else { unreachable!() };
+    let mut flipped = good.to_vec();
+    flipped[110] ^= 1;
+    let bytes = [flipped.into(), good.slice(..100), Bytes::new(), good.repeat(2).into()];
+    let envelopes = [
+        marker(8, 0..2, Content::Records(good.clone())),
+        marker(9, 0..3, Content::Records(good)),
+        marker(9, 0..2, Content::Start),
+        marker(9, 0..0, Content::Skip),
+        marker(9, 0..u64::MAX, Content::Skip),
+        records(9, 2, 10),
+    ];
+    for batch in envelopes.into_iter().chain(bytes.map(|bytes| marker(9, 0..2, Content::Records(bytes)))) {
+        let mut world = World::new(Fsync::OnCommit);
+        world.append(batch);
+        world.append(records(9, 0, 10));
+        assert!(matches!(world.events[..], [DiskEvent::Failed(_)]));
+        assert_eq!((world.log(0).claimed_end(), world.replicas[0].queued_bytes()), (Offset(0), 0));
+    }
+}
+
+#[test]
+fn opening_finds_the_terms_without_reading_the_whole_log() {
+    let mut world = World::new(Fsync::None);
+    (0..1_500).for_each(|index| world.append(records(1 + index / 777, 2 * index, 10_000)));
+    world.append(marker(5, 3_000..1 << 33, Content::Skip));
+    world.append(records(5, 1 << 33, 10));
+    world.settle();
+    let mut world = world.restart(1);
+    let reads = std::rc::Rc::new(std::cell::Cell::new(0));
+    let counter = reads.clone();
+    world.disk.inner().choose_faults(move |asked| {
+        counter.set(counter.get() + usize::from(asked.kind == OpKind::Read));
+        None
+    });
+    world.open(2).unwrap();
+    assert!(reads.get() < 100, "{} reads; a scan takes 500", reads.get());
+    let batches = world.read(0, Offset(0));
+    assert_eq!(batches.len(), 1_503, "the skip takes two batches");
+    assert_history(&world, 0, Position::default(), &batches);
+}
+
+#[test]
+fn a_power_loss_clears_intact_until_the_replica_restores_it() {
+    // The run right after the power loss never opens the logs.
+    let mut world = filled(Fsync::Periodic, 2).restart(2).restart(2);
+    assert_eq!(world.open(2), Ok(State { intact: false, ..in_term(9) }));
+    let restored =
+        State { committed: [Offset(2), Offset(0)], ceilings: [Offset(99), Offset(7)], ..in_term(9) };
+    world.push(DiskOp::Sync(restored));
+    world.pass(1);
+    assert_eq!(world.log(0).claimed_end(), Offset(4), "only a leader skips offsets");
+    assert_eq!(close(world).restart(3).restart(4).open(2), Ok(restored));
+}
+
+#[test]
+fn a_failed_sync_clears_intact_without_a_reboot() {
+    let mut world = filled(Fsync::None, 1);
+    world.disk.inner().choose_faults(|asked| {
+        (asked.kind == OpKind::Sync).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    });
+    world.push(DiskOp::Sync(in_term(10)));
+    world.pass(1);
+    assert!(world.failure().is_some());
+    assert_eq!(world.restart(1).open(2), Ok(State { intact: false, ..in_term(9) }));
+}
+
+#[test]
+fn a_ballot_survives_damage_to_any_one_round() {
+    let mut world = filled(Fsync::OnCommit, 0);
+    world.push(DiskOp::Sync(in_term(10)));
+    world.pass(1);
+    let image = world.disk.inner().image();
+    for block in 2..8 {
+        let mut image = image.clone();
+        for (path, _) in image.files().iter().filter(|(_, len)| *len == 1 << 20) {
+            image.zero_sector(path, block * 8).unwrap();
+        }
+        assert_eq!(World::boot(image, Fsync::OnCommit, 1).open(2).unwrap().ballot, in_term(10).ballot);
+    }
+}
+
+#[test]
+fn losing_either_log_loses_the_replica_id() {
+    for lost in 0..LOGS {
+        let mut world = World::new(Fsync::OnCommit).restart(1);
+        world.recovered.retain(|state| state.key != key(0, lost));
+        assert_eq!(world.open(2), Ok(State { replica: ReplicaId(2), intact: false, ..in_term(9) }));
+    }
+}
+
+#[test]
+fn a_replica_can_be_opened_again_after_creating_one_log_failed() {
+    let mut world = World::boot(empty(), Fsync::OnCommit, 1);
+    let directory = names::shard(VolumeId(1), key(0, 1));
+    world.disk.inner().choose_faults(move |asked| {
+        (asked.path == Some(&directory)).then_some(Fault::Error(DiskError::NoSpace))
+    });
+    assert!(world.open(1).is_err());
+    world.disk.inner().choose_faults(|_| None);
+    (world.replicas, world.events) = (Vec::new(), Vec::new());
+    assert_eq!(world.open(2), Ok(State::new(ReplicaId(2))));
+    assert_eq!(world.restart(2).open(3), Ok(State::new(ReplicaId(2))));
+}
+
+#[test]
+fn a_replica_that_found_damage_never_opens_again() {
+    let mut image = close(filled(Fsync::OnCommit, 60)).disk.inner().image();
+    image.flip_bit(&names::segment(VolumeId(0), key(0, 0), SegmentSeq(3)), 8 * 5_000).unwrap();
+    let mut world = World::boot(image, Fsync::OnCommit, 1);
+    world.open(2).unwrap();
+    world.request(0, Offset(0));
+    world.pass(1);
+    assert!(world.failure().unwrap().contains("cannot be read"));
+    assert!(world.restart(1).open(2).unwrap_err().contains("damaged or repaired"));
+}
+
+#[test]
+fn slots_are_version_2_only_while_the_volume_has_a_replica() {
+    let has_version_2 = |world: &mut World| {
+        let image = world.disk.inner().image();
+        image
+            .files()
+            .iter()
+            .any(|(path, _)| SlotHead::decode(&image.read(path).unwrap()).is_ok_and(|head| head.replicated))
+    };
+    let mut world = World::boot(empty(), Fsync::OnCommit, 1);
+    let unreplicated = world.bring(1);
+    write(&mut world, unreplicated, b"value");
+    assert!(world.open(1).unwrap_err().contains("no replica state"));
+    world.pass(1);
+    assert!(!has_version_2(&mut world));
+    world.events.clear();
+    world.open(1).unwrap();
+    assert!(has_version_2(&mut world));
+    for at in world.replicas[1].logs {
+        world.store.ask(at).delete(at.log);
+    }
+    world.pass(1);
+    let mut world = world.restart(1);
+    assert!(!has_version_2(&mut world));
+    assert_eq!(world.recovered.iter().map(|log| log.end.0).collect::<Vec<_>>(), [0, 1]);
+}
+
+#[test]
+fn a_failover_of_many_shards_shares_a_few_disk_operations_even_after_a_restart() {
+    let open_all = |world: &mut World| {
+        (0..333).for_each(|_| world.add(1));
+        world.pass(2);
+        assert_eq!(world.events.len(), 333);
+    };
+    let fail_over = |world: &mut World, term: u64| {
+        world.push(DiskOp::Sync(in_term(term)));
+        world.settle();
+        world.append(marker(term, term - 1..term, Content::Start));
+        world.push(DiskOp::Sync(State { ceilings: [Offset(term + 99), Offset(0)], ..in_term(term) }));
+        world.settle();
+    };
+    let mut world = World::boot(empty(), Fsync::Periodic, 1);
+    open_all(&mut world);
+    fail_over(&mut world, 1);
+    let mut world = world.restart(1);
+    open_all(&mut world);
+    let before = world.disk.inner().counts().answered;
+    fail_over(&mut world, 2);
+    let operations = world.disk.inner().counts().answered - before;
+    assert!(operations <= 12, "{operations}");
+    assert_eq!(world.log(1).disk_bytes(), 0, "an unused log has no segment");
+}
+
+#[test]
+fn on_a_full_volume_a_term_can_start_and_records_wait_for_space() {
+    let mut world = World::new(Fsync::OnCommit);
+    world.pass(2);
+    let free = world.store.engines().next().unwrap().counts().free_bytes;
+    world.disk.inner().set_volume_bytes(VolumeId(0), (1 << 30) - free + LOW_BYTES * 5 / 8);
+    world.pass(2);
+    world.append(marker(9, 0..1, Content::Start));
+    world.settle();
+    world.append(records(9, 1, 50_000));
+    world.pass(3);
+    assert!(world.replicas[0].queued_bytes() > 100_000);
+    world.disk.inner().set_volume_bytes(VolumeId(0), 1 << 30);
+    world.settle();
+    assert_eq!(world.log(0).settled_end(), Offset(3));
+}
+
+#[test]
+fn a_snapshot_survives_only_a_cut_at_or_above_it() {
+    let reset = DiskOp::Reset { log: 0, start: Position { term: Generation(9), end: Offset(18) } };
+    let cut = |end| DiskOp::Truncate { log: 0, end: Offset(end) };
+    for (op, survives) in [(cut(22), true), (cut(20), true), (cut(18), false), (reset, false)] {
+        let mut world = filled(Fsync::OnCommit, 20);
+        let (at, saved) = (world.replicas[0].logs[0], Snapshot { end: Offset(20), body: "state".into() });
+        world.store.ask(at).save_snapshot(at.log, Kind::Producers, saved.clone());
+        world.pass(1);
+        world.push(op);
+        world.settle();
+        let end = world.log(0).claimed_end().0;
+        (0..5).for_each(|index| world.append(records(9, end + 2 * index, 10_000)));
+        world.settle();
+        world.store.ask(at).load_snapshot(ReadId(0), at.log, Kind::Producers);
+        world.pass(1);
+        assert_eq!(world.snapshots, [survives.then_some(saved)]);
+    }
+}
