@@ -171,7 +171,7 @@ fn crash_everywhere(seed: u64, acts: usize, stride: usize) {
 
 #[test]
 fn a_crash_keeps_what_was_synced_and_an_intact_replica_keeps_what_was_settled() {
-    let seeds = std::env::var("FELIX_REPLICA_DISK_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    let seeds = if std::env::var_os("FELIX_TEST_LONG").is_some() { 10 } else { 2 };
     for seed in 0..seeds {
         crash_everywhere(seed, 40, 1);
     }
