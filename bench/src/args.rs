@@ -2,6 +2,7 @@
 //! Invariants: a flag that was not given leaves the shape as it is.
 //! Not here: what the commands do (`main`).
 
+pub mod cluster;
 pub mod runs;
 pub mod values;
 
@@ -44,6 +45,8 @@ pub enum Command {
     CompareSink(CompareArgs),
     /// Compare a broker's durable throughput with the raw disk's, in alternating rounds.
     CompareDisk(CompareDiskArgs),
+    /// Measure replication, forwarding and failover on three brokers; exits with 4 if a target is missed.
+    CompareCluster(cluster::CompareClusterArgs),
     /// Compare cache, counter and group requests with a sink, an echo and a subscription; exits with 4 if a target is
     /// missed.
     CompareRequests(crate::request_commands::CompareRequestsArgs),

@@ -15,6 +15,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::target::{Ready, TargetError};
+pub(crate) use process::signal;
 pub use process::{Process, end_by_id};
 
 /// Where the binaries are, when they are not beside the running program.
@@ -149,6 +150,11 @@ impl DevBroker {
         process::signal(self.ready.pids.broker, Signal::STOP);
         std::thread::sleep(time);
         process::signal(self.ready.pids.broker, Signal::CONT);
+    }
+
+    /// The process id of `felix dev` itself.
+    pub(crate) fn pid(&self) -> u32 {
+        self.process.id()
     }
 
     /// What the ready file said when it was last read.

@@ -11,6 +11,7 @@ pub mod agent;
 pub mod campaign;
 pub mod cluster;
 pub mod compare;
+pub mod compare_cluster;
 pub mod compare_disk;
 pub mod drift;
 pub mod endpoint;

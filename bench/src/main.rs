@@ -16,7 +16,6 @@ use std::time::Duration;
 use anyhow::Context;
 use felix_bench::cluster::{DevBroker, SinkProcess};
 use felix_bench::compare::{self, Comparison};
-use felix_bench::compare_disk;
 use felix_bench::load::{self, LoadPlan};
 use felix_bench::machine::{pin_thread, raise_priority};
 use felix_bench::measure::LoadReport;
@@ -25,7 +24,9 @@ use felix_bench::scratch::Scratch;
 use felix_bench::shape::Shape;
 use felix_bench::sink::{Sink, SinkOptions};
 use felix_bench::target::{Ready, Target};
+use felix_bench::{compare_cluster, compare_disk};
 
+use args::cluster::CompareClusterArgs;
 use args::{Command, CompareArgs, CompareDiskArgs, DriverArg, LoadArgs, SinkArgs, To};
 
 /// The broker's allocator, so that the sink has the same.
@@ -45,6 +46,7 @@ fn main() -> ExitCode {
         Some(Command::Sink(args)) => run_sink(&args),
         Some(Command::CompareSink(args)) => run_compare(&args),
         Some(Command::CompareDisk(args)) => run_compare_disk(&args),
+        Some(Command::CompareCluster(args)) => run_compare_cluster(&args),
         Some(Command::CompareRequests(args)) => args.run().map_err(anyhow::Error::from),
         Some(Command::Restart(args)) => args.run().map_err(anyhow::Error::from),
         Some(Command::Peer(command)) => command.run().map_err(anyhow::Error::from),
@@ -239,16 +241,36 @@ fn run_compare_disk(args: &CompareDiskArgs) -> anyhow::Result<ExitCode> {
     eprintln!("felix-bench: {} is on {} ({})", comparison.dir.display(), system.kind, system.source);
     raise_priority();
     let report = compare_disk::run(&comparison)?;
-    if args.json {
-        let mut line = serde_json::to_value(&report)?;
-        line["passed"] = report.passed().into();
-        line["clean"] = report.is_clean().into();
+    conclude(&report, &Verdict { clean: report.is_clean(), passed: report.passed() }, args.json)
+}
+
+fn run_compare_cluster(args: &CompareClusterArgs) -> anyhow::Result<ExitCode> {
+    raise_priority();
+    let report = compare_cluster::run(&args.plan()?)?;
+    conclude(&report, &Verdict { clean: report.is_clean(), passed: report.passed() }, args.json)
+}
+
+struct Verdict {
+    clean: bool,
+    passed: bool,
+}
+
+/// Prints a report and chooses the exit status.
+fn conclude(
+    report: &(impl serde::Serialize + std::fmt::Display),
+    verdict: &Verdict,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
+    if json {
+        let mut line = serde_json::to_value(report)?;
+        line["passed"] = verdict.passed.into();
+        line["clean"] = verdict.clean.into();
         println!("{line}");
     } else {
         print!("{report}");
     }
-    if !report.is_clean() {
+    if !verdict.clean {
         return Ok(ExitCode::FAILURE);
     }
-    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::from(EXCEEDED) })
+    Ok(if verdict.passed { ExitCode::SUCCESS } else { ExitCode::from(EXCEEDED) })
 }

@@ -22,8 +22,13 @@ const PREFIX: &str = "felix_";
 /// # Errors
 /// The ready file names none.
 pub fn address(ready: &Ready) -> io::Result<SocketAddr> {
-    let url = ready.metrics_url.as_deref().and_then(|url| url.strip_prefix("http://"));
-    url.and_then(|url| url.trim_end_matches('/').parse().ok())
+    parse_url(ready.metrics_url.as_deref().unwrap_or_default())
+}
+
+/// The address in a ready file's `metrics_url`.
+pub(crate) fn parse_url(url: &str) -> io::Result<SocketAddr> {
+    url.strip_prefix("http://")
+        .and_then(|url| url.trim_end_matches('/').parse().ok())
         .ok_or_else(|| io::Error::other("the ready file has no usable metrics_url"))
 }
 

@@ -133,7 +133,7 @@ pub fn end_by_id(pid: u32, program: &str) {
     }
 }
 
-pub(super) fn signal(pid: u32, signal: Signal) {
+pub(crate) fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         // One that has ended meanwhile is fine.
         let _ = kill_process(pid, signal);

@@ -67,7 +67,7 @@ fn folder(dir: &Path) -> Result<Scratch, PeerError> {
 ///
 /// # Errors
 /// That, or a folder that is not there.
-fn on_a_disk(dir: &Path) -> Result<(), PeerError> {
+pub(crate) fn on_a_disk(dir: &Path) -> Result<(), PeerError> {
     let system = crate::volume::FileSystem::of(dir)
         .map_err(|error| PeerError::Folder { dir: dir.to_owned(), error })?;
     if system.is_in_memory() {

@@ -3,6 +3,7 @@
 mod campaign;
 mod client;
 mod compaction;
+mod compare_cluster;
 mod compare_disk;
 mod compare_requests;
 mod dev;

@@ -41,14 +41,25 @@ const STREAM: &str = "BENCH";
 /// report counts their batches.
 pub fn run(
     name: &str,
+    server: (SocketAddr, Option<u32>),
+    shape: &Shape,
+    keeps: Keeps,
+) -> Result<LoadReport, LoadError> {
+    run_replicated(name, server, shape, keeps, 1)
+}
+
+/// Like `run`, for a stream with `replicas` replicas.
+pub(super) fn run_replicated(
+    name: &str,
     (address, pid): (SocketAddr, Option<u32>),
     shape: &Shape,
     keeps: Keeps,
+    replicas: usize,
 ) -> Result<LoadReport, LoadError> {
     shape.check()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async {
-        let clients = connect(address, shape, keeps).await?;
+        let clients = connect(address, shape, keeps, replicas).await?;
         let clock = Clock::start();
         let shared = Rc::new(Shared {
             window: RefCell::new(Window::new(clock.now(), shape.warmup(), shape.duration(), pid)),
@@ -116,7 +127,12 @@ async fn due<T, E: std::fmt::Display>(
 }
 
 /// Clients for every connection; with JetStream, the stream is made.
-async fn connect(address: SocketAddr, shape: &Shape, keeps: Keeps) -> Result<Vec<Client>, LoadError> {
+async fn connect(
+    address: SocketAddr,
+    shape: &Shape,
+    keeps: Keeps,
+    replicas: usize,
+) -> Result<Vec<Client>, LoadError> {
     let mut clients = Vec::new();
     for _ in 0..shape.connections {
         clients.push(due("connecting", async_nats::connect(address.to_string())).await?);
@@ -124,20 +140,23 @@ async fn connect(address: SocketAddr, shape: &Shape, keeps: Keeps) -> Result<Vec
     if keeps != Keeps::Nothing
         && let Some(client) = clients.first()
     {
-        let memory = keeps == Keeps::Memory;
-        let config = Config {
-            name: STREAM.to_owned(),
-            subjects: vec!["bench.>".to_owned()],
-            storage: if memory { StorageType::Memory } else { StorageType::File },
-            max_bytes: if memory { KEPT_BYTES } else { -1 },
-            discard: DiscardPolicy::Old,
-            num_replicas: 1,
-            ..Config::default()
-        };
         let context = async_nats::jetstream::new(client.clone());
-        due("the stream", context.create_stream(config)).await?;
+        due("the stream", context.create_stream(stream_config(keeps, replicas))).await?;
     }
     Ok(clients)
+}
+
+pub(super) fn stream_config(keeps: Keeps, replicas: usize) -> Config {
+    let memory = keeps == Keeps::Memory;
+    Config {
+        name: STREAM.to_owned(),
+        subjects: vec!["bench.>".to_owned()],
+        storage: if memory { StorageType::Memory } else { StorageType::File },
+        max_bytes: if memory { KEPT_BYTES } else { -1 },
+        discard: DiscardPolicy::Old,
+        num_replicas: replicas,
+        ..Config::default()
+    }
 }
 
 /// What all tasks of a run share, on one thread.

@@ -44,8 +44,18 @@ impl NatsServer {
     /// # Errors
     /// There is no `nats-server`, or it did not speak within 20 seconds; nothing is left running then.
     pub fn start(keeps: Keeps, cpu: usize, folder: &Path) -> Result<NatsServer, PeerError> {
+        NatsServer::start_with(keeps, "", cpu, folder)
+    }
+
+    /// Like `start`, with `settings` appended to the configuration file.
+    pub(super) fn start_with(
+        keeps: Keeps,
+        settings: &str,
+        cpu: usize,
+        folder: &Path,
+    ) -> Result<NatsServer, PeerError> {
         let file = folder.join("nats.conf");
-        std::fs::write(&file, configuration(keeps, folder))
+        std::fs::write(&file, configuration(keeps, folder) + settings)
             .map_err(|error| PeerError::Folder { dir: folder.to_owned(), error })?;
         let mut process = programs::start(NATS_SERVER, &[OsString::from("-c"), file.into()], cpu, folder)?;
         let ports = folder.join(format!("nats-server_{}.ports", process.id()));

@@ -1,0 +1,204 @@
+//! The brokers of one round, their one stream, and an SDK client. Scope: one `felix dev`.
+//! Invariants: brokers are identified by their index in the ready file. Clients run on the load's CPU.
+
+use std::time::{Duration, Instant};
+
+use felix_sdk::{Client, ShardOwner};
+use rustix::process::Signal;
+use tokio::runtime::Runtime;
+
+use super::{CaseError, ClusterPlan, clean, wait_for};
+use crate::cluster::{DevBroker, end_by_id, noun_command, signal};
+use crate::compare_disk::brokers::settings;
+use crate::load::{self, LoadPlan};
+use crate::machine::pin_thread;
+use crate::measure::{CpuSample, GB, LoadReport};
+use crate::peers;
+use crate::scrape::{self, Page};
+use crate::scratch::Scratch;
+use crate::shape::Shape;
+use crate::target::{Node, Ready, Target};
+
+pub const STREAM: &str = "bench";
+pub const NODES: usize = 3;
+
+/// The brokers and the stream to start with.
+#[derive(Debug, Clone, Copy)]
+pub struct Layout {
+    pub nodes: usize,
+    pub replicated: bool,
+    pub shards: u32,
+    /// Retention per shard, which lets a log reuse its segments.
+    pub kept_bytes: Option<u64>,
+}
+
+impl Layout {
+    pub const QUORUM: Layout = Layout { nodes: NODES, replicated: true, shards: 1, kept_bytes: None };
+    pub const SINGLE: Layout = Layout { nodes: 1, replicated: false, ..Layout::QUORUM };
+}
+
+/// The rate of a load, and what it cost each broker.
+pub struct Cost {
+    pub mb_per_s: f64,
+    pub s_per_gb: Vec<f64>,
+}
+
+/// Keeps a process suspended until dropped.
+pub struct Suspended(u32);
+
+impl Suspended {
+    pub fn new(pid: u32) -> Suspended {
+        signal(pid, Signal::STOP);
+        Suspended(pid)
+    }
+}
+
+impl Drop for Suspended {
+    fn drop(&mut self) {
+        signal(self.0, Signal::CONT);
+    }
+}
+
+/// A killed broker. It stays down because its supervisor is suspended.
+pub struct Outage {
+    node: usize,
+    supervisor: Suspended,
+}
+
+pub struct Brokers {
+    pub client: Client,
+    pub runtime: Runtime,
+    layout: Layout,
+    client_cpu: usize,
+    dev: DevBroker,
+    _dir: Scratch,
+}
+
+impl Brokers {
+    pub fn start(plan: &ClusterPlan, layout: Layout) -> Result<Brokers, CaseError> {
+        let brokers = Brokers::without_stream(plan, layout)?;
+        brokers.create_stream()?;
+        Ok(brokers)
+    }
+
+    pub fn without_stream(plan: &ClusterPlan, layout: Layout) -> Result<Brokers, CaseError> {
+        let dir = Scratch::new(&plan.dir, "felix-cluster-")?;
+        let nodes = layout.nodes.to_string();
+        let settings = settings(plan.bulk().mtu, layout.kept_bytes);
+        let mut args = vec!["--nodes", &nodes];
+        args.extend(settings.iter().flat_map(|setting| ["--set", setting]));
+        let dev = DevBroker::start(dir.path(), &plan.server_cpu.to_string(), &args)?;
+        let client_cpu = plan.client_cpu;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .on_thread_start(move || pin_thread(client_cpu))
+            .enable_all()
+            .build()?;
+        let client = runtime.block_on(connect(dev.ready()))?;
+        Ok(Brokers { client, runtime, layout, client_cpu, dev, _dir: dir })
+    }
+
+    /// Creates the stream and waits until every shard is served.
+    pub fn create_stream(&self) -> Result<(), CaseError> {
+        let Layout { shards, replicated, .. } = self.layout;
+        let count = shards.to_string();
+        let mut args = vec!["create", STREAM, "--durable", "--shards", &count];
+        if replicated {
+            args.extend(["--replication-factor", "3", "--consistency", "quorum"]);
+        }
+        noun_command("stream", self.dev.ready_file(), &args)?;
+        wait_for("every shard to have a leader", || {
+            let served = self.owners()?.iter().filter(|owner| owner.unavailable.is_none()).count();
+            Ok(served == shards as usize && (!replicated || self.total("broker_replicas_pending")? == 0.0))
+        })
+    }
+
+    pub fn nodes(&self) -> &[Node] {
+        &self.dev.ready().nodes
+    }
+
+    pub fn owners(&self) -> Result<Vec<ShardOwner>, CaseError> {
+        Ok(self.runtime.block_on(self.client.shard_owners(STREAM))?)
+    }
+
+    /// The broker that leads shard 0.
+    pub fn leader(&self) -> Result<usize, CaseError> {
+        if self.layout.nodes == 1 {
+            return Ok(0);
+        }
+        let id = self.owners()?.into_iter().next().and_then(|owner| owner.node_id);
+        let leader = self.nodes().iter().position(|node| Some(&node.node_id) == id.as_ref());
+        leader.ok_or_else(|| CaseError::Unclean("shard 0 has no leader".to_owned()))
+    }
+
+    pub fn metric(&self, node: usize, name: &str) -> Result<f64, CaseError> {
+        let page = Page::read(scrape::parse_url(&self.nodes()[node].metrics_url)?)?;
+        let value = page.totals.get(name).copied();
+        value.ok_or_else(|| CaseError::Unclean(format!("the broker has no metric felix_{name}")))
+    }
+
+    /// A metric's sum over all brokers.
+    pub fn total(&self, name: &str) -> Result<f64, CaseError> {
+        (0..self.layout.nodes).map(|node| self.metric(node, name)).sum()
+    }
+
+    pub fn cpu(&self) -> std::io::Result<Vec<CpuSample>> {
+        self.nodes().iter().map(|node| CpuSample::of(node.pid)).collect()
+    }
+
+    /// Each broker's CPU seconds since `before`, which was sampled `window` ago.
+    pub fn cpu_since(&self, before: &[CpuSample], window: Duration) -> std::io::Result<Vec<f64>> {
+        Ok(self.cpu()?.iter().zip(before).map(|(now, before)| now.since(before, window).seconds).collect())
+    }
+
+    /// Runs the load generator against one broker. It never switches to the leader.
+    pub fn load(&self, node: usize, shape: Shape) -> Result<LoadReport, CaseError> {
+        let node = &self.nodes()[node];
+        let target = Target::from_ready(self.dev.ready(), STREAM)?;
+        let target = Target { address: node.broker_addr, server_pid: Some(node.pid), ..target };
+        let plan = LoadPlan { name: node.node_id.clone(), target, shape };
+        clean(peers::on_cpu(self.client_cpu, &node.node_id, move || load::run(&plan))?)
+    }
+
+    pub fn cost(&self, node: usize, shape: Shape) -> Result<Cost, CaseError> {
+        // The warm-up is a separate load, so that its CPU time is not counted.
+        self.load(node, Shape { warmup_s: 0.0, duration_s: shape.warmup_s, ..shape.clone() })?;
+        let (before, started) = (self.cpu()?, Instant::now());
+        let load = self.load(node, Shape { warmup_s: 0.0, ..shape })?;
+        let gb = (load.sent_batches * load.shape.batch_bytes()) as f64 / GB;
+        let seconds = self.cpu_since(&before, started.elapsed())?;
+        Ok(Cost { mb_per_s: load.mb_per_s(), s_per_gb: seconds.iter().map(|used| used / gb).collect() })
+    }
+
+    pub fn kill(&self, node: usize) -> Outage {
+        let supervisor = Suspended::new(self.dev.pid());
+        end_by_id(self.nodes()[node].pid, "felix-broker");
+        Outage { node, supervisor }
+    }
+
+    /// Lets `felix dev` restart the broker, and waits until it is ready.
+    pub fn restart(&mut self, Outage { node, supervisor }: Outage) -> Result<(), CaseError> {
+        let killed = self.nodes()[node].pid;
+        drop(supervisor);
+        wait_for("the broker to restart", || {
+            Ok(self
+                .dev
+                .reread()
+                .is_ok_and(|ready| ready.nodes.get(node).is_some_and(|now| now.pid != killed)))
+        })
+    }
+}
+
+async fn connect(ready: &Ready) -> Result<Client, felix_sdk::Error> {
+    let builder = Client::builder()
+        .ca_file(&ready.ca_file)
+        .token_file(&ready.token_file)
+        .tenant(&ready.tenant)
+        .namespace(&ready.namespace);
+    ready
+        .nodes
+        .iter()
+        .fold(builder, |builder, node| builder.broker(node.broker_addr.to_string()))
+        .connect()
+        .await
+}

@@ -1,0 +1,108 @@
+//! The cases that kill or suspend a broker. Scope: each function measures one round.
+//! Invariants: a killed leader stays down until every shard has resumed, so its restart cannot end a pause.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::brokers::{Brokers, Layout, NODES, Suspended};
+use super::writers::{Writers, is_idle};
+use super::{CaseError, ClusterPlan, Sample};
+use crate::measure::{MB, median};
+use crate::shape::Shape;
+
+const SHARDS: u32 = 1_000;
+/// A slowed broker alternately stops and runs for this long, as under a cgroup quota of half a CPU.
+const THROTTLE: Duration = Duration::from_millis(50);
+
+fn start_wide(plan: &ClusterPlan) -> Result<Brokers, CaseError> {
+    Brokers::start(plan, Layout { shards: plan.shards.unwrap_or(SHARDS), ..Layout::QUORUM })
+}
+
+pub fn failover(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+    let step = plan.step();
+    let mut brokers = start_wide(plan)?;
+    let mut writers = Writers::start(&brokers)?;
+    sleep(2 * step);
+    let three_brokers = writers.rate(plan.window());
+
+    let victim = brokers.leader()?;
+    let mut led = brokers.owners()?;
+    led.retain(|owner| owner.node_id.as_ref() == Some(&brokers.nodes()[victim].node_id));
+    let outage = brokers.kill(victim);
+    writers.mark_kill();
+    sleep(2 * step);
+    writers.wake_idle(&brokers);
+    sleep(2 * step);
+    let fifth_second = writers.rate(step);
+    let pauses = writers.pauses()?;
+    sleep(step);
+    let two_brokers = writers.rate(plan.window());
+
+    let restarted = Instant::now();
+    brokers.restart(outage)?;
+    sleep((9 * step).saturating_sub(restarted.elapsed()));
+    let tenth_second = writers.rate(step);
+    writers.verify(&brokers)?;
+
+    let longest = |idle: bool| {
+        let selected = (0..).zip(&pauses).filter(|(shard, _)| is_idle(*shard) == idle);
+        selected.map(|(_, pause)| *pause).fold(f64::NAN, f64::max)
+    };
+    // Shards that kept their leader would flatter the median.
+    let active = led.iter().filter(|owner| !is_idle(owner.shard));
+    let moved: Vec<f64> = active.map(|owner| pauses[owner.shard as usize]).collect();
+    let typical = if moved.is_empty() { f64::NAN } else { median(&moved) };
+    Ok(vec![
+        Sample::new("failover-median", "s", typical).at_most(0.5),
+        Sample::new("failover-longest", "s", longest(false)).at_most(1.0),
+        Sample::new("failover-idle", "s", longest(true)).at_most(10.0),
+        Sample::new("failover-rate", "records/s", fifth_second).over(two_brokers).at_least(0.9),
+        Sample::new("failover-restart-rate", "records/s", tenth_second).over(three_brokers).at_least(0.9),
+    ])
+}
+
+pub fn stall(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+    let brokers = start_wide(plan)?;
+    let writers = Writers::start(&brokers)?;
+    let pid = brokers.nodes()[brokers.leader()?].pid;
+    let promotions = |stop: Duration, times: u128| -> Result<f64, CaseError> {
+        let before = brokers.owners()?;
+        for _ in 0..times {
+            sleep(THROTTLE);
+            let _broker = Suspended::new(pid);
+            sleep(stop);
+        }
+        sleep(plan.step());
+        let after = brokers.owners()?;
+        Ok(before.iter().zip(&after).filter(|(old, new)| old.generation != new.generation).count() as f64)
+    };
+    let stopped = promotions(plan.step().mul_f64(1.5), 1)?;
+    let slowed = promotions(THROTTLE, plan.window().as_millis() / THROTTLE.as_millis())?;
+    writers.verify(&brokers)?;
+    Ok(vec![
+        Sample::new("stall-stopped", "promotions", stopped).at_most(0.0),
+        Sample::new("stall-slowed", "promotions", slowed).at_most(0.0),
+    ])
+}
+
+/// A follower misses a warm-up and a window of bulk load, then returns for the next window.
+pub fn catch_up(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+    let mut brokers = Brokers::start(plan, Layout::QUORUM)?;
+    let leader = brokers.leader()?;
+    let follower = (leader + 1) % NODES;
+    let normal = brokers.load(leader, plan.bulk())?;
+    let outage = brokers.kill(follower);
+    brokers.load(leader, plan.bulk())?;
+    brokers.restart(outage)?;
+    let received = || brokers.metric(follower, "peer_received_bytes_total");
+    let (before, started) = (received()?, Instant::now());
+    let during = brokers.load(leader, Shape { warmup_s: 0.0, ..plan.bulk() })?;
+    let copied_mb_per_s = (received()? - before) / MB / started.elapsed().as_secs_f64();
+    Ok(vec![
+        Sample::new("catch-up-p99", "us", during.ack_latency.p99_us)
+            .over(normal.ack_latency.p99_us)
+            .at_most(1.5),
+        // Above 1, the follower is gaining on the leader.
+        Sample::new("catch-up-rate", "MB/s", copied_mb_per_s).over(during.mb_per_s()),
+    ])
+}

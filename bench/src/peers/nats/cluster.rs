@@ -1,0 +1,131 @@
+//! Three NATS servers on loopback, with one stream that all of them replicate and sync. Scope: one cluster.
+//! Invariants: a load connects to the stream's leader, so NATS pays for no extra hop.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::Context;
+use async_nats::jetstream::context::ContextBuilder;
+use bytes::Bytes;
+
+use super::load::{run_replicated, stream_config};
+use super::{Keeps, NatsServer};
+use crate::cluster::end_by_id;
+use crate::load::LoadError;
+use crate::measure::LoadReport;
+use crate::peers::programs::free_port;
+use crate::peers::{PeerError, folder, on_cpu};
+use crate::scratch::Scratch;
+use crate::shape::Shape;
+
+const NAME: &str = "JetStream";
+const REPLICAS: usize = 3;
+const KEEPS: Keeps = Keeps::FileAlways;
+/// Long enough for several elections.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// The client's default of several seconds would add to the measured pause.
+const ACK_TIMEOUT: Duration = Duration::from_millis(100);
+const API_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// The servers end, and their files are removed, when this is dropped.
+#[derive(Debug)]
+pub struct NatsCluster {
+    /// Each is named after its index.
+    servers: Vec<NatsServer>,
+    dirs: Vec<Scratch>,
+    client_cpu: usize,
+}
+
+impl NatsCluster {
+    /// Starts the servers, all on `server_cpu`.
+    ///
+    /// # Errors
+    /// `nats-server` is missing or did not start.
+    pub fn start(dir: &Path, server_cpu: usize, client_cpu: usize) -> Result<NatsCluster, PeerError> {
+        let listeners = (0..REPLICAS).map(|_| free_port()).collect::<Result<Vec<_>, _>>()?;
+        let routes: Vec<String> = listeners.iter().map(|address| format!("nats://{address}")).collect();
+        let mut cluster = NatsCluster { servers: Vec::new(), dirs: Vec::new(), client_cpu };
+        for (index, listener) in listeners.iter().enumerate() {
+            let dir = folder(dir)?;
+            let settings = format!(
+                "server_name: \"{index}\"\ncluster {{ name: bench, listen: \"{listener}\", routes: {routes:?} }}\n"
+            );
+            cluster.servers.push(NatsServer::start_with(KEEPS, &settings, server_cpu, dir.path())?);
+            cluster.dirs.push(dir);
+        }
+        Ok(cluster)
+    }
+
+    /// Runs a load against the stream's leader.
+    ///
+    /// # Errors
+    /// No leader was elected, or the load could not run.
+    pub fn load(&self, shape: Shape) -> Result<LoadReport, PeerError> {
+        let leader = self.leader()?;
+        let server = (leader.address(), Some(leader.pid()));
+        on_cpu(self.client_cpu, NAME, move || run_replicated(NAME, server, &shape, KEEPS, REPLICAS))
+    }
+
+    /// Publishes one record at a time for `warmup`, kills the leader and returns the time until the next ack.
+    ///
+    /// # Errors
+    /// No publish was acknowledged within a minute.
+    pub fn failover_pause(self, warmup: Duration) -> Result<Duration, PeerError> {
+        let leader = self.leader()?;
+        let pid = leader.pid();
+        // The client learns the other servers from the leader, and reconnects without delay.
+        self.with_client(leader.address(), ACK_TIMEOUT, async move |context| {
+            let record = Bytes::from_static(&[1; 256]);
+            let publish = async || context.publish("bench.0", record.clone()).await.ok()?.await.ok();
+            let started = Instant::now();
+            while started.elapsed() < warmup {
+                retry("publishing", &publish).await?;
+            }
+            end_by_id(pid, "nats");
+            let killed = Instant::now();
+            retry("the failover", &publish).await?;
+            Ok(killed.elapsed())
+        })
+    }
+
+    /// Creates the stream if necessary, and waits for it to have a leader.
+    fn leader(&self) -> Result<&NatsServer, PeerError> {
+        let index = self.with_client(self.servers[0].address(), API_TIMEOUT, async |context| {
+            retry("electing a stream leader", async || {
+                let stream = context.get_or_create_stream(stream_config(KEEPS, REPLICAS)).await.ok()?;
+                let name = stream.cached_info().cluster.as_ref()?.leader.as_ref()?;
+                name.parse::<usize>().ok().filter(|index| *index < REPLICAS)
+            })
+            .await
+        })?;
+        Ok(&self.servers[index])
+    }
+
+    fn with_client<T: Send + 'static>(
+        &self,
+        address: SocketAddr,
+        timeout: Duration,
+        work: impl AsyncFnOnce(Context) -> Result<T, LoadError> + Send + 'static,
+    ) -> Result<T, PeerError> {
+        on_cpu(self.client_cpu, NAME, move || {
+            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+                let client = async_nats::connect(address.to_string()).await;
+                let client = client.map_err(|error| LoadError::Connect(error.to_string()))?;
+                work(ContextBuilder::new().timeout(timeout).build(client)).await
+            })
+        })
+    }
+}
+
+async fn retry<T>(what: &'static str, attempt: impl AsyncFn() -> Option<T>) -> Result<T, LoadError> {
+    let started = Instant::now();
+    while started.elapsed() < DEADLINE {
+        if let Some(value) = attempt().await {
+            return Ok(value);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    Err(LoadError::TimedOut { what, waited_s: DEADLINE.as_secs() })
+}
