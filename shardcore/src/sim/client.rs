@@ -478,8 +478,8 @@ impl Client {
         match wire.role {
             Role::Publish(p) => !wire.ready || self.publishers[p].reads(now),
             Role::Events(Some(id)) => {
-                self.subscribers.iter().any(|s| s.state.is_called(id) && s.reads(now))
-                    || self.watchers.iter().any(|w| w.state.is_called(id) && w.reads(now))
+                self.subscribers.iter().any(|s| s.state.is_called(key.0, id) && s.reads(now))
+                    || self.watchers.iter().any(|w| w.state.is_called(key.0, id) && w.reads(now))
             }
             Role::Ask(_) | Role::Watch(_) | Role::Requests(_) | Role::Renew | Role::Events(None) => true,
         }
@@ -488,8 +488,8 @@ impl Client {
     fn frames(&mut self, key: WireKey, around: &mut Surroundings<'_>) -> Result<(), String> {
         while let Some(wire) = self.wires.get_mut(&key) {
             let called = |id| {
-                self.subscribers.iter().any(|s| s.state.is_called(id))
-                    || self.watchers.iter().any(|w| w.state.is_called(id))
+                self.subscribers.iter().any(|s| s.state.is_called(key.0, id))
+                    || self.watchers.iter().any(|w| w.state.is_called(key.0, id))
             };
             if matches!(wire.role, Role::Events(Some(id)) if !called(id)) {
                 return Ok(()); // until the answer is there
@@ -507,11 +507,11 @@ impl Client {
                 Role::Requests(at) => self.askers[at].answer(&frame, around)?,
                 Role::Ask(s) => {
                     self.subscribers[s].answer(&frame, around)?;
-                    self.early_events(self.subscribers[s].state.id(), around)?;
+                    self.early_events(self.subscribers[s].state, around)?;
                 }
                 Role::Watch(at) => {
                     self.watchers[at].answer(&frame, around)?;
-                    self.early_events(self.watchers[at].state.id(), around)?;
+                    self.early_events(self.watchers[at].state, around)?;
                     self.lose_streamless(key.0, around);
                 }
                 Role::Renew => return Err("an answer nobody asked for".to_owned()),
@@ -525,10 +525,10 @@ impl Client {
                     self.lose_streamless(key.0, around);
                 }
                 Role::Events(Some(id)) => {
-                    if let Some(watcher) = self.watchers.iter_mut().find(|w| w.state.is_called(id)) {
+                    if let Some(watcher) = self.watchers.iter_mut().find(|w| w.state.is_called(key.0, id)) {
                         watcher.event(&frame, around)?;
                     } else if let Some(subscriber) =
-                        self.subscribers.iter_mut().find(|s| s.state.is_called(id))
+                        self.subscribers.iter_mut().find(|s| s.state.is_called(key.0, id))
                     {
                         subscriber.event(&frame, around)?;
                     }
@@ -539,9 +539,9 @@ impl Client {
     }
 
     /// Events that were faster than the answer.
-    fn early_events(&mut self, called: Option<u64>, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let waits = |wire: &Wire| called.is_some() && wire.role == Role::Events(called);
-        match self.wires.iter().find(|(_, wire)| waits(wire)).map(|(key, _)| *key) {
+    fn early_events(&mut self, state: State, around: &mut Surroundings<'_>) -> Result<(), String> {
+        let waits = |key: &WireKey, wire: &Wire| matches!(wire.role, Role::Events(Some(id)) if state.is_called(key.0, id));
+        match self.wires.iter().find(|(key, wire)| waits(key, wire)).map(|(key, _)| *key) {
             Some(events) => self.frames(events, around),
             None => Ok(()),
         }
@@ -635,10 +635,12 @@ impl Client {
                 watcher.map_or(Ok(()), |at| self.watchers[at].finished(around))
             }
             Role::Ask(_) | Role::Watch(_) | Role::Renew | Role::Events(None) => Ok(()),
-            Role::Events(Some(id)) => match self.subscribers.iter_mut().find(|s| s.state.is_called(id)) {
-                Some(_) => Err("an event stream ends without a last frame".to_owned()),
-                None => Ok(()),
-            },
+            Role::Events(Some(id)) => {
+                match self.subscribers.iter_mut().find(|s| s.state.is_called(key.0, id)) {
+                    Some(_) => Err("an event stream ends without a last frame".to_owned()),
+                    None => Ok(()),
+                }
+            }
         }
     }
 

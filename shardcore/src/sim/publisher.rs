@@ -341,6 +341,7 @@ impl Publisher {
         let excused = match code {
             ErrorCode::Overloaded | ErrorCode::ShardUnavailable => !unknown,
             ErrorCode::Storage | ErrorCode::LeadershipLost if unknown => excuses.unsettled,
+            ErrorCode::NotLeader => !unknown && excuses.cluster,
             ErrorCode::QuorumTimeout | ErrorCode::Unacknowledged => unknown && excuses.cluster,
             ErrorCode::Storage => excuses.refused,
             ErrorCode::NotFound => around.catalog.streams[due.shard.0].was_deleted() && !unknown,

@@ -285,6 +285,7 @@ impl Asker {
                 excuses.unsettled
             }
             ErrorCode::Storage => excuses.refused || excuses.unreadable,
+            ErrorCode::NotLeader => !unknown && excuses.cluster,
             ErrorCode::QuorumTimeout => unknown && excuses.cluster,
             ErrorCode::StaleClaim => of_group && !unknown,
             ErrorCode::NotFound => {

@@ -20,8 +20,9 @@ impl State {
         if let State::Live { id, .. } = self { Some(id) } else { None }
     }
 
-    pub fn is_called(self, id: u64) -> bool {
-        self.id() == Some(id)
+    /// Ids are unique only within one broker.
+    pub fn is_called(self, conn: ConnKey, id: u64) -> bool {
+        self == State::Live { id, conn }
     }
 
     /// Whether it waits for a reply on that stream.

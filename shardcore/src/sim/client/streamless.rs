@@ -10,7 +10,7 @@ impl Client {
     /// The watch whose events come on a stream.
     pub(super) fn watcher_of(&self, key: WireKey) -> Option<usize> {
         let Role::Events(Some(id)) = self.wires.get(&key)?.role else { return None };
-        self.watchers.iter().position(|watcher| watcher.state.is_called(id))
+        self.watchers.iter().position(|watcher| watcher.state.is_called(key.0, id))
     }
 
     /// Whether a stream is that of a watch, or may be.
@@ -36,7 +36,8 @@ impl Client {
     /// Restarts the watches of `conn` that have no stream, once there is a reset for each. Until then one may only be late.
     pub(super) fn lose_streamless(&mut self, conn: ConnKey, around: &mut Surroundings<'_>) {
         let Some(&resets) = self.resets_unread.get(&conn) else { return };
-        let has_stream = |id| self.wires.values().any(|wire| wire.role == Role::Events(Some(id)));
+        let has_stream =
+            |id| self.wires.iter().any(|(key, wire)| key.0 == conn && wire.role == Role::Events(Some(id)));
         let watchers = self.watchers.iter_mut().filter(|watcher| watcher.state.is_of(conn));
         let streamless: Vec<_> =
             watchers.filter(|watcher| !watcher.state.id().is_some_and(has_stream)).collect();
