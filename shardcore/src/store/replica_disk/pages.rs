@@ -66,7 +66,7 @@ pub(super) struct Pages {
 
 impl Pages {
     pub fn new(at: LogAt, store: &Store) -> Pages {
-        let offsets = store.log(at).map(|log| log.start()..log.settled_end()).unwrap_or_default();
+        let offsets = store.log(at).map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let end = offsets.end;
         Pages {
             at,

@@ -39,7 +39,7 @@ pub(super) struct TermSearch {
 impl TermSearch {
     pub fn new(at: LogAt, store: &Store) -> TermSearch {
         let log = store.log(at);
-        let offsets = log.map(|log| log.start()..log.settled_end()).unwrap_or_default();
+        let offsets = log.map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let known =
             Position { term: log.and_then(Log::replica).unwrap_or_default().start_term, end: offsets.start };
         TermSearch {
