@@ -101,7 +101,7 @@ impl Replicas {
     pub fn poll_due(&mut self, now: Tick) -> Option<usize> {
         loop {
             if let Some(slot) = self.due.pop_front() {
-                if self.all.contains(slot) {
+                if self.all.get(slot).is_some_and(|replica| replica.tracked.due) {
                     return Some(slot);
                 }
             } else if self.timers.first().is_some_and(|(at, _)| *at <= now) {
