@@ -170,6 +170,11 @@ impl Subscription {
         self.next
     }
 
+    /// Where to resume once the queue is written. Skipped offsets are read again, since only a later record reports them.
+    pub fn resume_from(&self) -> Offset {
+        Offset(self.next.0 - self.gap)
+    }
+
     /// Bytes queued and on their way.
     pub fn held_bytes(&self) -> usize {
         self.queue_bytes + self.staged.iter().map(Bytes::len).sum::<usize>()

@@ -353,7 +353,9 @@ impl Readers {
                 continue;
             };
             let last = match why {
-                Ending::Moved if cursor.is_logged() => outlet.moved_frame(Some(cursor.next()), &cx.env),
+                Ending::Moved if cursor.is_logged() => {
+                    outlet.moved_frame(Some(cursor.resume_from()), &cx.env)
+                }
                 // In memory, a new generation counts from 0 again.
                 Ending::Moved => outlet.moved_frame(Some(Offset(0)), &cx.env),
                 Ending::Deleted if request.reads_deleted => {
