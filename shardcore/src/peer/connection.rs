@@ -17,6 +17,8 @@ use crate::env::Env;
 pub(super) const CONGESTED_BYTES: usize = 32 << 20;
 /// The backlog at which a link is reset.
 pub(super) const BACKLOG_BYTES_MAX: usize = 256 << 20;
+/// Intervals without a frame after which a link is pinged only every other interval, to save wakeups.
+const IDLE_PINGS: u32 = 10;
 /// The bytes of the ping stream.
 const PING: u8 = 0;
 const PONG: u8 = 1;
@@ -50,6 +52,8 @@ pub(super) struct Connection {
     reader: Reader,
     /// Ping intervals since the last reply.
     missed: u32,
+    /// Ping intervals since the last frame arrived.
+    quiet: u32,
 }
 
 impl Connection {
@@ -91,9 +95,10 @@ impl Peers {
         let mut silent = Vec::new();
         for (&key, conn) in &mut self.conns {
             conn.missed += 1;
+            conn.quiet = conn.quiet.saturating_add(1);
             if conn.missed > SILENT_PINGS {
                 silent.push(key);
-            } else if conn.stage == Stage::Up {
+            } else if conn.stage == Stage::Up && (conn.quiet < IDLE_PINGS || conn.missed > 1) {
                 self.quic.write(key, ping_stream(), &mut Bytes::from_static(&[PING]));
             }
         }
@@ -138,6 +143,7 @@ impl Peers {
             let link = conn.link.as_ref().filter(|_| conn.stage == Stage::Up);
             let max = if link.is_some() { FRAME_BYTES_MAX } else { HELLO_BYTES_MAX };
             let Some(mut frame) = conn.reader.next(&mut chunk, max)? else { break };
+            conn.quiet = 0;
             match link {
                 None => {
                     conn.missed = 0;

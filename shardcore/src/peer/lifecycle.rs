@@ -92,9 +92,8 @@ impl Peers {
         let link = self.links.entry(id.clone()).or_insert(fresh);
         link.conn = Some(key);
         link.heard();
-        if !std::mem::take(&mut link.failure).is_empty() {
-            tracing::info!(node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, "peer link is up");
-        }
+        link.failure.clear();
+        tracing::info!(node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, "peer link is up");
         match id.purpose {
             Purpose::Replication => self.reset(&id.peer),
             purpose => self.forward_events.push_back(ForwardEvent::Up {
@@ -220,7 +219,12 @@ impl Peers {
         }
         let Some(link) = self.links.get_mut(&id) else { return };
         link.conn = None;
-        if !routine || link.health == Some(PeerHealth::Silent) {
+        let newsworthy = match link.health {
+            Some(PeerHealth::Dead) => link.failure.is_empty(),
+            Some(PeerHealth::Silent) => true,
+            Some(PeerHealth::Up) | None => !routine,
+        };
+        if newsworthy {
             log_failure(&id, link, &failure.why);
         }
         if !link.needed {

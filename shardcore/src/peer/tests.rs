@@ -46,6 +46,21 @@ pub fn cluster(index: usize, processes: &[u64]) -> Cluster {
     }
 }
 
+pub fn env(boot: u64) -> Env {
+    Env {
+        core: CoreId(0),
+        cores: 1,
+        boot,
+        limits: Arc::default(),
+        counters: CoreCounters::new(counters(Counter::ALL.len()).0),
+        routes: Arc::default(),
+        now: Tick::ZERO,
+        unix_ms: 0,
+        steady_ms: 0,
+        timeline: Default::default(),
+    }
+}
+
 pub fn parts(tls: PeerTls, seed: u8) -> PeerParts {
     let settings =
         QuicSettings { seed: Some([seed; 32]), ..QuicSettings::new([seed; KEY_BYTES], [2; KEY_BYTES]) };
@@ -73,18 +88,7 @@ struct End {
 
 impl End {
     fn new(boot: u64, tls: PeerTls) -> End {
-        let env = Env {
-            core: CoreId(0),
-            cores: 1,
-            boot,
-            limits: Arc::default(),
-            counters: CoreCounters::new(counters(Counter::ALL.len()).0),
-            routes: Arc::default(),
-            now: Tick::ZERO,
-            unix_ms: 0,
-            steady_ms: 0,
-            timeline: Default::default(),
-        };
+        let env = env(boot);
         let peers = Peers::new(parts(tls, boot as u8));
         End { peers, env, state: State::Running, socket: Vec::new(), events: Vec::new(), health: Vec::new() }
     }
@@ -227,6 +231,24 @@ fn a_killed_broker_is_dead_within_200_ms_and_its_successor_gets_a_link() {
     pair.run(20);
     assert_eq!(pair.ends[0].health, [Some(Dead), None, Some(Up)]);
     assert_eq!(pair.ends.each_mut().map(End::take), ["reset reset", "reset 2"]);
+}
+
+#[test]
+fn an_idle_link_detects_a_kill_and_tolerates_a_pause_at_any_phase() {
+    for phase in (0..200).step_by(20) {
+        let mut pair = Pair::connected();
+        for (state, millis) in [
+            (State::Running, 2_000 + phase),
+            (State::Paused, 1_700),
+            (State::Running, 2_000),
+            (State::Killed, 250),
+        ] {
+            assert_eq!(pair.ends[0].health, []);
+            pair.ends[1].state = state;
+            pair.run(millis);
+        }
+        assert_eq!(pair.ends[0].health, [Some(Dead)]);
+    }
 }
 
 #[test]

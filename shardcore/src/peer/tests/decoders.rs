@@ -8,7 +8,7 @@ use felix_wire::peer::{FRAME_BYTES_MAX, Reader, Writer, decode};
 
 use super::*;
 
-fn chunks<T: Field>(frames: &[T]) -> Vec<Bytes> {
+pub fn chunks<T: Field>(frames: &[T]) -> Vec<Bytes> {
     let (mut writer, mut taken) = (Writer::default(), Vec::new());
     frames.iter().for_each(|frame| writer.frame(frame));
     writer.flush(|chunks| {
