@@ -6,6 +6,8 @@
 mod frame;
 mod inbound;
 mod outbound;
+#[cfg(test)]
+mod tests;
 
 use felix_runtime::mailbox::Credit;
 

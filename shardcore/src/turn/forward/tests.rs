@@ -1,0 +1,111 @@
+//! Frames that a correct broker never sends. Forwarding as clients see it is tested with the sessions.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use felix_wire::client::Records;
+use felix_wire::error_code::ErrorCode;
+use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
+use felix_wire::peer::{Field, Malformed};
+
+use super::frame::{Binding, Forward, FromOwner, ToOwner};
+use super::*;
+use crate::env::Env;
+use crate::peer::tests::decoders::chunks;
+use crate::peer::tests::{env, node, parts};
+use crate::peer::{Peers, TestCa};
+use crate::shard::request::{KeysRequest, Request};
+use crate::sim::credentials::{Credentials, NAMESPACE, TENANT};
+use crate::snapshot::{Routes, StreamName};
+use crate::turn::clients::Clients;
+use crate::turn::core::tests::conn_key;
+
+/// A broker that knows the tenant and no streams, so a permitted forward waits for routes.
+struct Owner {
+    inbound: Inbound,
+    clients: Clients,
+    env: Env,
+}
+
+impl Owner {
+    /// Binding 0 has a token for `action`.
+    fn new(action: &str) -> Owner {
+        let parts = || parts(TestCa::get().tls(&node(0)), 1);
+        let env = Env { routes: Arc::new(Routes::new(1, [], [TENANT.into()])), ..env(1) };
+        let mut owner = Owner { inbound: Inbound::default(), clients: Clients::new(parts().quic, &env), env };
+        owner.clients.set_keys(Credentials::get().keys(1, owner.env.now, true));
+        owner.inbound.link_up(conn_key(), &mut Peers::new(parts()));
+        owner.take(bind(0, &Credentials::get().token_for("s", 60, &[action]))).unwrap();
+        owner
+    }
+
+    /// The code with which the frame is refused at once.
+    fn take(&mut self, frame: ToOwner) -> Result<Option<ErrorCode>, Malformed> {
+        let admitted = self.inbound.receive(conn_key(), encode(frame), &mut self.clients, &self.env)?;
+        Ok(admitted.map(|admitted| admitted.place.unwrap_err().code))
+    }
+}
+
+fn encode(frame: impl Field) -> Bytes {
+    Bytes::from(chunks(&[frame]).concat()).slice(4..)
+}
+
+fn bind(number: usize, token: &str) -> ToOwner {
+    let name = StreamName { tenant: TENANT.into(), namespace: NAMESPACE.into(), stream: "s".into() };
+    ToOwner::Bind {
+        number,
+        binding: Binding { token: token.into(), name, incarnation: Incarnation(1), shards: 1 },
+    }
+}
+
+fn forward(binding: usize, work: Work) -> ToOwner {
+    ToOwner::Forward(Forward { id: 0, binding, shard: ShardIndex(0), generation: Generation(1), work })
+}
+
+fn publish(records: usize) -> Work {
+    Work::Publish { acked: true, records: Records::from_payloads(vec!["x"; records]) }
+}
+
+#[test]
+fn each_forward_needs_its_own_permission() {
+    for held in ["stream.publish", "cache.read", "cache.write"] {
+        let list = KeysRequest { counters: false, prefix: Bytes::new(), from: None };
+        for (needed, work) in [
+            ("stream.publish", publish(1)),
+            ("cache.read", Work::Request(Request::CacheGet { key: "k".into() })),
+            ("cache.read", Work::Request(Request::Keys(Box::new(list)))),
+            ("cache.write", Work::Request(Request::CounterAdd { key: "k".into(), delta: 1, number: None })),
+        ] {
+            assert_eq!(
+                Owner::new(held).take(forward(0, work)),
+                Ok((held != needed).then_some(ErrorCode::Forbidden))
+            );
+        }
+    }
+}
+
+#[test]
+fn a_binding_expires_with_its_token() {
+    let mut owner = Owner::new("cache.read");
+    assert_eq!(owner.take(forward(0, publish(1))), Ok(Some(ErrorCode::Forbidden)));
+    owner.env.unix_ms = 100_000;
+    assert_eq!(owner.take(forward(0, publish(1))), Ok(Some(ErrorCode::Unauthenticated)));
+}
+
+#[test]
+fn frames_beyond_the_limits_of_a_link_are_malformed() {
+    let huge = "x".repeat(BINDING_BYTES_MAX);
+    let long_key = Work::Request(Request::CacheGet { key: huge.clone().into() });
+    for frame in
+        [bind(2, ""), bind(1, &huge), forward(1, publish(1)), forward(0, publish(0)), forward(0, long_key)]
+    {
+        assert!(Owner::new("stream.publish").take(frame).is_err());
+    }
+    let mut owner = Owner::new("stream.publish");
+    assert_eq!((0..=FORWARDS_MAX).find(|_| owner.take(forward(0, publish(1))).is_err()), Some(FORWARDS_MAX));
+
+    let mut outbound = Outbound::default();
+    outbound.link_up(conn_key(), node(1));
+    let response = Response::Published { base: Offset(0), logged: true };
+    assert!(outbound.receive(conn_key(), encode(FromOwner::Response { id: 0, response })).is_err());
+}
