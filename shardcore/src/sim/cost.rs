@@ -115,7 +115,7 @@ fn warm(batch_max: u32, durable: bool, publishes: u64) -> (World, Tick) {
 #[inline(never)]
 fn measured(world: &mut World, end: Tick) -> (u64, u64) {
     let count = |world: &World| {
-        let broker = &world.scenarios[0].broker;
+        let broker = &world.scenarios[0].brokers[0];
         (broker.count(Counter::PublishesWritten), broker.count(Counter::PublishRecords))
     };
     let (publishes, records) = count(world);
