@@ -23,7 +23,6 @@ use jsonwebtoken::DecodingKey;
 use crate::cluster::{Cluster, PeerReport, ReplicaReport};
 use crate::count::tenants::TenantReport;
 use crate::hash::HashState;
-use crate::peer::PeerTls;
 use crate::projection::group::GroupSettings;
 use crate::store::{LogSource, VolumeStart};
 
@@ -404,6 +403,13 @@ impl From<Recovered> for RecoveredVolume {
         let refused = found.refused.iter().map(|refused| (refused.key, refused.to_string())).collect();
         RecoveredVolume { run: found.run, logs: found.logs, refused, torn: found.torn.len() }
     }
+}
+
+/// The TLS settings for accepting and for dialling other brokers.
+#[derive(Clone)]
+pub struct PeerTls {
+    pub server: Arc<rustls::ServerConfig>,
+    pub client: Arc<rustls::ClientConfig>,
 }
 
 /// From the admin thread to a core.

@@ -31,10 +31,11 @@ pub use self::link::Purpose;
 use self::link::{Link, LinkId, PING_INTERVAL};
 #[cfg(any(test, feature = "sim"))]
 pub use self::test_ca::TestCa;
-pub use self::tls::{PeerIdentity, PeerTls};
+pub use self::tls::PeerIdentity;
 use crate::cluster::{Envelope, LinkEvent, PeerCore, PeerHealth, PeerReport};
 use crate::count::counters::Counter;
 use crate::env::Env;
+pub use crate::snapshot::PeerTls;
 
 /// Unacknowledged bytes of a link's frames. The connection's windows are larger, which leaves room for pings.
 const STREAM_WINDOW: u64 = 4 << 20;

@@ -10,8 +10,10 @@ use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use rustls::{Error, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+
+use crate::snapshot::PeerTls;
 
 pub(super) const ALPN: &[u8] = b"felix-peer";
 
@@ -21,13 +23,6 @@ pub struct PeerIdentity {
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
     pub roots: Vec<CertificateDer<'static>>,
-}
-
-/// The TLS settings for accepting and for dialling.
-#[derive(Clone)]
-pub struct PeerTls {
-    pub server: Arc<ServerConfig>,
-    pub client: Arc<ClientConfig>,
 }
 
 impl PeerIdentity {
