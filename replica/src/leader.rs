@@ -147,6 +147,10 @@ impl Leader {
 
     pub fn link_failed(&mut self, node: &NodeId) {
         let Some(index) = self.peers.iter().position(|peer| peer.voter.node == *node) else { return };
+        if Defect::OldSessionConfirmed.planted() && self.serving {
+            self.peers[index].ack.round = u64::MAX;
+            return;
+        }
         self.peers[index].restart();
         if let Stage::Promoting(promotion) = &self.stage
             && promotion.sources().any(|source| source == index)

@@ -31,6 +31,9 @@ defects! {
     NoSkipAfterLoss,
     IntactBeforeCatchUp,
     TermNotSynced,
+    TermSharedWithClone,
+    HaltedKeepsLeading,
+    OldSessionConfirmed,
 }
 
 #[cfg(test)]

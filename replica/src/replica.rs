@@ -51,7 +51,12 @@ impl Replica {
     }
 
     /// Takes an assignment. Repeated and stale ones are ignored.
-    pub fn assign(&mut self, assignment: Assignment) {
+    pub fn assign(&mut self, mut assignment: Assignment) {
+        let clone =
+            Defect::TermSharedWithClone.planted() && assignment.ballot.term == self.storage.state.ballot.term;
+        if clone {
+            assignment.ballot.process = self.process;
+        }
         let (ballot, stored) = (assignment.ballot, self.storage.state.ballot);
         if self.assignment.as_ref().is_some_and(|known| known.ballot.term >= ballot.term) {
             return;
@@ -62,7 +67,7 @@ impl Replica {
         // A restarted leader may have lost batches that its followers hold, and must not write their offsets in the same term.
         let fresh = ballot.process == self.process && ballot.term > stored.term;
         if assignment.leader == self.node
-            && (fresh || Defect::RestartInSameTerm.planted() && ballot == stored)
+            && (fresh || clone || Defect::RestartInSameTerm.planted() && ballot == stored)
         {
             let own = Voter { node: self.node.clone(), replica: self.storage.state.replica };
             if assignment.voters.contains(&own) && !matches!(self.role, Role::Halted(_)) {
@@ -234,7 +239,9 @@ impl Replica {
     /// Stops the replica until its process restarts.
     pub fn halt(&mut self, why: Halt) {
         let resign = matches!(self.role, Role::Leader(_)).then_some(Output::Resign);
-        self.set_role(Role::Halted(why));
+        if !(Defect::HaltedKeepsLeading.planted() && self.is_serving()) {
+            self.set_role(Role::Halted(why));
+        }
         self.storage.out.extend(resign.into_iter().chain([Output::Halted(why)]));
     }
 
@@ -261,7 +268,11 @@ impl Replica {
             if self.deferred.as_ref().is_none_or(|other| other.session.ballot.term <= ballot.term) {
                 self.deferred = Some(fence);
             }
-        } else if ballot == stored || ballot.term > stored.term || Defect::OldBallotAccepted.planted() {
+        } else if ballot == stored
+            || ballot.term > stored.term
+            || Defect::OldBallotAccepted.planted()
+            || Defect::TermSharedWithClone.planted() && ballot.term == stored.term
+        {
             if let Role::Follower(old) = &self.role
                 && ballot != stored
             {
