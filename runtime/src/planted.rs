@@ -54,6 +54,8 @@ pub enum Defect {
     PowerLossIgnored,
     /// A batch keeps growing after it was sent to followers.
     OpenBatchShipped,
+    /// A replica is deleted because the assignments do not name it.
+    UnassignedDeleted,
     /// A forward that waited for its owner is overtaken by later ones.
     ForwardReordered,
 }
@@ -84,7 +86,8 @@ impl Defect {
     ];
 
     /// Those that only a cluster shows.
-    pub const CLUSTER: [Defect; 5] = [
+    pub const CLUSTER: [Defect; 6] = [
+        Defect::UnassignedDeleted,
         Defect::LeaderCommitsAlone,
         Defect::ReadNotConfirmed,
         Defect::PowerLossIgnored,

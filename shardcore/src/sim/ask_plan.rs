@@ -42,6 +42,8 @@ pub struct CachePlan {
     pub value_max: usize,
     /// Puts that give a life.
     pub ttl_ppm: u32,
+    /// It never waits for a write, so it keeps reading from a leader that is cut off.
+    pub reads_only: bool,
     /// It reads every key once.
     pub reads_all: bool,
 }
@@ -341,7 +343,14 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &AskPlan) -> Vec<AskerPlan> {
         let value_max = [20, 400, 30_000][rng.below(3) as usize];
         let ttl_ppm = if on(rng) { 0 } else { 300_000 };
         let keys = asks.keys;
-        errands.push(ErrandPlan::Cache(CachePlan { cache, keys, value_max, ttl_ppm, reads_all: false }));
+        errands.push(ErrandPlan::Cache(CachePlan {
+            cache,
+            keys,
+            value_max,
+            ttl_ppm,
+            reads_only: false,
+            reads_all: false,
+        }));
     }
     let cache = rng.below(asks.caches.len() as u64) as usize;
     let (shards, keys, numbered) = (asks.caches[cache], asks.keys, on(rng));
@@ -370,7 +379,7 @@ pub fn last_askers(asks: &AskPlan, caches: &[Entry], shards: &[(usize, u32)], no
     let (keys, reads_all) = (asks.keys, true);
     let mut all = Vec::new();
     for (cache, shards) in asks.caches.iter().copied().enumerate().filter(|(cache, _)| !caches[*cache].gone) {
-        let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_all };
+        let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_only: false, reads_all };
         all.push(asker(ErrandPlan::Cache(reads), keys));
         let sums = CounterPlan { cache, shards, keys, numbered: false, reads_all };
         all.push(asker(ErrandPlan::Counter(sums), keys));

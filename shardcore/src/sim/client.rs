@@ -134,6 +134,8 @@ pub struct Client {
     token: (u64, Arc<str>),
     renew_at: Option<Tick>,
     auths: u64,
+    /// When it has something to do, as of its last step.
+    pub wake: Option<Tick>,
 }
 
 /// What a client needs of the world for a step.
@@ -185,19 +187,21 @@ impl Client {
             closing: false,
             drained: false,
             probes: false,
-            quic: Quic::new(settings, None, broker.zero).expect("settings of a client"),
+            quic: Quic::new(plan.quic(settings), None, broker.zero).expect("settings of a client"),
             brokers: broker.cluster(plan).map(Machine::addr).collect(),
             readable: BTreeSet::new(),
             batch: Transmits::new(16),
             token: (0, Arc::from("")),
             renew_at: None,
             auths: 0,
+            wake: Some(Tick::ZERO),
         }
     }
 
     /// A datagram for it.
     pub fn receive(&mut self, now: Tick, delivery: Delivery) {
         if !self.dead {
+            self.wake = Some(now);
             let Delivery { from, to, bytes, .. } = delivery;
             self.quic.handle_datagram(now, from, Some(to.ip()), None, bytes);
         }
@@ -396,7 +400,8 @@ impl Client {
     /// Whether the connection may have ended for that reason.
     fn excused(&self, conn: ConnKey, reason: &CloseReason, excuses: &Excuses) -> Result<(), String> {
         let ended = self.drained || excuses.restarted;
-        let idle = !self.wires.keys().any(|(c, _)| *c == conn);
+        // In a cluster, the first stream to a broker may open just as its authentication timeout expires.
+        let idle = !self.wires.iter().any(|((c, _), wire)| *c == conn && (wire.ready || !excuses.cluster));
         let fine = match reason {
             CloseReason::Local => true,
             CloseReason::Peer { code, .. } => match u32::try_from(code.into_inner()) {

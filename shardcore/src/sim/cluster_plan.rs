@@ -8,6 +8,7 @@ use felix_logstore::id::Fsync;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 
+use super::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
 use super::plan::{Happening, Plan, before, chance, on};
 use super::storage_plan::End;
 
@@ -34,6 +35,8 @@ pub enum ClusterFault {
     Reconnect,
     /// The control plane makes it the leader of about half of the shards, for no reason.
     Appoint,
+    /// Its assignments name no replica until it reconnects, as if the control plane had lost them.
+    Unassign,
 }
 
 /// Adds brokers and their faults, and spreads the workload over a longer run.
@@ -53,6 +56,12 @@ pub fn add(plan: &mut Plan) {
             if chance(rng, 75) {
                 publisher.pace = length / publisher.publishes;
             }
+        }
+        if let Some(&asker @ AskerPlan { errand: ErrandPlan::Cache(cache), .. }) = client.askers.first() {
+            client.askers.push(AskerPlan {
+                errand: ErrandPlan::Cache(CachePlan { reads_only: true, ..cache }),
+                ..asker
+            });
         }
         for asker in &mut client.askers {
             asker.requests *= 2;
@@ -75,15 +84,22 @@ fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
     let mut add = |at, broker, fault| plan.happenings.push((at, Happening::Cluster { broker, fault }));
     match rng.below(10) {
         0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
-        1 if synced || plan.asks.is_none() => {
+        2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
+        1 | 2 if synced || plan.asks.is_none() => {
             for lost in others.chain(on(rng).then_some(broker)) {
                 add(at, lost, ClusterFault::Restart { how: End::Power, down: rng.duration(down) });
             }
         }
-        2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
+
         1..=3 => add(at, broker, ClusterFault::Restart { how: End::Kill, down }),
         4 => add(at, broker, ClusterFault::Pause(down)),
-        5 => add(at, broker, ClusterFault::Appoint),
+        5 if on(rng) => add(at, broker, ClusterFault::Appoint),
+        5 => {
+            for other in others {
+                add(at, other, ClusterFault::Unassign);
+                add(at + down, other, ClusterFault::Reconnect);
+            }
+        }
         kind => {
             for other in others {
                 for (from, to) in [(broker, other), (other, broker)] {

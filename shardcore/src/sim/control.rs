@@ -109,6 +109,10 @@ impl Control {
 }
 
 impl View {
+    pub fn without_shards(&self) -> View {
+        View { brokers: self.brokers.clone(), ..View::default() }
+    }
+
     /// Sets the owners of `routes` as `node` sees them, and returns its replicas.
     pub fn route(&self, node: &NodeId, routes: &mut [StreamRoute]) -> Cluster {
         let mut cluster =
@@ -131,7 +135,9 @@ impl View {
                     own if leader == *node => Owner::Here { core: replica.core(own.cores), generation },
                     other => Owner::Node { addr: other.client_addr.clone(), node: leader, generation },
                 };
-                cluster.replicas.insert(id, Arc::new(replica));
+                if self.members.contains(node) {
+                    cluster.replicas.insert(id, Arc::new(replica));
+                }
             }
         }
         cluster

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
+use felix_runtime::quic::QuicSettings;
 use felix_runtime::sim::{Faults, SimRng};
 
 use super::ask_plan::{self, AskPlan, AskerPlan, WatchPlan};
@@ -300,6 +301,15 @@ impl Plan {
             storage.drop_read_faults();
         }
         self
+    }
+
+    /// Limits MTU discovery in a cluster, where the probes of its many connections would take a fifth of the run.
+    pub(super) fn quic(&self, settings: QuicSettings) -> QuicSettings {
+        if self.brokers > 1 {
+            QuicSettings { mtu_upper_bound: 1_452, initial_mtu: 1_452, ..settings }
+        } else {
+            settings
+        }
     }
 
     /// Every shard of every stream.

@@ -151,7 +151,7 @@ impl Scenario {
     /// When it must next run if no datagram arrives.
     pub fn next(&mut self) -> Option<Tick> {
         let happening = self.plan.happenings.get(self.next_happening).map(|(at, _)| *at);
-        let clients = self.clients.iter_mut().filter_map(|c| c.next(self.now)).min();
+        let clients = self.clients.iter().filter_map(|client| client.wake).min();
         [
             happening,
             clients,
@@ -195,6 +195,8 @@ impl Scenario {
             let ran = broker.run(self.now, net, &mut self.shared.trace);
             ran?;
         }
+        // Most of a cluster's steps concern no client.
+        let step_all = self.next_control.is_none_or(|at| at <= self.now);
         self.run_control();
         let moving = !self.brokers.iter().all(Broker::agrees);
         let (rules, excuses) = (&mut self.shared.histories.rules, &self.shared.excuses);
@@ -209,9 +211,12 @@ impl Scenario {
             self.shared.histories.agreed(self.now);
             self.lives_agreed();
         }
-        for client in &mut self.clients {
+        for client in
+            self.clients.iter_mut().filter(|client| step_all || client.wake.is_some_and(|at| at <= self.now))
+        {
             let mut around = self.shared.around(self.now, &self.brokers[0].catalog, moving, client.probes);
             client.step(net, &mut around)?;
+            client.wake = client.next(self.now);
         }
         Ok(())
     }

@@ -103,7 +103,16 @@ impl World {
             }
         }
         self.each(|scenario, _| scenario.check_and_disconnect())?;
-        self.until(self.now + COOL_DOWN)?;
+        let cool = self.now + COOL_DOWN;
+        // A cluster never stops pinging, so it runs only until it is idle.
+        while self.now < cool
+            && self
+                .scenarios
+                .iter()
+                .any(|scenario| scenario.plan.brokers == 1 || scenario.check_idle().is_err())
+        {
+            self.until(self.now + COOL_DOWN / 24)?;
+        }
         self.each(|scenario, _| scenario.check_idle())?;
         let mut report = Report::default();
         self.scenarios.iter().for_each(|scenario| scenario.add_to(&mut report));

@@ -64,6 +64,7 @@ impl CacheErrand {
         let ttl_ms = rng.chance(self.plan.ttl_ppm).then(|| rng.below(6_000));
         let known = self.versions.get(&key).copied();
         let what = match (rng.below(12), known) {
+            _ if self.plan.reads_only => KeyAsk::Get,
             (0..4, _) => KeyAsk::Get,
             (4..7, _) => KeyAsk::Put { ttl_ms },
             (7, _) => KeyAsk::PutIfAbsent { ttl_ms },

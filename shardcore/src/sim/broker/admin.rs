@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
+use felix_runtime::planted::{self, Defect};
 use felix_wire::id::ShardIndex;
 
 use super::Broker;
@@ -90,7 +91,10 @@ impl Broker {
                 return;
             }
             storage.book.follow(&routes, &mut storage.orders);
-            for route in &self.catalog.tombstones {
+            let unassigned = routes
+                .iter()
+                .filter(|_| routes.cluster.replicas.is_empty() && planted::is(Defect::UnassignedDeleted));
+            for route in self.catalog.tombstones.iter().chain(unassigned.map(Arc::as_ref)) {
                 let last = (route.incarnation, route.shards());
                 storage.book.ended(route.resource, &route.name, last, &mut storage.orders);
             }

@@ -71,6 +71,7 @@ impl CoreThread {
             seed: Some(rng.seed_bytes()),
             ..QuicSettings::new([1 ^ machine.index; KEY_BYTES], [2 ^ machine.index; KEY_BYTES])
         };
+        let settings = plan.quic(settings);
         let tls = Arc::clone(&Credentials::get().server);
         let quic = Quic::new(settings.clone(), Some(tls), machine.zero).expect("settings of the plan");
         let (writer, _) = counters(Counter::ALL.len());

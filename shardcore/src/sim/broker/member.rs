@@ -23,6 +23,8 @@ pub struct Member {
     pub changed_phase: bool,
     /// It cannot reach the control plane.
     pub cut_off: bool,
+    /// The control plane sends it no assignments.
+    pub unassigned: bool,
 }
 
 impl Broker {
@@ -41,8 +43,9 @@ impl Broker {
         };
         control.view.brokers.insert(self.machine.node_id(), registration);
         control.reports.insert(self.machine.node_id(), self.member.reports.clone());
-        if self.member.view.as_ref() != Some(&control.view) {
-            self.member.view = Some(control.view.clone());
+        let view = if self.member.unassigned { &control.view.without_shards() } else { &control.view };
+        if self.member.view.as_ref() != Some(view) {
+            self.member.view = Some(view.clone());
             self.send_routes(now);
         }
     }

@@ -50,7 +50,9 @@ impl Scenario {
                 net.cut(machine.peer_addr(), self.brokers[usize::from(to)].machine.peer_addr())
             }
             ClusterFault::CutControl => self.brokers[index].member.cut_off = true,
+            ClusterFault::Unassign => self.brokers[index].member.unassigned = true,
             ClusterFault::Reconnect => {
+                self.brokers[index].member.unassigned = false;
                 self.brokers[index].member.cut_off = false;
                 for other in &self.brokers {
                     net.heal(machine.peer_addr(), other.machine.peer_addr());
