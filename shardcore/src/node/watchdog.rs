@@ -12,7 +12,8 @@ use super::status::{NodeStatus, Readiness};
 use crate::count::counters::Counter;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const STALLED_CHECKS_MAX: u32 = 5;
+/// Generous, because a client would retry a merely slow request at the next broker and abort that one too.
+const STALLED_CHECKS_MAX: u32 = 30;
 /// Time for the log's thread to write the last line.
 const LOG_WAIT: Duration = Duration::from_millis(100);
 
@@ -39,7 +40,10 @@ impl Watchdog {
     pub async fn run(mut self, status: Arc<NodeStatus>) {
         while !self.cores.is_empty() && status.readiness() != Readiness::Draining {
             if let Some(core) = self.check() {
-                tracing::error!(core, "a core has been stuck for 5 s; aborting so that its shards fail over");
+                tracing::error!(
+                    core,
+                    "a core has been stuck for 30 s; aborting so that its shards fail over"
+                );
                 tokio::time::sleep(LOG_WAIT).await;
                 std::process::abort();
             }
@@ -65,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_started_core_without_a_turn_in_five_checks_hangs() {
+    fn only_a_started_core_without_a_turn_in_many_checks_hangs() {
         let (writer, reader) = felix_runtime::counters::counters(Counter::ALL.len());
         let mut watchdog = Watchdog::default();
         watchdog.watch(reader, CoreWaker::new());
-        assert!((0..20).all(|_| watchdog.check().is_none()));
+        assert!((0..2 * STALLED_CHECKS_MAX).all(|_| watchdog.check().is_none()));
         for _ in 0..2 {
             writer.add(Counter::Turns as usize, 1);
-            assert!((0..5).all(|_| watchdog.check().is_none()));
+            assert!((0..STALLED_CHECKS_MAX).all(|_| watchdog.check().is_none()));
         }
         assert_eq!(watchdog.check(), Some(0));
     }
