@@ -119,6 +119,8 @@ pub(crate) struct Lane {
     /// The route or the identity must be looked at before anything more is sent.
     relook: bool,
     resume_at: Option<Instant>,
+    /// Why plain batches were returned, if the shard had no leader.
+    leaderless: Option<Refusal>,
     backoff: Backoff,
     /// Send without lingering.
     hurried: bool,
@@ -149,6 +151,7 @@ impl Lane {
             written: 0,
             relook: false,
             resume_at: None,
+            leaderless: None,
             backoff: Backoff::default(),
             hurried: false,
             unconfirmed: 0,
@@ -293,7 +296,10 @@ impl Lane {
         }
         let Some(batch) = self.take_flight(request) else { return Err(UnexpectedAnswer::NotOwed(request)) };
         match answer {
-            Answer::Stored { offset } => self.stored(batch, offset),
+            Answer::Stored { offset } => {
+                self.fail_overtaken(request);
+                self.stored(batch, offset);
+            }
             Answer::Refused(refusal) => self.refused(request, batch, refusal, now, random),
             Answer::Ended(reason) => self.producer_ended(request, batch, reason),
         }

@@ -92,7 +92,20 @@ impl Lane {
             let delay = self.backoff.next_delay(random()).max(wait);
             self.resume_at = Some(self.resume_at.map_or(now + delay, |at| at.max(now + delay)));
         }
+        if batch.number.is_none()
+            && (refusal.is(&ErrorCode::NotLeader) || refusal.is(&ErrorCode::ShardUnavailable))
+        {
+            self.leaderless = Some(refusal);
+        }
         self.returned.push((request, batch));
+    }
+
+    /// A failover can end between two plain batches. Retrying the refused one would put it after the `stored` one.
+    pub(super) fn fail_overtaken(&mut self, stored: RequestId) {
+        let Some(refusal) = &self.leaderless else { return };
+        for (_, batch) in self.returned.extract_if(.., |(request, _)| *request < stored) {
+            batch.items.settle_failed(&PublishError::Refused(refusal.clone()));
+        }
     }
 
     /// A refused frame is sent again. Decides too what must be looked at before.
@@ -198,6 +211,7 @@ impl Lane {
         if !self.flights.is_empty() {
             return;
         }
+        self.leaderless = None;
         let mut returned = std::mem::take(&mut self.returned);
         returned.sort_by_key(|(request, _)| *request);
         let mut batches: Vec<Batch> = returned.into_iter().map(|(_, batch)| batch).collect();

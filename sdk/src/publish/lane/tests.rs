@@ -124,6 +124,20 @@ fn the_window_bounds_what_is_unanswered_and_an_answer_makes_room() {
 }
 
 #[test]
+fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
+    let mut rig = Rig::acked(8, true);
+    ["a", "b", "c"].into_iter().for_each(|record| rig.offer(record));
+    rig.send_whole();
+    rig.answer(1, refuse(ErrorCode::ShardUnavailable)).unwrap();
+    rig.answer(2, stored(0)).unwrap();
+    rig.answer(3, refuse(ErrorCode::NotLeader)).unwrap();
+    assert!(matches!(rig.result(0), Some(Err(PublishError::Refused(_)))));
+    rig.reopen();
+    rig.lane.resume();
+    assert_eq!(names(&rig.send_whole()), ["c"]);
+}
+
+#[test]
 fn ordered_answers_must_answer_the_oldest() {
     let mut rig = Rig::acked(8, true);
     rig.offer("a");
