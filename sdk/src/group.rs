@@ -132,7 +132,7 @@ pub struct GroupInfo {
 /// oldest record by its first poll.
 #[derive(Clone)]
 pub struct Group {
-    place: Arc<Place>,
+    pub(crate) place: Arc<Place>,
     name: Arc<str>,
     member: Option<Arc<str>>,
     visibility: Option<Duration>,

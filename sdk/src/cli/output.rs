@@ -88,9 +88,12 @@ pub fn remark(text: &str) {
     let _ = writeln!(io::stderr(), "{}", lines.join("\n"));
 }
 
-/// Warns that the `skipped` offsets before `offset` hold no records.
-pub fn warn_of_skipped(shard: u32, offset: u64, skipped: u64) {
-    if skipped > 0 {
+/// In a cluster, a hole up to this size is taken for the offsets that new leaders use, one each.
+const LEADER_OFFSETS_MAX: u64 = 1_000;
+
+/// Warns that the `skipped` offsets before `offset` hold no records, unless failovers explain that.
+pub fn warn_of_skipped(shard: u32, offset: u64, skipped: u64, clustered: bool) {
+    if skipped > if clustered { LEADER_OFFSETS_MAX } else { 0 } {
         remark(&format!(
             "warning: shard {shard}: the {skipped} offset(s) before {offset} hold no records; a power loss or a log \
              repair may have removed some"

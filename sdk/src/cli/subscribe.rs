@@ -84,7 +84,7 @@ impl SubArgs {
             () = interrupted.wait() => return Ok(()),
         };
         remark(&format!("reading `{}`, {} shard(s)", self.stream, subscription.live_shards()));
-        let mut out = Output::new(&self);
+        let mut out = Output::new(&self, client.shared.monitor.is_running());
         let read = tokio::select! {
             read = out.read(&mut subscription) => read,
             () = interrupted.wait() => Ok(()),
@@ -104,17 +104,19 @@ struct Output {
     offsets: bool,
     left: Option<u64>,
     until_end: bool,
+    clustered: bool,
     remarks: Remarks,
 }
 
 impl Output {
-    fn new(args: &SubArgs) -> Output {
+    fn new(args: &SubArgs, clustered: bool) -> Output {
         Output {
             writer: BufWriter::with_capacity(WRITE_BYTES, io::stdout()),
             rendering: args.output,
             offsets: args.show_offsets,
             left: args.count,
             until_end: args.until_end,
+            clustered,
             remarks: Remarks::default(),
         }
     }
@@ -174,7 +176,7 @@ impl Output {
             return Ok(());
         }
         if let Some(offset) = event.offset {
-            warn_of_skipped(event.shard, offset.get(), event.skipped);
+            warn_of_skipped(event.shard, offset.get(), event.skipped, self.clustered);
         }
         let written = self.rendering.write(&mut self.writer, event, self.offsets);
         written.map_err(|error| output_failed(&error))?;

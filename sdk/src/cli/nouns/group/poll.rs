@@ -91,9 +91,9 @@ struct Document<'a> {
 }
 
 impl Rendering {
-    fn write(self, out: &mut impl Write, delivery: &Delivery, claims: bool) -> io::Result<()> {
+    fn write(self, out: &mut impl Write, group: &Group, delivery: &Delivery, claims: bool) -> io::Result<()> {
         let (claim, payload) = (delivery.claim, &delivery.payload);
-        warn_of_skipped(claim.shard, claim.offset.get(), delivery.skipped);
+        warn_of_skipped(claim.shard, claim.offset.get(), delivery.skipped, group.place.leaders.is_followed());
         match self {
             Rendering::Text => {
                 if claims {
@@ -163,7 +163,7 @@ impl PollArgs {
             let poll = Poll { max_records: left, wait, reclaim: self.member.is_some() };
             for delivery in group.poll(shard, poll).await? {
                 left = left.saturating_sub(1);
-                self.output.write(&mut out, &delivery, true).map_err(|error| output_failed(&error))?;
+                self.output.write(&mut out, group, &delivery, true).map_err(|error| output_failed(&error))?;
             }
         }
         out.flush().map_err(|error| output_failed(&error))
@@ -317,7 +317,7 @@ impl Consumer<'_> {
         if self.written.is_empty() {
             self.ack_by = Instant::now() + ACK_DELAY_MAX;
         }
-        if let Err(error) = self.args.output.write(&mut self.out, delivery, false) {
+        if let Err(error) = self.args.output.write(&mut self.out, self.group, delivery, false) {
             // The reader may have missed the earlier records too, so all of them are released.
             self.written.clear();
             return Err(output_failed(&error));
