@@ -1,4 +1,4 @@
-"""A certificate authority and a leaf for loopback, as PEM files."""
+"""Certificate authorities and leaves for clients and peers, as PEM files."""
 
 import datetime
 import ipaddress
@@ -14,6 +14,16 @@ DAY_MINUTES = 24 * 60
 
 def write_authority_and_leaf(folder, hosts=LEAF_NAMES, valid_minutes=DAY_MINUTES):
     """Writes `ca.pem`, `leaf.pem` and `leaf.key` into `folder`."""
+    names = [*map(x509.DNSName, hosts), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
+    _write(folder, "ca", {"leaf": names}, valid_minutes)
+
+
+def write_peer_certificates(folder, nodes):
+    """Writes `peer-ca.pem`, and `NODE.pem` and `NODE.key` for each node id."""
+    _write(folder, "peer-ca", {node: [x509.DNSName(node)] for node in nodes})
+
+
+def _write(folder, authority_file, leaves, valid_minutes=DAY_MINUTES):
     authority_key = ec.generate_private_key(ec.SECP256R1())
     authority_name = _name("test authority")
     authority = (
@@ -21,21 +31,19 @@ def write_authority_and_leaf(folder, hosts=LEAF_NAMES, valid_minutes=DAY_MINUTES
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(authority_key, hashes.SHA256())
     )
-    leaf_key = ec.generate_private_key(ec.SECP256R1())
-    names = [x509.DNSName(name) for name in hosts]
-    names.append(x509.IPAddress(ipaddress.ip_address("127.0.0.1")))
-    leaf = (
-        _builder(_name("broker"), authority_name, leaf_key, valid_minutes)
-        .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .sign(authority_key, hashes.SHA256())
-    )
     pem = serialization.Encoding.PEM
-    (folder / "ca.pem").write_bytes(authority.public_bytes(pem))
-    (folder / "leaf.pem").write_bytes(leaf.public_bytes(pem))
-    plain = serialization.NoEncryption()
-    key = leaf_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain)
-    (folder / "leaf.key").touch(mode=0o600)
-    (folder / "leaf.key").write_bytes(key)
+    (folder / f"{authority_file}.pem").write_bytes(authority.public_bytes(pem))
+    for file, names in leaves.items():
+        leaf_key = ec.generate_private_key(ec.SECP256R1())
+        leaf = (
+            _builder(_name("broker"), authority_name, leaf_key, valid_minutes)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .sign(authority_key, hashes.SHA256())
+        )
+        (folder / f"{file}.pem").write_bytes(leaf.public_bytes(pem))
+        key = leaf_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        (folder / f"{file}.key").touch(mode=0o600)
+        (folder / f"{file}.key").write_bytes(key)
 
 
 def _name(text):

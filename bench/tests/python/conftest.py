@@ -5,6 +5,7 @@ import itertools
 
 import pytest
 
+from cluster import Cluster
 from faces import FACES
 from processes import NAMESPACE, TENANT, Broker, ControlPlane
 
@@ -12,6 +13,26 @@ from processes import NAMESPACE, TENANT, Broker, ControlPlane
 _TEST_S = 400
 
 ALL_RIGHTS = [f"stream.publish:stream:{TENANT}/*/*", f"stream.subscribe:stream:{TENANT}/*/*"]
+
+
+def pytest_addoption(parser):
+    parser.addoption("--cluster", action="store_true", help="run the client's tests against three brokers")
+
+
+def pytest_collection_modifyitems(config, items):
+    """With `--cluster`, leaves out the tests that start their own servers or that hold only for a single broker."""
+
+    def applies(item):
+        return "broker_kind" in item.fixturenames and not item.get_closest_marker("single_broker")
+
+    if config.getoption("cluster"):
+        config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
+        items[:] = filter(applies, items)
+
+
+@pytest.fixture(scope="session")
+def broker_kind(pytestconfig):
+    return Cluster if pytestconfig.getoption("cluster") else Broker
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +51,8 @@ class Brokers:
     """Starts brokers, each with a control plane of its own, and ends them together. What one of them kept on the disk is
     removed then: logs are made ahead, and the brokers of a whole run need more than a small machine has."""
 
-    def __init__(self, make_folder):
+    def __init__(self, make_folder, kind=Broker):
+        self._kind = kind
         self._make_folder = make_folder
         self._started = []
 
@@ -38,7 +60,7 @@ class Brokers:
         folder = self._make_folder("broker")
         plane = ControlPlane(folder, plane_env)
         self._started.append(plane)
-        broker = Broker(plane, folder, **options)
+        broker = self._kind(plane, folder, **options)
         self._started.append(broker)
         return broker
 
@@ -49,17 +71,17 @@ class Brokers:
 
 
 @pytest.fixture(scope="session")
-def lasting_brokers(make_folder):
+def lasting_brokers(make_folder, broker_kind):
     """Starts the brokers that end with the run."""
-    brokers = Brokers(make_folder)
+    brokers = Brokers(make_folder, broker_kind)
     yield brokers
     brokers.end()
 
 
 @pytest.fixture(scope="module")
-def make_broker(make_folder):
+def make_broker(make_folder, broker_kind):
     """Starts brokers that end with the tests of the file. What they told about themselves stays in pytest's folder."""
-    brokers = Brokers(make_folder)
+    brokers = Brokers(make_folder, broker_kind)
     yield brokers
     brokers.end()
 

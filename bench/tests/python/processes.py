@@ -195,6 +195,9 @@ class ControlPlane:
 class Broker:
     """felix-broker on four cores, whatever the number of processors, following one control plane."""
 
+    # Extra fields for new durable streams and caches.
+    replication = ()
+
     def __init__(self, plane, folder, cores=4, settings=(), relay=None, stored=True, env=()):
         self.plane = plane
         self.folder = pathlib.Path(folder)
@@ -203,12 +206,13 @@ class Broker:
         self._plane_url = relay(plane) if relay else plane.url
         self._env = dict(env)
         self._commands = []
-        settings = {"cores": ",".join(map(str, range(cores))), "pin": "false", **dict(settings)}
+        settings = {"cores": ",".join(map(str, range(cores))), "pin": "false", "node_id": "node-1", **dict(settings)}
         self._bind = settings.pop("quic_bind", "127.0.0.1:0")
         self._settings = [f"--{key.replace('_', '-')}={value}" for key, value in settings.items()]
         self._data = [f"--data-dir={self.folder / 'data'}"] if stored else []
         self._shards = self._cache_shards = 0
-        write_authority_and_leaf(self.folder)
+        if not os.path.exists(self.ca_file):
+            write_authority_and_leaf(self.folder)
         (self.folder / "node.token").write_text(plane.node_credential())
         self.start()
 
@@ -224,7 +228,6 @@ class Broker:
                 "--metrics-bind=127.0.0.1:0",
                 f"--controlplane-url={self._plane_url}",
                 "--controlplane-sync-interval-ms=100",
-                "--node-id=node-1",
                 f"--node-token-file={self.folder / 'node.token'}",
                 *self._data,
                 f"--ready-file={ready.path}",
@@ -269,6 +272,8 @@ class Broker:
     def create_stream(self, name, shards=1, routing=None, tenant=TENANT, durable=False, retention_bytes=None):
         """Creates the stream and waits until this broker serves every shard of it."""
         body = stream_definition(name, shards, durable, retention_bytes)
+        if durable:
+            body.update(self.replication)
         if routing:
             body["routing"] = routing
         self.plane.call("POST", f"namespaces/{NAMESPACE}/streams", body, tenant=tenant)
@@ -278,7 +283,8 @@ class Broker:
 
     def create_cache(self, name, shards=1):
         """Creates the cache and waits until this broker serves every shard of it."""
-        self.plane.call("POST", f"namespaces/{NAMESPACE}/caches", {"cache": name, "shards": shards})
+        body = dict(self.replication, cache=name, shards=shards)
+        self.plane.call("POST", f"namespaces/{NAMESPACE}/caches", body)
         self._cache_shards += shards
         self.serves_caches()
         return name

@@ -59,6 +59,7 @@ def test_an_address_where_nobody_answers_is_passed_over(face, broker, token, str
     exchange(Scoped(client), stream)
 
 
+@pytest.mark.single_broker("a cluster adds its other brokers")
 def test_the_endpoints_are_those_the_client_was_given(face, broker, token):
     client = connect(face, broker, token)
     assert [address.rsplit(":", 1)[1] for address in client.endpoints()] == [str(broker.port)]
