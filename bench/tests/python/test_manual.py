@@ -5,6 +5,7 @@ The only changes are free ports instead of the documented ones, and that `felix 
 """
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -74,16 +75,31 @@ def run(blocks, ports, terminal):
     assert shell.wait() == 0, "\n".join(f"== {log.name}\n{log.read_text()[-2000:]}" for log in log.parent.glob("*.log"))
 
 
-def test_the_readme_and_the_guides_run_against_felix_dev(terminal):
+def run_against_dev(blocks, terminal):
+    """The first block starts `felix dev`."""
     log = terminal["cwd"] / "dev.log"
-    dev = start([program("felix"), "dev", "--port=0"], log, **terminal)
+    dev = start([program("felix"), *blocks[0].split()[1:], "--port=0"], log, **terminal)
     try:
         ready = ReadyFile(terminal["cwd"] / "felix-data/run/dev.json").wait(dev, log)
         ReadyFile(terminal["cwd"] / ".config/felix/dev.json").wait(dev, log)
-        blocks = [block for page in DEVELOPMENT for block in commands(page) if block != "felix dev"]
+        blocks = [block for block in blocks if block != blocks[0]]
         run(blocks, {"5000": ready["broker_addr"].rpartition(":")[2]}, terminal)
     finally:
         end(dev)
+
+
+def test_the_readme_and_the_guides_run_against_felix_dev(terminal):
+    run_against_dev([block for page in DEVELOPMENT for block in commands(page)], terminal)
+
+
+def test_the_cluster_guide_runs_against_felix_dev(terminal):
+    run_against_dev(commands("cluster")[:2], terminal)
+
+
+def test_three_brokers_started_by_hand_survive_a_kill(terminal):
+    setup = itertools.takewhile(lambda block: "broker.toml" not in block, commands("operating"))
+    blocks = [*setup, *commands("cluster")[2:]]
+    run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
 
 
 def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal):
@@ -95,7 +111,7 @@ def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal
 
 
 def test_every_page_with_commands_is_run():
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION}
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "cluster"}
 
 
 def test_every_rust_block_is_a_compiled_example():
