@@ -37,6 +37,7 @@ test-slow:
 test-long:
 	FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
+	target/ci/felix-sim --cluster --seeds 0..3000
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
 	.ci/install-test
 

@@ -7,7 +7,9 @@ use felix_runtime::clock::Tick;
 use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::Faults;
 
-use super::plan::{ClientPlan, PublisherPlan, SubscriberPlan};
+use super::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
+use super::cluster_plan::ClusterFault;
+use super::plan::{ClientPlan, Happening, PublisherPlan, SubscriberPlan};
 use super::storage_plan::{End, StorageHappening};
 use super::*;
 use crate::snapshot::{CoreLimits, SlowSubscriber};
@@ -95,7 +97,7 @@ fn irregular_workloads_keep_every_guarantee() {
 
 #[test]
 fn seeds_that_failed_once_do_not_fail_again() {
-    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
         for seed in regressions(kind) {
             if let Err(failure) = run(seed, kind) {
                 fail(&failure, kind.flag());
@@ -149,6 +151,63 @@ fn every_planted_defect_is_found_within_its_seeds() {
         println!("{defect:?} is found by seed {found:?}");
         assert!(found.is_some(), "{defect:?} is not found by any of {seeds:?}");
     }
+}
+
+#[test]
+fn every_cluster_seed_keeps_what_was_acked_through_failovers() {
+    run_seeds(number("FELIX_SIM_CLUSTER_SEEDS").unwrap_or(40), Kind::Cluster, 300);
+}
+
+#[test]
+fn every_planted_cluster_defect_is_found() {
+    for defect in Defect::CLUSTER.into_iter().chain([Defect::ProducersForgotten, Defect::NamesakeLog]) {
+        let plan = |seed| {
+            if defect == Defect::ReadNotConfirmed {
+                isolated_broker(seed)
+            } else {
+                Plan::of(seed, Kind::Cluster)
+            }
+        };
+        plant(Some(defect));
+        let found = (0..300)
+            .find(|seed| !matches!(std::panic::catch_unwind(|| World::new(plan(*seed)).run()), Ok(Ok(_))));
+        plant(None);
+        let seed = found.unwrap_or_else(|| panic!("{defect:?} is not found"));
+        println!("{defect:?} is found by seed {seed}");
+        World::new(plan(seed)).run().unwrap();
+    }
+}
+
+/// One writer and many readers of a cache, while a broker keeps only its clients. Random plans rarely leave a deposed
+/// leader a key without a pending write.
+fn isolated_broker(seed: u64) -> Plan {
+    let (mut plan, at) = (Plan::of(2 * seed + 1, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
+    let asker = |index| AskerPlan {
+        errand: ErrandPlan::Cache(CachePlan {
+            cache: 0,
+            keys: 1,
+            value_max: 20,
+            ttl_ppm: 0,
+            reads_only: index > 0,
+            reads_all: false,
+        }),
+        begins: at(800),
+        requests: 40,
+        depth: 1,
+        pace: MS * 200,
+        last: false,
+    };
+    plan.clients = vec![ClientPlan { askers: (0..7).map(asker).collect(), ..ClientPlan::idle() }];
+    (plan.brokers, plan.heal_at) = (3, at(8_000));
+    plan.storage.as_mut().unwrap().happenings.clear();
+    let faults = [
+        (1_500, ClusterFault::Cut { to: 1 }),
+        (1_500, ClusterFault::Cut { to: 2 }),
+        (1_500, ClusterFault::CutControl),
+        (8_000, ClusterFault::Reconnect),
+    ];
+    plan.happenings = faults.map(|(ms, fault)| (at(ms), Happening::Cluster { broker: 0, fault })).into();
+    plan
 }
 
 const MS: Duration = Duration::from_millis(1);
