@@ -10,7 +10,7 @@ use felix_runtime::sim::SimRng;
 
 use super::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
 use super::plan::{Happening, Plan, before, chance, on};
-use super::storage_plan::End;
+use super::storage_plan::{End, StorageHappening};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -80,11 +80,15 @@ fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
     let (at, broker) = (before(rng, plan.heal_at), rng.below(u64::from(plan.brokers)) as u8);
     let down = (MS * (30 << rng.below(9))).min(plan.heal_at.saturating_since(at));
     let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
+    // A failed sync suspends a vote, which together with a wiped disk can leave no majority.
+    let fails = |what: &StorageHappening| matches!(what, StorageHappening::Faults(faults) if faults.write_error_ppm + faults.sync_error_ppm > 0);
+    let may_wipe =
+        synced && plan.brokers > 2 && !plan.storage.as_ref().is_some_and(|storage| storage.has(fails));
     let others = (0..plan.brokers).filter(move |other| *other != broker);
     let mut add = |at, broker, fault| plan.happenings.push((at, Happening::Cluster { broker, fault }));
     match rng.below(10) {
         0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
-        2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
+        2 if may_wipe => add(at, victim, ClusterFault::Wipe),
         1 | 2 if synced || plan.asks.is_none() => {
             for lost in others.chain(on(rng).then_some(broker)) {
                 add(at, lost, ClusterFault::Restart { how: End::Power, down: rng.duration(down) });
