@@ -4,6 +4,7 @@ mod carrier;
 mod catalog;
 mod feed;
 mod keys;
+mod replicas;
 mod routes;
 
 use felix_wire::control::{

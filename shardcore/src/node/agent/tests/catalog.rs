@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use felix_runtime::Tick;
-use felix_wire::control::{AssignmentChange, AssignmentOp};
+use felix_wire::control::{AssignmentChange, AssignmentOp, NodePage};
 
 use super::*;
 use crate::node::agent::catalog::{Answer, Catalog, FeedAnswer, Fetch, Kind, LONG_POLL};
@@ -167,4 +167,29 @@ fn an_outage_changes_nothing() {
         }
     }
     assert!(catalog.is_synced() && !catalog.take_changed());
+}
+
+#[test]
+fn new_terms_and_restarted_brokers_wait_for_no_other_request_or_timer() {
+    let mut catalog = synced();
+    catalog.take_changed();
+    due(&mut catalog, at(2_000));
+    let change = AssignmentChange {
+        seq: 1,
+        op: AssignmentOp::Updated,
+        key: assignment_key("s", 0),
+        assignment: Some(Assignment { quorum: Some(Default::default()), ..assignment("s", 0, "me", 2, 1) }),
+        generation: 2,
+        incarnation: 1,
+    };
+    catalog.answered(
+        Answer::Assignments(FeedAnswer::Changes { since: 1, changes: changes(vec![change], 2) }),
+        at(2_001),
+    );
+    assert!(catalog.take_changed());
+    // First a change, then a long poll that timed out.
+    for now in [at(2_002), at(22_002)] {
+        catalog.answered(Answer::Nodes(NodePage { version: Some(9), ..NodePage::default() }), now);
+        assert!(due(&mut catalog, now).contains(&Fetch::Nodes { since: 9 }));
+    }
 }

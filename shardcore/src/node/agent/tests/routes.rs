@@ -16,22 +16,22 @@ use crate::node::agent::routes::RouteMaker;
 use crate::node::storage::LogBook;
 use crate::snapshot::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
 
-struct World {
-    catalog: Catalog,
+pub struct World {
+    pub catalog: Catalog,
     maker: RouteMaker,
-    logs: LogBook,
-    seq: u64,
+    pub logs: LogBook,
+    pub seq: u64,
 }
 
 impl World {
-    fn new(cores: u16) -> World {
+    pub fn new(cores: u16) -> World {
         let catalog = Catalog::new(Duration::from_secs(2));
         let logs = LogBook::new(Vec::new(), [0; 16]);
         World { catalog, maker: RouteMaker::new(NodeId::new("me").unwrap(), cores, 0), logs, seq: 0 }
     }
 
     /// What the control plane says now, as complete snapshots of a later sequence.
-    fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Routes {
+    pub fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Routes {
         self.seq += 1;
         let answers = [
             Answer::Tenants(FeedAnswer::Snapshot(snapshot(vec![tenant("t"), tenant("bare")], self.seq))),
@@ -45,11 +45,11 @@ impl World {
     }
 }
 
-fn route(routes: &Routes, name: &str) -> Arc<StreamRoute> {
+pub fn route(routes: &Routes, name: &str) -> Arc<StreamRoute> {
     Arc::clone(routes.stream(("t", "n", name), &mut String::new()).unwrap())
 }
 
-fn node(id: &str, addr: &str) -> NodeView {
+pub fn node(id: &str, addr: &str) -> NodeView {
     NodeView {
         node: Node {
             node_id: id.to_owned(),
