@@ -90,16 +90,24 @@ struct Transfer {
 }
 
 async fn pass(plane: &Plane, token: PlacementToken) -> Result<(), ApplyError> {
+    let began = clock::since_boot();
     for decisions in plane.supervise(Supervisor::decide)?.chunks(SEATS_PER_WRITE_MAX) {
         let decisions = decisions.to_vec();
         let written = plane.ledger.write(move |tx| apply(tx, token, &decisions)).await?;
+        let took_ms = clock::since_boot().saturating_sub(began).as_millis();
         for (Transfer { cause, from, to }, shards) in written {
             let reason = cause.as_str();
-            tracing::info!(shards, from, to, reason, "started new terms");
+            tracing::info!(shards, from, to, reason, took_ms, "started new terms");
             plane.metrics.shard_terms.get_or_create(&ReasonLabel { reason }).inc_by(shards);
         }
     }
     Ok(())
+}
+
+/// The part of an assignment row that shows whether it has changed.
+#[derive(serde::Deserialize)]
+struct Stored {
+    generation: u64,
 }
 
 /// Writes the decisions whose rows have not changed, and counts them.
@@ -112,7 +120,7 @@ fn apply(
     let floor = tx.counter(Counter::GenerationFloor)?;
     let mut written = BTreeMap::new();
     for Decision { row, previous_leader, cause } in decisions {
-        let stored: Option<Assignment> = tx.get(&row::assignment(&row.key))?;
+        let stored: Option<Stored> = tx.get(&row::assignment(&row.key))?;
         if stored.is_some_and(|stored| stored.generation == row.generation) {
             assignment::write(tx, row.clone(), floor)?;
             let transfer = Transfer { cause: *cause, from: previous_leader.clone(), to: row.leader.clone() };

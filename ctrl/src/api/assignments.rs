@@ -9,9 +9,8 @@ use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::binary::{self, MEDIA_TYPE};
-use felix_wire::control::{
-    Action, Assignment, AssignmentChange, Object, Page, REPLICATION_FEATURE, ShardView,
-};
+use felix_wire::control::{Action, Assignment, Object, Page, REPLICATION_FEATURE, ShardView};
+use serde_json::value::RawValue;
 
 use super::auth::Caller;
 use super::error::ApiError;
@@ -59,12 +58,14 @@ pub async fn changes(
     params: Params,
 ) -> Result<Response, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    let changes = changes_of::<AssignmentChange>(Arc::clone(&plane), Feed::Assignments, &params).await?;
+    let (shared, feed) = (Arc::clone(&plane), Feed::Assignments);
+    let response = match wants_binary(&headers) {
+        true => binary_response(binary::encode_changes(&changes_of(shared, feed, &params).await?)),
+        // The stored JSON goes out as it is, because every broker waits for it during a failover.
+        false => Json(changes_of::<Box<RawValue>>(shared, feed, &params).await?).into_response(),
+    };
     reject_old_broker(&plane, &headers)?;
-    Ok(match wants_binary(&headers) {
-        true => binary_response(binary::encode_changes(&changes)),
-        false => Json(changes).into_response(),
-    })
+    Ok(response)
 }
 
 /// An older broker reads the feed even if it cannot register. It would ignore the voters and acknowledge writes alone.

@@ -113,11 +113,14 @@ impl Supervisor {
             || leader.is_some() && self.suspects(&shard.row.leader, node_id, now);
         let leads = leader.is_some() && node_id == shard.row.leader;
         let follower = leader.and_then(|leader| leader.followers.iter().find(|f| f.node_id == node_id));
+        // A follower that lacks nothing counts at once; the leader's flag may follow a second later.
+        let intact = self.replica(shard, node_id).is_some_and(|status| status.intact);
+        let current = follower.is_some_and(|follower| follower.in_sync || intact && follower.lag == Some(0));
         let state = match self.replica(shard, node_id).map(|status| shard.defect(node_id, status)) {
             _ if down => ReplicaState::Down,
             None => ReplicaState::Starting,
             Some(Some(defect)) => defect,
-            Some(None) if leads || follower.is_some_and(|follower| follower.in_sync) => ReplicaState::InSync,
+            Some(None) if leads || current => ReplicaState::InSync,
             Some(None) => ReplicaState::CatchingUp,
         };
         let lag = if leads { Some(0) } else { follower.and_then(|follower| follower.lag) };

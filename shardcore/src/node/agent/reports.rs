@@ -31,7 +31,7 @@ pub struct Reporter {
     routes: Arc<Routes>,
     replicas: BTreeMap<ShardId, ReplicaReport>,
     peers: BTreeMap<NodeId, BTreeMap<CoreId, PeerReport>>,
-    /// Unsent changes that may call for a new leader, and those that are only progress.
+    /// Unsent changes of role or towards health, and those that are only progress.
     urgent: BTreeSet<ShardId>,
     progress: BTreeSet<ShardId>,
     in_flight: Option<Vec<ShardId>>,
@@ -40,6 +40,8 @@ pub struct Reporter {
     progress_at: Tick,
     seq: u64,
     epoch: Option<RandomId>,
+    /// The metrics match `replicas`.
+    published: bool,
     failing: bool,
     stopping: bool,
 }
@@ -57,19 +59,23 @@ impl Reporter {
         self.progress.retain(|shard| cluster.replicas.contains_key(shard));
         self.peers.retain(|node, _| cluster.brokers.contains_key(node));
         self.routes = Arc::clone(routes);
+        self.published = false;
     }
 
     /// Takes a core's report about its replicas.
     pub fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
+        let in_sync = |report: &ReplicaReport| report.followers.iter().filter(|f| f.in_sync).count();
         let role = |report: &ReplicaReport| (report.replica, report.term, report.phase);
         for report in
             reports.into_iter().filter(|report| self.routes.cluster.replicas.contains_key(&report.shard))
         {
-            match self.replicas.get(&report.shard).map(role) == Some(role(&report)) {
+            let before = self.replicas.get(&report.shard);
+            match before.is_some_and(|old| role(old) == role(&report) && in_sync(old) >= in_sync(&report)) {
                 true => self.progress.insert(report.shard),
                 false => self.urgent.insert(report.shard),
             };
             self.replicas.insert(report.shard, report);
+            self.published = false;
         }
     }
 
@@ -124,7 +130,11 @@ impl Reporter {
     }
 
     /// Updates the metrics.
-    pub fn publish(&self, gauges: &ReplicaGauges) {
+    pub fn publish(&mut self, gauges: &ReplicaGauges) {
+        gauges.suspects.store(self.suspects().len() as u64, Relaxed);
+        if std::mem::replace(&mut self.published, true) {
+            return;
+        }
         let count = |wanted: fn(&ReplicaReport) -> bool| {
             self.replicas.values().filter(|report| wanted(report)).count() as u64
         };
@@ -138,7 +148,6 @@ impl Reporter {
         gauges.under_replicated.store(count(|r| r.followers.iter().any(|f| !f.in_sync)), Relaxed);
         let lags = self.replicas.values().flat_map(|report| &report.followers).filter_map(|f| f.lag);
         gauges.lag_max.store(lags.max().unwrap_or(0), Relaxed);
-        gauges.suspects.store(self.suspects().len() as u64, Relaxed);
     }
 
     fn report(&mut self, shards: &[ShardId]) -> BrokerReport {
