@@ -122,11 +122,20 @@ impl Client {
     /// # Errors
     /// What connecting or the request said.
     pub(crate) async fn knows(&self, name: StreamName, kind: ShardKind) -> Result<bool, Error> {
+        Ok(self.known_owners(name, kind).await?.is_some())
+    }
+
+    /// The owners of a stream or cache that the broker knows.
+    pub(crate) async fn known_owners(
+        &self,
+        name: StreamName,
+        kind: ShardKind,
+    ) -> Result<Option<Vec<ShardOwner>>, Error> {
         let name = &self.shared.resolve(name)?;
         let fetch = |link: Arc<Link>| async move { fetch_route(&link, self.tenant(), name, kind).await };
         match self.shared.query(fetch).await {
-            Ok(route) => Ok(route.shards.shards > 0),
-            Err(error) if error.is_code(&ErrorCode::NotFound) => Ok(false),
+            Ok(route) => Ok((route.shards.shards > 0).then_some(route.owners)),
+            Err(error) if error.is_code(&ErrorCode::NotFound) => Ok(None),
             Err(error) => Err(error),
         }
     }

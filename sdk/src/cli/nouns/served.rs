@@ -28,12 +28,17 @@ pub fn wait_until_served(settings: &Settings, stream: &str, shards: u32) {
     wait(settings, async |last| look(settings, stream, shards, last).await);
 }
 
-/// The same of a cache, until the broker in use knows it.
+/// The same of a cache, until the broker in use knows a leader for each shard.
 pub fn wait_until_known(settings: &Settings, cache: &str) {
     wait(settings, async |last| {
         let client = connected(settings, last).await?;
-        while !client.knows(StreamName::from(cache), ShardKind::Cache).await? {
-            "the broker does not know it".clone_into(last);
+        loop {
+            let missing = match client.known_owners(StreamName::from(cache), ShardKind::Cache).await? {
+                Some(owners) => owners.iter().find_map(unserved),
+                None => Some("the broker does not know it".to_owned()),
+            };
+            let Some(why) = missing else { break };
+            *last = why;
             tokio::time::sleep(LOOK_PAUSE).await;
         }
         client.close().await;
