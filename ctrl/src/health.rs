@@ -97,7 +97,7 @@ const REPLICA_FAILED: Kind = Kind {
     severity: WARNING,
     code: "replica_failed",
     problem: "cannot read or write the logs on {nodes}",
-    action: "fix the disk error in the broker's log, then restart {nodes}",
+    action: "fix the error in the broker's log, then restart {nodes}",
 };
 const REPLICA_DIVERGED: Kind = Kind {
     severity: WARNING,

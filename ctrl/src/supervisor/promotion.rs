@@ -16,6 +16,8 @@ use super::{Shard, Supervisor};
 /// How long a new leader may fence without progress. It doubles with each failed attempt.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// The least wait for a leader whose links all work. It is probably overloaded, and a new term would add to the load.
+const RETRY_CONNECTED: Duration = Duration::from_secs(5);
 /// How long a majority waits for the other members when a shard is new or the whole cluster is starting. Leaders are
 /// never rebalanced, so a broker that is only a moment late should keep its share.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(2);
@@ -137,6 +139,12 @@ impl Supervisor {
                 !shard.row.members().any(expected) || now >= shard.since + STRAGGLER_WAIT
             }
             Cause::Stalled => {
+                let cut_off = |member: &String| {
+                    self.usable(shard, member, now).is_some()
+                        && (self.suspects(leader, member, now) || self.suspects(member, leader, now))
+                };
+                let backoff =
+                    if shard.row.members().any(cut_off) { backoff } else { backoff.max(RETRY_CONNECTED) };
                 // A broker that takes over many shards at once is not stuck while some of them advance.
                 let progress_at =
                     self.contact(leader, now).map_or(shard.since, |contact| contact.progress_at);

@@ -221,7 +221,14 @@ fn stalled_promotions_rotate_through_the_voters_with_backoff() {
             leaders += &world.supervisor.rows().next().unwrap().leader;
         }
     }
-    assert_eq!((times, &*leaders), (vec![0, 1, 3, 7, 15, 31, 61, 91], "01201201"));
+    assert_eq!((times, &*leaders), (vec![0, 5, 10, 15, 23, 39, 69, 99], "01201201"));
+}
+
+#[test]
+fn a_stalled_leader_with_a_broken_link_is_replaced_sooner() {
+    let mut world = World::new(3, 1);
+    (world.brokers[0].as_leader, world.brokers[0].cut_from) = (ReplicaPhase::Fencing, vec![1]);
+    assert_eq!(world.run(2), [Cause::Created, Cause::Stalled]);
 }
 
 #[test]
