@@ -75,6 +75,7 @@ def test_connecting_costs_one_connection_and_it_goes_with_the_client(quiet_broke
     until("the connection is gone", lambda: broker.metric("connections") == 0)
 
 
+@pytest.mark.single_broker("it counts one connection per client")
 def test_a_dropped_client_that_published_and_subscribed_leaves_nothing_behind(quiet_broker):
     broker, token = quiet_broker, quiet_broker.plane.mint(ALL_RIGHTS)
     stream = broker.create_stream("dropped", shards=4)
