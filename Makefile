@@ -16,6 +16,7 @@ demo: build
 endif
 demo:
 	$(BIN)/felix dev --demo --port 0 --data-dir target/felix-demo
+	$(BIN)/felix dev --demo --port 0 --data-dir target/felix-demo-cluster --nodes 3
 
 build:
 	$(CARGO) build --release --workspace --features cli
@@ -27,15 +28,18 @@ test:
 	$(PYTEST) -k 'not ($(SLOW_PYTHON))'
 
 # The tests that `make test` leaves out for their running time.
-SLOW_PYTHON := million or test_renewal or test_restarts or after_each_kill
+SLOW_PYTHON := million or test_renewal or test_restarts or after_each_kill or test_failover
 FELIX_KILLS ?= 30
+# The Python tests that run a second time, against three brokers.
+CLUSTER_PYTHON ?= (test_publish or test_cache or test_groups or test_commits) and not (async or kills)
 test-slow:
 	.ci/tools
 	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default()'
 	$(PYTEST) -k '$(SLOW_PYTHON)'
+	$(PYTEST) --cluster -k '$(CLUSTER_PYTHON)'
 
 test-long:
-	FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100
+	FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON=
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	target/ci/felix-sim --cluster --seeds 0..3000
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"

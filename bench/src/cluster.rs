@@ -153,7 +153,8 @@ impl DevBroker {
     }
 
     /// The process id of `felix dev` itself.
-    pub(crate) fn pid(&self) -> u32 {
+    #[must_use]
+    pub fn pid(&self) -> u32 {
         self.process.id()
     }
 

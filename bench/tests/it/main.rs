@@ -11,6 +11,7 @@ mod durable;
 mod durable_faults;
 mod evidence;
 mod examples;
+mod failover;
 mod gate;
 mod group_leases;
 mod group_safety;

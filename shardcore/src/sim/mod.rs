@@ -33,6 +33,7 @@ mod wall;
 mod watcher;
 mod world;
 
+pub use self::history::register;
 pub use plan::{Kind, Plan};
 pub use world::{Failure, Report, World};
 

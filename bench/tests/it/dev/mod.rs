@@ -1,9 +1,11 @@
 //! A `felix dev` for one test, and the SDK's clients of it. Invariants: it is ended with the test, also when that fails.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use felix_bench::cluster::DevBroker;
+use felix_bench::target::Ready;
 use felix_sdk::{Client, Event, Gap, SubscribeError, Subscription};
 use tempfile::TempDir;
 
@@ -33,13 +35,7 @@ impl Dev {
     /// A client that reads its token from the file which `felix dev` renews.
     pub async fn client(&self) -> Client {
         let ready = self.broker.ready();
-        Client::builder()
-            .broker(ready.broker_addr.to_string())
-            .ca_file(&ready.ca_file)
-            .token_file(&ready.token_file)
-            .tenant(ready.tenant.clone())
-            .namespace(ready.namespace.clone())
-            .connect()
+        client_of(ready, ready.broker_addr)
             .await
             .unwrap_or_else(|error| panic!("{error}\n{}", self.broker.log()))
     }
@@ -59,6 +55,18 @@ impl Dev {
             |line: &str| Some((line.rsplit_once(' ')?.0.to_owned(), line.rsplit_once(' ')?.1.parse().ok()?));
         text.lines().filter(|line| !line.starts_with('#')).filter_map(value).collect()
     }
+}
+
+/// A client of a `felix dev` that starts from the broker at `seed`.
+pub async fn client_of(ready: &Ready, seed: SocketAddr) -> Result<Client, felix_sdk::Error> {
+    Client::builder()
+        .broker(seed.to_string())
+        .ca_file(&ready.ca_file)
+        .token_file(&ready.token_file)
+        .tenant(ready.tenant.clone())
+        .namespace(ready.namespace.clone())
+        .connect()
+        .await
 }
 
 /// What a subscription gave.

@@ -33,6 +33,8 @@ pub type Content = BTreeMap<u32, BTreeMap<u64, Name>>;
 pub struct Ledger {
     life: u64,
     pub shards: u32,
+    /// Each new leader takes an offset that holds no record.
+    pub replicated: bool,
     next: BTreeMap<u32, u64>,
     acked: BTreeMap<(u32, u64), Name>,
     not_written: BTreeSet<Name>,
@@ -48,12 +50,17 @@ impl Ledger {
         Ledger {
             life,
             shards,
+            replicated: false,
             next: BTreeMap::new(),
             acked: empty,
             not_written: BTreeSet::new(),
             unknown: BTreeSet::new(),
             why_unknown: None,
         }
+    }
+
+    pub fn replicated(self) -> Ledger {
+        Ledger { replicated: true, ..self }
     }
 
     /// The next `count` records of a key, to be sent as one batch.
@@ -135,9 +142,10 @@ impl Ledger {
             }
         }
         let mut last: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut unknown = self.unknown.clone();
         for (shard, held) in content {
             for (expected, (offset, name)) in (0..).zip(held) {
-                if *offset != expected {
+                if *offset != expected && !self.replicated {
                     return Err(format!("shard {shard}: {expected} is missing before {offset}"));
                 }
                 if shard_of(name.key, self.shards) != *shard {
@@ -147,6 +155,11 @@ impl Ledger {
                     return Err(format!(
                         "shard {shard}, offset {offset}: {name:?} was said not to be written"
                     ));
+                }
+                // A deposed leader may still forward a publish that the client has given up on.
+                if self.replicated && self.unknown.contains(name) {
+                    unknown.take(name).ok_or_else(|| format!("shard {shard}: {name:?} is stored twice"))?;
+                    continue;
                 }
                 let before = last.insert(name.key, name.number);
                 if before.is_some_and(|before| before >= name.number) {

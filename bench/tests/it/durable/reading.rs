@@ -54,7 +54,7 @@ async fn take(
 ) -> Result<(), String> {
     let event = events.next().await.ok_or("the subscription ended")?.map_err(|error| error.to_string())?;
     let offset = event.offset.ok_or("an event without an offset")?.get();
-    if event.skipped > 0 {
+    if event.skipped > 0 && !ledger.lock().unwrap().replicated {
         return Err(format!("shard {}: {} offsets skipped before {offset}", event.shard, event.skipped));
     }
     let name = ledger.lock().unwrap().recognize(event.shard, offset, &event.payload)?;
@@ -73,6 +73,7 @@ impl Live {
     pub async fn open(client: &Client, stream: &str, ledger: Arc<Mutex<Ledger>>) -> Live {
         let mut events = client.subscribe(stream).open().await.unwrap();
         let seen = Arc::new(Mutex::new(Content::new()));
+        let holes = ledger.lock().unwrap().replicated;
         let seeing = seen.clone();
         let task = tokio::spawn(async move {
             loop {
@@ -84,7 +85,7 @@ impl Live {
                 let taken = take(&mut events, &ledger, |shard, offset, name| {
                     let mut seen = seeing.lock().unwrap();
                     let expected = next(&seen, shard);
-                    if offset != expected {
+                    if offset < expected || (offset > expected && !holes) {
                         wrong = Some(format!("shard {shard}: offset {offset} came, {expected} was next"));
                     }
                     seen.entry(shard).or_default().insert(offset, name);

@@ -23,6 +23,7 @@ const IN_FLIGHT: usize = 400;
 /// See the module.
 pub struct Writer {
     pub ledger: Arc<Mutex<Ledger>>,
+    pub burst_bytes: usize,
     publisher: Publisher,
     open: std::collections::VecDeque<(Send, Receipt)>,
 }
@@ -38,7 +39,12 @@ impl Writer {
         };
         let limits = BatchLimits { max_records: 64, ..BatchLimits::default() };
         let publisher = builder.batch(limits).open().await.unwrap();
-        Writer { ledger: Arc::new(Mutex::new(ledger)), publisher, open: std::collections::VecDeque::new() }
+        Writer {
+            ledger: Arc::new(Mutex::new(ledger)),
+            burst_bytes: BURST_BYTES,
+            publisher,
+            open: std::collections::VecDeque::new(),
+        }
     }
 
     /// Sends until `stop` is over.
@@ -56,7 +62,7 @@ impl Writer {
             tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                sent = self.send(rng, bytes < BURST_BYTES) => bytes += sent?,
+                sent = self.send(rng, bytes < self.burst_bytes) => bytes += sent?,
             }
         }
     }

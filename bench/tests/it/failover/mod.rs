@@ -1,0 +1,191 @@
+//! Three real brokers under checked load, while they are killed, paused and partitioned.
+//!
+//! `FELIX_LEADER_KILLS` sets the number of kills. A failed test keeps its directory and prints the path.
+
+mod cluster;
+mod keys;
+mod load;
+mod network;
+mod streams;
+
+use felix_sdk::{Bytes, ErrorCode, Idempotence};
+use rustix::process::Signal;
+use serde_json::json;
+
+use self::cluster::{CACHE, Cluster, NODES, STREAMS};
+use self::load::Load;
+use crate::support::raw::Raw;
+
+/// A cluster is replaced after this many kills, which bounds its files and histories.
+const KILLS_PER_CLUSTER: usize = 20;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_acknowledged_is_lost_when_leaders_are_killed() {
+    let kills = std::env::var("FELIX_LEADER_KILLS").map_or(4, |kills| kills.parse().unwrap());
+    for first in (0..kills).step_by(KILLS_PER_CLUSTER) {
+        let cluster = Cluster::start().await;
+        let load = Load::start(&cluster).await;
+        for kill in first..kills.min(first + KILLS_PER_CLUSTER) {
+            let leader = cluster.leader(STREAMS[kill % STREAMS.len()]);
+            // Every other leader restarts at once, which races with its failover.
+            if kill % 2 == 0 {
+                cluster.hold_restarts();
+            }
+            cluster.signal(leader, Signal::KILL);
+            load.advance(&format!("kill {kill}, of broker {leader}")).await;
+            cluster.heal().await;
+        }
+        load.check().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_leader_is_replaced_and_rejoins() {
+    let cluster = Cluster::start().await;
+    let load = Load::start(&cluster).await;
+    for stream in &STREAMS[..2] {
+        cluster.signal(cluster.leader(stream), Signal::STOP);
+        load.advance("SIGSTOP").await;
+        cluster.heal().await;
+    }
+    load.check().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_keep_serving_through_partitions() {
+    let Some(network) = network::isolate() else { return };
+    let cluster = Cluster::start().await;
+    let load = Load::start(&cluster).await;
+    for partition in ["two-way", "outbound", "inbound", "one link", "clients too"] {
+        let leader = cluster.leader(STREAMS[0]);
+        let [own, next] = [leader, (leader + 1) % NODES].map(|node| cluster.peer_port(node));
+        let clients = cluster.node(leader).broker_addr.port();
+        network.drop_packets(&match partition {
+            "two-way" => vec![format!("udp sport {own}"), format!("udp dport {own}")],
+            "outbound" => vec![format!("udp sport {own}")],
+            "inbound" => vec![format!("udp dport {own}")],
+            "one link" => vec![format!("udp sport {{ {own}, {next} }} udp dport {{ {own}, {next} }}")],
+            _ => ["sport", "dport"].map(|end| format!("udp {end} {{ {own}, {clients} }}")).into(),
+        });
+        load.advance(partition).await;
+        assert!(partition == "one link" || cluster.leader(STREAMS[0]) != leader, "{partition}");
+        network.heal();
+        cluster.heal().await;
+    }
+    load.check().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_does_not_know_it_was_deposed_serves_no_stale_read() {
+    let Some(network) = network::isolate() else { return };
+    let cluster = Cluster::start().await;
+    let cache = cluster.client(0).await.cache(CACHE).unwrap();
+    let key = &keys::one_per_shard("stale")[0];
+    cache.put(key, "old", None).await.unwrap();
+    let leader = cluster.leader(CACHE);
+    let (node, ready) = (cluster.node(leader), cluster.ready());
+    let read = |path| std::fs::read_to_string(path).unwrap();
+    let pinned = Raw::connect(node.broker_addr, &read(&ready.ca_file)).await.unwrap();
+    let mut line = pinned.authed(&ready.tenant, &read(&ready.token_file)).await;
+    let get = json!({"type": "cache_get", "tenant_id": ready.tenant, "namespace": ready.namespace,
+        "cache": CACHE, "key": key, "request_id": 1});
+    line.send(&get).await;
+    let old = line.json().await["value"].clone();
+    assert!(old.is_string());
+
+    network.stall_tcp(node.pid);
+    network.drop_packets(&["sport", "dport"].map(|end| format!("udp {end} {}", cluster.peer_port(leader))));
+    cluster::until("a put to the new leader", async || cache.put(key, "new", None).await.is_ok()).await;
+    line.send(&get).await;
+    let response = line.json().await;
+    assert_eq!(response["type"], "error", "the old value is {old}, and the response {response}");
+    network.heal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_majority_a_write_says_whether_it_may_be_stored() {
+    let cluster = Cluster::start().await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.leader("orders");
+    let client = cluster.client(leader).await;
+    let publisher = client.publisher("orders").idempotent(Idempotence::Off).open().await.unwrap();
+    let publish = async |record: &'static str| publisher.send(record, None::<Bytes>).await.unwrap().await;
+    publish("before").await.unwrap();
+    for follower in (0..NODES).filter(|node| *node != leader) {
+        cluster.signal(follower, Signal::STOP);
+    }
+    let pending = publish("pending").await.unwrap_err();
+    assert!(pending.is_outcome_unknown() && pending.code() == Some(&ErrorCode::QuorumTimeout), "{pending:?}");
+    let rejected = publish("rejected").await.unwrap_err();
+    assert!(
+        !rejected.is_outcome_unknown() && rejected.code() == Some(&ErrorCode::ShardUnavailable),
+        "{rejected:?}"
+    );
+    cluster.heal().await;
+    load.advance("the majority's return").await;
+    load.check().await;
+    let stored = cluster.felix("sub orders --from earliest --until-end").unwrap();
+    assert!(["before\n", "before\npending\n"].contains(&&*stored), "{stored}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_serve_without_the_control_plane_and_survive_full_restarts() {
+    let cluster = Cluster::start().await;
+    let load = Load::start(&cluster).await;
+    cluster.hold_restarts();
+    cluster.kill_control_plane();
+    load.advance("the control plane's death").await;
+    for signal in [Signal::KILL, Signal::TERM] {
+        (0..NODES).for_each(|node| cluster.signal(node, signal));
+        cluster.heal().await;
+        load.advance(&format!("a full restart by {signal:?}")).await;
+    }
+    load.check().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_follower_cannot_make_the_cluster_forget() {
+    let cluster = Cluster::start().await.restart_accepting_lost_volumes().await;
+    let load = Load::start(&cluster).await;
+    let leader = cluster.leader(STREAMS[0]);
+    let (wiped, behind) = ((leader + 1) % NODES, (leader + 2) % NODES);
+    cluster.signal(behind, Signal::STOP);
+    load.advance("the pause of one follower").await;
+
+    // Of the two brokers with the latest records, one loses them and the other is unreachable.
+    cluster.signal(leader, Signal::STOP);
+    cluster.wipe(wiped).await;
+    cluster.signal(behind, Signal::CONT);
+    let log = cluster.client(behind).await.log(STREAMS[0]).unwrap();
+    let page = log.read(0, felix_sdk::Offset(0), felix_sdk::PageLimits::default()).await;
+    assert!(page.is_err(), "an empty and an outdated replica formed a majority");
+    cluster.signal(leader, Signal::CONT);
+    load.advance("the return of the intact replica").await;
+    load.check().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_and_idle_subscribers_work_while_any_one_broker_is_down() {
+    let cluster = Cluster::start().await;
+    for down in 0..NODES {
+        let before = cluster.node(down);
+        let mut idle = cluster.client(down).await.subscribe("orders").open().await.unwrap();
+        cluster.hold_restarts();
+        cluster.signal(down, Signal::KILL);
+        let publisher = cluster.client((down + 1) % NODES).await.publisher("orders").open().await.unwrap();
+        for key in 0..20 {
+            publisher.send(key.to_string(), Bytes::from(key.to_string())).await.unwrap().await.unwrap();
+            assert_eq!(
+                cluster::within("a record", idle.next()).await.unwrap().unwrap().payload,
+                key.to_string()
+            );
+        }
+        let lines = |command| cluster.felix(command).unwrap().lines().count();
+        assert_eq!(lines("sub orders --from earliest --until-end"), 20 * (down + 1));
+        assert_eq!(lines("group poll orders workers --ack --until-empty"), 20);
+        assert_eq!(cluster.felix(&format!("counter add {CACHE} n 1")).unwrap(), format!("{}\n", down + 1));
+        cluster.heal().await;
+        let after = cluster.node(down);
+        assert_eq!(after, felix_bench::target::Node { pid: after.pid, ..before });
+    }
+}

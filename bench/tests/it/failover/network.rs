@@ -1,0 +1,69 @@
+//! Packet filters in a network namespace of the test's own.
+
+use std::process::Command;
+
+/// Names the parent's namespace, in the child that runs the test.
+const PARENT: &str = "FELIX_TEST_PARENT_NETNS";
+
+/// Exists only inside the private namespace, so the host's firewall is never touched.
+pub struct Network(());
+
+/// Reruns the calling test in a new namespace. Returns `None` in the original process, once that run has passed.
+pub fn isolate() -> Option<Network> {
+    let own = std::fs::read_link("/proc/self/ns/net").unwrap();
+    if let Some(parent) = std::env::var_os(PARENT) {
+        assert_ne!(own, parent);
+        run("ip", &["link", "set", "lo", "up"]);
+        run(
+            "nft",
+            &["add table inet felix; add chain inet felix faults { type filter hook input priority 0; }"],
+        );
+        return Some(Network(()));
+    }
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.arg("--net").args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        eprintln!("skipped: this user may not create a network namespace");
+        return None;
+    }
+    let mut test = unshare();
+    test.arg(std::env::current_exe().unwrap()).args(["--exact", std::thread::current().name().unwrap()]);
+    let output = test.env(PARENT, own).output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && report.contains("1 passed"), "{report}");
+    None
+}
+
+impl Network {
+    /// Silently drops the packets that match any of these nftables expressions.
+    pub fn drop_packets(&self, matches: &[String]) {
+        let rules: Vec<_> =
+            matches.iter().map(|rule| format!("add rule inet felix faults {rule} drop")).collect();
+        run("nft", &[&rules.join(";")]);
+    }
+
+    /// Stalls a process's open TCP connections, which cuts a broker off from the control plane until they time out.
+    pub fn stall_tcp(&self, pid: u32) {
+        let sockets = run("ss", &["-Htnp"]);
+        let own = sockets.lines().filter(|line| line.contains(&format!("pid={pid},")));
+        let ports: Vec<_> =
+            own.filter_map(|line| line.split_whitespace().nth(3)?.rsplit(':').next()).collect();
+        self.drop_packets(&[format!("tcp dport {{ {} }}", ports.join(","))]);
+    }
+
+    pub fn heal(&self) {
+        run("nft", &["flush chain inet felix faults"]);
+    }
+}
+
+fn run(program: &str, arguments: &[&str]) -> String {
+    let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
+    let output = Command::new(program).env("PATH", path).args(arguments).output();
+    let output =
+        output.unwrap_or_else(|error| panic!("cannot run {program}: {error}; install nftables and iproute2"));
+    assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
