@@ -9,7 +9,7 @@ use felix_wire::id::CoreId;
 use crate::hash::Map;
 use crate::id::{Requester, ShardId};
 use crate::shard::Outputs;
-use crate::shard::mail::{Doubt, FromShard, ShardOutput, ToShard};
+use crate::shard::mail::{Doubt, FromShard, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Reply, Request, RequestRefused};
 
 /// What waits for a round.
@@ -18,7 +18,7 @@ pub(super) enum Unconfirmed {
     Request { from: Requester, again: Option<Request> },
     /// A publish was refused for its sequence number, which a newer leader might accept.
     Refusal(CoreId, FromShard),
-    /// A subscription or watch that has not started, or a message that must not overtake one.
+    /// A subscription, watch or poll that has not started, or a message that must not overtake one.
     Reader(CoreId, ToShard),
 }
 
@@ -42,6 +42,18 @@ impl Confirms {
     /// The latest round that anything of a shard waits for.
     pub fn last_round(&self, shard: ShardId) -> Option<u64> {
         Some(self.queues.get(&shard)?.back()?.0)
+    }
+
+    /// Drops a poll that has not started. Returns whether there was one.
+    pub fn cancel(&mut self, shard: ShardId, poll: Requester) -> bool {
+        let Some(queue) = self.queues.get_mut(&shard) else { return false };
+        let found = queue.iter().position(|(_, what)| match *what {
+            Unconfirmed::Reader(core, ToShard { what: ShardInput::Ask { token, .. }, .. }) => {
+                poll == Requester { core, token }
+            }
+            _ => false,
+        });
+        found.and_then(|at| queue.remove(at)).is_some()
     }
 
     /// Removes the replies from `out` that must wait.

@@ -21,7 +21,7 @@ use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchTold};
 use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
-use crate::shard::request::{Reply, Request, RequestRefused};
+use crate::shard::request::{GroupWhat, Reply, Request, RequestRefused};
 use crate::store::NotWritten;
 
 /// The machine that a request needs.
@@ -96,6 +96,19 @@ impl Hosts {
         match &to.what {
             // Its own commit proves the leadership.
             ShardInput::Ask { ask: Request::CachePut { condition: Condition::Always, .. }, .. } => {}
+            // Its claims must not expire, and use up attempts, while the reply waits.
+            ShardInput::Ask { ask: Request::Group(request), .. }
+                if matches!(request.what, GroupWhat::Poll { .. }) =>
+            {
+                return self.confirm(slot, Unconfirmed::Reader(from, to), env);
+            }
+            &ShardInput::Cancel { token } if self.confirms.cancel(id, Requester { core: from, token }) => {
+                let what = ShardOutput::Answered { token, reply: Reply::Polled(Vec::new()) };
+                return self
+                    .shared
+                    .out
+                    .push((from, FromShard { shard: id, generation: to.generation, what }));
+            }
             ShardInput::Ask { token, ask } => {
                 let (from, again) =
                     (Requester { core: from, token: *token }, ask.is_repeatable().then(|| ask.clone()));

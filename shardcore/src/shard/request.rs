@@ -198,7 +198,7 @@ impl Request {
         matches!(self, Request::Group(_) | Request::Lease(_) | Request::Stream(_))
     }
 
-    /// Whether another leader may run it again although its outcome here is unknown. Claims and memberships end with a term.
+    /// Whether another leader may run it again although its outcome here is unknown. Memberships end with a term.
     pub fn is_repeatable(&self) -> bool {
         match self {
             Request::CacheGet { .. } | Request::CounterGet { .. } | Request::Keys(_) | Request::Lease(_) => {
@@ -210,11 +210,7 @@ impl Request {
             }
             Request::Group(request) => matches!(
                 request.what,
-                GroupWhat::Poll { .. }
-                    | GroupWhat::DeadLetters
-                    | GroupWhat::Describe
-                    | GroupWhat::Status
-                    | GroupWhat::List(_)
+                GroupWhat::DeadLetters | GroupWhat::Describe | GroupWhat::Status | GroupWhat::List(_)
             ),
         }
     }

@@ -43,6 +43,7 @@ impl Broker {
         };
         control.view.brokers.insert(self.machine.node_id(), registration);
         control.reports.insert(self.machine.node_id(), self.member.reports.clone());
+        self.member.changed_phase |= self.member.unassigned;
         let view = if self.member.unassigned { &control.view.without_shards() } else { &control.view };
         if self.member.view.as_ref() != Some(view) {
             self.member.view = Some(view.clone());
