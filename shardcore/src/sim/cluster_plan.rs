@@ -72,7 +72,25 @@ pub fn add(plan: &mut Plan) {
     for _ in 0..1 + rng.below(5) {
         add_incident(plan, victim, rng);
     }
+    if may_suspend_votes(plan) {
+        plan.happenings
+            .retain(|(_, what)| !matches!(what, Happening::Cluster { fault: ClusterFault::Wipe, .. }));
+    }
     plan.happenings.sort_by_key(|(at, _)| *at);
+}
+
+/// A failed sync, or a power loss that tears a slot header, suspends a vote. With a wiped disk, that can leave no majority.
+fn may_suspend_votes(plan: &Plan) -> bool {
+    let suspends = |what: &StorageHappening| match what {
+        StorageHappening::Faults(faults) => faults.write_error_ppm + faults.sync_error_ppm > 0,
+        _ => matches!(what, StorageHappening::Restart { how: End::Power, .. }),
+    };
+    plan.has(|what| {
+        matches!(what, Happening::Cluster { fault: ClusterFault::Restart { how: End::Power, .. }, .. })
+    }) || plan
+        .storage
+        .as_ref()
+        .is_some_and(|storage| storage.has(suspends) || storage.last == Some(End::Power))
 }
 
 /// Only `victim` loses data, except in a blackout.
@@ -80,15 +98,11 @@ fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
     let (at, broker) = (before(rng, plan.heal_at), rng.below(u64::from(plan.brokers)) as u8);
     let down = (MS * (30 << rng.below(9))).min(plan.heal_at.saturating_since(at));
     let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
-    // A failed sync suspends a vote, which together with a wiped disk can leave no majority.
-    let fails = |what: &StorageHappening| matches!(what, StorageHappening::Faults(faults) if faults.write_error_ppm + faults.sync_error_ppm > 0);
-    let may_wipe =
-        synced && plan.brokers > 2 && !plan.storage.as_ref().is_some_and(|storage| storage.has(fails));
     let others = (0..plan.brokers).filter(move |other| *other != broker);
     let mut add = |at, broker, fault| plan.happenings.push((at, Happening::Cluster { broker, fault }));
     match rng.below(10) {
         0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
-        2 if may_wipe => add(at, victim, ClusterFault::Wipe),
+        2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
         1 | 2 if synced || plan.asks.is_none() => {
             for lost in others.chain(on(rng).then_some(broker)) {
                 add(at, lost, ClusterFault::Restart { how: End::Power, down: rng.duration(down) });
