@@ -1,6 +1,6 @@
 """Compatibility with release 0.1.0 (commit 9739acd): its stored data, commands, REST routes, settings and metrics.
 
-`compat/` holds the scripts and what the release did with them. Results may gain fields and nothing else.
+`compat/` holds the scripts and what the release did with them. Results may gain fields, and brokers features.
 To record again, run this file with FELIX_BIN_DIR pointing at the release's binaries.
 """
 
@@ -122,6 +122,8 @@ def differences(released, current, path=""):
     if isinstance(released, dict) and isinstance(current, dict):
         for key, value in released.items():
             yield from differences(value, current[key], f"{path}/{key}") if key in current else [f"{path}/{key}: gone"]
+    elif path.endswith("/status/features"):
+        yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):
             yield from differences(old, new, f"{path}/{index}")
