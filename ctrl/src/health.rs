@@ -61,7 +61,7 @@ const NO_MAJORITY: Kind = Kind {
     severity: CRITICAL,
     code: "no_majority",
     problem: "unavailable; no majority without {nodes}",
-    action: "start or reconnect {nodes}",
+    action: "start {nodes}, or check its peer settings, network and log",
 };
 const FROZEN: Kind = Kind {
     severity: CRITICAL,
@@ -79,7 +79,7 @@ const REPLICA_DOWN: Kind = Kind {
     severity: WARNING,
     code: "under_replicated",
     problem: "cannot reach the replica on {nodes}",
-    action: "start or reconnect {nodes}",
+    action: "start {nodes}, or check its peer settings, network and log",
 };
 const REPLICA_LAGGING: Kind = Kind {
     severity: WARNING,
@@ -91,7 +91,7 @@ const REPLICA_LOST: Kind = Kind {
     severity: WARNING,
     code: "replica_lost",
     problem: "the replica on {nodes} lost its files and cannot vote",
-    action: "mount the original volume, or copy the data to a new stream or cache",
+    action: "restart on the original volume, naming the empty one in `--accept-lost-volume`; or copy the data elsewhere",
 };
 const REPLICA_FAILED: Kind = Kind {
     severity: WARNING,
@@ -115,7 +115,7 @@ const NODE_DOWN: Kind = Kind {
     severity: WARNING,
     code: "node_down",
     problem: "the broker is down or cannot reach the control plane",
-    action: "start {nodes}, or run `felix node deregister {nodes}`",
+    action: "start {nodes}; if it holds no shard and is retired, run `felix node deregister {nodes}`",
 };
 const ORPHANED_LOGS: Kind = Kind {
     severity: WARNING,

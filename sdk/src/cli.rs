@@ -95,7 +95,7 @@ enum Command {
     /// Manage brokers
     #[command(subcommand)]
     Node(node::Verb),
-    /// Back up and recover the catalog
+    /// Check health, finish upgrades, and back up or recover the catalog
     #[command(subcommand)]
     Cluster(cluster::Verb),
     /// Create and inspect tokens

@@ -81,7 +81,10 @@ async fn a_dead_broker_loses_its_leaderships_and_health_shows_it() {
     let survivors: Vec<_> = ALL.into_iter().filter(|node| *node != dead).collect();
 
     let health = world.settle(&survivors, &["node_down", "under_replicated"]).await;
-    assert_eq!(health["findings"][1]["action"], format!("start or reconnect {dead}"));
+    assert_eq!(
+        health["findings"][1]["action"],
+        format!("start {dead}, or check its peer settings, network and log")
+    );
     let node = world.get(&format!("/v1/nodes/{dead}")).await.json();
     assert_eq!(node["load"], json!({"leaders": 0, "replicas": 6}));
     assert_eq!(world.get("/v1/cluster/events").await.json()["items"][0]["subject"], dead);

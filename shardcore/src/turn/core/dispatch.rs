@@ -57,6 +57,15 @@ impl Core {
         match message {
             ToCore::Routes(routes) if routes.version >= env.routes.version => {
                 clients.announce_leaders(&env.routes, &routes);
+                if peers.is_none()
+                    && env.core.0 == 0
+                    && env.routes.cluster.replicas.is_empty()
+                    && !routes.cluster.replicas.is_empty()
+                {
+                    tracing::error!(
+                        "this broker holds replicas but cannot replicate; set peer_cert, peer_key and peer_ca"
+                    );
+                }
                 env.routes = routes;
                 clients.retry_auth(hosts, env);
                 hosts.apply_routes(env);
