@@ -4,7 +4,7 @@
 //! its call, or nowhere. Every order is tried that is not the same as one before; a search that would take too long says so.
 //! Not here: what operations do (`register`).
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::hash::Hash;
 
 use felix_runtime::clock::Tick;
@@ -44,6 +44,14 @@ impl Placed {
         self.words[at / 64] & (1 << (at % 64)) != 0
     }
 
+    fn intersection(&self, other: &Placed) -> Placed {
+        Placed { words: self.words.iter().zip(&other.words).map(|(ours, theirs)| ours & theirs).collect() }
+    }
+
+    fn is_subset(&self, other: &Placed) -> bool {
+        self.words.iter().zip(&other.words).all(|(ours, theirs)| ours & !theirs == 0)
+    }
+
     fn with(&self, at: usize) -> Placed {
         let mut words = self.words.clone();
         words[at / 64] |= 1 << (at % 64);
@@ -60,18 +68,26 @@ pub fn search<S: Clone + Eq + Hash>(
 ) -> Verdict {
     let owed = spans.iter().filter(|span| span.ret.is_some()).count();
     let mut stack = vec![(Placed { words: vec![0; spans.len().div_ceil(64)] }, start, 0)];
-    let mut seen = HashSet::new();
+    let known = (0..spans.len())
+        .filter(|at| spans[*at].ret.is_some())
+        .fold(stack[0].0.clone(), |known, at| known.with(at));
+    let (mut seen, mut looks) = (HashMap::<_, Vec<Placed>>::new(), 0);
     let mut furthest = (0, Vec::new());
     while let Some((placed, state, done)) = stack.pop() {
         if done == owed {
             return Verdict::Orderly;
         }
-        if seen.len() >= LOOKS_MAX {
+        if looks >= LOOKS_MAX {
             return Verdict::Undecided;
         }
-        if !seen.insert((placed.clone(), state.clone())) {
+        // Reaching the same state with more of the optional operations used up cannot help.
+        let earlier = seen.entry((placed.intersection(&known), state.clone())).or_default();
+        if earlier.iter().any(|earlier| earlier.is_subset(&placed)) {
             continue;
         }
+        earlier.retain(|earlier| !placed.is_subset(earlier));
+        earlier.push(placed.clone());
+        looks += 1;
         let mut next = candidates(spans, &placed);
         if done >= furthest.0 {
             furthest = (done, next.iter().copied().filter(|at| spans[*at].ret.is_some()).collect());
