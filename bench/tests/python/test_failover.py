@@ -49,7 +49,8 @@ def test_the_python_client_follows_the_death_of_its_seed(dev):
     write("before")
     # While `felix dev` is paused, it cannot restart the broker.
     dev.process.send_signal(signal.SIGSTOP)
-    os.kill(dev.ready["nodes"][0]["pid"], signal.SIGKILL)
+    seed = dev.ready["nodes"][0]["pid"]
+    os.kill(seed, signal.SIGKILL)
     write("after")
 
     for value in acked:
@@ -63,3 +64,5 @@ def test_the_python_client_follows_the_death_of_its_seed(dev):
     assert len(delivered) == len(set(delivered))
     polled = [record for shard in range(4) for record in client.group_poll(*S, "orders", shard, "workers", wait=1)]
     assert {record.payload for record in polled} == set(acked)
+    dev.process.send_signal(signal.SIGCONT)
+    until("the broker has restarted", lambda: dev.ready["nodes"][0]["pid"] != seed, within=60)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_sdk::{Bytes, Client, Delivery, Poll, Settle, Start};
+use felix_sdk::{Bytes, Client, Delivery, ErrorCode, Group, Poll, Settle, Start};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -45,13 +45,7 @@ pub async fn groups(client: Client, stream: &str, rounds: Rounds) {
             for shard in 0..SHARDS {
                 let job = Bytes::from(format!("{round} {shard}"));
                 publisher.send(job.clone(), key_of(shard)).await.unwrap().await.unwrap();
-                let poll = Poll { max_records: 10, wait: 10 * PACE, reclaim: false };
-                let mut polled = Vec::new();
-                while polled.is_empty() {
-                    polled = retry(|| group.poll(shard, poll)).await;
-                }
-                assert!(polled.len() == 1 && polled[0].payload == job, "expected only {job:?}: {polled:?}");
-                retry(|| group.ack(polled[0].claim)).await;
+                consume_only(&group, shard, &job).await;
                 seen.wait_for(|seen| seen.contains(&job)).await.unwrap();
             }
         }
@@ -59,6 +53,21 @@ pub async fn groups(client: Client, stream: &str, rounds: Rounds) {
     tokio::select! {
         ended = worker => panic!("the worker stopped: {ended:?}"),
         () = consume => {}
+    }
+}
+
+/// Polls and acknowledges `job`, which must be the shard's only unfinished record.
+async fn consume_only(group: &Group, shard: u32, job: &Bytes) {
+    loop {
+        let polled =
+            retry(|| group.poll(shard, Poll { max_records: 10, wait: 10 * PACE, reclaim: false })).await;
+        let Some(delivery) = polled.first() else { continue };
+        assert!(polled.len() == 1 && delivery.payload == job, "expected only {job:?}: {polled:?}");
+        match group.ack(delivery.claim).await {
+            Ok(()) => return,
+            // A failover ends the claim, and the record is delivered again.
+            Err(error) => assert_eq!(error.code(), Some(&ErrorCode::StaleClaim), "{error}"),
+        }
     }
 }
 
