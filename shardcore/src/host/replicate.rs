@@ -10,7 +10,7 @@ use felix_replica::{Body, DiskOp, Halt, LOGS, Output, Replica};
 
 use super::Hosts;
 use super::commit::committed_by;
-use super::replica::{LocalReplica, Trim};
+use super::replica::{Files, LocalReplica, Trim};
 use super::replicas::ReplicaLog;
 use crate::cluster::{Envelope, LinkEvent};
 use crate::count::counters::Counter;
@@ -209,29 +209,44 @@ impl Hosts {
         self.update_replica(slot, env, |replica| {
             replica.protocol.iter_mut().filter(|_| resigning).for_each(Replica::resign)
         });
-        let LocalReplica { protocol: Some(protocol), trims, id, .. } = &mut *self.replicas.all[slot] else {
+        let LocalReplica { protocol: Some(protocol), trims, .. } = &mut *self.replicas.all[slot] else {
             return false;
         };
         for (log, trim) in trims.iter_mut().enumerate() {
             trim.take_if(|trim| protocol.committed(log) >= trim.after && protocol.trim(log, trim.start));
         }
-        let (id, outputs) = (*id, protocol.poll(env.now).collect::<Vec<_>>());
+        let outputs: Vec<_> = protocol.poll(env.now).collect();
         if self.step_down(slot, env) {
             // Without any input, only the quorum timeout stops a leader.
-            for (_, output) in self.shared.out.iter_mut().filter(|(_, output)| output.shard == id) {
-                if let ShardOutput::Unknown { why, .. }
-                | ShardOutput::Answered { reply: Reply::Refused(RequestRefused::Unknown(why)), .. } =
-                    &mut output.what
-                {
-                    *why = Doubt::NoQuorum;
-                }
-            }
-            env.counters.add(Counter::QuorumTimeouts, 1);
+            self.quorum_timed_out(slot, env);
         }
         let again = self.replicas.all[slot].serving
             && outputs.iter().any(|output| !matches!(output, Output::Send { .. }));
         outputs.into_iter().for_each(|output| self.carry_out(slot, output, env));
         again
+    }
+
+    /// Names the cause in the replies of a machine that has just closed, and logs it.
+    fn quorum_timed_out(&mut self, slot: usize, env: &Env) {
+        let replica = &self.replicas.all[slot];
+        for (_, output) in self.shared.out.iter_mut().filter(|(_, output)| output.shard == replica.id) {
+            if let ShardOutput::Unknown { why, .. }
+            | ShardOutput::Answered { reply: Reply::Refused(RequestRefused::Unknown(why)), .. } =
+                &mut output.what
+            {
+                *why = Doubt::NoQuorum;
+            }
+        }
+        env.counters.add(Counter::QuorumTimeouts, 1);
+        let stored = |(files, store): (&Files, &Store)| {
+            files.disk.is_idle() && files.logs.iter().all(|at| store.at_rest(*at).is_some())
+        };
+        let late = if replica.files.as_ref().zip(self.store()).is_some_and(stored) {
+            "its followers"
+        } else {
+            "the local disk"
+        };
+        tracing::warn!(shard = replica.name(), "a leader resigned after waiting 5 s for {late}");
     }
 
     fn carry_out(&mut self, slot: usize, output: Output, env: &Env) {
