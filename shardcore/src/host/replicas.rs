@@ -23,7 +23,7 @@ use crate::store::{LogAt, PageFor, PageReader, Store};
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 const CORE_QUEUED_BYTES_MAX: usize = 128 << 20;
 /// Pages that a core reads for its peers at once.
-const READS_MAX: usize = 8;
+const READS_MAX: usize = 4;
 /// How often progress is reported, and how many standbys may save a snapshot each time.
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 const SNAPSHOTS_MAX: usize = 16;

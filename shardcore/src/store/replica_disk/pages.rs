@@ -15,8 +15,9 @@ use super::{DiskEvent, IDLE_CAPACITY};
 use crate::store::replica_reads::Attempt;
 use crate::store::{LogAt, Store};
 
-/// Bytes of a page that come from the engine, unless its only batch is larger.
-const PAGE_BYTES: usize = 1 << 20;
+/// Bytes of a page that come from the engine, unless its only batch is larger. A follower fetches one page per round
+/// trip, so a page must exceed what publishers have in flight.
+const PAGE_BYTES: usize = 4 << 20;
 /// A page that reaches the tail may grow to this size, so that a follower catches up with a busy leader.
 const LAST_PAGE_BYTES: usize = 8 << 20;
 

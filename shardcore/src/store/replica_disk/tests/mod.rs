@@ -123,8 +123,8 @@ fn a_leader_ships_the_batches_that_it_stores_even_if_they_settle_first() {
 
 #[test]
 fn a_reader_reaches_the_end_of_a_log_that_keeps_growing() {
-    let mut world = filled(Fsync::OnCommit, 150);
-    let (mut from, mut end, mut pages) = (Offset(0), 300, 0);
+    let mut world = filled(Fsync::OnCommit, 600);
+    let (mut from, mut end, mut pages) = (Offset(0), 1_200, 0);
     world.request(0, from);
     while from.0 < end {
         world.append(records(9, end, 3_000));
