@@ -29,6 +29,8 @@ pub(crate) struct Broker {
     cores: Mutex<HashMap<u8, Arc<LinkSlot>>>,
     /// Cleared when a connection landed elsewhere than it aimed.
     aimable: AtomicBool,
+    /// Set while a task dials on behalf of requests that stopped waiting.
+    pub(crate) dialling: AtomicBool,
 }
 
 impl Broker {
@@ -41,6 +43,7 @@ impl Broker {
             any_core: LinkSlot::default(),
             cores: Mutex::default(),
             aimable: AtomicBool::new(true),
+            dialling: AtomicBool::new(false),
         }
     }
 

@@ -15,17 +15,18 @@ use std::task::Poll;
 use std::time::Duration;
 
 use felix_wire::error_code::ErrorCode;
+use felix_wire::id::CoreId;
 use tokio::time::Instant;
 
 use crate::address::HostPort;
 use crate::broker::Broker;
 use crate::connection::{Identity, Link, Seat, Use};
 use crate::error::Error;
-use crate::limits::{DIAL_STAGGER, OWNER_PAUSE};
+use crate::limits::{DIAL_STAGGER, LEADER_DIAL_WAIT, OWNER_PAUSE};
 use crate::name::StreamName;
 use crate::publish::PublisherBuilder;
 use crate::subscribe::SubscribeBuilder;
-use crate::topology::ShardOwner;
+use crate::topology::{ShardOwner, unreachable_leader};
 
 pub use builder::ClientBuilder;
 
@@ -259,7 +260,12 @@ impl Shared {
             return broker.link_on(core, what).await;
         };
         if let Some(broker) = self.broker_at(&address).await {
-            match broker.link_on(core, what).await {
+            let wait = if self.monitor.is_running() { LEADER_DIAL_WAIT } else { Duration::MAX };
+            let Ok(connected) = tokio::time::timeout(wait, broker.link_on(core, what)).await else {
+                self.keep_dialling(broker, core, what);
+                return Err(Error::Refused(unreachable_leader(&address)));
+            };
+            match connected {
                 Ok(seated) => return Ok(seated),
                 Err(error @ (Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. })) => {
                     return Err(error);
@@ -269,6 +275,26 @@ impl Shared {
         }
         let (broker, _) = self.entry_broker().await?;
         broker.link_on(None, what).await
+    }
+
+    /// Gives a slow broker the whole connect deadline, while requests keep their own deadlines.
+    fn keep_dialling(self: &Arc<Self>, broker: Arc<Broker>, core: Option<CoreId>, what: Use) {
+        if broker.dialling.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let client = Arc::downgrade(self);
+        tokio::spawn(async move {
+            let connected = broker.link_on(core, what).await;
+            broker.dialling.store(false, Ordering::Release);
+            let Some(shared) = client.upgrade() else { return };
+            match connected {
+                Ok(_) if shared.closed.load(Ordering::Acquire) => {
+                    broker.live_links().iter().for_each(|link| link.close())
+                }
+                Err(Error::Unreachable { .. }) => shared.avoid(&broker),
+                _ => {}
+            }
+        });
     }
 
     /// A broker said it is draining: the others come first for a while.

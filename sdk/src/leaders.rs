@@ -16,7 +16,7 @@ use crate::connection::{Link, Seat, Use, refusal};
 use crate::error::{Error, Refusal};
 use crate::limits::{BACKOFF_MAX, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, OWNER_PAUSE, ROUTE_REFRESH};
 use crate::name::StreamName;
-use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route};
+use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route, unreachable_leader};
 
 /// See the module.
 pub(crate) struct Leaders {
@@ -146,6 +146,14 @@ impl Leaders {
         Box::pin(self.learn_cores(owner, &link)).await;
         let known = self.owner(owner.shard, None).filter(|known| known.node_id == owner.node_id);
         self.shared.link_to(known.as_ref().or(Some(owner)), what).await
+    }
+
+    /// The error for a redirect to the leader that is already known, and that the request therefore did not reach.
+    pub(crate) fn unreachable(&self, redirect: &ShardOwner) -> Option<Refusal> {
+        let known = self
+            .owner(redirect.shard, None)
+            .filter(|known| self.is_followed() && known.addr == redirect.addr)?;
+        Some(unreachable_leader(&known.dialable()?))
     }
 
     /// Completes once the shard has a later leader than `owner`, which may be the same broker again.

@@ -54,6 +54,8 @@ pub const OWNER_PAUSE: Duration = Duration::from_secs(30);
 
 /// Brokers that a client watches for failovers. One of them survives the two failures that five replicas tolerate.
 pub(crate) const BROKERS_WATCHED: usize = 3;
+/// How long one attempt waits for a connection to a leader. Below `ATTEMPT_MIN`, so that the error names the cause.
+pub(crate) const LEADER_DIAL_WAIT: Duration = Duration::from_millis(800);
 /// Streams and caches that are looked up concurrently after a failover.
 pub(crate) const LOOKUPS_MAX: usize = 32;
 /// How long a deposed leader's responses are still awaited, since they tell whether a write was stored.

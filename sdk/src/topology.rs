@@ -316,6 +316,19 @@ pub(crate) fn unknown_name(kind: ShardKind) -> Refusal {
     }
 }
 
+/// The refusal for a request that was not sent because its shard's leader does not respond.
+pub(crate) fn unreachable_leader(address: &HostPort) -> Refusal {
+    Refusal {
+        code: Some(ErrorCode::ShardUnavailable),
+        retry: RetryClass::Retry,
+        message: format!(
+            "cannot reach the shard's leader at {address}; the shard may lack a majority, see `felix cluster health`"
+        ),
+        reason: Some("owner_unavailable".to_owned()),
+        retry_after: None,
+    }
+}
+
 impl ShardOwner {
     /// Where to dial the owner, when it is named completely.
     pub(crate) fn dialable(&self) -> Option<HostPort> {

@@ -136,7 +136,7 @@ pub fn silent(address: &str, said: &str) -> String {
     let host = address.strip_prefix("http://").unwrap_or(address);
     match ["127.", "localhost:", "[::1]:"].iter().any(|local| host.starts_with(local)) {
         true => format!(
-            "{NO_CLUSTER}: {said}; `felix dev` starts one, and starts its broker again within seconds"
+            "{NO_CLUSTER}: {said}; check that felix-ctrl and the brokers are running, or start `felix dev`"
         ),
         false => said.to_owned(),
     }

@@ -84,13 +84,18 @@ impl Driver {
             unknown_for: core.shared().identity.deadlines.not_found * KNOWN_BEFORE_FACTOR,
             may_fall_back: options.idempotence == Idempotence::Auto,
         };
+        let mut lane = Lane::new(rules);
+        if core.leaders.is_followed() && core.durable() == Some(true) {
+            // A lane that starts during a failover gets the longer retry time too.
+            lane.set_numbered(options.acked() && options.idempotence != Idempotence::Off);
+        }
         Self {
             core,
             shard,
             inbox,
             table_version,
             shards,
-            lane: Lane::new(rules),
+            lane,
             flushes: Vec::new(),
             retiring: None,
             closed: false,
@@ -365,7 +370,7 @@ impl Driver {
                 }
                 () = timer.as_mut() => {
                     if self.lane.is_overdue(Instant::now()) {
-                        let waited = self.core.shared().identity.deadlines.ack;
+                        let waited = self.lane.ack_timeout();
                         return Leave::Lost(Error::TimedOut { what: "publish", waited });
                     }
                     let due = self.lane.next_timeout().unwrap_or_else(far_future);
@@ -422,6 +427,8 @@ impl Driver {
     fn answer(&mut self, frame: &Frame) -> Result<(), Error> {
         let Answered { request, answer, forwarded, leader } = read_answer(frame, self.shard)?;
         let now = Instant::now();
+        let unreachable = leader.as_ref().and_then(|leader| self.core.leaders.unreachable(leader));
+        let answer = unreachable.map_or(answer, Answer::Refused);
         self.leader = leader.or(self.leader.take());
         let refusal = if let Answer::Refused(refusal) = &answer { Some(refusal.clone()) } else { None };
         let answered = self.lane.answered(request, answer, now, jitter_seed);

@@ -453,6 +453,14 @@ impl Lane {
         [answer, self.paused_until().or(send)].into_iter().flatten().min()
     }
 
+    /// The timeout that `is_overdue` applies: a short retry time also shortens the wait for an ack.
+    pub(crate) fn ack_timeout(&self) -> Duration {
+        match self.numbers {
+            Numbers::Plain => self.rules.ack_timeout,
+            _ => self.rules.ack_timeout.min(self.retry_for().max(ATTEMPT_MIN)),
+        }
+    }
+
     /// True when the oldest answer is overdue: the stream must be given up.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         self.rules.acked && self.flights.front().is_some_and(|flight| flight.answer_due <= now)

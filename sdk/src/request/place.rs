@@ -128,7 +128,10 @@ impl Place {
                 _ => None,
             };
             let next = match outcome {
-                Ok(Said::Elsewhere(owner)) => plan.elsewhere(owner, now, random),
+                Ok(Said::Elsewhere(owner)) => match self.leaders.unreachable(&owner) {
+                    Some(refusal) => plan.refused(refusal, now, random),
+                    None => plan.elsewhere(owner, now, random),
+                },
                 Ok(Said::Refused(refusal)) => plan.refused(refusal, now, random),
                 Ok(said) => return Ok(Outcome { said, maybe_applied: plan.maybe_applied() }),
                 Err(Failed::NoAnswer(none)) => plan.unanswered(none, now, random),

@@ -8,6 +8,8 @@ mod load;
 mod network;
 mod streams;
 
+use std::time::Duration;
+
 use felix_sdk::{Bytes, ErrorCode, Idempotence};
 use rustix::process::Signal;
 use serde_json::json;
@@ -188,4 +190,19 @@ async fn commands_and_idle_subscribers_work_while_any_one_broker_is_down() {
         let after = cluster.node(down);
         assert_eq!(after, felix_bench::target::Node { pid: after.pid, ..before });
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_leader_that_cannot_be_replaced_is_reported_as_unavailable() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader("orders");
+    cluster.hold_restarts();
+    cluster.kill_control_plane();
+    cluster.signal(leader, Signal::KILL);
+    let client = cluster.client((leader + 1) % NODES).await;
+    let publisher = client.publisher("orders").retry_idempotent(Duration::from_secs(2)).open().await.unwrap();
+    let error = publisher.send("x", None::<Bytes>).await.unwrap().await.unwrap_err();
+    assert!(error.code() == Some(&ErrorCode::ShardUnavailable) && !error.is_outcome_unknown(), "{error:?}");
+    let error = cluster.felix("group poll orders workers --shard 0").unwrap_err();
+    assert!(error.contains("felix cluster health"), "{error}");
 }

@@ -162,7 +162,7 @@ impl Lane {
         let unknown = numbering.find_again(|batch| batch.maybe_written && doomed(batch)).is_some();
         if unknown {
             // Whether the shard has the doomed frame is not known, so neither is the number it expects next.
-            return self.forsake(Numbers::Wanted, &error.to_string());
+            return self.forsake(Numbers::Wanted, &cause_of(error));
         }
         // Never written, so nothing behind it was either: those wait again, and fail or not by themselves.
         if let Some(number) = numbering.find_again(doomed).and_then(|batch| batch.number) {
@@ -248,8 +248,17 @@ fn settle_ended(batch: Batch, reason: ProducerEnd) {
 fn settle_given_up(batch: Batch, error: &PublishError) {
     if batch.maybe_written {
         let refusal = error.refusal().cloned();
-        batch.items.settle_failed(&PublishError::OutcomeUnknown { cause: error.to_string(), refusal });
+        batch.items.settle_failed(&PublishError::OutcomeUnknown { cause: cause_of(error), refusal });
     } else {
         batch.items.settle_failed(error);
+    }
+}
+
+/// The last attempt's error without its "not sent" or "refused", which is not true of the earlier attempts.
+fn cause_of(error: &PublishError) -> String {
+    match (error, error.refusal()) {
+        (_, Some(refusal)) => refusal.to_string(),
+        (PublishError::Unavailable(inner), None) => inner.to_string(),
+        _ => error.to_string(),
     }
 }
