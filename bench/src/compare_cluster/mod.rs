@@ -40,6 +40,7 @@ pub enum Case {
     /// Promotions while a broker is suspended or slowed
     Stall,
     /// Tail latency while a follower catches up
+    #[value(alias = "catch_up")]
     CatchUp,
     /// CPU, memory and traffic of idle shards
     Idle,
