@@ -64,6 +64,12 @@ pub fn add(plan: &mut Plan) {
             });
         }
         for asker in &mut client.askers {
+            // Large enough for the leader to compact, and to overtake a follower that was down.
+            if let (ErrandPlan::Cache(cache), 15) = (&mut asker.errand, plan.seed % 16)
+                && plan.send_window >= 1 << 20
+            {
+                cache.value_max = 150_000;
+            }
             asker.requests *= 2;
             asker.pace = length / asker.requests;
         }

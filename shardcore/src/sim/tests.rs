@@ -113,11 +113,11 @@ fn seeds_that_failed_once_do_not_fail_again() {
 }
 
 /// One of these seeds finds each planted defect. A range that begins later than 0 saves time: the first that finds a failed
-/// write that is ignored is 264.
+/// write that is ignored is 140.
 const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AckBeforeSync, Kind::Durable, 0..10),
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
-    (Defect::FailedWriteIgnored, Kind::Durable, 260..270),
+    (Defect::FailedWriteIgnored, Kind::Durable, 140..150),
     (Defect::LastRoundDropped, Kind::Durable, 10..20),
     (Defect::CeilingIgnored, Kind::Durable, 0..10),
     (Defect::ProducersForgotten, Kind::Durable, 0..10),
