@@ -23,7 +23,7 @@ pub struct Batch {
     pub lens: Vec<usize>,
     pub json: bool,
     /// A copy was sent whose outcome nobody knows.
-    maybe: bool,
+    pub maybe: bool,
 }
 
 /// See the module.

@@ -171,6 +171,11 @@ impl Publisher {
         };
         let again = numbered.has_unsent().then(|| numbered.resend(around.model)).flatten();
         match again {
+            Some(batch) if may_be_forgotten(&batch, around) => {
+                numbered.forget();
+                self.lane = around.model.lane();
+                self.request(shards, around)
+            }
             Some(batch) => {
                 around.trace.note(
                     around.now,
@@ -448,6 +453,16 @@ impl Publisher {
         }
         Ok(())
     }
+}
+
+/// An outage can outlast retention. The shard then forgets the producer, and would take its first batch for a new one.
+fn may_be_forgotten(batch: &Batch, around: &Surroundings<'_>) -> bool {
+    let sent = around.model.sent_one(batch.shard, batch.first);
+    around.excuses.cluster
+        && around.excuses.retention
+        && batch.maybe
+        && batch.sequence == Sequence(0)
+        && sent.is_some_and(|sent| sent.at + Duration::from_secs(1) <= around.now)
 }
 
 /// A key of the shard: the first of a fixed list that routes there.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
+use felix_runtime::clock::Tick;
 use felix_wire::client::{CounterAdd, CounterGet, Message, ProducerInit};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{ProducerId, RequestId, Sequence};
@@ -27,6 +28,9 @@ struct Open {
     sequence: u64,
     /// It was sent and is not answered.
     sent: bool,
+    /// When it was first sent, and to which incarnation of the cache.
+    call: Tick,
+    incarnation: u64,
 }
 
 impl Open {
@@ -116,7 +120,8 @@ impl CounterErrand {
         let mut number = None;
         if let Some(producer) = self.producer {
             let sequence = self.next.get(&self.shard_of(key)).copied().unwrap_or(0);
-            self.open = Some(Open { key, op, delta, sequence, sent: true });
+            let (call, incarnation) = (around.now, around.catalog.caches[self.plan.cache].incarnation);
+            self.open = Some(Open { key, op, delta, sequence, sent: true, call, incarnation });
             number = Some((producer, Sequence(sequence)));
         }
         self.add(key, delta, (number, request_id), out);
@@ -162,6 +167,13 @@ impl CounterErrand {
                 (self.producer, self.asked_producer) = (Some(ok.producer_id), false);
             }
             (Ticket::Sum(key, op), Message::CounterValue(value)) => {
+                let incarnation = around.catalog.caches[self.plan.cache].incarnation;
+                if let Some(open) =
+                    self.open.filter(|open| open.is(key, op) && open.incarnation != incarnation)
+                {
+                    // It may also have counted in the cache that was deleted.
+                    around.histories.ask_sum((self.plan.cache, key), open.call, SumAsk::Add(open.delta));
+                }
                 self.settled(key, op);
                 let told = Outcome::Told(around.now, SumTold::Sum(value.value));
                 around.histories.sum_done((self.plan.cache, key), op, told);
