@@ -22,7 +22,7 @@ from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
-PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
+PRODUCTION = ["operating", "benchmarking", "campaign", "troubleshooting"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 
 
@@ -103,8 +103,8 @@ def test_three_brokers_started_by_hand_survive_a_kill(terminal):
 
 
 def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal):
-    (*setup, stop), benchmark, inspect = map(commands, PRODUCTION)
-    blocks = [*setup, *benchmark, stop, *inspect]
+    (*setup, stop), benchmark, campaign, inspect = map(commands, PRODUCTION)
+    blocks = [*setup, *benchmark, *campaign, stop, *inspect]
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
     (result,) = terminal["cwd"].glob("felix-bench-runs/*/result.json")
     assert json.loads(result.read_text())["cells"][0]["trials"]
