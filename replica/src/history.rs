@@ -34,16 +34,18 @@ impl History {
         self.terms.push(next);
     }
 
-    pub(crate) fn first(&self) -> Position {
+    /// Where the log starts.
+    pub fn first(&self) -> Position {
         self.at(self.start)
     }
 
-    pub(crate) fn last(&self) -> Position {
+    /// Where the log ends.
+    pub fn last(&self) -> Position {
         self.terms[self.terms.len() - 1]
     }
 
     /// The position of an offset that is not past the end.
-    pub(crate) fn at(&self, end: Offset) -> Position {
+    pub fn at(&self, end: Offset) -> Position {
         Position { term: self.since(end)[0].term, end }
     }
 

@@ -130,6 +130,11 @@ impl Replica {
         self.storage.ends()
     }
 
+    /// Which term wrote which offsets of a log.
+    pub fn history(&self, log: usize) -> &History {
+        &self.storage.logs[log].history
+    }
+
     /// Whether a truncation or reset is in flight, so that the files may hold batches that it has dropped.
     pub fn is_cutting(&self) -> bool {
         self.storage.logs.iter().any(|log| !self.storage.is_done(log.cut))

@@ -37,6 +37,8 @@ use crate::snapshot::{FromCore, StreamRoute};
 use crate::store::{LogAt, LogSource, Store};
 use compaction::Compaction;
 use confirm::Confirms;
+#[cfg(any(test, feature = "sim"))]
+pub use inspect::ReplicaStep;
 use logs::LoggedError;
 use memory::Rings;
 use replicas::Replicas;

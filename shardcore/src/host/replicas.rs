@@ -51,6 +51,8 @@ pub(super) struct Replicas {
     pub resigning: bool,
     /// The logs are closing, so no replica runs any more.
     pub closed: bool,
+    #[cfg(any(test, feature = "sim"))]
+    pub steps: Option<Vec<super::ReplicaStep>>,
     due: VecDeque<usize>,
     timers: BTreeSet<(Tick, usize)>,
     /// Replicas that have run since their progress was last reported.

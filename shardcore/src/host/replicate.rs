@@ -141,8 +141,9 @@ impl Hosts {
 
     /// Passes the machines' appends and trims to their replicas.
     fn collect_writes(&mut self, env: &Env) {
-        let Some(store) = &mut self.shared.store else { return };
-        while let Some(at) = store.poll_appended() {
+        while let Some(store) = &mut self.shared.store
+            && let Some(at) = store.poll_appended()
+        {
             let Some(&ReplicaLog { slot, log }) = self.replicas.by_log.get(&at) else { continue };
             self.replicas.wake(slot);
             let LocalReplica { files: Some(files), protocol: Some(protocol), route, .. } =
@@ -155,8 +156,15 @@ impl Hosts {
                     protocol.stop_shipping(&peer.node, log);
                 }
             }
-            files.disk.take_appended(log, store).iter().for_each(|batch| protocol.appended(log, batch));
+            let batches = files.disk.take_appended(log, store);
+            batches.iter().for_each(|batch| protocol.appended(log, batch));
+            #[cfg(any(test, feature = "sim"))]
+            self.record_step(
+                slot,
+                batches.into_iter().map(|batch| Output::Disk(DiskOp::Append { log, batch })),
+            );
         }
+        let Some(store) = &mut self.shared.store else { return };
         for (at, start) in store.trims.drain(..) {
             let Some(&ReplicaLog { slot, log }) = self.replicas.by_log.get(&at) else { continue };
             self.replicas.wake(slot);
@@ -216,6 +224,8 @@ impl Hosts {
             trim.take_if(|trim| protocol.committed(log) >= trim.after && protocol.trim(log, trim.start));
         }
         let outputs: Vec<_> = protocol.poll(env.now).collect();
+        #[cfg(any(test, feature = "sim"))]
+        self.record_step(slot, outputs.iter().cloned());
         if self.step_down(slot, env) {
             // Without any input, only the quorum timeout stops a leader.
             self.quorum_timed_out(slot, env);

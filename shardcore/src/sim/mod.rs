@@ -21,6 +21,7 @@ mod log_check;
 mod numbered;
 mod plan;
 mod publisher;
+mod replica_check;
 mod rough;
 mod scenario;
 mod storage;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::{Delivery, Faults, SimNet, SimRng};
 
+use self::cluster::Healing;
 use self::durable::Durable;
 use super::broker::{Broker, Machine};
 use super::catalog::{Catalog, Change};
@@ -18,6 +19,7 @@ use super::client::{Client, Surroundings};
 use super::control::Control;
 use super::history::Histories;
 use super::plan::{Happening, Plan};
+use super::replica_check::ReplicaCheck;
 use super::trace::Trace;
 use super::world::Report;
 use crate::count::counters::Counter;
@@ -67,6 +69,8 @@ pub struct Scenario {
     /// `None` for a single broker.
     control: Option<Control>,
     next_control: Option<Tick>,
+    replica_check: ReplicaCheck,
+    healing: Option<Healing>,
     pub clients: Vec<Client>,
     pub shared: Shared,
     durable: Durable,
@@ -106,6 +110,8 @@ impl Scenario {
             brokers,
             next_control: control.is_some().then_some(now),
             control,
+            replica_check: ReplicaCheck::default(),
+            healing: None,
             clients,
             shared,
             durable,
@@ -194,9 +200,15 @@ impl Scenario {
             #[cfg(not(test))]
             let ran = broker.run(self.now, net, &mut self.shared.trace);
             ran?;
+            for step in std::mem::take(&mut broker.member.steps) {
+                self.replica_check.step(&broker.machine.node_id(), broker.process(), &step)?;
+            }
         }
         // Most of a cluster's steps concern no client.
         let step_all = self.next_control.is_none_or(|at| at <= self.now);
+        if step_all && self.control.is_some() {
+            self.check_cluster()?;
+        }
         self.run_control();
         let moving = !self.brokers.iter().all(Broker::agrees);
         let (rules, excuses) = (&mut self.shared.histories.rules, &self.shared.excuses);

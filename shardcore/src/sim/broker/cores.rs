@@ -90,6 +90,7 @@ impl CoreThread {
             let quic = Quic::new(settings, Some(Arc::clone(&tls.server)), machine.zero)
                 .expect("settings of the plan");
             core.enable_peers(PeerParts { quic, tls });
+            core.take_replica_steps();
         }
         CoreThread {
             core,
@@ -254,6 +255,9 @@ impl Broker {
             }
             let unix_ms = self.wall.track(now, &mut self.threads[id].core);
             more = self.threads[id].core.turn(now, unix_ms);
+            if self.plan.brokers > 1 {
+                self.member.steps.append(&mut self.threads[id].core.take_replica_steps());
+            }
             self.submit_disk(now, id, trace);
             if self.threads[id].ending.is_some_and(|since| since < now) {
                 continue;

@@ -8,6 +8,7 @@ use felix_runtime::clock::Tick;
 
 use super::Broker;
 use crate::cluster::{self, Phase, ReplicaReport};
+use crate::host::ReplicaStep;
 use crate::sim::control::{Control, Reports, View};
 use crate::sim::storage::Storage;
 use crate::sim::storage_plan::End;
@@ -19,6 +20,8 @@ pub struct Member {
     /// `None` until this process has registered.
     pub view: Option<View>,
     pub reports: Reports,
+    /// What its replicas have done since the last check.
+    pub steps: Vec<ReplicaStep>,
     /// A replica started or stopped serving since this was last cleared.
     pub changed_phase: bool,
     /// It cannot reach the control plane.
@@ -38,7 +41,7 @@ impl Broker {
             client_addr: Some(self.machine.addr().to_string().into()),
             peer_addr: Some(self.machine.peer_addr()),
             cores: self.plan.cores,
-            process: self.machine.boot(self.starts - 1),
+            process: self.process(),
             live: true,
         };
         control.view.brokers.insert(self.machine.node_id(), registration);
@@ -49,6 +52,11 @@ impl Broker {
             self.member.view = Some(view.clone());
             self.send_routes(now);
         }
+    }
+
+    /// The id of its latest process.
+    pub fn process(&self) -> u64 {
+        self.machine.boot(self.starts - 1)
     }
 
     /// Whether its ports are closed.
@@ -77,10 +85,6 @@ impl Broker {
         trace: &mut Trace,
     ) -> Result<(), String> {
         let last = self.member.reports.replicas.get(&report.shard);
-        if last.is_some_and(|last| last.committed.iter().zip(&report.committed).any(|(last, now)| now < last))
-        {
-            return Err(format!("a commit offset went back from {last:?} to {report:?}"));
-        }
         if last.is_none_or(|last| (last.term, last.phase) != (report.term, report.phase)) {
             let phase = match report.phase {
                 Phase::Following => "replica follows",

@@ -1,12 +1,15 @@
 //! The cluster part of a scenario: carries reports and assignments, injects faults, and checks that replicas converge.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_replica::LOGS;
+use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimNet;
-use felix_wire::id::ShardIndex;
+use felix_wire::id::{Offset, ShardIndex};
 
 use super::Scenario;
-use crate::cluster::Phase;
+use crate::cluster::{Phase, ReplicaReport};
 use crate::count::counters::Counter;
 use crate::id::ShardId;
 use crate::sim::cluster_plan::ClusterFault;
@@ -14,8 +17,51 @@ use crate::sim::plan::on;
 
 /// How often brokers may exchange news with the control plane.
 const CONTROL_EVERY: Duration = Duration::from_millis(25);
+/// How soon after the last fault every replica must know all that was committed before.
+const AGREE_WITHIN: Duration = Duration::from_secs(5);
+
+/// A period without faults.
+pub(super) struct Healing {
+    since: Tick,
+    /// The highest commit offsets at its start.
+    committed: BTreeMap<ShardId, [Offset; LOGS]>,
+}
 
 impl Scenario {
+    /// Checks that groups stay within their records, and that replicas agree soon after the last fault.
+    pub(super) fn check_cluster(&mut self) -> Result<(), String> {
+        if self.count(Counter::GroupRewinds) > 0 {
+            return Err("a group referred to offsets past the end of its records".to_owned());
+        }
+        let faulty = self.brokers.iter().any(|broker| !broker.is_up() || broker.has_stopped_log());
+        if self.now < self.plan.heal_at || faulty {
+            self.healing = None;
+            return Ok(());
+        }
+        let (shards, brokers) = (self.shards(), &self.brokers);
+        let reports = |shard| brokers.iter().map(move |broker| broker.member.reports.replicas.get(&shard));
+        let highest = |shard| {
+            std::array::from_fn(|log| {
+                reports(shard).flatten().map(|report| report.committed[log]).max().unwrap_or_default()
+            })
+        };
+        let healing = self.healing.get_or_insert_with(|| Healing {
+            since: self.now,
+            committed: shards.iter().map(|shard| (*shard, highest(*shard))).collect(),
+        });
+        healing.committed.retain(|shard, target| {
+            let agrees = |report: &ReplicaReport| (0..LOGS).all(|log| report.committed[log] >= target[log]);
+            shards.contains(shard) && !reports(*shard).all(|report| report.is_some_and(agrees))
+        });
+        match healing.committed.first_key_value() {
+            Some((shard, target)) if self.now > healing.since + AGREE_WITHIN => Err(format!(
+                "replicas have not reached {target:?} {AGREE_WITHIN:?} after healing: {:?}",
+                Vec::from_iter(reports(*shard))
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// The broker that a fault of the underlying plan hits.
     pub(super) fn victim(&mut self) -> usize {
         if self.control.is_some() { self.shared.rng.below(self.brokers.len() as u64) as usize } else { 0 }
@@ -42,7 +88,10 @@ impl Scenario {
         let (now, machine) = (self.now, self.brokers[index].machine);
         match fault {
             ClusterFault::Restart { how, down } => self.restart(index, how, down),
-            ClusterFault::Wipe => self.brokers[index].wipe(now),
+            ClusterFault::Wipe => {
+                self.brokers[index].wipe(now);
+                self.replica_check.wiped(&machine.node_id());
+            }
             ClusterFault::Pause(time) => {
                 (0..=self.plan.cores).for_each(|core| self.brokers[index].pause(core, now + time))
             }

@@ -151,6 +151,7 @@ impl Scenario {
         if !self.brokers[index].end(self.now, how, down) {
             return;
         }
+        self.healing = None;
         let shared = &mut self.shared;
         shared.trace.note(self.now, "process ends", [how as u64, down.as_micros() as u64, index as u64]);
         shared.excuses.restarted = true;

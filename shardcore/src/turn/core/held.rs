@@ -3,9 +3,15 @@
 
 use super::Core;
 use crate::count::counters::Counter;
+use crate::host::ReplicaStep;
 use crate::turn::lane::Lane;
 
 impl Core {
+    /// The steps of its replicas since the last call.
+    pub fn take_replica_steps(&mut self) -> Vec<ReplicaStep> {
+        self.cx.hosts.take_steps()
+    }
+
     /// One of the core's numbers.
     pub fn count(&self, counter: Counter) -> u64 {
         self.cx.env.counters.get(counter)
