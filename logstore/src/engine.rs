@@ -153,6 +153,7 @@ pub struct Engine {
     space_ok: bool,
     space: space::Space,
     next_space: Tick,
+    sweeps: u64,
     next_flush: Tick,
     flushes: flush::Flushes,
     /// Logs with `Fsync::Periodic` that have settled more than is durable, as far as is known.
@@ -207,6 +208,7 @@ impl Engine {
             space_ok: true,
             space: space::Space::new(config.reservations.clone()),
             next_space: now,
+            sweeps: 0,
             next_flush: now + config.flush_every,
             flushes: flush::Flushes::default(),
             behind: BTreeSet::new(),

@@ -146,8 +146,6 @@ impl Engine {
             };
             Ended::Space { free_bytes, made }
         });
-        let old: Vec<LogId> = self.logs.keys().copied().collect();
-        self.due.extend(old);
         self.sweep();
     }
 

@@ -16,14 +16,24 @@ use crate::segment::trimmed_len;
 
 /// Sealed segments of one log that may stay open while they wait for bytes in the open commit slot.
 const SEALED_OPEN_MAX: usize = 32;
+/// A sweep visits every log that was written recently, and about this many others in rotation.
+const IDLE_LOGS_PER_SWEEP: usize = 256;
+/// An idle log is visited at least once in this many sweeps.
+const ROTATION_MAX: usize = 16;
 
 impl Engine {
     pub(super) fn sweep(&mut self) {
+        self.sweeps += 1;
+        let rotation = (self.logs.len() / IDLE_LOGS_PER_SWEEP).clamp(1, ROTATION_MAX) as u64;
+        let visited = self.logs.iter().filter(|(id, shard)| {
+            id.0 % rotation == self.sweeps % rotation || shard.log.is_active() || shard.wants_room
+        });
+        let logs: Vec<LogId> = visited.map(|(id, _)| *id).collect();
+        self.due.extend(&logs);
         if self.closing != Closing::No {
             return;
         }
         let mut demand = Demand::default();
-        let logs: Vec<LogId> = self.logs.keys().copied().collect();
         for log in logs {
             let Some(shard) = self.logs.get_mut(&log) else { continue };
             let active = shard.log.age_activity();

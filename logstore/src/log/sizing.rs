@@ -97,6 +97,11 @@ impl Log {
         None
     }
 
+    /// Whether the log was written recently.
+    pub(crate) fn is_active(&self) -> bool {
+        self.activity.sweeps_left > 0 || self.activity.current_bytes > 0
+    }
+
     /// Starts a new sweep interval. Returns whether the log was written recently.
     pub(crate) fn age_activity(&mut self) -> bool {
         let activity = &mut self.activity;

@@ -272,3 +272,25 @@ fn a_disk_that_fails_every_write_is_not_filled_with_commit_slots() {
     assert!(bytes_in(&mut world, "slots/") < 33 * MIB);
     assert!(!world.engine.has_space());
 }
+
+#[test]
+fn idle_logs_are_swept_in_rotation_and_busy_ones_every_time() {
+    let mut world = World::empty(1);
+    let logs: Vec<LogId> = (1..=1_024).map(|name| world.create(key(name, 1), Fsync::OnCommit)).collect();
+    let roll_after =
+        |seconds| LogConfig { roll_after: Some(Duration::from_secs(seconds)), ..LogConfig::default() };
+    let (busy, idle) = (&logs[..4], &logs[4..8]);
+    for (logs, seconds) in [(busy, 2), (idle, 40)] {
+        for log in logs {
+            world.engine.configure(*log, roll_after(seconds));
+            write(&mut world, *log, 10);
+        }
+    }
+    let rolled = |world: &World, logs: &[LogId]| {
+        logs.iter().filter(|log| world.engine.log(**log).expect("open").sealed().count() == 1).count()
+    };
+    world.pass(Duration::from_millis(3_500));
+    assert_eq!((rolled(&world, busy), rolled(&world, idle)), (4, 0));
+    world.pass(Duration::from_secs(42));
+    assert_eq!(rolled(&world, idle), 4);
+}
