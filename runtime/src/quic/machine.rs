@@ -168,6 +168,22 @@ impl Quic {
         self.timers.next()
     }
 
+    /// Like `next_timeout`, but never early. It costs more, and spares an idle core a wakeup for each acknowledged packet.
+    pub fn next_exact_timeout(&mut self) -> Option<Tick> {
+        loop {
+            let (at, slot) = self.timers.first()?;
+            let due = self.slots[slot as usize].as_mut().and_then(|conn| conn.inner.poll_timeout());
+            let due = due.map(|due| self.tick(due));
+            if due.is_some_and(|due| due <= at) {
+                return Some(at);
+            }
+            self.timers.disarm(slot);
+            if let Some(later) = due {
+                self.timers.arm(slot, later);
+            }
+        }
+    }
+
     /// Fires every timer that is due.
     pub fn handle_timeouts(&mut self, now: Tick) {
         let at = self.instant(now);

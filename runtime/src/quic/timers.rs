@@ -51,10 +51,15 @@ impl Timers {
 
     /// The next moment at which `pop_due` gives something.
     pub(super) fn next(&mut self) -> Option<Tick> {
+        Some(self.first()?.0)
+    }
+
+    /// The earliest deadline and its slot.
+    pub(super) fn first(&mut self) -> Option<(Tick, u32)> {
         loop {
             let Reverse((at, slot)) = *self.heap.peek()?;
             if self.armed[slot as usize] == Some(at) {
-                return Some(at);
+                return Some((at, slot));
             }
             self.heap.pop();
         }

@@ -83,7 +83,7 @@ pub struct Hosts {
     members: Leases,
     compaction: Compaction,
     next_retention: Tick,
-    next_figures: Tick,
+    figures_at: Option<Tick>,
     next_idle_sweep: Tick,
     /// The last read error that was logged.
     read_error: Option<LoggedError>,

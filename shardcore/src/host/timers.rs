@@ -24,6 +24,8 @@ const SNAPSHOTS_PER_SWEEP: usize = 2;
 /// A sweep visits every shard, so an idle core with many shards sweeps less often.
 const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// An idle core's statistics change little, so it adds them up only once in this many pauses.
+const IDLE_FIGURES_PAUSES: u32 = 4;
 
 impl Hosts {
     /// Seeds the lease numbers from the clock. Only the first call has an effect.
@@ -48,14 +50,16 @@ impl Hosts {
         if !self.shared.active && env.now < self.next_idle_sweep {
             return;
         }
+        let shards = u32::try_from(self.all.len() + self.replicas.all.len()).unwrap_or(u32::MAX);
+        let pause = IDLE_PAUSE_MAX.min(IDLE_PAUSE_PER_SHARD * shards);
+        let figures_every = if self.shared.active { Duration::ZERO } else { pause * IDLE_FIGURES_PAUSES };
         self.sweep_machines(env);
         self.bound_state(env);
         self.bound_caches(env);
         self.save_snapshots(Some(env.now));
-        self.sweep_logs(env);
+        self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
         self.find_logs_to_compact(env);
-        let shards = u32::try_from(self.all.len() + self.replicas.all.len()).unwrap_or(u32::MAX);
-        self.next_idle_sweep = env.now + IDLE_PAUSE_MAX.min(IDLE_PAUSE_PER_SHARD * shards);
+        self.next_idle_sweep = env.now + pause;
         self.shared.active = false;
     }
 
@@ -93,12 +97,13 @@ impl Hosts {
         env.counters.set(Counter::ShardsUnread, unread);
     }
 
-    fn sweep_logs(&mut self, env: &Env) {
+    fn sweep_logs(&mut self, figures_every: Duration, env: &Env) {
         let Some(store) = &mut self.shared.store else { return };
+        let figures_due = self.figures_at.is_none_or(|at| env.now >= at + figures_every);
         let check_all = env.now >= self.next_retention;
         if check_all {
             self.next_retention = env.now + store.settings().retain_every;
-        } else if env.now < self.next_figures {
+        } else if !figures_due {
             return;
         }
         // A busy log can outgrow its size limit many times over between two retention checks.
@@ -113,8 +118,8 @@ impl Hosts {
                 store.move_start(at, start);
             }
         }
-        if env.now >= self.next_figures {
-            self.next_figures = env.now + FIGURES_EVERY;
+        if figures_due {
+            self.figures_at = Some(env.now);
             self.opening.append(&mut self.retrying);
             set_log_figures(store, &env.counters);
         }

@@ -248,13 +248,18 @@ impl Peers {
         !self.events.is_empty() || !self.forward_events.is_empty()
     }
 
+    /// Whether `run` is due within a ping interval.
+    pub fn is_pinging(&self) -> bool {
+        self.next_ping.is_some()
+    }
+
     /// When `run` is due if nothing arrives.
     pub fn next_timeout(&mut self) -> Option<Tick> {
         self.links
             .values()
             .filter_map(Link::next_dial)
             .chain(self.next_ping)
-            .chain(self.quic.next_timeout())
+            .chain(self.quic.next_exact_timeout())
             .min()
     }
 

@@ -144,10 +144,12 @@ impl Core {
 
     /// When `turn` must run next if nothing arrives.
     pub fn next_timeout(&mut self) -> Option<Tick> {
-        let busy = self.cx.clients.sessions().len() + self.publishes.len() + self.requests.len() > 0
-            || self.cx.hosts.needs_sweep()
+        // Pings wake a core often enough for the sweeps that no request waits for.
+        let pings = self.cx.peers.as_ref().is_some_and(|peers| peers.is_pinging());
+        let busy = self.publishes.len() + self.requests.len() > 0
+            || !pings && (self.cx.clients.sessions().len() > 0 || self.cx.hosts.needs_sweep())
             || !self.cx.inbound.is_idle()
-|| self.drain != Drain::No
+            || self.drain != Drain::No
             // Stale metrics count as work, since nothing else may ever wake a core without connections.
             || self.cx.clients.tenants().is_untold()
             || self.gauges().into_iter().any(|(gauge, value)| self.cx.env.counters.get(gauge) != value);
