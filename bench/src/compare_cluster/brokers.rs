@@ -85,7 +85,8 @@ impl Brokers {
         let dir = Scratch::new(&plan.dir, "felix-cluster-")?;
         let nodes = layout.nodes.to_string();
         let settings = settings(plan.bulk().mtu, layout.kept_bytes);
-        let mut args = vec!["--nodes", &nodes];
+        // `felix dev` polls the catalog ten times as often as a broker does by default, which would count as idle CPU.
+        let mut args = vec!["--nodes", &nodes, "--set", "controlplane_sync_interval_ms=2000"];
         args.extend(settings.iter().flat_map(|setting| ["--set", setting]));
         let dev = DevBroker::start(dir.path(), &plan.server_cpu.to_string(), &args)?;
         let client_cpu = plan.client_cpu;

@@ -4,7 +4,9 @@ use std::thread::sleep;
 
 use super::brokers::{Brokers, Cost, Layout, NODES};
 use super::{CaseError, ClusterPlan, Sample};
+use crate::measure::MB;
 use crate::proc::resident_bytes;
+use crate::shape::Shape;
 
 /// Small enough that bulk loads reuse segments once they are warm.
 const KEPT_BYTES: Option<u64> = Some(64 << 20);
@@ -20,10 +22,15 @@ pub fn latency(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
 
 pub fn bulk(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
     let start = |layout| Brokers::start(plan, Layout { kept_bytes: KEPT_BYTES, ..layout });
-    let single = start(Layout::SINGLE)?.cost(0, plan.bulk())?;
     let brokers = start(Layout::QUORUM)?;
     let leader = brokers.leader()?;
     let Cost { mb_per_s, mut s_per_gb } = brokers.cost(leader, plan.bulk())?;
+    drop(brokers);
+    let alone = start(Layout::SINGLE)?;
+    let single = alone.cost(0, plan.bulk())?;
+    // A saturated core does more in each turn than any of the replicas, and so spends less on each byte.
+    let rate = Some(mb_per_s * MB / plan.bulk().batch_bytes() as f64);
+    let paced = alone.cost(0, Shape { rate, ..plan.bulk() })?;
     let leader_cpu = s_per_gb.remove(leader);
     let follower_cpu = s_per_gb.into_iter().fold(0.0, f64::max);
     Ok(vec![
@@ -31,6 +38,8 @@ pub fn bulk(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
         // Each of the two followers may add half a single broker's cost.
         Sample::new("bulk-leader-cpu", "s/GB", leader_cpu).over(single.s_per_gb[0]).at_most(2.0),
         Sample::new("bulk-follower-cpu", "s/GB", follower_cpu).over(single.s_per_gb[0]).at_most(0.8),
+        Sample::new("bulk-leader-cpu-same-rate", "s/GB", leader_cpu).over(paced.s_per_gb[0]),
+        Sample::new("bulk-follower-cpu-same-rate", "s/GB", follower_cpu).over(paced.s_per_gb[0]),
     ])
 }
 
