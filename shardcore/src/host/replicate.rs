@@ -67,6 +67,10 @@ impl Hosts {
     /// Creates the replicas that the routes add, and passes on new assignments.
     pub(super) fn route_replicas(&mut self, env: &Env) {
         let Some(node) = &env.routes.cluster.node else { return };
+        for (_, replica) in &mut self.replicas.all {
+            // The admin thread forgets the reports of replicas without a route, so one that returns must report again.
+            replica.tracked.reported.take_if(|_| !env.routes.cluster.replicas.contains_key(&replica.id));
+        }
         for (id, route) in
             env.routes.cluster.replicas.iter().filter(|(_, route)| route.core(env.cores) == env.core)
         {

@@ -169,7 +169,7 @@ fn replica_gauges(gauges: &ReplicaGauges) -> [(&'static str, &'static str, i64);
         ("broker_replicas", "Replicas on this broker, in any role.", &gauges.replicas),
         ("broker_replicas_leading", "Replicas that serve as leader.", &gauges.leaders),
         ("broker_replicas_pending", "Appointed leaders that are not serving.", &gauges.pending),
-        ("broker_replicas_halted", "Replicas stopped by a disk error or a conflict.", &gauges.halted),
+        ("broker_replicas_halted", "Replicas that cannot vote: failed, diverged or wiped.", &gauges.halted),
         ("broker_under_replicated_shards", "Leaders with a follower out of sync.", &gauges.under_replicated),
         ("broker_replica_lag_max", "Largest lag of a connected follower, in offsets.", &gauges.lag_max),
         ("broker_peers_unreachable", "Brokers that do not answer pings.", &gauges.suspects),

@@ -2,7 +2,7 @@
 //! Owns: the items of the kind and the place in the feed.
 //! Invariants: nothing is removed because an answer was empty, late or an error: only a deletion in the feed, or a
 //! complete snapshot at a higher sequence than ever held, removes. Only such a snapshot takes a stream or cache back
-//! to an older incarnation, as after a restore; an assignment never goes back.
+//! to an older incarnation, as after a restore; an assignment never goes back unless it is frozen.
 //! Not here: when to ask (`catalog`), HTTP (`api`).
 
 use std::collections::BTreeMap;
@@ -25,6 +25,11 @@ pub trait FeedItem: Clone + PartialEq {
 
     /// How new the item is among items of its key; an older one never replaces a newer one.
     fn version(&self) -> u64;
+
+    /// Whether any other item replaces it, whatever their versions.
+    fn is_placeholder(&self) -> bool {
+        false
+    }
 
     /// Whether an item of the same version still replaces (`false` where every write has a version of its own).
     const EQUAL_REPLACES: bool;
@@ -194,7 +199,7 @@ impl<T: FeedItem> Feed<T> {
 
     fn put(&mut self, item: T) -> bool {
         let key = item.key();
-        match self.items.get(&key) {
+        match self.items.get(&key).filter(|held| !held.is_placeholder() || item.is_placeholder()) {
             Some(held) if item.version() < held.version() => false,
             Some(held) if item.version() == held.version() && (!T::EQUAL_REPLACES || *held == item) => false,
             _ => {
@@ -306,5 +311,10 @@ impl FeedItem for Assignment {
 
     fn version(&self) -> u64 {
         self.generation
+    }
+
+    /// A restore raises the generations of the shards that it freezes, but only the original catalog can serve them.
+    fn is_placeholder(&self) -> bool {
+        self.quorum.as_ref().is_some_and(|quorum| quorum.frozen)
     }
 }

@@ -15,6 +15,7 @@ use felix_wire::control::{
 };
 use felix_wire::id::{CoreId, NodeId};
 
+use super::routes::VACANT;
 use crate::cluster::{FollowerReport, PeerHealth, PeerReport, Phase, ReplicaReport};
 use crate::id::ShardId;
 use crate::node::status::ReplicaGauges;
@@ -144,10 +145,21 @@ impl Reporter {
             count(|r| matches!(r.phase, Phase::Fencing | Phase::Recovering | Phase::Resigned)),
             Relaxed,
         );
-        gauges.halted.store(count(|r| matches!(r.phase, Phase::Halted(_))), Relaxed);
+        let halted = |r: &&ReplicaReport| matches!(r.phase, Phase::Halted(_)) || self.has_lost_vote(r);
+        gauges.halted.store(self.replicas.values().filter(halted).count() as u64, Relaxed);
         gauges.under_replicated.store(count(|r| r.followers.iter().any(|f| !f.in_sync)), Relaxed);
         let lags = self.replicas.values().flat_map(|report| &report.followers).filter_map(|f| f.lag);
         gauges.lag_max.store(lags.max().unwrap_or(0), Relaxed);
+    }
+
+    /// Whether the voter list names another replica on this broker, as it does after a volume is lost.
+    fn has_lost_vote(&self, report: &ReplicaReport) -> bool {
+        let cluster = &self.routes.cluster;
+        let mut voters =
+            cluster.replicas.get(&report.shard).into_iter().flat_map(|route| &route.assignment.voters);
+        let listed =
+            voters.find(|voter| Some(&voter.node) == cluster.node.as_ref() && voter.replica != VACANT);
+        listed.zip(report.replica).is_some_and(|(voter, own)| voter.replica != own)
     }
 
     fn report(&mut self, shards: &[ShardId]) -> BrokerReport {

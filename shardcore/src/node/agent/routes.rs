@@ -24,7 +24,7 @@ use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key};
 /// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.
 pub const SHARDS_MAX: u32 = 65_536;
 /// Stands for a voter that has no replica yet. No replica has this id.
-const VACANT: ReplicaId = ReplicaId(0);
+pub(super) const VACANT: ReplicaId = ReplicaId(0);
 
 /// A stream or cache of the catalog, as far as its route goes.
 struct Spec {
