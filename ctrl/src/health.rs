@@ -117,6 +117,18 @@ const NODE_DOWN: Kind = Kind {
     problem: "the broker is down or cannot reach the control plane",
     action: "start {nodes}; if it holds no shard and is retired, run `felix node deregister {nodes}`",
 };
+const NODE_LEFT: Kind = Kind {
+    severity: WARNING,
+    code: "node_deregistered",
+    problem: "the broker holds replicas but was deregistered",
+    action: "restart {nodes}, which registers it again",
+};
+const NO_PEER_LISTENER: Kind = Kind {
+    severity: WARNING,
+    code: "node_cannot_replicate",
+    problem: "the broker holds replicas but runs without storage or a peer certificate",
+    action: "restart {nodes} with its --data-dir, --peer-cert, --peer-key and --peer-ca",
+};
 const ORPHANED_LOGS: Kind = Kind {
     severity: WARNING,
     code: "orphaned_logs",
@@ -155,6 +167,15 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     };
     let down = nodes().filter(|node| !supervisor.is_up(node, now));
     let mut findings: Vec<_> = down.map(|node| NODE_DOWN.finding(node, "", node)).collect();
+    let members: BTreeSet<_> =
+        supervisor.rows().filter(|row| row.quorum.is_some()).flat_map(|row| row.members()).collect();
+    for node in supervisor.nodes().filter(|node| members.contains(&node.node_id)) {
+        if node.status.lifecycle == Lifecycle::Left {
+            findings.push(NODE_LEFT.finding(&node.node_id, "", &node.node_id));
+        } else if node.is_serving() && !node.replicates() {
+            findings.push(NO_PEER_LISTENER.finding(&node.node_id, "", &node.node_id));
+        }
+    }
     let holders: BTreeSet<_> = facts.orphans.iter().map(|orphan| &orphan.node_id).collect();
     findings.extend(holders.into_iter().map(|node| ORPHANED_LOGS.finding(node, "", node)));
     if !facts.replication.is_usable() && nodes().count() > 1 {

@@ -57,12 +57,19 @@ impl Redundancy<'_> {
         self.factor > 1 && self.durable && self.consistency == Consistency::Quorum
     }
 
-    /// Explains why there are, or will be, fewer replicas than requested.
+    /// Explains why there are, or will be, fewer replicas than requested, or too few to survive a failure.
     pub fn warning(&self, tx: &mut Tx<'_>) -> Result<Option<String>, StoreError> {
         let Redundancy { path: [.., name], factor, .. } = *self;
-        Ok(self.granted(tx)?.filter(|granted| granted.replicas < factor).map(|Granted { replicas, why }| {
-            format!("`{name}` gets {replicas} of {factor} replicas, and more cannot be added later: {why}")
-        }))
+        Ok(match self.granted(tx)? {
+            Some(Granted { replicas, why }) if replicas < factor => Some(format!(
+                "`{name}` gets {replicas} of {factor} replicas, and more cannot be added later: {why}"
+            )),
+            Some(Granted { replicas: 2, .. }) => Some(format!(
+                "`{name}` gets 2 replicas, so its shards are unavailable while either is down; a quorum needs 3 to \
+                 survive a failure"
+            )),
+            _ => None,
+        })
     }
 
     /// The replicas that a shard has or will get, if more than one was requested.

@@ -168,6 +168,9 @@ fn check_volumes(
     let accounted_for = |id: &String| {
         identity.volumes.iter().any(|volume| volume.id == *id) || identity.lost_volumes.contains(id)
     };
+    if known.volumes.iter().any(|own| identity.volumes.iter().all(|volume| volume.id != own.id)) {
+        check_not_swapped(tx, node_id, identity)?;
+    }
     let missing: Vec<&NodeVolume> = known.volumes.iter().filter(|v| !accounted_for(&v.id)).collect();
     if missing.is_empty() || known.process == Some(identity.process) {
         return Ok(());
@@ -192,6 +195,28 @@ fn check_volumes(
         before.spec.advertise_addr
     );
     Err(RegistryError::Rejected(Rejection::NodeInUse, message))
+}
+
+/// A broker that has another broker's volume in place of its own was started on the wrong directory. Accepting that as a
+/// loss would cost both brokers their votes.
+fn check_not_swapped(tx: &mut Tx<'_>, node_id: &str, identity: &NodeIdentity) -> Result<(), RegistryError> {
+    for (_, other) in tx.list::<Node>(&row::nodes())? {
+        let owner = &other.node_id;
+        let Some(known) = tx.get::<Known>(&row::node_identity(owner))? else { continue };
+        let taken =
+            identity.volumes.iter().find(|volume| known.volumes.iter().any(|own| own.id == volume.id));
+        if let Some(NodeVolume { id, path, .. }) = taken
+            && owner != node_id
+            && other.status.lifecycle != Lifecycle::Left
+        {
+            let message = format!(
+                "volume {id} at {path} belongs to node {owner}, not {node_id}. Check --data-dir, --storage-dir and \
+                 --node-id; if {owner} is retired, run `felix node deregister {owner}` first"
+            );
+            return Err(RegistryError::Rejected(Rejection::VolumeMissing, message));
+        }
+    }
+    Ok(())
 }
 
 /// The node last registered without volume ids, so only entirely new storage can be detected.

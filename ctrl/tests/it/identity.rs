@@ -87,6 +87,20 @@ async fn a_volume_with_shards_is_required_until_its_loss_is_accepted() {
 }
 
 #[tokio::test]
+async fn another_brokers_volume_cannot_stand_in_for_a_lost_one() {
+    let world = World::new().await;
+    let identity = json!({"process": 9, "volumes": [{"id": "w", "path": "/data"}]});
+    world
+        .post("/v1/nodes", json!({"node_id": "c", "advertise_addr": "127.0.0.1:9", "identity": identity}))
+        .await;
+    assert_eq!(outcome(&world, 1, &["v"]).await, "live");
+    let swapped = async || join(&world, 1, &["w"], json!({"lost_volumes": ["v"]})).await;
+    assert!(swapped().await.json()["message"].as_str().unwrap().contains("belongs to node c, not b"));
+    world.post("/v1/nodes/c/deregister", json!({})).await;
+    assert_eq!(swapped().await.status, 200);
+}
+
+#[tokio::test]
 async fn logs_without_a_cluster_id_are_recognized_by_their_incarnation() {
     let (own, other) = (World::new().await, World::new().await);
     let entry = own.create_stream(stream("s")).await.json();

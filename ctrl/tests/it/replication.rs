@@ -97,6 +97,19 @@ async fn a_dead_broker_loses_its_leaderships_and_health_shows_it() {
 }
 
 #[tokio::test]
+async fn health_names_members_that_were_deregistered_or_lost_their_peer_settings() {
+    let world = World::new().await.with_peers().await;
+    world.create_stream(quorum_stream("q")).await;
+    world.settle(&ALL, &[]).await;
+    world.post("/v1/nodes/a/deregister", json!({})).await;
+    world.settle(&ALL[1..], &["node_deregistered", "under_replicated"]).await;
+    let process = json!({"id": "aa", "cores": 2, "peer_listener": false, "storage": true});
+    let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["replication"], "process": process});
+    assert_eq!(world.post("/v1/nodes", body).await.status, 200);
+    world.settle(&ALL[1..], &["node_cannot_replicate", "under_replicated"]).await;
+}
+
+#[tokio::test]
 async fn only_the_registered_process_can_report() {
     let world = World::new().await.with_peers().await;
     let token = world.token("t", &["node.manage:node:a"]).await;
