@@ -322,7 +322,8 @@ pub(crate) fn unreachable_leader(address: &HostPort) -> Refusal {
         code: Some(ErrorCode::ShardUnavailable),
         retry: RetryClass::Retry,
         message: format!(
-            "cannot reach the shard's leader at {address}; the shard may lack a majority, see `felix cluster health`"
+            "cannot reach the shard's leader at {address}; a majority of its replicas or the control plane may be down, \
+             see `felix cluster health`"
         ),
         reason: Some("owner_unavailable".to_owned()),
         retry_after: None,

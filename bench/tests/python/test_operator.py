@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from processes import end
+from processes import end, program, start
 from test_dev import Dev
 from waiting import until
 
@@ -32,8 +32,9 @@ class Operator(Dev):
         """Waits until health has exactly these findings about the subject."""
 
         def look():
-            findings = json.loads(self.felix("cluster health -o json", check=False).stdout)["findings"]
-            return tuple(finding["code"] for finding in findings if finding["subject"].endswith(subject)) == codes
+            health = self.felix("cluster health -o json", check=False).stdout
+            findings = json.loads(health)["findings"] if health else []
+            return health and tuple(found["code"] for found in findings if found["subject"].endswith(subject)) == codes
 
         until(f"health shows {codes}", look, within=60)
 
@@ -57,6 +58,8 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster):
         cluster.wait_for("/orders", "under_replicated")
         assert cluster.felix("cluster health", check=False).returncode == 1
         assert leader in cluster.felix("cluster events").stdout
+        cluster.wait_for(leader, "node_down")
+        assert [node["NODE"] for node in cluster.table("node ls") if node["REACHABLE"] == "false"] == [leader]
         assert "warning" not in cluster.felix(f"cache create c --shards 3 {QUORUM}").stderr
         cluster.wait_for("/c", "under_replicated")
         cluster.felix("cache put c key value")
@@ -73,6 +76,7 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster):
     finally:
         cluster.signal(follower, signal.SIGCONT)
     assert "1 of 3 replicas" in cluster.felix("cache create weak --replication-factor 3").stderr
+    assert "needs 3" in cluster.felix("cache create pair --replication-factor 2 --consistency quorum").stderr
     copies = {cache["CACHE"]: cache["COPIES"] for cache in cluster.table("cache ls")}
     assert (copies["c"], copies["weak"]) == ("3", "1/3")
 
@@ -88,3 +92,49 @@ def test_replicas_survive_a_restart_of_everything(cluster):
         assert {row["STATE"] for row in again.table("cluster upgrade finish")} == {"enabled"}
     finally:
         again.stop()
+
+
+def test_the_original_catalog_resumes_the_shards_that_a_restored_one_froze(cluster):
+    cluster.felix(f"cache create c {QUORUM}")
+    cluster.felix("cache put c key value")
+    backup, restored, log = (cluster.folder / name for name in ["backup.json", "restored", "restored.log"])
+    cluster.felix(f"cluster backup {backup}")
+    assert start([program("felix-ctrl"), "restore", backup, f"--data-dir={restored}"], log).wait(60) == 0
+    address = cluster.ready["controlplane_url"].removeprefix("http://").rstrip("/")
+    # While `felix dev` is paused, it cannot restart the original.
+    cluster.process.send_signal(signal.SIGSTOP)
+    os.kill(cluster.ready["pids"]["ctrl"], signal.SIGKILL)
+    until("the port is free", lambda: cluster.felix("node ls", check=False).returncode == 3)
+    arguments = [f"--data-dir={restored}", f"--bind={address}", "--metrics-bind=127.0.0.1:0"]
+    replacement = start([program("felix-ctrl"), *arguments], log)
+    try:
+        cluster.wait_for("/c", "voters_unverified")
+        until("the brokers stop serving", lambda: cluster.felix("cache get c key", check=False).returncode, within=60)
+    finally:
+        replacement.kill()
+        replacement.wait()
+        cluster.process.send_signal(signal.SIGCONT)
+    cluster.wait_for("")
+    assert cluster.felix("cache get c key").stdout == "value"
+
+
+def test_an_interrupted_pub_reports_the_records_in_doubt(cluster):
+    cluster.felix(f"stream create s --durable {QUORUM}")
+    publisher, _ = cluster.command("pub", "s", "-o", "json", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    print("stored", file=publisher.stdin, flush=True)
+    until("it is stored", lambda: cluster.felix("sub s --from earliest --until-end").stdout == "stored\n")
+    brokers = [node["node_id"] for node in cluster.ready["nodes"]]
+    for broker in brokers:
+        cluster.signal(broker, signal.SIGSTOP)
+    try:
+        # More than the pipe and the reader's buffers hold, so some of it has been sent when this returns.
+        publisher.stdin.write(("x" * 99_999 + "\n") * 20)
+        publisher.stdin.flush()
+        publisher.send_signal(signal.SIGINT)
+        publisher.send_signal(signal.SIGTERM)
+        assert publisher.wait(60) == 6
+    finally:
+        for broker in brokers:
+            cluster.signal(broker, signal.SIGCONT)
+    summary = json.load(publisher.stdout)
+    assert summary["unknown"] > 0 and summary["sent"] == summary["acknowledged"] + summary["unknown"]

@@ -133,8 +133,13 @@ impl Failure {
 
 /// What an address that does not answer means to the person who gave it, or had it from a `felix dev`.
 pub fn silent(address: &str, said: &str) -> String {
-    let host = address.strip_prefix("http://").unwrap_or(address);
+    let control_plane = address.strip_prefix("http://");
+    let host = control_plane.unwrap_or(address);
     match ["127.", "localhost:", "[::1]:"].iter().any(|local| host.starts_with(local)) {
+        // Brokers keep serving without it.
+        true if control_plane.is_some() => {
+            format!("{said}; either felix-ctrl is down or {NO_CLUSTER}: start it, or `felix dev`")
+        }
         true => format!(
             "{NO_CLUSTER}: {said}; check that felix-ctrl and the brokers are running, or start `felix dev`"
         ),
@@ -319,7 +324,7 @@ mod tests {
     #[test]
     fn only_an_address_of_this_machine_is_here() {
         assert!(silent("127.0.0.1:5000", "silence").starts_with(NO_CLUSTER));
-        assert!(silent("http://localhost:5000", "silence").starts_with(NO_CLUSTER));
+        assert!(silent("http://localhost:5000", "silence").starts_with("silence; either felix-ctrl"));
         assert_eq!(silent("broker.example:5000", "silence"), "silence");
     }
 

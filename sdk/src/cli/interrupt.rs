@@ -11,12 +11,16 @@ use super::failure::{Failure, Outcome};
 
 /// From the first wish to the end of the process at the latest.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// How long a command that listens for [`Interrupt::overdue`] then has to report its outcome.
+const REPORT_TIME: Duration = Duration::from_secs(2);
 /// Exit status of a process that had to be ended (128 + SIGINT).
 const FORCED_STATUS: i32 = 130;
 
 /// Tells of the first wish.
+#[derive(Clone)]
 pub struct Interrupt {
     happened: watch::Receiver<bool>,
+    overdue: watch::Sender<bool>,
 }
 
 impl Interrupt {
@@ -24,6 +28,11 @@ impl Interrupt {
     pub async fn wait(&mut self) {
         // The sender lives in a task that ends with the process.
         let _ = self.happened.wait_for(|happened| *happened).await;
+    }
+
+    /// Returns when the process is about to be ended. Awaiting it delays the end by up to two seconds.
+    pub async fn overdue(&self) {
+        let _ = self.overdue.subscribe().wait_for(|overdue| *overdue).await;
     }
 
     pub fn happened(&self) -> bool {
@@ -38,14 +47,19 @@ impl Interrupt {
 pub fn first() -> Outcome<Interrupt> {
     let mut signals = Signals::listen()?;
     let (happening, happened) = watch::channel(false);
+    let interrupt = Interrupt { happened, overdue: watch::Sender::new(false) };
+    let overdue = interrupt.overdue.clone();
     tokio::spawn(async move {
         signals.next().await;
         happening.send_replace(true);
         // A second one, or the patience, whichever is first.
         let _ = tokio::time::timeout(PATIENCE, signals.next()).await;
+        if overdue.send(true).is_ok() {
+            tokio::time::sleep(REPORT_TIME).await;
+        }
         std::process::exit(FORCED_STATUS);
     });
-    Ok(Interrupt { happened })
+    Ok(interrupt)
 }
 
 /// SIGINT and SIGTERM.

@@ -27,7 +27,7 @@ use self::pace::Pace;
 use self::source::Record;
 use super::connect::connect;
 use super::failure::{Failure, Kind, Outcome};
-use super::interrupt;
+use super::interrupt::{self, Interrupt};
 use super::named::Named;
 use super::output::{Format, OutputArgs, remark};
 use super::settings::Settings;
@@ -83,10 +83,11 @@ pub struct PubArgs {
     pub output: OutputArgs,
 }
 
-/// How to read the input, and where to show progress through it.
+/// How to read the input, where to show progress through it, and when to stop early.
 struct Input {
     layout: Layout,
     progress: ProgressBar,
+    interrupted: Interrupt,
 }
 
 /// What was published, as far as it is known.
@@ -117,19 +118,34 @@ impl PubArgs {
         let progress = self.progress();
         let (receipts, settled) = mpsc::channel(RECEIPTS_AHEAD);
         let (failing, failed) = watch::channel(false);
-        let settling = tokio::spawn(settle(settled, failing));
+        let interrupt = interrupt::first()?;
+        let settling = tokio::spawn(settle(settled, failing, interrupt.clone()));
         let mut summary = Summary::default();
-        let input = Input { layout, progress: progress.clone() };
+        let input = Input { layout, progress: progress.clone(), interrupted: interrupt.clone() };
         let sent = self.send_all(&publisher, receipts, failed, input, &mut summary).await;
-        let flushed = publisher.flush().await;
-        // Known for certain once everything was answered.
         summary.idempotent = publisher.is_idempotent();
-        let flushed = flushed.and(publisher.close().await);
+        let finish = async {
+            let flushed = publisher.flush().await;
+            // Known for certain once everything was answered.
+            summary.idempotent = publisher.is_idempotent();
+            flushed.and(publisher.close().await)
+        };
+        let flushed = tokio::select! {
+            flushed = finish => Some(flushed),
+            () = interrupt.overdue() => None,
+        };
         let settled = settling.await.map_err(|error| Failure::other(error.to_string()))?;
         progress.finish_and_clear();
-        summary.count(&settled, &flushed);
+        let unconfirmed = match &flushed {
+            Some(flushed) => matches!(flushed, Err(PublishError::MayBeLost { .. })),
+            None => matches!(self.ack, AckArg::None),
+        };
+        summary.count(&settled, unconfirmed);
         summary.seconds = started.elapsed().as_secs_f64();
         self.show(&summary)?;
+        let Some(flushed) = flushed else {
+            return Err(if summary.unknown > 0 { abandoned() } else { Failure::other("interrupted") });
+        };
         client.close().await;
         settled.worst.map_or(Ok(()), Err)?;
         flushed?;
@@ -163,7 +179,7 @@ impl PubArgs {
         publisher: &Publisher,
         receipts: mpsc::Sender<Receipt>,
         mut failed: watch::Receiver<bool>,
-        Input { layout, progress }: Input,
+        Input { layout, progress, mut interrupted }: Input,
         summary: &mut Summary,
     ) -> Outcome {
         let framing_bytes = match layout.syntax {
@@ -174,7 +190,6 @@ impl PubArgs {
         let started = Instant::now();
         let mut pace = self.rate.map(Pace::new);
         let mut records = source::read(self.files.clone(), layout, progress.clone());
-        let mut interrupted = interrupt::first()?;
         loop {
             let chunk = tokio::select! {
                 chunk = records.recv() => chunk,
@@ -283,39 +298,55 @@ struct Settled {
 }
 
 impl Summary {
-    /// `flushed` tells about frames that are not answered: none of those is certain when one may be lost.
-    fn count(&mut self, settled: &Settled, flushed: &Result<(), PublishError>) {
+    /// `unconfirmed`: records were sent without acks and some may be lost, so none of them is certain.
+    fn count(&mut self, settled: &Settled, unconfirmed: bool) {
         self.acknowledged = settled.acknowledged;
         self.unknown = settled.unknown;
-        if matches!(flushed, Err(PublishError::MayBeLost { .. })) {
+        if unconfirmed {
             self.unknown += std::mem::take(&mut self.acknowledged);
         }
         self.failed = settled.failed;
     }
 }
 
-/// Looks at every receipt. Signals the first one that is not good.
-async fn settle(mut receipts: mpsc::Receiver<Receipt>, failing: watch::Sender<bool>) -> Settled {
+/// Counts every receipt, and signals the first failure. Those still pending when an interrupt is overdue count as unknown.
+async fn settle(
+    mut receipts: mpsc::Receiver<Receipt>,
+    failing: watch::Sender<bool>,
+    interrupt: Interrupt,
+) -> Settled {
     let mut settled = Settled::default();
+    let (mut overdue, mut waits) = (std::pin::pin!(interrupt.overdue()), true);
     while let Some(receipt) = receipts.recv().await {
-        match receipt.await {
-            Ok(_) => settled.acknowledged += 1,
-            Err(error) => {
-                match error.is_outcome_unknown() {
-                    true => settled.unknown += 1,
-                    false => settled.failed += 1,
-                }
-                settled.worst = Some(worse(settled.worst, error));
-                failing.send_replace(true);
+        let outcome = tokio::select! {
+            biased;
+            outcome = tokio::task::coop::unconstrained(receipt) => Some(outcome),
+            () = std::future::ready(()), if !waits => None,
+            () = &mut overdue, if waits => None,
+        };
+        waits &= outcome.is_some();
+        let (count, failure) = match outcome {
+            Some(Ok(_)) => {
+                settled.acknowledged += 1;
+                continue;
             }
-        }
+            Some(Err(error)) if error.is_outcome_unknown() => (&mut settled.unknown, error.into()),
+            Some(Err(error)) => (&mut settled.failed, error.into()),
+            None => (&mut settled.unknown, abandoned()),
+        };
+        *count += 1;
+        settled.worst = Some(worse(settled.worst, failure));
+        failing.send_replace(true);
     }
     settled
 }
 
+fn abandoned() -> Failure {
+    Failure::new(Kind::OutcomeUnknown, "interrupted with records in flight; they may still be stored")
+}
+
 /// An unknown outcome is worse than a known one; else the first counts.
-fn worse(held: Option<Failure>, error: PublishError) -> Failure {
-    let error = Failure::from(error);
+fn worse(held: Option<Failure>, error: Failure) -> Failure {
     match held {
         Some(held) if held.kind == Kind::OutcomeUnknown || error.kind != Kind::OutcomeUnknown => held,
         _ => error,

@@ -1,7 +1,7 @@
 //! `felix node`: the brokers of the cluster.
 
 use clap::Subcommand;
-use felix_wire::control::{Node, NodeView};
+use felix_wire::control::{ClusterHealth, Finding, Node, NodeView};
 
 use super::{Api, Context, Outcome, OutputArgs, confirm, remark};
 
@@ -70,7 +70,11 @@ impl Verb {
                     "LEADERS",
                     "REPLICAS",
                     "PEER_ADDRESS",
+                    "REACHABLE",
                 ];
+                // STATE changes only when a lease expires. An older control plane has no health route.
+                let health = api.get::<ClusterHealth>(&["v1", "cluster", "health"]).ok();
+                let row = |view: &NodeView| row(view, health.as_ref());
                 context.format.rows(&api.list::<NodeView>(&["v1", "nodes"], "")?, &headers, row)
             }
             Verb::Info { node_id, .. } => {
@@ -93,7 +97,9 @@ impl Verb {
     }
 }
 
-fn row(view: &NodeView) -> Vec<String> {
+fn row(view: &NodeView, health: Option<&ClusterHealth>) -> Vec<String> {
+    let is_down = |finding: &Finding| finding.code == "node_down" && finding.subject == view.node.node_id;
+    let reachable = health.map(|health| view.node.is_serving() && !health.findings.iter().any(is_down));
     let spec = &view.node.spec;
     let has_peers = view.node.status.process.is_some_and(|process| process.peer_listener);
     vec![
@@ -106,5 +112,6 @@ fn row(view: &NodeView) -> Vec<String> {
         view.load.map_or_else(|| "-".to_owned(), |load| load.leaders.to_string()),
         view.load.map_or_else(|| "-".to_owned(), |load| load.replicas.to_string()),
         if has_peers { spec.advertise_addr.clone() } else { "-".to_owned() },
+        reachable.map_or_else(|| "-".to_owned(), |reachable| reachable.to_string()),
     ]
 }
