@@ -30,10 +30,10 @@ OPAQUE = re.compile(r"message|generation|incarnation|.*_age_ms|.*_at|.*_at_milli
 
 
 @contextlib.contextmanager
-def cluster(directory, stored=None):
+def cluster(directory, *options, stored=None):
     if stored:
         subprocess.run(["tar", "-xf", COMPAT / f"{stored}.tar.xz", "--no-same-owner", "-C", directory], check=True)
-    dev = Dev(directory, *SMALL_FILES)
+    dev = Dev(directory, *SMALL_FILES, *options)
     try:
         yield dev
     finally:
@@ -141,6 +141,16 @@ def test_released_data_and_interfaces_still_work(case, tmp_path):
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_released_stream_that_asked_for_three_replicas_keeps_serving(nodes, tmp_path):
+    with cluster(tmp_path, f"--nodes={nodes}", stored="replicated") as dev:
+        for copies, line in enumerate(["cluster upgrade", "cluster upgrade finish"], start=2):
+            assert command(dev, line)[0] == 0
+            assert command(dev, "pub payments")[0] == 0
+            read = run("felix", f"--dev={dev.ready_file}", "sub", "payments", "--from=earliest", "--until-end")
+            assert read.stdout == LINES * copies, read.stderr
+
+
 def test_the_comparison_allows_only_additions():
     released = {"a": [1], "b": "<number>"}
     assert not list(differences(released, {"a": [1], "b": 5, "c": 0}))
@@ -158,7 +168,17 @@ def stable(runs, name=""):
     return first if runs.count(first) == len(runs) and not OPAQUE.fullmatch(name) else kind(first)
 
 
+def save(dev, name):
+    with tarfile.open(COMPAT / f"{name}.tar.xz", "w:xz", preset=1) as archive:
+        for part in ["data/broker", "data/ctrl"]:
+            archive.add(dev.folder / part, part)
+
+
 def record(scratch):
+    with cluster(tempfile.mkdtemp(dir=scratch)) as dev:
+        command(dev, "stream create payments --durable --replication-factor 3 --consistency quorum")
+        command(dev, "pub payments")
+    save(dev, "replicated")
     for stop in STOPS:
         with cluster(tempfile.mkdtemp(dir=scratch)) as dev:
             play(dev, "write")
@@ -166,9 +186,7 @@ def record(scratch):
                 dev.process.send_signal(signal.SIGSTOP)
                 for pid in [dev.ready["pids"]["broker"], dev.ready["pids"]["ctrl"], dev.process.pid]:
                     os.kill(pid, signal.SIGKILL)
-        with tarfile.open(COMPAT / f"{stop}.tar.xz", "w:xz", preset=1) as archive:
-            for part in ["data/broker", "data/ctrl"]:
-                archive.add(dev.folder / part, part)
+        save(dev, stop)
     for case in CASES:
         results = stable([observe(case, tempfile.mkdtemp(dir=scratch)) for _ in range(3)])
         lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in results.items()]
