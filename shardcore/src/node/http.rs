@@ -1,4 +1,4 @@
-//! The metrics listener: `/metrics`, `/live`, `/ready`. Scope: per process, on the admin thread.
+//! The metrics listener: `/metrics`, `/settings`, `/live`, `/ready`. Scope: per process, on the admin thread.
 //! Invariants: `/live` looks at nothing outside the process; `/ready` is 200 only while traffic may come; there is no
 //! authentication, so nothing here changes anything, and connections are few and short.
 //! Not here: what is counted.
@@ -18,6 +18,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use super::config::{Kind, SETTINGS, Settings};
 use super::metrics::{CONTENT_TYPE, Metrics};
 use super::status::{NodeStatus, Readiness};
 
@@ -35,15 +36,28 @@ struct App {
     status: Arc<NodeStatus>,
 }
 
+/// The tuning settings as a JSON object. The listener is unauthenticated, so this leaves out free text, paths and
+/// addresses.
+pub fn public_settings(settings: &Settings) -> String {
+    let all = serde_json::json!(settings);
+    let public = SETTINGS.iter().filter(|setting| {
+        setting.key == "cores"
+            || matches!(setting.kind, Kind::Switch | Kind::Number | Kind::Size | Kind::Choice(_))
+    });
+    public.map(|setting| (setting.key, all[setting.key].clone())).collect::<serde_json::Value>().to_string()
+}
+
 /// Serves until `end` is sent or dropped; open requests are answered first.
 pub async fn serve(
     listener: TcpListener,
     metrics: Metrics,
+    settings: String,
     status: Arc<NodeStatus>,
     end: oneshot::Receiver<()>,
 ) {
     let app = Router::new()
         .route("/metrics", get(show_metrics))
+        .route("/settings", get(([(header::CONTENT_TYPE, "application/json")], settings)))
         .route("/live", get(async || "live\n"))
         .route("/ready", get(show_ready))
         .with_state(Arc::new(App { metrics, status }));
@@ -115,13 +129,15 @@ mod tests {
     use crate::node::tenants::SharedTenants;
 
     #[tokio::test]
-    async fn the_three_routes_answer_and_readiness_follows_the_status() {
+    async fn the_routes_answer_and_readiness_follows_the_status() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base = format!("http://{}", listener.local_addr().unwrap());
         let status = Arc::new(NodeStatus::new(1));
         let (end, ended) = oneshot::channel();
         let metrics = Metrics::new(Vec::new(), Arc::clone(&status), SharedTenants::new(1, 1));
-        let server = tokio::spawn(serve(listener, metrics, Arc::clone(&status), ended));
+        let settings =
+            public_settings(&Settings { node_token: Some("secret".into()), ..Settings::default() });
+        let server = tokio::spawn(serve(listener, metrics, settings, Arc::clone(&status), ended));
         let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
         let get = async |path: &str| {
             let answer = client.get(format!("{base}{path}")).send().await.unwrap();
@@ -135,6 +151,8 @@ mod tests {
         status.core_ready();
         assert_eq!(get("/ready").await.0, 200);
         assert!(get("/metrics").await.1.contains("felix_ready_state 1"));
+        let settings = get("/settings").await.1;
+        assert!(settings.contains(r#""fsync":"periodic""#) && !settings.contains("secret"), "{settings}");
         status.set_draining();
         assert_eq!(get("/ready").await, (503, "draining\n".to_owned()));
         drop(client);

@@ -183,12 +183,9 @@ async fn serve(settings: &Settings) -> Result<(), NodeError> {
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
-    let http = tokio::spawn(http::serve(
-        listener,
-        Metrics::new(counters, Arc::clone(&status), tenants.clone()),
-        Arc::clone(&status),
-        http_ended,
-    ));
+    let metrics = Metrics::new(counters, Arc::clone(&status), tenants.clone());
+    let public = http::public_settings(settings);
+    let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     let agent_settings = agent_settings(settings, node, cores, boot, registration);
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
     agent.use_volumes(volumes, &roots);
