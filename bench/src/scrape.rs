@@ -1,19 +1,17 @@
-//! The metrics page of a broker. Scope: one reading at a time.
-//! Owns: asking for the page and taking its numbers out of the text.
-//! Invariants: a reading ends by a deadline and takes bounded memory; a line that is not understood is left out.
+//! Reads a broker's metrics and settings over HTTP. Scope: one request at a time.
+//! Invariants: a request has a deadline and a size limit. Metric lines that cannot be parsed are skipped.
 //! Not here: what the numbers mean (`watch`, `compare_disk`).
 
 use std::collections::BTreeMap;
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
+
+use felix_wire::input::{excerpt, socket_addr};
 
 use crate::target::Ready;
 
-/// For one reading.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// A page of metrics is far smaller.
-const PAGE_BYTES_MAX: u64 = 16 << 20;
 /// What every name begins with.
 const PREFIX: &str = "felix_";
 
@@ -27,24 +25,29 @@ pub fn address(ready: &Ready) -> io::Result<SocketAddr> {
 
 /// The address in a ready file's `metrics_url`.
 pub(crate) fn parse_url(url: &str) -> io::Result<SocketAddr> {
-    url.strip_prefix("http://")
-        .and_then(|url| url.trim_end_matches('/').parse().ok())
-        .ok_or_else(|| io::Error::other("the ready file has no usable metrics_url"))
+    let host = url.trim().strip_prefix("http://").and_then(|rest| rest.split('/').next());
+    host.map_or_else(|| Err("expected http://HOST:PORT".to_owned()), socket_addr)
+        .map_err(|why| io::Error::other(format!("invalid metrics_url `{}`: {why}", excerpt(url))))
 }
 
-/// The page as it came, with its HTTP head.
+/// The body of `path` on a metrics listener. ureq limits it to 10 MiB.
 ///
 /// # Errors
-/// Nobody answers there within a few seconds.
+/// The broker is unreachable, or returns an error status.
+pub fn get(address: SocketAddr, path: &str) -> io::Result<String> {
+    let url = format!("http://{address}{path}");
+    // ureq would otherwise use the proxy in the environment.
+    let request = ureq::get(&url).config().proxy(None).max_redirects(0).timeout_global(Some(DEADLINE));
+    let body = request.build().call().and_then(|mut response| response.body_mut().read_to_string());
+    body.map_err(|error| io::Error::other(format!("{url}: {error}")))
+}
+
+/// The metrics page.
+///
+/// # Errors
+/// As [`get`].
 pub fn text(address: SocketAddr) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, DEADLINE)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
-    stream.set_write_timeout(Some(DEADLINE))?;
-    let question = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    stream.write_all(question.as_bytes())?;
-    let mut page = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut page)?;
-    Ok(page)
+    get(address, "/metrics")
 }
 
 /// Numbers of one reading, added up over all labels, and by core where the label says one. Names are without `felix_`.
@@ -62,6 +65,18 @@ impl Page {
     /// As `text`.
     pub fn read(address: SocketAddr) -> io::Result<Page> {
         Ok(Page::parse(&text(address)?))
+    }
+
+    /// Adds up the pages of several brokers. `None` if there are none, or if one cannot be read.
+    #[must_use]
+    pub fn read_all(addresses: &[SocketAddr]) -> Option<Page> {
+        let pages: String = addresses.iter().map(|address| text(*address).ok()).collect::<Option<_>>()?;
+        let mut page = Page::parse(&pages);
+        // Each broker numbers its own cores.
+        if addresses.len() > 1 {
+            page.by_core.clear();
+        }
+        (!addresses.is_empty()).then_some(page)
     }
 
     /// Takes the numbers out of a page.
@@ -96,8 +111,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_metrics_url_may_have_a_host_name_and_a_path() {
+        for url in ["http://127.0.0.1:8080", "http://localhost:8080/", "http://127.0.0.1:8080/metrics"] {
+            assert_eq!(parse_url(url).unwrap(), ([127, 0, 0, 1], 8_080).into());
+        }
+        assert!(parse_url("https://127.0.0.1:8080").unwrap_err().to_string().contains("http://HOST:PORT"));
+    }
+
+    #[test]
     fn numbers_are_added_up_and_kept_by_core() {
-        let page = "HTTP/1.1 200 OK\r\n\r\n# TYPE felix_publish_written counter
+        let page = "# TYPE felix_publish_written counter
 felix_publish_written_total{core=\"0\"} 10
 felix_publish_written_total{core=\"1\"} 5
 felix_tenant_published_messages_total{tenant=\"a\"} 7
