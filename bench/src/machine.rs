@@ -34,6 +34,15 @@ impl Machine {
             build: if cfg!(debug_assertions) { "with assertions" } else { "release" }.to_owned(),
         }
     }
+
+    /// The commit, or the version for a binary that is not in a repository.
+    #[must_use]
+    pub fn code(&self) -> String {
+        match self.commit.as_str() {
+            "unknown" => format!("version {}", env!("CARGO_PKG_VERSION")),
+            commit => format!("commit {commit}"),
+        }
+    }
 }
 
 fn program_folder() -> Option<PathBuf> {

@@ -69,7 +69,13 @@ fn main() -> ExitCode {
 /// Throughput and cost of the canonical shape on a broker of its own.
 fn two_numbers() -> anyhow::Result<ExitCode> {
     raise_priority();
-    let report = measured(&LoadArgs::default())?;
+    let args = LoadArgs::default();
+    for cpu in [args.server_cpu, args.cpu] {
+        if let Some(remark) = felix_bench::preflight::spin(cpu, Duration::from_millis(200)).remark() {
+            eprintln!("felix-bench: warning: {}", remark.line());
+        }
+    }
+    let report = measured(&args)?;
     println!("{:.0} MB/s", report.mb_per_s());
     println!("{:.3} server CPU s/GB", report.server_s_per_gb().context("cannot read the server's CPU time")?);
     Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

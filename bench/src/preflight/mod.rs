@@ -179,18 +179,28 @@ fn judge(host: &Host, path: &PathProbe, noise: &[CpuNoise], mtu: u16) -> Vec<Rem
         let missing = if path.gso { "GRO" } else { "GSO" };
         say(format!("{missing} does not work here"), "use Linux 5.0 or later, and check `ethtool -k`");
     }
-    for cpu in noise.iter().filter(|cpu| cpu.lost_percent > NOISE_PERCENT_MAX || !cpu.pinned) {
-        let what = if cpu.pinned {
-            format!(
-                "other processes used {:.1} % of CPU {} (worst gap {:.0} us)",
-                cpu.lost_percent, cpu.cpu, cpu.worst_gap_us
-            )
-        } else {
-            format!("cannot pin a thread to CPU {}", cpu.cpu)
-        };
-        say(what, "stop other processes, or choose another CPU");
-    }
+    remarks.extend(noise.iter().filter_map(CpuNoise::remark));
     remarks
+}
+
+impl CpuNoise {
+    /// A warning if the CPU is too busy to measure on.
+    #[must_use]
+    pub fn remark(&self) -> Option<Remark> {
+        let CpuNoise { cpu, lost_percent, worst_gap_us, .. } = self;
+        let what = if !self.pinned {
+            format!("cannot pin a thread to CPU {cpu}")
+        } else if *lost_percent > NOISE_PERCENT_MAX {
+            format!("other processes used {lost_percent:.1} % of CPU {cpu} (worst gap {worst_gap_us:.0} us)")
+        } else {
+            return None;
+        };
+        Some(Remark {
+            weight: Weight::Warning,
+            what,
+            mend: "stop other processes, or choose another CPU".to_owned(),
+        })
+    }
 }
 
 impl Remark {
@@ -204,10 +214,11 @@ impl Remark {
 impl fmt::Display for Preflight {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let machine = &self.machine;
+        let (code, build) = (machine.code(), &machine.build);
         writeln!(
             f,
-            "machine    {} x {}, kernel {}, commit {}, {} build",
-            machine.cpus, machine.cpu, machine.kernel, machine.commit, machine.build
+            "machine    {} x {}, kernel {}, {code}, {build} build",
+            machine.cpus, machine.cpu, machine.kernel
         )?;
         write!(f, "{}", self.host)?;
         write!(f, "{}", self.path)?;
