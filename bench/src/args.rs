@@ -343,6 +343,7 @@ impl LoadArgs {
             return Ok(None);
         };
         Ok(Some(Target {
+            routing: felix_bench::target::Routing::default(),
             address,
             server_name: "localhost".to_owned(),
             roots: read_roots(ca)?,

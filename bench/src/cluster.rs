@@ -237,12 +237,20 @@ impl DevBroker {
     }
 }
 
-/// Runs `felix stream ARGS` against the cluster in `ready_file`. The file may be handwritten, without the fields
+/// [`catalog_command`] for `felix stream`.
+///
+/// # Errors
+/// As [`catalog_command`].
+pub fn stream_command(ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
+    catalog_command("stream", ready_file, args)
+}
+
+/// Runs `felix NOUN ARGS` against the cluster in `ready_file`. The file may be handwritten, without the fields
 /// that `--dev` requires, so its settings are passed as flags.
 ///
 /// # Errors
 /// The file names no control plane, or the command fails; the error includes its output.
-pub fn stream_command(ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
+pub fn catalog_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
     let ready = Ready::read(ready_file)?;
     let (url, token_file) = ready.controlplane_url.zip(ready.controlplane_token_file).ok_or_else(|| {
         let reason = "managing streams needs controlplane_url and controlplane_token_file".to_owned();
@@ -254,7 +262,7 @@ pub fn stream_command(ready_file: &Path, args: &[&str]) -> Result<(), ClusterErr
     felix.arg("--ca-file").arg(ready.ca_file);
     felix.arg("--token-file").arg(ready.token_file);
     felix.arg("--controlplane-token-file").arg(token_file);
-    run_cli(&mut felix, "stream", args)
+    run_cli(&mut felix, noun, args)
 }
 
 /// Runs `felix NOUN ARGS` against the `felix dev` that wrote `ready_file`.

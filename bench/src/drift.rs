@@ -154,8 +154,8 @@ pub fn run(plan: &DriftPlan) -> Result<DriftReport, DriftError> {
     std::thread::sleep(LEAD);
     let every = Duration::from_secs_f64(plan.seconds);
     let watch = Watch::start(Watched {
-        metrics: scrape::address(broker.ready()).ok(),
-        pid: Some(broker.ready().pids.broker),
+        metrics: scrape::address(broker.ready()).into_iter().collect(),
+        pids: vec![broker.ready().pids.broker],
         every,
     });
     let report = thread.join().map_err(|_| DriftError::LoadThread)??;

@@ -151,7 +151,7 @@ fn comparable(a: &CellResult, b: &CellResult) -> Result<(), &'static str> {
         let mut shape = cell.cell.shape.clone();
         // How long was measured changes no figure.
         (shape.warmup_s, shape.duration_s) = (0.0, 1.0);
-        (cell.cell.system, cell.cell.kind, shape)
+        (cell.cell.system, cell.cell.kind, cell.cell.topology, shape)
     };
     if load(a) != load(b) {
         return Err("the loads differ");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use felix_bench::agent::{Agent, AgentError, read_token};
 use felix_bench::campaign::cell::parse_cores;
 use felix_bench::campaign::{
-    self, Campaign, CampaignError, Cell, FileError, FolderError, Kind, Plan, RunFolder, RunResult, System,
+    self, Campaign, CampaignError, Cell, FileError, FolderError, Plan, RunFolder, RunResult,
 };
 use felix_bench::judge::judge;
 use felix_bench::machine::raise_priority;
@@ -59,13 +59,13 @@ pub fn one(args: &RunArgs) -> Result<ExitCode, RunsError> {
 }
 
 pub fn campaign(args: &CampaignArgs) -> Result<ExitCode, RunsError> {
-    let campaign = Campaign::read(&args.file)?;
+    let text = Campaign::source(&args.file, args.site.as_deref())?;
+    let mut campaign = Campaign::parse(&args.file, &text)?;
+    campaign.select(&args.cells)?;
     if args.list {
         campaign.cells.iter().for_each(|cell| println!("{}", cell.name));
         return Ok(ExitCode::SUCCESS);
     }
-    let text = felix_wire::input::read_text(&args.file)
-        .map_err(|error| RunsError::Io { what: args.file.display().to_string(), error })?;
     kept(campaign, text, &args.out)
 }
 
@@ -107,6 +107,7 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode, RunsError> {
         data_dir: place.data_dir.clone(),
         cells: tries.iter().map(|each| each.cell.clone()).collect(),
         distributed: None,
+        reference: None,
     };
     campaign.check()?;
     let (folder, result) = measured(campaign, String::new(), &place.out)?;
@@ -147,14 +148,12 @@ pub fn agent(args: &AgentArgs) -> Result<ExitCode, RunsError> {
 
 /// A shape as a cell of its own.
 fn cell(shape: &str, place: &PlaceArgs) -> Result<Cell, RunsError> {
-    let shape = Shape::named(shape)?;
+    let mut shape = Shape::named(shape)?;
+    shape.duration_s = place.duration.unwrap_or(shape.duration_s);
     Ok(Cell {
-        name: shape.name.clone(),
-        system: System::Broker,
-        kind: Kind::Publish,
-        shape,
         server_cores: place.server_cores.clone(),
         broker: place.settings.iter().cloned().collect(),
+        ..Cell::new(shape)
     })
 }
 
@@ -170,7 +169,9 @@ fn kept(campaign: Campaign, text: String, out: &Path) -> Result<ExitCode, RunsEr
         let cost = cell.spread(|trial| trial.server_s_per_gb);
         let cost = cost.map_or(String::new(), |cost| format!(", {:.3} server CPU s/GB", cost.median));
         let clean = if cell.is_clean() { "" } else { ", NOT CLEAN" };
-        println!("{}: {:.1} MB/s (± {:.1} %){cost}{clean}", cell.cell.name, spread.median, spread.percent());
+        let range =
+            if spread.trials > 1 { format!(" (± {:.1} %)", spread.percent()) } else { String::new() };
+        println!("{}: {:.1} MB/s{range}{cost}{clean}", cell.cell.name, spread.median);
     }
     println!("{}", folder.report().display());
     Ok(status(&result))

@@ -122,21 +122,11 @@ fn is_equal(value: &Spread, highest: &Spread) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::campaign::{Kind, System};
     use crate::shape::Shape;
 
     fn cell() -> Cell {
-        Cell {
-            name: "canonical".to_owned(),
-            system: System::Broker,
-            kind: Kind::Publish,
-            shape: Shape::canonical(),
-            server_cores: "0".to_owned(),
-            broker: BTreeMap::new(),
-        }
+        Cell::new(Shape::canonical())
     }
 
     #[test]

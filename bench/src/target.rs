@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The members of a ready file that the bench reads. Others are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ready {
+    #[serde(deserialize_with = "resolve")]
     pub broker_addr: SocketAddr,
     pub ca_file: PathBuf,
     /// Credential for the broker; re-read for every run, because it is replaced while the broker lives.
@@ -29,14 +30,43 @@ pub struct Ready {
     pub nodes: Vec<Node>,
 }
 
-/// One broker of `felix dev`.
+/// One broker of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub node_id: String,
+    /// 0 for a broker on another machine.
+    #[serde(default)]
     pub pid: u32,
+    #[serde(deserialize_with = "resolve")]
     pub broker_addr: SocketAddr,
     pub metrics_url: String,
+    #[serde(default)]
     pub data_dir: PathBuf,
+}
+
+fn resolve<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
+    felix_wire::input::socket_addr(&String::deserialize(from)?).map_err(serde::de::Error::custom)
+}
+
+/// Which broker of a cluster a publisher connects to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Route {
+    /// The leader of its shard.
+    #[default]
+    Leader,
+    /// Another broker, which forwards every publish.
+    Forwarded,
+    /// The brokers in turn, regardless of which one leads.
+    Any,
+}
+
+/// How a load reaches a cluster. Without brokers, every connection goes to the target's address.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Routing {
+    pub route: Route,
+    /// Node ids and client addresses.
+    pub brokers: Vec<(String, SocketAddr)>,
 }
 
 /// Processes behind a ready file.
@@ -72,6 +102,7 @@ pub struct Target {
     pub stream: String,
     /// Whose CPU time is counted; a process on this machine.
     pub server_pid: Option<u32>,
+    pub routing: Routing,
 }
 
 /// Why a target cannot be used.
@@ -98,6 +129,7 @@ impl Target {
             namespace: ready.namespace.clone(),
             stream: stream.to_owned(),
             server_pid: Some(ready.pids.broker),
+            routing: Routing::default(),
         })
     }
 }
@@ -140,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_ready_file_is_read_with_members_it_does_not_know() {
-        let text = r#"{"broker_addr":"127.0.0.1:5000","ca_file":"/d/ca.pem","token_file":"/d/token",
+        let text = r#"{"broker_addr":"localhost:5000","ca_file":"/d/ca.pem","token_file":"/d/token",
             "tenant":"demo","namespace":"default","pids":{"ctrl":7,"broker":8},"metrics_url":"http://127.0.0.1:1",
             "controlplane_url":"http://127.0.0.1:2","controlplane_token_file":"/d/ctoken","later":[1]}"#;
         let folder = tempfile::tempdir().unwrap();
@@ -148,6 +180,7 @@ mod tests {
         std::fs::write(&path, text).unwrap();
         let ready = Ready::read(&path).unwrap();
         assert_eq!((ready.pids.broker, ready.pids.ctrl), (8, Some(7)));
+        assert_eq!(ready.broker_addr, ([127, 0, 0, 1], 5_000).into());
         assert_eq!(ready.token_file, Path::new("/d/token"));
     }
 

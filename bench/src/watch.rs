@@ -24,10 +24,10 @@ const SAMPLES_MAX: usize = 100_000;
 /// Whom to watch.
 #[derive(Debug, Clone)]
 pub struct Watched {
-    /// Where its metrics are; without, only CPU time is known.
-    pub metrics: Option<SocketAddr>,
-    /// Its process on this machine.
-    pub pid: Option<u32>,
+    /// The brokers whose counters are added up.
+    pub metrics: Vec<SocketAddr>,
+    /// The local processes whose CPU time and memory are added up.
+    pub pids: Vec<u32>,
     /// From one look to the next.
     pub every: Duration,
 }
@@ -108,10 +108,11 @@ impl Drop for Watch {
 }
 
 fn look(watched: &Watched) -> Sample {
-    let page = watched.metrics.and_then(|address| Page::read(address).ok());
-    let cpu = watched.pid.and_then(|pid| CpuSample::of(pid).ok());
+    let page = Page::read_all(&watched.metrics);
+    let pids = (!watched.pids.is_empty()).then(|| watched.pids.iter().copied());
+    let cpu = pids.clone().and_then(|pids| pids.map(|pid| CpuSample::of(pid).ok()).sum());
     let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    let resident_bytes = watched.pid.and_then(|pid| proc::resident_bytes(pid).ok());
+    let resident_bytes = pids.and_then(|pids| pids.map(|pid| proc::resident_bytes(pid).ok()).sum());
     Sample { at: Instant::now(), unix_s, page, cpu, resident_bytes }
 }
 
@@ -250,8 +251,8 @@ mod tests {
     #[test]
     fn a_watch_of_nobody_ends_and_has_nothing() {
         let watch = Watch::start(Watched {
-            metrics: None,
-            pid: Some(std::process::id()),
+            metrics: Vec::new(),
+            pids: vec![std::process::id()],
             every: Duration::from_secs(60),
         });
         let seen = watch.stop();

@@ -5,6 +5,7 @@
 //! Not here: generating (`load`), the driver (`campaign::crew`).
 
 pub mod talk;
+mod workers;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,9 +15,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use felix_runtime::probe::Facts;
 use felix_runtime::udp::BufferSizes;
 
+use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
-use crate::load::{self, LoadPlan};
+use crate::load::{self, LoadError, LoadPlan};
 use crate::machine::pin_thread;
+use crate::measure::Histograms;
 use crate::preflight::{Host, probe_path, spin};
 use crate::target::{Target, parse_roots};
 use talk::{Answer, Ask, Found, Job, VERSION};
@@ -158,10 +161,9 @@ impl Agent {
                 talk::send(stream, &answer)
             }
             Ask::Run(job) => match self.run(*job) {
-                Ok(report) => {
-                    let name = stream.local_addr()?.to_string();
-                    talk::send(stream, &Answer::Done(Box::new(Outcome::of(&name, &report))))?;
-                    for (_, latency) in report.histograms.named() {
+                Ok((outcome, histograms)) => {
+                    talk::send(stream, &Answer::Done(Box::new(outcome)))?;
+                    for (_, latency) in histograms.named() {
                         talk::send_bytes(stream, &latency.encode())?;
                     }
                     Ok(())
@@ -171,7 +173,7 @@ impl Agent {
         }
     }
 
-    fn run(&self, job: Job) -> Result<crate::measure::LoadReport, String> {
+    fn run(&self, job: Job) -> Result<(Outcome, Histograms), String> {
         let shape = &job.shape;
         shape.check().map_err(|error| error.to_string())?;
         if shape.warmup_s + shape.duration_s > LOAD_S_MAX {
@@ -182,24 +184,40 @@ impl Agent {
             return Err(format!("the start time is {ahead:.3} s ahead of this machine's clock"));
         }
         let start = UNIX_EPOCH + Duration::from_secs_f64(job.start_unix_s);
-        let target = Target {
-            address: job.address,
-            server_name: job.server_name,
-            roots: parse_roots(&job.roots)?,
-            token: job.token,
-            tenant: job.tenant,
-            namespace: job.namespace,
-            stream: job.stream,
-            server_pid: None,
-        };
-        let plan = LoadPlan { name: "agent".to_owned(), target, shape: job.shape };
-        let cpu = self.cpu;
+        job.run(self.cpu, Some(start), None).map_err(|error| error.to_string())
+    }
+}
+
+impl Job {
+    /// Generates the load on `cpu`, from `start` or as soon as it is connected. Also measures the CPU time of
+    /// `server_pid`.
+    pub(crate) fn run(
+        self,
+        cpu: usize,
+        start: Option<SystemTime>,
+        server_pid: Option<u32>,
+    ) -> Result<(Outcome, Histograms), LoadError> {
         let thread = std::thread::spawn(move || {
             pin_thread(cpu);
-            load::run_at(&plan, start)
+            if self.kind != Kind::Publish {
+                return workers::run(&self, start, server_pid);
+            }
+            let target = Target {
+                address: self.address,
+                server_name: self.server_name,
+                roots: parse_roots(&self.roots).map_err(LoadError::Connect)?,
+                token: self.token,
+                tenant: self.tenant,
+                namespace: self.namespace,
+                stream: self.stream,
+                server_pid,
+                routing: self.routing,
+            };
+            let plan = LoadPlan { name: self.shape.name.clone(), target, shape: self.shape };
+            let report = start.map_or_else(|| load::run(&plan), |start| load::run_at(&plan, start))?;
+            Ok((Outcome::of("here", &report), report.histograms))
         });
-        let outcome = thread.join().map_err(|_| "the load thread panicked".to_owned())?;
-        outcome.map_err(|error| error.to_string())
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
@@ -248,6 +266,8 @@ mod tests {
             tenant: "t".to_owned(),
             namespace: "n".to_owned(),
             stream: "s".to_owned(),
+            kind: Kind::Publish,
+            routing: crate::target::Routing::default(),
             shape: Shape::canonical(),
             start_unix_s: unix_now().as_secs_f64() + 30.0,
         };

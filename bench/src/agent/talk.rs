@@ -10,12 +10,14 @@ use std::net::SocketAddr;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
 use crate::preflight::{CpuNoise, Host, SizeProbe};
 use crate::shape::Shape;
+use crate::target::Routing;
 
 /// What both sides must speak.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// A histogram is far smaller, a question smaller still.
 const FRAME_MAX: u32 = 16 << 20;
 /// Histograms behind a finished run, in the order of `Histograms::named`.
@@ -46,6 +48,8 @@ pub struct Job {
     pub tenant: String,
     pub namespace: String,
     pub stream: String,
+    pub kind: Kind,
+    pub routing: Routing,
     pub shape: Shape,
     /// When publishing begins, seconds since 1970 by the agent's clock.
     pub start_unix_s: f64,

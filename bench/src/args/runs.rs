@@ -15,6 +15,9 @@ pub struct PlaceArgs {
     /// Trials per cell.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub trials: u32,
+    /// Time to measure in each trial, instead of the shape's.
+    #[arg(long, value_name = "TIME", value_parser = values::duration)]
+    pub duration: Option<f64>,
     /// CPUs of the server, such as 0,2-3.
     #[arg(long, value_name = "LIST", default_value = "0")]
     pub server_cores: String,
@@ -52,6 +55,12 @@ pub struct CampaignArgs {
     /// Parent directory for the results.
     #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
     pub out: PathBuf,
+    /// TOML file whose top-level keys replace the campaign's, such as [distributed] and data_dir.
+    #[arg(long, value_name = "FILE")]
+    pub site: Option<PathBuf>,
+    /// Run only the cells whose names start with this; may be repeated.
+    #[arg(long = "cell", value_name = "PREFIX")]
+    pub cells: Vec<String>,
     /// Only check the file and list its cells.
     #[arg(long)]
     pub list: bool,

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::CPUS_MAX;
-use crate::shape::{Shape, ShapeError};
+use crate::shape::{Acks, Keys, Landing, Shape, ShapeError};
+use crate::target::Route;
 
 /// Longest name of a campaign or a cell.
 const NAME_MAX: usize = 96;
@@ -31,6 +32,38 @@ pub enum Kind {
     /// Publishes to a stream, and subscribes to it when there are readers.
     #[default]
     Publish,
+    /// Writes a cache's keys through the SDK.
+    CachePut,
+    /// Reads them.
+    CacheGet,
+    /// Publishes through the SDK while one broker is down for the middle third of the window.
+    Failover,
+}
+
+impl Kind {
+    /// What the CLI calls the object under load.
+    #[must_use]
+    pub fn noun(self) -> &'static str {
+        match self {
+            Kind::Publish | Kind::Failover => "stream",
+            Kind::CachePut | Kind::CacheGet => "cache",
+        }
+    }
+}
+
+/// The brokers of a cell, and how publishers reach them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Topology {
+    pub nodes: u32,
+    /// Replicas of each shard. More than one means quorum acks.
+    pub replicas: u32,
+    pub route: Route,
+}
+
+impl Default for Topology {
+    fn default() -> Topology {
+        Topology { nodes: 1, replicas: 1, route: Route::Leader }
+    }
 }
 
 /// See the module.
@@ -42,8 +75,13 @@ pub struct Cell {
     pub shape: Shape,
     /// CPUs of a server that is started for the cell, as `felix dev --cores` takes them.
     pub server_cores: String,
-    /// Settings of a broker that is started for the cell, beside its defaults.
+    /// Settings that a new broker is given, and that a running broker must already have.
     pub broker: BTreeMap<String, String>,
+    #[serde(default)]
+    pub topology: Topology,
+    /// How many agents generate the load; all of them by default.
+    #[serde(default)]
+    pub generators: Option<usize>,
 }
 
 /// Why a cell cannot be.
@@ -93,6 +131,21 @@ pub fn parse_cores(text: &str) -> Option<Vec<usize>> {
 }
 
 impl Cell {
+    /// Publishes `shape` to one broker on CPU 0.
+    #[must_use]
+    pub fn new(shape: Shape) -> Cell {
+        Cell {
+            name: shape.name.clone(),
+            system: System::Broker,
+            kind: Kind::Publish,
+            shape,
+            server_cores: "0".to_owned(),
+            broker: BTreeMap::new(),
+            topology: Topology::default(),
+            generators: None,
+        }
+    }
+
     /// # Errors
     /// The first rule that is broken.
     pub fn check(&self) -> Result<(), CellError> {
@@ -118,7 +171,47 @@ impl Cell {
         if let Some(setting) = own.into_iter().find(|name| self.broker.contains_key(*name)) {
             return Err(CellError::Setting { cell: cell(), setting: setting.to_owned() });
         }
-        Ok(())
+        self.conflict().map_or(Ok(()), |rule| Err(CellError::Shape { cell: cell(), rule: rule.to_owned() }))
+    }
+
+    /// The first rule about kinds and clusters that the cell breaks.
+    fn conflict(&self) -> Option<&'static str> {
+        let (shape, Topology { nodes, replicas, route }) = (&self.shape, self.topology);
+        let (sdk, cache) = (self.kind != Kind::Publish, self.kind.noun() == "cache");
+        let plain = (shape.acks, shape.keys, shape.landing, route)
+            == (Acks::Batch, Keys::Spread, Landing::Right, Route::Leader)
+            && (shape.streams, shape.subscribers, shape.idle, shape.rate) == (1, 0, 0, None);
+        let one_shard_each =
+            shape.streams == 1 || (shape.connections >= shape.shards && shape.keys != Keys::Hot);
+        let rules = [
+            (!(1..=16).contains(&nodes), "nodes must be 1 to 16"),
+            (!(1..=nodes).contains(&replicas), "replicas must be between 1 and nodes"),
+            (self.generators == Some(0), "generators must be at least 1"),
+            (
+                self.system == System::Sink && (nodes > 1 || sdk),
+                "a sink is one server that only takes publishes",
+            ),
+            (nodes == 1 && route != Route::Leader, "route needs more than one node"),
+            (
+                (replicas > 1 || cache) && !shape.storage.is_durable(),
+                "replicas and caches need durable storage",
+            ),
+            (self.kind == Kind::Failover && replicas < 3, "failover needs at least 3 replicas"),
+            (cache && shape.batch_records > 1, "caches have no batches; remove batch_records"),
+            (
+                sdk && !plain,
+                "this kind does not support acks, keys, landing, route, streams, subscribers, idle or rate",
+            ),
+            (
+                nodes > 1 && shape.subscribers > 0 && shape.shards > 1,
+                "subscribers in a cluster need shards = 1",
+            ),
+            (
+                nodes > 1 && !one_shard_each,
+                "in a cluster each connection writes to one shard; set streams = 1",
+            ),
+        ];
+        rules.into_iter().find_map(|(broken, rule)| broken.then_some(rule))
     }
 
     /// The CPUs of the server.
@@ -155,14 +248,7 @@ mod tests {
     use crate::shape::Storage;
 
     fn cell() -> Cell {
-        Cell {
-            name: "bulk".to_owned(),
-            system: System::Broker,
-            kind: Kind::Publish,
-            shape: Shape::canonical(),
-            server_cores: "0".to_owned(),
-            broker: BTreeMap::new(),
-        }
+        Cell::new(Shape::canonical())
     }
 
     #[test]

@@ -14,8 +14,7 @@ use crate::agent::talk::{self, Answer, Ask, Found, HISTOGRAMS, Job, VERSION};
 use crate::agent::{AgentError, read_token};
 use crate::measure::{HistogramError, Histograms, Latency};
 use crate::preflight::Echo;
-use crate::shape::Shape;
-use crate::target::{Ready, TargetError, read};
+use crate::target::TargetError;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// For answers that need no load.
@@ -63,7 +62,6 @@ struct Hand {
 pub struct Crew {
     hands: Vec<Hand>,
     lead_s: f64,
-    server_name: String,
 }
 
 impl Crew {
@@ -75,8 +73,7 @@ impl Crew {
         let token = read_token(&distributed.token_file)?;
         let hands: Result<Vec<Hand>, CrewError> =
             distributed.agents.iter().map(|address| Hand::take(*address, &token)).collect();
-        let server_name = distributed.server_name.clone();
-        Ok(Crew { hands: hands?, lead_s: distributed.lead_s, server_name })
+        Ok(Crew { hands: hands?, lead_s: distributed.lead_s })
     }
 
     #[must_use]
@@ -94,42 +91,30 @@ impl Crew {
         self.hands.iter().map(|hand| hand.facts.clone()).collect()
     }
 
-    /// Runs the shape on every agent at one moment, each on the stream that `stream` names for its number.
+    /// Gives each job to one agent, and starts them all at the same time.
     ///
     /// # Errors
-    /// One agent failed; the others end by themselves.
-    pub fn run(
-        &mut self,
-        shape: &Shape,
-        ready: &Ready,
-        stream: &dyn Fn(usize) -> String,
-    ) -> Result<Vec<(Outcome, Histograms)>, CrewError> {
-        let elsewhere = self.hands.iter().any(|hand| !hand.address.ip().is_loopback());
-        if elsewhere && (ready.broker_addr.ip().is_loopback() || ready.broker_addr.ip().is_unspecified()) {
-            return Err(CrewError::Unreachable(ready.broker_addr));
+    /// An agent failed. The others finish on their own.
+    pub fn run(&mut self, mut jobs: Vec<Job>) -> Result<Vec<(Outcome, Histograms)>, CrewError> {
+        // Clocks drift during a long campaign. Asking also keeps agents without a job from timing out.
+        for hand in &mut self.hands {
+            (hand.offset_s, _) = Talk { address: hand.address, stream: &hand.stream }.clock()?;
         }
-        let (roots, token) = (read(&ready.ca_file)?, read(&ready.token_file)?);
         let start = unix_now() + self.lead_s;
-        let jobs: Vec<Job> = (0..self.hands.len())
-            .map(|index| Job {
-                address: ready.broker_addr,
-                server_name: self.server_name.clone(),
-                roots: roots.clone(),
-                token: token.trim().to_owned(),
-                tenant: ready.tenant.clone(),
-                namespace: ready.namespace.clone(),
-                stream: stream(index),
-                shape: shape.clone(),
-                start_unix_s: start + self.hands[index].offset_s,
-            })
-            .collect();
-        let patience = Duration::from_secs_f64(self.lead_s) + shape.warmup() + shape.duration() + AFTER_LOAD;
+        for (hand, job) in self.hands.iter().zip(&mut jobs) {
+            let local = job.address.ip().is_loopback() || job.address.ip().is_unspecified();
+            if local && !hand.address.ip().is_loopback() {
+                return Err(CrewError::Unreachable(job.address));
+            }
+            job.start_unix_s = start + hand.offset_s;
+        }
+        let lead = Duration::from_secs_f64(self.lead_s);
         std::thread::scope(|scope| {
             let running: Vec<_> = self
                 .hands
                 .iter_mut()
                 .zip(jobs)
-                .map(|(hand, job)| scope.spawn(move || hand.run(job, patience)))
+                .map(|(hand, job)| scope.spawn(move || hand.run(job, lead)))
                 .collect();
             running.into_iter().map(|thread| thread.join().map_err(|_| CrewError::Thread)?).collect()
         })
@@ -166,8 +151,9 @@ impl Hand {
         Ok(Hand { address, stream, offset_s, facts })
     }
 
-    fn run(&mut self, job: Job, patience: Duration) -> Result<(Outcome, Histograms), CrewError> {
+    fn run(&mut self, job: Job, lead: Duration) -> Result<(Outcome, Histograms), CrewError> {
         let address = self.address;
+        let patience = lead + job.shape.warmup() + job.shape.duration() + AFTER_LOAD;
         self.stream.set_read_timeout(Some(patience)).map_err(|error| CrewError::Io { address, error })?;
         let mut talk = Talk { address, stream: &self.stream };
         let Answer::Done(mut outcome) = talk.ask(&Ask::Run(Box::new(job)))? else {

@@ -11,8 +11,10 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
-use super::cell::{Cell, CellError, Kind, System, check_name};
+use super::cell::{Cell, CellError, Kind, System, Topology, check_name};
+use super::reference::Reference;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
+use crate::target::Route;
 
 /// Cells of one campaign.
 const CELLS_MAX: usize = 512;
@@ -34,6 +36,7 @@ pub struct Campaign {
     pub data_dir: PathBuf,
     pub cells: Vec<Cell>,
     pub distributed: Option<Distributed>,
+    pub reference: Option<Reference>,
 }
 
 /// Generators on other machines, and where the broker is.
@@ -52,6 +55,9 @@ pub struct Distributed {
     /// Seconds from asking the agents to their common start.
     #[serde(default = "default_lead")]
     pub lead_s: f64,
+    /// Shell commands that a failover cell runs to kill one of the running brokers, and to start it again.
+    pub kill_command: Option<String>,
+    pub restart_command: Option<String>,
 }
 
 fn default_server_name() -> String {
@@ -85,6 +91,10 @@ pub enum FileError {
     Lead(f64),
     #[error("cell {cell}: {why}")]
     NotDistributed { cell: String, why: &'static str },
+    #[error("reference: {0}")]
+    Reference(String),
+    #[error("no cell name starts with `{0}`; --list shows the names")]
+    NoCell(String),
 }
 
 /// One value, or each of several.
@@ -124,6 +134,7 @@ struct RawCampaign {
     broker: BTreeMap<String, toml::Value>,
     cells: Vec<RawCells>,
     distributed: Option<Distributed>,
+    reference: Option<Reference>,
 }
 
 /// One matrix.
@@ -151,6 +162,10 @@ struct RawCells {
     rate: Option<Many<f64>>,
     mtu: Option<Many<u16>>,
     server_cores: Option<Many<String>>,
+    nodes: Option<u32>,
+    replicas: Option<u32>,
+    route: Option<Many<Route>>,
+    generators: Option<usize>,
     warmup_s: Option<f64>,
     duration_s: Option<f64>,
     #[serde(default)]
@@ -163,9 +178,47 @@ impl Campaign {
     /// # Errors
     /// It is not there, is no campaign, or names a cell that cannot be.
     pub fn read(path: &Path) -> Result<Campaign, FileError> {
-        let text = felix_wire::input::read_text(path)
-            .map_err(|error| FileError::Read { path: path.to_owned(), error })?;
-        Campaign::parse(path, &text)
+        Campaign::parse(path, &Campaign::source(path, None)?)
+    }
+
+    /// The text of a campaign file, with its top-level keys replaced by those of `site`.
+    ///
+    /// # Errors
+    /// A file is unreadable or is not TOML.
+    pub fn source(path: &Path, site: Option<&Path>) -> Result<String, FileError> {
+        let read = |path: &Path| {
+            felix_wire::input::read_text(path)
+                .map_err(|error| FileError::Read { path: path.to_owned(), error })
+        };
+        let Some(site) = site else { return read(path) };
+        let mut merged = toml::Table::new();
+        for path in [path, site] {
+            let table: toml::Table = felix_wire::input::settings::from_toml(&read(path)?)
+                .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })?;
+            merged.extend(table);
+        }
+        Ok(merged.to_string())
+    }
+
+    /// Keeps the cells whose names start with one of `prefixes`, or all cells if there are no prefixes.
+    ///
+    /// # Errors
+    /// A prefix matches no cell.
+    pub fn select(&mut self, prefixes: &[String]) -> Result<(), FileError> {
+        let unused = |prefix: &&String| !self.cells.iter().any(|cell| cell.name.starts_with(*prefix));
+        if let Some(prefix) = prefixes.iter().find(unused) {
+            return Err(FileError::NoCell(prefix.clone()));
+        }
+        self.cells.retain(|cell| {
+            prefixes.is_empty() || prefixes.iter().any(|prefix| cell.name.starts_with(prefix))
+        });
+        Ok(())
+    }
+
+    /// The ready file of the running brokers, unless each trial starts its own.
+    #[must_use]
+    pub fn ready_file(&self) -> Option<&Path> {
+        self.distributed.as_ref()?.ready_file.as_deref()
     }
 
     /// Checks `text`, which is of `path`.
@@ -189,6 +242,7 @@ impl Campaign {
             data_dir: raw.data_dir.unwrap_or_else(|| PathBuf::from(".")),
             cells,
             distributed: raw.distributed,
+            reference: raw.reference,
         };
         campaign.check()?;
         Ok(campaign)
@@ -205,7 +259,15 @@ impl Campaign {
         data_dir: PathBuf,
     ) -> Result<Campaign, FileError> {
         let name = cell.name.clone();
-        let campaign = Campaign { name, trials, client_cpu, data_dir, cells: vec![cell], distributed: None };
+        let campaign = Campaign {
+            name,
+            trials,
+            client_cpu,
+            data_dir,
+            cells: vec![cell],
+            distributed: None,
+            reference: None,
+        };
         campaign.check()?;
         Ok(campaign)
     }
@@ -227,6 +289,9 @@ impl Campaign {
                 return Err(FileError::SameName(cell.name.clone()));
             }
         }
+        if let Some(reference) = &self.reference {
+            reference.check(&self.cells).map_err(FileError::Reference)?;
+        }
         self.distributed.as_ref().map_or(Ok(()), |distributed| self.check_distributed(distributed))
     }
 
@@ -244,9 +309,9 @@ impl Campaign {
             if running && cell.system == System::Sink {
                 return refuse("sink cells cannot be combined with ready_file");
             }
-            if running && !cell.broker.is_empty() {
+            if running && cell.server_cores != self.cells[0].server_cores {
                 return refuse(
-                    "broker settings cannot be combined with ready_file; configure the running broker instead",
+                    "server_cores cannot vary with ready_file, because a running broker keeps its cores",
                 );
             }
             if cell.shape.warmup_s < 1.0 {
@@ -306,6 +371,7 @@ fn dimension<T: Clone + 'static>(
 fn dimensions(raw: &RawCampaign, matrix: &RawCells) -> Vec<Dimension> {
     let usual = Shape::canonical();
     let count = |letter: &'static str| move |value: &u32| format!("{letter}{value}");
+    let batch_records = if matrix.kind.noun() == "cache" { 1 } else { usual.batch_records };
     let cores = raw.server_cores.clone().unwrap_or_else(|| "0".to_owned());
     vec![
         dimension(Many::values(matrix.system.as_ref(), System::Broker), tag, |c, v| c.system = v),
@@ -314,7 +380,7 @@ fn dimensions(raw: &RawCampaign, matrix: &RawCells) -> Vec<Dimension> {
         dimension(Many::values(matrix.record_bytes.as_ref(), usual.record_bytes), count("r"), |c, v| {
             c.shape.record_bytes = v;
         }),
-        dimension(Many::values(matrix.batch_records.as_ref(), usual.batch_records), count("b"), |c, v| {
+        dimension(Many::values(matrix.batch_records.as_ref(), batch_records), count("b"), |c, v| {
             c.shape.batch_records = v;
         }),
         dimension(Many::values(matrix.inflight.as_ref(), usual.inflight), count("d"), |c, v| {
@@ -332,6 +398,7 @@ fn dimensions(raw: &RawCampaign, matrix: &RawCells) -> Vec<Dimension> {
         }),
         dimension(Many::values(matrix.idle.as_ref(), 0), count("idle"), |c, v| c.shape.idle = v),
         dimension(Many::values(matrix.landing.as_ref(), Landing::Right), tag, |c, v| c.shape.landing = v),
+        dimension(Many::values(matrix.route.as_ref(), Route::Leader), tag, |c, v| c.topology.route = v),
         dimension(
             Many::values(matrix.rate.as_ref(), 0.0),
             |rate| format!("rate{rate}"),
@@ -380,6 +447,12 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
         },
         server_cores: String::new(),
         broker,
+        topology: Topology {
+            nodes: matrix.nodes.unwrap_or(1),
+            replicas: matrix.replicas.unwrap_or(1),
+            route: Route::Leader,
+        },
+        generators: matrix.generators,
     };
     let mut made = vec![first];
     for dimension in dimensions(raw, matrix) {
@@ -415,7 +488,7 @@ fn add_sinks(cells: &mut Vec<Cell>) {
     for cell in cells.drain(..) {
         let shape = &cell.shape;
         let quiet = shape.subscribers == 0 && shape.idle == 0;
-        let alone = cell.cores().len() == 1 && quiet && shape.shards == 1;
+        let alone = cell.cores().len() == 1 && cell.topology.nodes == 1 && quiet && shape.shards == 1;
         if cell.system == System::Broker && alone && !cell.shape.storage.is_durable() {
             let name = format!("{}-sink", cell.name);
             let shape = Shape { name: name.clone(), ..cell.shape.clone() };
@@ -556,6 +629,26 @@ mod tests {
     }
 
     #[test]
+    fn cluster_keys_and_references_are_checked() {
+        let three = "nodes = 3\nreplicas = 3\nstorage = 'fsync_on_commit'";
+        for (keys, expected) in [
+            ("replicas = 3", "between 1 and nodes"),
+            ("route = 'Any'", "more than one node"),
+            ("nodes = 3\nreplicas = 3", "durable storage"),
+            ("nodes = 3\nkind = 'failover'", "at least 3 replicas"),
+            (&format!("{three}\nkind = 'cache-get'\nbatch_records = 2"), "no batches"),
+            (&format!("{three}\nkind = 'failover'\nrate = 5"), "does not support"),
+            (&format!("{three}\nshards = 2\nsubscribers = 1"), "shards = 1"),
+            (&format!("{three}\nshards = 2\nstreams = 2"), "one shard"),
+            ("[reference]\nsource = 's'\ncells.b.mb_per_s = 1", "no cell is named b"),
+            ("[reference]\nsource = 's'\ncells.a.speed = 1", "choose from mb_per_s"),
+        ] {
+            let error = parse(&format!("name = 'x'\n[[cells]]\nname = 'a'\n{keys}")).unwrap_err().to_string();
+            assert!(error.contains(expected), "{keys}: {error}");
+        }
+    }
+
+    #[test]
     fn agents_are_bounded_and_need_a_lead() {
         let with = |distributed: &str, cell: &str| {
             parse(&format!(
@@ -570,7 +663,10 @@ mod tests {
         let running = format!("{two}\nready_file = 'r.json'");
         assert!(with(&running, "").is_ok());
         assert!(matches!(with(&running, "system = 'sink'"), Err(FileError::NotDistributed { .. })));
-        assert!(matches!(with(&running, "broker = { shed = true }"), Err(FileError::NotDistributed { .. })));
+        assert!(matches!(
+            with(&running, "server_cores = ['0', '0-1']"),
+            Err(FileError::NotDistributed { .. })
+        ));
         assert!(matches!(with("agents = ['here']", ""), Err(FileError::Parse { .. })));
     }
 }

@@ -5,10 +5,13 @@
 //! data directory of its own; a result is written with its preflight or not at all.
 //! Not here: one load (`load`), pictures (`report`), comparing two runs (`judge`).
 
+mod brokers;
 pub mod cell;
 pub mod crew;
 pub mod file;
 pub mod folder;
+mod outage;
+pub mod reference;
 pub mod result;
 pub mod run;
 mod server;
@@ -21,7 +24,7 @@ use crate::load::LoadError;
 use crate::preflight::PreflightError;
 use crate::target::TargetError;
 
-pub use cell::{Cell, CellError, Kind, System};
+pub use cell::{Cell, CellError, Kind, System, Topology};
 pub use crew::{Crew, CrewError};
 pub use file::{Campaign, Distributed, FileError};
 pub use folder::{FolderError, RunFolder};
@@ -47,8 +50,10 @@ pub enum CampaignError {
     Load { cell: String, trial: u32, error: LoadError },
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: std::io::Error },
-    #[error("the load thread panicked")]
-    LoadThread,
+    #[error("cannot run cell {cell}: {why}")]
+    Mismatch { cell: String, why: String },
+    #[error("failover: {0}")]
+    Outage(String),
     #[error("cell {cell}, trial {trial}: the generators overlapped for less than a second; raise duration_s")]
     NoCommonWindow { cell: String, trial: u32 },
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::cell::Cell;
+use super::reference::Reference;
 use crate::measure::{CpuUse, LatencySummary, LoadReport, ReadReport, Spread};
 use crate::preflight::{CpuNoise, Host, Preflight, Qualification, SizeProbe};
 
@@ -29,6 +30,8 @@ pub struct RunResult {
     /// Generators on other machines; empty when the load was made here.
     pub agents: Vec<AgentFacts>,
     pub cells: Vec<CellResult>,
+    #[serde(default)]
+    pub reference: Option<Reference>,
 }
 
 /// A program that took part.
@@ -61,6 +64,9 @@ pub struct AgentFacts {
 pub struct CellResult {
     pub cell: Cell,
     pub trials: Vec<Trial>,
+    /// The settings that the brokers reported. Empty if they reported none.
+    #[serde(default)]
+    pub broker_settings: BTreeMap<String, String>,
 }
 
 /// Where batches were counted.
@@ -173,6 +179,21 @@ pub struct Outcome {
     pub read: Option<ReadReport>,
     /// CPU time of the server over the generator's own window, where its process is here.
     pub server: Option<CpuUse>,
+    /// Batches acknowledged before, during and after the outage of a failover cell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover_batches: Option<[u64; 3]>,
+}
+
+impl Trial {
+    /// Throughput during the outage and after the restart, as percentages of the throughput before the kill.
+    #[must_use]
+    pub fn failover_percent(&self) -> Option<(f64, f64)> {
+        let sum = |third: usize| -> Option<f64> {
+            self.generators.iter().map(|outcome| Some(outcome.failover_batches?[third] as f64)).sum()
+        };
+        let before = sum(0).filter(|batches| *batches > 0.0)?;
+        Some((100.0 * sum(1)? / before, 100.0 * sum(2)? / before))
+    }
 }
 
 impl Outcome {
@@ -193,6 +214,7 @@ impl Outcome {
             lost_packets: report.packets.1,
             read: report.read.clone(),
             server: report.server.clone(),
+            failover_batches: None,
         }
     }
 }

@@ -4,22 +4,25 @@
 //! is always after the same one; nothing is measured before the preflight is written.
 //! Not here: one trial (`trial`).
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
 
+use super::brokers::Brokers;
 use super::cell::Cell;
 use super::crew::Crew;
 use super::file::Campaign;
 use super::folder::RunFolder;
 use super::result::{CellResult, Program, RESULT_VERSION, RunResult, Trial};
-use super::{CampaignError, trial};
+use super::{CampaignError, server, trial};
 use crate::cluster;
 use crate::machine::commit_of;
 use crate::preflight::{Preflight, PreflightPlan};
-use crate::report;
+use crate::report::{self, counted};
+use crate::target::Ready;
 
 /// Seconds a trial takes beside its windows, for telling how long it will be.
 const TRIAL_OVERHEAD_S: f64 = 2.0;
@@ -69,11 +72,9 @@ pub fn run(plan: &Plan) -> Result<(RunFolder, RunResult), CampaignError> {
     let campaign = &plan.campaign;
     let trials = campaign.trials as usize * campaign.cells.len();
     let minutes = (campaign.load_seconds() + TRIAL_OVERHEAD_S * trials as f64) / 60.0;
-    eprintln!(
-        "{}: {} cells, {trials} trials, about {minutes:.0} minutes",
-        campaign.name,
-        campaign.cells.len()
-    );
+    check_cells(campaign)?;
+    let (cells, trials) = (counted(campaign.cells.len(), "cell"), counted(trials, "trial"));
+    eprintln!("{}: {cells}, {trials}, about {}", campaign.name, counted(minutes.ceil() as usize, "minute"));
     let preflight = Preflight::take(&preflight_plan(plan))?;
     for remark in &preflight.remarks {
         eprintln!("{:?}: {}", remark.weight, remark.line());
@@ -82,14 +83,16 @@ pub fn run(plan: &Plan) -> Result<(RunFolder, RunResult), CampaignError> {
     let crew = campaign.distributed.as_ref().map(Crew::gather).transpose()?;
     let agents = crew.as_ref().map(Crew::facts).unwrap_or_default();
     let mut place = Place { campaign, program: plan.program.clone(), crew };
-    let mut cells: Vec<CellResult> =
-        campaign.cells.iter().map(|cell| CellResult { cell: cell.clone(), trials: Vec::new() }).collect();
+    let empty =
+        |cell: &Cell| CellResult { cell: cell.clone(), trials: Vec::new(), broker_settings: BTreeMap::new() };
+    let mut cells: Vec<CellResult> = campaign.cells.iter().map(empty).collect();
     for (number, index) in order(campaign.trials, cells.len()) {
         let cell = &campaign.cells[index];
         let measured = trial::run(&mut place, cell, number)?;
         eprintln!("{}", line(cell, &measured.trial));
         folder.write_trial(&cell.name, number, &measured.histograms, &measured.intervals)?;
         cells[index].trials.push(measured.trial);
+        cells[index].broker_settings = measured.broker_settings;
     }
     let result = RunResult {
         version: RESULT_VERSION,
@@ -102,10 +105,38 @@ pub fn run(plan: &Plan) -> Result<(RunFolder, RunResult), CampaignError> {
         client_cpu: campaign.client_cpu,
         agents,
         cells,
+        reference: campaign.reference.clone(),
     };
     let page = report::page(&folder, &result)?;
     folder.finish(&result, &page)?;
     Ok((folder, result))
+}
+
+/// Refuses, before anything is measured, a cell that does not fit the agents or the running brokers.
+fn check_cells(campaign: &Campaign) -> Result<(), CampaignError> {
+    let agents = campaign.distributed.as_ref().map_or(1, |distributed| distributed.agents.len());
+    for cell in &campaign.cells {
+        if let Some(needed) = cell.generators.filter(|needed| *needed > agents) {
+            let why = format!("it needs {needed} agents; list them in [distributed], or lower generators");
+            return Err(server::mismatch(cell, &why));
+        }
+        if let Some(ready_file) = campaign.ready_file() {
+            server::check_running(campaign, cell, ready_file)?;
+        }
+    }
+    if let Some(ready_file) = campaign.ready_file()
+        && let Ok(brokers) = Brokers::of(&Ready::read(ready_file)?)
+    {
+        if let Err(error) = brokers.settings() {
+            eprintln!("Warning: the report will not have the broker's settings: {error}");
+        }
+        if brokers.pids.is_empty() {
+            eprintln!(
+                "Warning: server CPU is not measured, because not every pid in the ready file is a local broker"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Trial and cell, in the order they run.
@@ -139,7 +170,8 @@ fn preflight_plan(plan: &Plan) -> PreflightPlan {
 
 fn line(cell: &Cell, trial: &Trial) -> String {
     let cost = trial.server_s_per_gb.map_or(String::new(), |cost| format!(", {cost:.3} s/GB"));
-    let busy = trial.server.as_ref().map_or(0.0, |server| server.core_busy_percent);
+    let busy = trial.server.as_ref().map(|server| format!(", core {:.0} % busy", server.core_busy_percent));
+    let busy = busy.unwrap_or_default();
     let ack = if trial.ack.count > 0 {
         format!(", ack p50 {:.0} us p99 {:.0} us", trial.ack.p50_us, trial.ack.p99_us)
     } else {
@@ -147,7 +179,7 @@ fn line(cell: &Cell, trial: &Trial) -> String {
     };
     let clean = if trial.ledger.is_clean() { "" } else { ", NOT CLEAN" };
     format!(
-        "{} trial {}: {:.1} MB/s, {:.0} messages/s{cost}, core {busy:.0} % busy{ack}{clean}",
+        "{} trial {}: {:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{clean}",
         cell.name, trial.number, trial.mb_per_s, trial.messages_per_s
     )
 }

@@ -4,21 +4,21 @@
 //! which all had their steady window counts; the broker's counts are read until they have come to rest.
 //! Not here: starting servers (`server`), generating load (`load`, `crew`).
 
+use std::collections::BTreeMap;
+use std::sync::mpsc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::CampaignError;
-use super::cell::Cell;
+use super::cell::{Cell, Kind};
 use super::crew::Crew;
 use super::file::Campaign;
 use super::result::{CountedAt, Law, Ledger, Outcome, Trial};
 use super::run::Place;
 use super::server::Server;
-use crate::load::{self, LoadPlan};
-use crate::machine::{load_average, pin_thread};
+use crate::machine::load_average;
 use crate::measure::{GB, Histograms, MB};
 use crate::preflight::{self, Qualification};
 use crate::scrape::Page;
-use crate::target::Target;
 use crate::watch::{APPENDED, Interval, Steady, Watch, Watched};
 
 /// The broker's totals of tenants follow within about a second; so long they are waited for.
@@ -35,6 +35,7 @@ pub struct Measured {
     pub trial: Trial,
     pub histograms: Histograms,
     pub intervals: Vec<Interval>,
+    pub broker_settings: BTreeMap<String, String>,
 }
 
 /// Runs one trial.
@@ -44,18 +45,19 @@ pub fn run(place: &mut Place<'_>, cell: &Cell, number: u32) -> Result<Measured, 
     let disk = durable.then(|| disk(campaign, cell)).transpose()?;
     let started_unix_s = unix_now();
     let load_before = load_average();
-    let generators = place.crew.as_ref().map_or(1, Crew::len);
+    let generators = cell.generators.unwrap_or(place.crew.as_ref().map_or(1, Crew::len));
     let server = Server::start(campaign, cell, &place.program, generators)?;
-    let before = server.metrics().and_then(|address| Page::read(address).ok());
+    let brokers = &server.brokers;
+    let broker_settings = brokers.settings().unwrap_or_default();
+    // Brokers do not count cache requests as publishes, and a restart resets their counters.
+    let counted_by_broker = cell.kind == Kind::Publish;
+    let before = Page::read_all(&brokers.metrics).filter(|_| counted_by_broker);
     let watch = Watch::start(Watched {
-        metrics: server.metrics(),
-        pid: Some(server.ready().pids.broker),
+        metrics: brokers.metrics.clone(),
+        pids: brokers.pids.clone(),
         every: (cell.shape.duration() / LOOKS_MIN).min(LOOK_MAX),
     });
-    let loads = match &mut place.crew {
-        None => vec![here(campaign, cell, number, &server)?],
-        Some(crew) => crew.run(&cell.shape, server.ready(), &|index| server.stream(index).to_owned())?,
-    };
+    let loads = generate(place, cell, number, &server)?;
     let seen = watch.stop();
     let (outcomes, parts): (Vec<Outcome>, Vec<Histograms>) = loads.into_iter().unzip();
     let mut histograms = Histograms::default();
@@ -63,11 +65,12 @@ pub fn run(place: &mut Place<'_>, cell: &Cell, number: u32) -> Result<Measured, 
     let window = common_window(&outcomes)
         .ok_or_else(|| CampaignError::NoCommonWindow { cell: cell.name.clone(), trial: number })?;
     let ledger = ledger(cell, &outcomes, &server, before.as_ref());
-    let counted = Counted::of(&outcomes, &seen.within(window));
+    let steady = if counted_by_broker { seen.within(window) } else { Steady::default() };
+    let counted = Counted::of(&outcomes, &steady);
     let trial = counted.trial(cell, number, &histograms, ledger);
     let trial = Trial { started_unix_s, disk, load_average: load_before, generators: outcomes, ..trial };
     drop(server);
-    Ok(Measured { trial, histograms, intervals: seen.intervals() })
+    Ok(Measured { trial, histograms, intervals: seen.intervals(), broker_settings })
 }
 
 fn unix_now() -> f64 {
@@ -78,25 +81,36 @@ fn disk(campaign: &Campaign, cell: &Cell) -> Result<Qualification, CampaignError
     Ok(preflight::requalify(&campaign.data_dir, cell.cores().first().copied(), DISK_ROW)?)
 }
 
-/// The load from a thread of this process.
-fn here(
-    campaign: &Campaign,
+/// Runs the load on the agents or in this process, together with a failover cell's outage.
+fn generate(
+    place: &mut Place<'_>,
     cell: &Cell,
     number: u32,
     server: &Server,
-) -> Result<(Outcome, Histograms), CampaignError> {
-    let target = Target::from_ready(server.ready(), server.stream(0))?;
-    let plan = LoadPlan { name: cell.name.clone(), target, shape: cell.shape.clone() };
-    let cpu = campaign.client_cpu;
-    let thread = std::thread::spawn(move || {
-        pin_thread(cpu);
-        load::run(&plan)
-    });
-    let report = thread
-        .join()
-        .map_err(|_| CampaignError::LoadThread)?
-        .map_err(|error| CampaignError::Load { cell: cell.name.clone(), trial: number, error })?;
-    Ok((Outcome::of("here", &report), report.histograms))
+) -> Result<Vec<(Outcome, Histograms)>, CampaignError> {
+    let campaign = place.campaign;
+    let jobs = server.jobs(campaign, cell)?;
+    let outage = server.outage(campaign).filter(|_| cell.kind == Kind::Failover);
+    let (brokers, (running, load)) = (&server.brokers, mpsc::channel());
+    let pid = brokers.pids.first().copied().filter(|_| brokers.cluster.is_empty());
+    std::thread::scope(|scope| {
+        let outage = outage.map(|outage| scope.spawn(move || outage.run(brokers, &cell.shape, &load)));
+        let loads = match &mut place.crew {
+            Some(crew) => crew.run(jobs).map_err(CampaignError::from),
+            None => (jobs.into_iter().map(|job| job.run(campaign.client_cpu, None, pid)))
+                .collect::<Result<_, _>>()
+                .map_err(|error| CampaignError::Load { cell: cell.name.clone(), trial: number, error }),
+        };
+        drop(running);
+        let loads = loads?;
+        if let Some(outage) = outage {
+            outage
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                .map_err(CampaignError::Outage)?;
+        }
+        Ok(loads)
+    })
 }
 
 /// The time in which every generator had its window.
@@ -122,11 +136,11 @@ fn ledger(cell: &Cell, outcomes: &[Outcome], server: &Server, before: Option<&Pa
         ledger.missing += read.missing_records;
         ledger.repeated += read.repeated_records;
     }
-    let (Some(address), Some(before)) = (server.metrics(), before) else { return ledger };
+    let Some(before) = before else { return ledger };
     let grown = |page: &Page, name: &str| (page.total(name) - before.total(name)).max(0.0) as u64;
     let begun = Instant::now();
     loop {
-        if let Ok(page) = Page::read(address) {
+        if let Some(page) = Page::read_all(&server.brokers.metrics) {
             ledger.accepted = Some(grown(&page, "tenant_published_messages_total"));
             ledger.broker_delivered = Some(grown(&page, "tenant_delivered_messages_total"));
         }
@@ -148,7 +162,7 @@ struct Counted {
     /// Batches over which the server's time is.
     server_batches: f64,
     client_s_per_gb: Option<f64>,
-    appended_by_core: std::collections::BTreeMap<u32, f64>,
+    appended_by_core: BTreeMap<u32, f64>,
 }
 
 impl Counted {
@@ -237,6 +251,7 @@ mod tests {
             lost_packets: 0,
             read: None,
             server: None,
+            failover_batches: None,
         }
     }
 
@@ -249,14 +264,7 @@ mod tests {
 
     #[test]
     fn without_counters_the_generators_count() {
-        let cell = Cell {
-            name: "a".to_owned(),
-            system: super::super::System::Sink,
-            kind: super::super::Kind::Publish,
-            shape: crate::shape::Shape::canonical(),
-            server_cores: "0".to_owned(),
-            broker: std::collections::BTreeMap::new(),
-        };
+        let cell = Cell::new(crate::shape::Shape::canonical());
         let outcomes = [outcome((0.0, 2.0)), outcome((0.0, 2.0))];
         let counted = Counted::of(&outcomes, &Steady::default());
         let trial = counted.trial(&cell, 1, &Histograms::default(), Ledger::default());

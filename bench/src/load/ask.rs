@@ -3,6 +3,7 @@
 //! Invariants: a server that does not announce the questions is not asked them; every wait has a deadline.
 //! Not here: publishing (`lane`), reading (`reader`).
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use felix_wire::routing::{KeyMapping, shard_for};
 
 use super::{LoadError, auth_frame};
 use crate::endpoint::Endpoint;
-use crate::target::Target;
+use crate::target::{Route, Routing, Target};
 
 /// For the whole conversation.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -38,6 +39,8 @@ pub struct Layout {
     pub mapping: KeyMapping,
     /// By shard, where the server tells.
     pub cores: Vec<Option<u16>>,
+    /// The node id of each shard's leader.
+    pub leaders: Vec<Option<String>>,
 }
 
 impl Layout {
@@ -54,6 +57,24 @@ impl Layout {
         self.cores.iter().flatten().copied().find(|core| *core != right)
     }
 
+    /// The index in `routing.brokers` of the shard's leader.
+    fn leader(&self, routing: &Routing, shard: u32) -> Option<usize> {
+        let id = self.leaders.get(shard as usize)?.as_ref()?;
+        routing.brokers.iter().position(|(known, _)| known == id)
+    }
+
+    /// The broker for the `turn`th connection that uses `shard`. `None` if the leader is not among the brokers.
+    pub fn broker_for(&self, routing: &Routing, route: Route, shard: u32, turn: u32) -> Option<SocketAddr> {
+        let (leader, count) = (self.leader(routing, shard)?, routing.brokers.len());
+        let step = match route {
+            Route::Leader => 0,
+            Route::Forwarded => 1 + turn as usize % (count - 1).max(1),
+            // Counting from the leader makes the forwarded share independent of placement.
+            Route::Any => turn as usize,
+        };
+        Some(routing.brokers[(leader + step) % count].1)
+    }
+
     /// A key whose records go to `shard`, below the width. None is needed when there is one shard only.
     #[must_use]
     pub fn key_for(&self, shard: u32) -> Option<Vec<u8>> {
@@ -66,17 +87,30 @@ impl Layout {
     }
 }
 
-/// Asks the server.
+/// Asks the server. In a cluster, waits until every broker knows the stream and takes each core from the shard's leader.
 ///
 /// # Errors
 /// It cannot be reached, refuses the token, or does not know the stream.
 pub fn layout(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadError> {
+    let mut layout = layout_at(endpoint, target, target.address)?;
+    for (id, address) in &target.routing.brokers {
+        let view = layout_at(endpoint, target, *address)?;
+        for ((core, leader), seen) in layout.cores.iter_mut().zip(&layout.leaders).zip(view.cores) {
+            if leader.as_ref() == Some(id) {
+                *core = seen;
+            }
+        }
+    }
+    Ok(layout)
+}
+
+fn layout_at(endpoint: &mut Endpoint, target: &Target, address: SocketAddr) -> Result<Layout, LoadError> {
     let tls =
         client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| LoadError::Connect(error.to_string()))?;
     let begun = endpoint.now();
     let key = endpoint
         .quic
-        .connect(begun, Arc::new(tls), target.address, &target.server_name, None)
+        .connect(begun, Arc::new(tls), address, &target.server_name, None)
         .map_err(|error| LoadError::Connect(error.to_string()))?;
     let deadline = begun + DEADLINE;
     let mut talk =
@@ -87,6 +121,9 @@ pub fn layout(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadEr
     endpoint.transmit();
     outcome
 }
+
+/// A core and a node id.
+type Owner = (Option<u16>, Option<String>);
 
 /// Questions and answers on one stream.
 struct Talk<'e> {
@@ -102,16 +139,17 @@ impl Talk<'_> {
         let hello = self.authenticate(target)?;
         if !hello.features().contains(Features::STREAM_SHARDS | Features::SHARD_OWNERS) {
             let cores = vec![hello.core.map(|core| core.0)];
-            return Ok(Layout { width: 1, mapping: KeyMapping::Modulo, cores });
+            return Ok(Layout { width: 1, mapping: KeyMapping::Modulo, cores, leaders: Vec::new() });
         }
         let patience = self.endpoint.now() + UNKNOWN_PATIENCE;
         let mut request = 0;
         loop {
             request += 2;
             if let Some((width, mapping)) = self.width(target, RequestId(request))?
-                && let Some(cores) = self.cores(target, RequestId(request + 1))?
+                && let Some(owners) = self.owners(target, RequestId(request + 1))?
             {
-                return Ok(Layout { width, mapping, cores });
+                let (cores, leaders) = owners.into_iter().unzip();
+                return Ok(Layout { width, mapping, cores, leaders });
             }
             let now = self.endpoint.now();
             if now >= patience {
@@ -142,12 +180,8 @@ impl Talk<'_> {
         }
     }
 
-    /// The core of each shard, where it is told; `None` while one of them is served by nobody.
-    fn cores(
-        &mut self,
-        target: &Target,
-        request_id: RequestId,
-    ) -> Result<Option<Vec<Option<u16>>>, LoadError> {
+    /// The owner of each shard, or `None` while any shard is unavailable.
+    fn owners(&mut self, target: &Target, request_id: RequestId) -> Result<Option<Vec<Owner>>, LoadError> {
         self.send(&Message::ShardOwners(ShardOwners {
             tenant_id: target.tenant.as_str().into(),
             namespace: target.namespace.as_str().into(),
@@ -161,7 +195,8 @@ impl Talk<'_> {
                 Ok(None)
             }
             Message::ShardOwnersView(view) => {
-                Ok(Some(view.owners.iter().map(|owner| owner.core.map(|core| core.0)).collect()))
+                let owners = view.owners.into_iter();
+                Ok(Some(owners.map(|it| (it.core.map(|core| core.0), it.node_id.map(Into::into))).collect()))
             }
             other => Err(unexpected("shard_owners", &other)),
         }
@@ -267,14 +302,32 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_route_picks_the_leader_the_others_or_all_brokers() {
+        let brokers = (0..3).map(|port| (format!("n{port}"), ([127, 0, 0, 1], port).into())).collect();
+        let routing = Routing { brokers, ..Routing::default() };
+        let leaders = vec![Some("n1".to_owned()), Some("unlisted".to_owned())];
+        let layout = Layout { width: 2, mapping: KeyMapping::Modulo, cores: Vec::new(), leaders };
+        let ports = |route| [0, 1, 2].map(|turn| layout.broker_for(&routing, route, 0, turn).unwrap().port());
+        assert_eq!(
+            [Route::Leader, Route::Forwarded, Route::Any].map(ports),
+            [[1, 1, 1], [2, 0, 2], [1, 2, 0]]
+        );
+        assert_eq!(layout.broker_for(&routing, Route::Leader, 1, 0), None);
+    }
+
+    #[test]
     fn a_key_leads_to_the_shard_it_was_asked_for() {
         for mapping in [KeyMapping::Modulo, KeyMapping::JumpHash] {
-            let layout = Layout { width: 48, mapping, cores: Vec::new() };
+            let layout = Layout { width: 48, mapping, cores: Vec::new(), leaders: Vec::new() };
             for shard in 0..48 {
                 let key = layout.key_for(shard).unwrap();
                 assert_eq!(shard_for(Some(&key), 48, mapping).get(), shard);
             }
         }
-        assert_eq!(Layout { width: 1, mapping: KeyMapping::Modulo, cores: Vec::new() }.key_for(0), None);
+        assert_eq!(
+            Layout { width: 1, mapping: KeyMapping::Modulo, cores: Vec::new(), leaders: Vec::new() }
+                .key_for(0),
+            None
+        );
     }
 }

@@ -25,6 +25,7 @@ use crate::machine::Machine;
 use crate::measure::{LoadReport, ReadReport};
 use crate::proc;
 use crate::shape::{Acks, Keys, Landing, Shape};
+use crate::target::Route;
 
 /// Until every stream is authenticated and every reader subscribed.
 const SETUP_DEADLINE: Duration = Duration::from_secs(30);
@@ -170,21 +171,30 @@ impl<'p> Run<'p> {
         let refused = |error: &dyn std::fmt::Display| LoadError::Connect(error.to_string());
         let tls = Arc::new(client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| refused(&error))?);
         let now = self.endpoint.now();
-        let start = |endpoint: &mut Endpoint, core| {
-            let tls = Arc::clone(&tls);
+        let start = |endpoint: &mut Endpoint, core, route, shard, turn| {
+            let address = if target.routing.brokers.is_empty() {
+                target.address
+            } else {
+                let unlisted = || refused(&format!("the leader of shard {shard} is not in the ready file"));
+                layout.broker_for(&target.routing, route, shard, turn).ok_or_else(unlisted)?
+            };
             endpoint
                 .quic
-                .connect(now, tls, target.address, &target.server_name, core)
+                .connect(now, Arc::clone(&tls), address, &target.server_name, core)
                 .map_err(|error| refused(&error))
         };
         for index in 0..shape.subscribers {
-            let key = start(&mut self.endpoint, layout.core_of(index % shape.shards))?;
+            let shard = index % shape.shards;
+            let key = start(&mut self.endpoint, layout.core_of(shard), Route::Leader, shard, 0)?;
             self.conns.insert(key, Conn::Reader(self.readers.len()));
             self.readers.push(Reader::new(key, shape.shards, shape.subscriptions, shape.lanes()));
         }
         for connection in 0..shape.connections {
             let first = self.lanes.len();
-            let key = start(&mut self.endpoint, landing(shape, layout, connection)?)?;
+            let (core, shard) = (landing(shape, layout, connection)?, shard_of(shape, connection, 0));
+            // Each shard's connections take turns, starting at different brokers.
+            let turn = connection / shape.shards + shard;
+            let key = start(&mut self.endpoint, core, target.routing.route, shard, turn)?;
             for stream in 0..shape.streams {
                 let number = self.lanes.len() as u32;
                 let keyed = shape.keys != Keys::Plain;
@@ -487,8 +497,12 @@ mod tests {
 
     #[test]
     fn a_connection_lands_where_its_shard_is_or_where_it_is_not() {
-        let layout =
-            |cores: &[Option<u16>]| Layout { width: 2, mapping: KeyMapping::Modulo, cores: cores.to_vec() };
+        let layout = |cores: &[Option<u16>]| Layout {
+            width: 2,
+            mapping: KeyMapping::Modulo,
+            cores: cores.to_vec(),
+            leaders: Vec::new(),
+        };
         let right = Shape { connections: 2, shards: 2, ..Shape::canonical() };
         let wrong = Shape { landing: Landing::Wrong, ..right.clone() };
         let two = layout(&[Some(4), Some(7)]);

@@ -102,6 +102,17 @@ impl CpuSample {
     }
 }
 
+/// Treats several processes as one.
+impl std::iter::Sum for CpuSample {
+    fn sum<I: Iterator<Item = CpuSample>>(samples: I) -> CpuSample {
+        samples.fold(CpuSample::default(), |mut all, sample| {
+            all.process_ticks += sample.process_ticks;
+            all.threads.extend(sample.threads);
+            all
+        })
+    }
+}
+
 /// Name and user plus system ticks of a `stat` line. The name is in brackets and may hold brackets and spaces itself.
 fn parse_stat(line: &str) -> io::Result<(String, u64)> {
     let broken = || io::Error::new(io::ErrorKind::InvalidData, "not a stat line");

@@ -1,8 +1,8 @@
 //! Which figures of a result become which pictures. Scope: one result.
 //! Not here: how they are drawn (`charts`).
 
-use super::CellCurves;
 use super::charts::{Across, Bar, Curve, bars, curves, figure};
+use super::{CellCurves, plus_minus};
 use crate::campaign::{CellResult, CountedAt, RunResult, System, Trial};
 use crate::measure::Spread;
 use crate::preflight::Qualification;
@@ -61,7 +61,11 @@ pub fn cpu(result: &RunResult) -> Vec<String> {
     let of = |title: &str, unit: &str, cost: fn(&Trial) -> Option<f64>| {
         let each = result.cells.iter().filter_map(|cell| {
             let spread = cell.spread(cost)?;
-            Some(bar(cell, spread, format!("{} ± {:.1} %", figure(spread.median), spread.percent())))
+            Some(bar(
+                cell,
+                spread,
+                format!("{} {}", figure(spread.median), plus_minus(spread).unwrap_or_default()),
+            ))
         });
         pages((title, unit), &each.collect::<Vec<_>>(), None, true)
     };
@@ -104,7 +108,7 @@ pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
 /// What cells have in common that differ in their rate alone.
 fn without_rate(cell: &CellResult) -> (System, String, Shape) {
     let shape = Shape { rate: None, name: String::new(), ..cell.cell.shape.clone() };
-    (cell.cell.system, cell.cell.settings().join(" "), shape)
+    (cell.cell.system, format!("{:?}", (cell.cell.settings(), cell.cell.topology)), shape)
 }
 
 /// Latency over the offered rate, one picture for each group of cells that differ in it alone.

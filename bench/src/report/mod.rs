@@ -6,6 +6,7 @@
 
 pub mod charts;
 mod figures;
+mod summary;
 pub mod svg;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ mod tests;
 use std::fmt::Write as _;
 
 use crate::campaign::folder::stamp;
+use crate::campaign::reference::Comparison;
 use crate::campaign::{CellResult, FolderError, RunFolder, RunResult, System};
 use crate::measure::{Histograms, Spread};
 use crate::shape::Shape;
@@ -58,6 +60,8 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
         escape(&title)
     );
     head(&mut page, result);
+    table(&mut page, "Summary", &summary::COLUMNS, result.cells.iter().map(summary::row));
+    reference(&mut page, result);
     section(&mut page, "Throughput", THROUGHPUT, &figures::throughput(result));
     section(&mut page, "Server CPU", CPU, &figures::cpu(result));
     section(&mut page, "Latency", LATENCY, &figures::latency(result, curves));
@@ -120,14 +124,13 @@ fn head(page: &mut String, result: &RunResult) {
     let machine = &result.preflight.machine;
     let _ = writeln!(
         page,
-        "<p>{} cells, {} trials each, interleaved. {} CPUs of {}, kernel {}, commit {}, {} build; load average {:.1} \
-         before.</p>",
-        result.cells.len(),
-        result.trials,
+        "<p>{}, {} each. {} CPUs of {}, kernel {}, {}, {} build; load average {:.1} before.</p>",
+        counted(result.cells.len(), "cell"),
+        counted(result.trials as usize, "trial"),
         machine.cpus,
         escape(&machine.cpu),
         escape(&machine.kernel),
-        escape(&machine.commit),
+        escape(&machine.code()),
         escape(&machine.build),
         result.preflight.host.load_average
     );
@@ -143,6 +146,29 @@ fn head(page: &mut String, result: &RunResult) {
     for remark in &result.preflight.remarks {
         let _ = writeln!(page, "<p class=\"warn\">{}</p>", escape(&remark.line()));
     }
+}
+
+fn reference(page: &mut String, result: &RunResult) {
+    let Some(reference) = &result.reference else { return };
+    let rows = result.cells.iter().flat_map(|cell| {
+        reference.compare(cell).into_iter().map(|Comparison { figure: name, measured, reference }| {
+            let shown = |value: Option<f64>| value.map_or("-".to_owned(), figure);
+            let ratio = measured.map(|measured| measured / reference);
+            [cell.cell.name.clone(), name.to_owned(), shown(measured), figure(reference), shown(ratio)]
+        })
+    });
+    table(page, "Reference from other hardware", &["cell", "figure", "this run", "reference", "ratio"], rows);
+    let _ = writeln!(page, "<p>{}</p>", escape(&reference.source));
+}
+
+/// `1 cell`, `2 cells`.
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// `± 2.0 %`, if there is more than one trial.
+fn plus_minus(spread: Spread) -> Option<String> {
+    (spread.trials > 1).then(|| format!("± {:.1} %", spread.percent()))
 }
 
 fn section(page: &mut String, title: &str, says: &str, pictures: &[String]) {
@@ -204,7 +230,7 @@ fn cell_row(result: &RunResult, cell: &CellResult) -> [String; 14] {
     [
         cell.cell.name.clone(),
         median(throughput),
-        throughput.map_or("-".to_owned(), |spread| format!("± {:.1} %", spread.percent())),
+        throughput.and_then(plus_minus).unwrap_or_else(|| "-".to_owned()),
         median(cell.spread(|trial| Some(trial.messages_per_s))),
         median(cell.spread(|trial| trial.server_s_per_gb)),
         beside_sink(result, cell).map_or("-".to_owned(), |ratio| format!("{ratio:.2}")),
@@ -281,9 +307,9 @@ fn settings(page: &mut String, result: &RunResult) {
     }
     let cells = result.cells.iter().map(|cell| {
         let shape = serde_json::to_string(&cell.cell.shape).unwrap_or_default();
-        [cell.cell.name.clone(), cell.cell.server_cores.clone(), cell.cell.settings().join(" "), shape]
+        [cell.cell.name.clone(), summary::server_settings(cell), shape]
     });
-    table(page, "Settings", &["cell", "server cores", "broker", "shape"], cells);
+    table(page, "Settings", &["cell", "server", "shape"], cells);
 }
 
 const STYLE: &str = "body{font-family:system-ui,sans-serif;color:#1f2933;max-width:1200px;margin:24px auto;padding:0 16px;\

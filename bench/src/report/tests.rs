@@ -5,20 +5,13 @@ use std::time::Duration;
 
 use super::*;
 use crate::campaign::result::{Law, Ledger, Outcome, RESULT_VERSION};
-use crate::campaign::{Cell, CountedAt, Kind, System, Trial};
+use crate::campaign::{Cell, CountedAt, System, Trial};
 use crate::measure::{CpuUse, Latency, LatencySummary, ThreadUse};
 use crate::preflight::{Preflight, PreflightPlan};
 use crate::shape::{Shape, Storage};
 
 fn cell(name: &str, change: impl FnOnce(&mut Cell)) -> Cell {
-    let mut cell = Cell {
-        name: name.to_owned(),
-        system: System::Broker,
-        kind: Kind::Publish,
-        shape: Shape::canonical(),
-        server_cores: "0".to_owned(),
-        broker: BTreeMap::new(),
-    };
+    let mut cell = Cell { name: name.to_owned(), ..Cell::new(Shape::canonical()) };
     change(&mut cell);
     cell
 }
@@ -80,9 +73,11 @@ fn result(cells: Vec<Cell>) -> (RunResult, Vec<CellCurves>) {
     (1..5_000).for_each(|micros| ack.record(Duration::from_micros(micros)));
     let curves = CellCurves::of(&Histograms { ack, ..Histograms::default() });
     let curves = vec![curves; cells.len()];
-    let cells = cells
-        .into_iter()
-        .map(|cell| CellResult { cell, trials: vec![trial(1, 900.0), trial(2, 1_000.0), trial(3, 1_100.0)] });
+    let cells = cells.into_iter().map(|cell| CellResult {
+        cell,
+        trials: vec![trial(1, 900.0), trial(2, 1_000.0), trial(3, 1_100.0)],
+        broker_settings: BTreeMap::new(),
+    });
     let result = RunResult {
         version: RESULT_VERSION,
         name: "made-up <&\"'>".to_owned(),
@@ -94,6 +89,7 @@ fn result(cells: Vec<Cell>) -> (RunResult, Vec<CellCurves>) {
         client_cpu: 1,
         agents: Vec::new(),
         cells: cells.collect(),
+        reference: None,
     };
     (result, curves)
 }
@@ -175,4 +171,33 @@ fn a_clean_run_says_nothing_else() {
     assert!(!page.contains("Not clean") && !page.contains("DOES NOT BALANCE"));
     assert!(page.contains("1,000") && page.contains("± 10.0 %"), "the median of the trials and their spread");
     assert!(!page.contains("Latency against load"), "nothing was offered at a rate");
+}
+
+#[test]
+fn a_report_opens_with_the_workload_the_result_and_its_doubts() {
+    let (mut result, curves) = result(vec![cell("plain", |_| {})]);
+    let [_, workload, headline, trust] = summary::row(&result.cells[0]);
+    assert_eq!(workload, "publish 64 × 4KiB, in memory, 1 client, 8 in flight each");
+    assert_eq!(
+        (&*headline, &*trust),
+        ("1,000 MB/s, 256,000 messages/s, ack p50 280 us", "no: spread over 5 %")
+    );
+    result.cells[0].trials = vec![trial(1, 1_000.0); 3];
+    assert_eq!(summary::row(&result.cells[0])[3], "yes");
+
+    result.trials = 1;
+    result.cells[0].trials.truncate(1);
+    result.cells[0].trials[0].server.as_mut().unwrap().core_busy_percent = 40.0;
+    result.preflight.machine.commit = "unknown".to_owned();
+    result.reference = toml::from_str("source = 'A bigger machine'\ncells.plain.mb_per_s = 4000").ok();
+    let page = draw(&result, &curves);
+    for part in [
+        "1 cell, 1 trial each",
+        "no: fewer than 3 trials, neither a core nor the disk was saturated",
+        "<td>mb_per_s</td><td>1,000</td><td>4,000</td><td>0.250</td>",
+        "A bigger machine",
+    ] {
+        assert!(page.contains(part), "no {part}");
+    }
+    assert!(!page.contains('±') && !page.contains("commit unknown"));
 }

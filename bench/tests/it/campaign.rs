@@ -177,6 +177,10 @@ fn a_file_that_is_no_campaign_is_refused_before_anything_starts() {
     std::fs::write(&file, "name = 'x'\n[[cells]]\nname = 'a'\ninflight = [1, 16]").unwrap();
     let listed = bench(&["campaign", file.to_str().unwrap(), "--list"]);
     assert_eq!(String::from_utf8_lossy(&listed.stdout), "a-d1\na-d16\n");
+    let select = |prefix| bench(&["campaign", file.to_str().unwrap(), "--list", "--cell", prefix]);
+    assert_eq!(String::from_utf8_lossy(&select("a-d16").stdout), "a-d16\n");
+    assert!(said(&select("b")).contains("no cell name starts with `b`"));
+    assert!(said(&bench(&["run", "small", "--duration", "48h"])).contains("the duration must be"));
 }
 
 #[test]
@@ -189,6 +193,34 @@ fn the_campaigns_that_come_with_the_program_are_campaigns() {
         found += 1;
     }
     assert!(found > 1);
+}
+
+#[test]
+fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
+    let place = folder();
+    let cells = [
+        "name = 'publish'\nroute = ['leader', 'forwarded']\nconnections = 3\nrate = 50",
+        "name = 'cache'\nkind = 'cache_get'",
+        "name = 'failover'\nkind = 'failover'\nduration_s = 3",
+    ];
+    let shared = "nodes = 3\nreplicas = 3\nshards = 3\nstorage = 'fsync_on_commit'\nrecord_bytes = 256";
+    let cells = cells.map(|keys| format!("[[cells]]\n{keys}\n{shared}\n")).concat();
+    let (made, result) =
+        run(place.path(), &format!("{SMALL}data_dir = '{}'\n{cells}", place.path().display()));
+    let counter = |cell: &str, name: &str| {
+        let text = std::fs::read_to_string(made.join(format!("cells/{cell}/trial-1/counters.json"))).unwrap();
+        let intervals: Vec<Value> = serde_json::from_str(&text).unwrap();
+        intervals.iter().filter_map(|interval| interval["counters"][name].as_f64()).sum::<f64>()
+    };
+    assert_eq!(counter("publish-leader", "broker_forwards_total"), 0.0);
+    assert!(counter("publish-forwarded", "broker_forwards_total") > 0.0);
+    let trials: Vec<_> = result.cells.iter().map(|cell| &cell.trials[0]).collect();
+    assert!(trials.iter().all(|trial| trial.ledger.is_clean() && trial.ledger.sent > 0), "{trials:?}");
+    for trial in &trials[..2] {
+        assert_eq!(trial.ledger.accepted, Some(trial.ledger.sent), "each record is counted on one broker");
+    }
+    // The run would have failed unless a broker was down.
+    assert!(trials[3].generators[0].failover_batches.is_some());
 }
 
 /// A `felix-bench agent` on a free port; it is ended with the test.
@@ -282,7 +314,7 @@ fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
     std::fs::write(&token, TOKEN).unwrap();
     let dev = place.path().join("dev");
     std::fs::create_dir(&dev).unwrap();
-    let settings = ["--set", "pin=false", "--set", "spin_us=0", "--set", "fsync=none"];
+    let settings = ["--set", "pin=false", "--set", "spin_us=7", "--set", "fsync=none"];
     let broker = DevBroker::start(&dev, "0", &settings).unwrap();
     let agent = Agent::start(&token);
     let text = with_agents(&[&agent], &token, "[[cells]]\nname = 'a'\nstorage = 'fsync_none'\nrate = 100\n");
@@ -290,7 +322,20 @@ fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
     let text = text
         .replace("[distributed]", &format!("data_dir = '{}'\n[distributed]", place.path().display()))
         .replace("lead_s = 10", &format!("lead_s = 10\nready_file = '{ready}'"));
-    let (_, result) = run(place.path(), &text);
+    for (from, to, expected) in [
+        ("fsync_none", "fsync_on_commit", "needs fsync=on_commit, but the broker runs with fsync=none"),
+        ("rate = 100", "broker = { shed = true }", "needs shed=true, but the broker runs with shed=false"),
+        ("rate = 100", "nodes = 3", "the ready file lists 1"),
+        ("rate = 100", "generators = 2", "needs 2 agents"),
+    ] {
+        let file = place.path().join("mismatch.toml");
+        std::fs::write(&file, text.replace(from, to)).unwrap();
+        let output = bench(&["campaign", file.to_str().unwrap(), "--out", dev.to_str().unwrap()]);
+        assert!(output.status.code() == Some(1) && said(&output).contains(expected), "{}", said(&output));
+    }
+    let (made, result) = run(place.path(), &text);
+    let report = std::fs::read_to_string(made.join("report.html")).unwrap();
+    assert!(report.contains("fsync=none mtu_upper_bound=8900 shed=false spin_us=7"), "{report}");
     for trial in &result.cells[0].trials {
         let ledger = &trial.ledger;
         assert!(ledger.is_clean() && ledger.accepted == Some(ledger.sent), "{ledger:?}");

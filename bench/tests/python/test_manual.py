@@ -22,8 +22,19 @@ from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
-PRODUCTION = ["operating", "benchmarking", "campaign", "troubleshooting"]
+PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
+# The campaign guide's two machines: this network namespace, and a second one that the process $machine holds.
+TWO_MACHINES = """
+PATH=$PATH:/usr/sbin:/sbin
+unshare --net sleep 300 &
+machine=$!
+until [ "$(readlink /proc/$machine/ns/net)" != "$(readlink /proc/self/ns/net)" ]; do sleep 0.05; done
+load_machine() { nsenter --net=/proc/$machine/ns/net bash -euxc "$1"; }
+ip link add wire type veth peer name wire netns $machine
+ip link set lo up; ip address add 10.0.0.1/24 dev wire; ip link set wire up
+load_machine 'ip link set lo up; ip address add 10.0.0.2/24 dev wire; ip link set wire up'
+"""
 
 
 def commands(page):
@@ -63,10 +74,10 @@ def terminal(tmp_path):
     shutil.rmtree(home)
 
 
-def run(blocks, ports, terminal):
-    script = ADDRESS.sub(lambda address: f"{address[1]}:{ports[address[2]]}", "\n".join(blocks))
+def run(blocks, ports, terminal, wrapper=()):
+    script = ADDRESS.sub(lambda address: f"{address[1]}:{ports.get(address[2], address[2])}", "\n".join(blocks))
     log = terminal["cwd"] / "shell.log"
-    shell = start(["bash", "-euxo", "pipefail", "-c", script], log, start_new_session=True, **terminal)
+    shell = start([*wrapper, "bash", "-euxo", "pipefail", "-c", script], log, start_new_session=True, **terminal)
     with contextlib.suppress(subprocess.TimeoutExpired):
         shell.wait(300)
     # A script that failed or hung leaves its servers running.
@@ -103,15 +114,34 @@ def test_three_brokers_started_by_hand_survive_a_kill(terminal):
 
 
 def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal):
-    (*setup, stop), benchmark, campaign, inspect = map(commands, PRODUCTION)
-    blocks = [*setup, *benchmark, *campaign, stop, *inspect]
+    (*setup, stop), benchmark, inspect = map(commands, PRODUCTION)
+    blocks = [*setup, *benchmark, stop, *inspect]
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
-    (result,) = terminal["cwd"].glob("felix-bench-runs/*/result.json")
-    assert json.loads(result.read_text())["cells"][0]["trials"]
+
+
+def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(terminal):
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    if subprocess.run([*unshare, "true"], check=False).returncode:
+        pytest.skip("this user may not create a network namespace")
+    setup = "\n".join(commands("operating")).partition("felix stream create")[0]
+    guide = [
+        f"load_machine {shlex.quote(block)}" if block.startswith("# On each load machine") else block
+        for block in commands("campaign")
+    ]
+    # The agents serve until `run` kills the process group.
+    run([TWO_MACHINES, setup, *guide], {}, terminal, unshare)
+    (path,) = terminal["cwd"].glob("felix-bench-runs/*/result.json")
+    result = json.loads(path.read_text())
+    assert [agent["address"] for agent in result["agents"]] == ["10.0.0.2:7001", "10.0.0.2:7002"]
+    stream, cache = result["cells"]
+    assert (stream["broker_settings"]["fsync"], stream["broker_settings"]["spin_us"]) == ("on_commit", "50")
+    ledger = stream["trials"][0]["ledger"]
+    assert ledger["accepted"] == ledger["sent"] > 0
+    assert cache["trials"][0]["ledger"]["sent"] > 0
 
 
 def test_every_page_with_commands_is_run():
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "cluster"}
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "campaign", "cluster"}
 
 
 def test_every_rust_block_is_a_compiled_example():
