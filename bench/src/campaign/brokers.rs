@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use felix_wire::input;
 
-use super::Cell;
+use super::cell::{Cell, parse_cores};
 use crate::target::{Node, Ready};
 use crate::{proc, scrape};
 
@@ -69,6 +69,7 @@ impl Brokers {
         }
         let mut wanted = cell.broker.clone();
         wanted.extend(cell.shape.storage.fsync().map(|mode| ("fsync".to_owned(), mode.to_owned())));
+        wanted.extend(cell.sets_cores.then(|| ("cores".to_owned(), cell.server_cores.clone())));
         if wanted.is_empty() {
             return Ok(());
         }
@@ -77,7 +78,9 @@ impl Brokers {
         for (key, value) in &wanted {
             let found =
                 actual.get(key).ok_or_else(|| format!("the broker does not report a setting {key}"))?;
-            if !is_same(value, found) {
+            let same =
+                if key == "cores" { parse_cores(found) == Some(cell.cores()) } else { is_same(value, found) };
+            if !same {
                 return Err(format!(
                     "it needs {key}={value}, but the broker runs with {key}={found}; restart the broker with that \
                      setting, or choose other cells with --cell"

@@ -82,6 +82,9 @@ pub struct Cell {
     /// How many agents generate the load; all of them by default.
     #[serde(default)]
     pub generators: Option<usize>,
+    /// The cell has its own `server_cores`, which a running broker must match.
+    #[serde(skip)]
+    pub sets_cores: bool,
 }
 
 /// Why a cell cannot be.
@@ -143,6 +146,7 @@ impl Cell {
             broker: BTreeMap::new(),
             topology: Topology::default(),
             generators: None,
+            sets_cores: false,
         }
     }
 

@@ -309,11 +309,6 @@ impl Campaign {
             if running && cell.system == System::Sink {
                 return refuse("sink cells cannot be combined with ready_file");
             }
-            if running && cell.server_cores != self.cells[0].server_cores {
-                return refuse(
-                    "server_cores cannot vary with ready_file, because a running broker keeps its cores",
-                );
-            }
             if cell.shape.warmup_s < 1.0 {
                 return refuse("agents need at least 1 second of warm-up; raise warmup_s");
             }
@@ -453,6 +448,7 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
             route: Route::Leader,
         },
         generators: matrix.generators,
+        sets_cores: matrix.server_cores.is_some(),
     };
     let mut made = vec![first];
     for dimension in dimensions(raw, matrix) {
@@ -663,10 +659,6 @@ mod tests {
         let running = format!("{two}\nready_file = 'r.json'");
         assert!(with(&running, "").is_ok());
         assert!(matches!(with(&running, "system = 'sink'"), Err(FileError::NotDistributed { .. })));
-        assert!(matches!(
-            with(&running, "server_cores = ['0', '0-1']"),
-            Err(FileError::NotDistributed { .. })
-        ));
         assert!(matches!(with("agents = ['here']", ""), Err(FileError::Parse { .. })));
     }
 }

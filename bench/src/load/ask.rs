@@ -153,7 +153,10 @@ impl Talk<'_> {
             }
             let now = self.endpoint.now();
             if now >= patience {
-                let message = format!("{} does not exist or is not served yet", target.stream);
+                let message = format!(
+                    "{} does not exist in `{}/{}`, or is not served yet",
+                    target.stream, target.tenant, target.namespace
+                );
                 return Err(LoadError::Refused { what: "the stream", message });
             }
             let again = now + UNKNOWN_PAUSE;

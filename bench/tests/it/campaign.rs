@@ -325,6 +325,7 @@ fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
     for (from, to, expected) in [
         ("fsync_none", "fsync_on_commit", "needs fsync=on_commit, but the broker runs with fsync=none"),
         ("rate = 100", "broker = { shed = true }", "needs shed=true, but the broker runs with shed=false"),
+        ("rate = 100", "server_cores = ['0', '0-1']", "needs cores=0-1, but the broker runs with cores=0"),
         ("rate = 100", "nodes = 3", "the ready file lists 1"),
         ("rate = 100", "generators = 2", "needs 2 agents"),
     ] {
