@@ -1,7 +1,7 @@
 //! CPU time of a process and its threads from /proc. Scope: one process on this machine.
 //! Owns: reading `stat` files and taking differences.
-//! Invariants: time of threads that ended within the window counts for the process, not for a thread; resolution is
-//! one clock tick of the kernel (10 ms on most machines), so windows of less than a second say little.
+//! Invariants: threads that ended within the window count only for the process. Times come from the scheduler's
+//! nanosecond counters where they exist, and otherwise from clock ticks, which are usually 10 ms.
 //! Not here: what the time is divided by (`report`).
 
 use std::collections::HashMap;
@@ -24,6 +24,8 @@ pub struct CpuSample {
 struct ThreadSample {
     name: String,
     ticks: u64,
+    /// 0 where the kernel does not count it.
+    ran_nanos: u64,
     /// Time it was ready to run and no CPU ran it; 0 where the kernel does not count it.
     waited_nanos: u64,
 }
@@ -66,8 +68,8 @@ impl CpuSample {
             if let Ok(text) = fs::read_to_string(entry.path().join("stat")) {
                 let (name, ticks) = parse_stat(&text)?;
                 let schedstat = fs::read_to_string(entry.path().join("schedstat")).unwrap_or_default();
-                let waited_nanos = parse_schedstat(&schedstat).unwrap_or(0);
-                threads.insert(thread, ThreadSample { name, ticks, waited_nanos });
+                let (ran_nanos, waited_nanos) = parse_schedstat(&schedstat).unwrap_or_default();
+                threads.insert(thread, ThreadSample { name, ticks, ran_nanos, waited_nanos });
             }
         }
         Ok(CpuSample { process_ticks, threads })
@@ -77,13 +79,18 @@ impl CpuSample {
     #[must_use]
     pub fn since(&self, earlier: &CpuSample, window: Duration) -> CpuUse {
         let seconds = |ticks: u64| ticks as f64 / rustix::param::clock_ticks_per_second() as f64;
+        // User and system ticks are rounded separately. A larger gap means that `precise` missed some time.
+        let refine = |ticks: u64, precise: f64| {
+            if precise > 0.0 && seconds(ticks) < precise + seconds(3) { precise } else { seconds(ticks) }
+        };
         let none = ThreadSample::default();
         let mut threads: Vec<(ThreadUse, u64)> = self
             .threads
             .iter()
             .map(|(thread, now)| {
                 let before = earlier.threads.get(thread).unwrap_or(&none);
-                let used = seconds(now.ticks.saturating_sub(before.ticks));
+                let ran = now.ran_nanos.saturating_sub(before.ran_nanos) as f64 / 1e9;
+                let used = refine(now.ticks.saturating_sub(before.ticks), ran);
                 let waited = now.waited_nanos.saturating_sub(before.waited_nanos);
                 (ThreadUse { name: now.name.clone(), seconds: used }, waited)
             })
@@ -93,8 +100,9 @@ impl CpuSample {
         let (busy, waited) =
             threads.first().map_or((0.0, 0.0), |(thread, waited)| (thread.seconds, *waited as f64 / 1e9));
         let percent = |seconds: f64| 100.0 * seconds / window.as_secs_f64().max(f64::MIN_POSITIVE);
+        let of_threads = threads.iter().map(|(thread, _)| thread.seconds).sum();
         CpuUse {
-            seconds: seconds(self.process_ticks.saturating_sub(earlier.process_ticks)),
+            seconds: refine(self.process_ticks.saturating_sub(earlier.process_ticks), of_threads),
             core_busy_percent: percent(busy),
             core_waited_percent: percent(waited),
             threads: threads.into_iter().map(|(thread, _)| thread).collect(),
@@ -124,9 +132,10 @@ fn parse_stat(line: &str) -> io::Result<(String, u64)> {
     Ok((name.to_owned(), ticks()? + ticks()?))
 }
 
-/// Nanoseconds of waiting of a `schedstat` line: time on a CPU, time waiting for one, times it ran.
-fn parse_schedstat(line: &str) -> Option<u64> {
-    line.split_ascii_whitespace().nth(1)?.parse().ok()
+/// The nanoseconds on a CPU, and waiting for one, in a `schedstat` line.
+fn parse_schedstat(line: &str) -> Option<(u64, u64)> {
+    let mut fields = line.split_ascii_whitespace().map(|field| field.parse().ok());
+    Some((fields.next()??, fields.next()??))
 }
 
 #[cfg(test)]
@@ -139,13 +148,17 @@ mod tests {
         assert_eq!(parse_stat(line).unwrap(), ("a (b) c".to_owned(), 281));
         assert!(parse_stat("42 nothing").is_err());
         assert!(parse_stat("42 (x) S 1 2").is_err());
-        assert_eq!((parse_schedstat("500 77 3\n"), parse_schedstat("")), (Some(77), None));
+        assert_eq!((parse_schedstat("500 77 3\n"), parse_schedstat("")), (Some((500, 77)), None));
     }
 
     #[test]
     fn a_difference_counts_new_threads_whole_and_sorts_by_use() {
-        let thread =
-            |name: &str, ticks, waited_nanos| ThreadSample { name: name.to_owned(), ticks, waited_nanos };
+        let thread = |name: &str, ticks, waited_nanos| ThreadSample {
+            name: name.to_owned(),
+            ticks,
+            ran_nanos: 0,
+            waited_nanos,
+        };
         let earlier = CpuSample {
             process_ticks: 100,
             threads: HashMap::from([(1, thread("core", 90, 1_000_000_000))]),
@@ -163,6 +176,16 @@ mod tests {
         assert_eq!(used.threads.iter().map(|t| t.name.as_str()).collect::<Vec<_>>(), ["core", "admin"]);
         assert!((used.core_busy_percent - 200.0 * per_tick / 4.0 * 100.0).abs() < 1e-9);
         assert!((used.core_waited_percent - 25.0).abs() < 1e-9, "one of four seconds");
+    }
+
+    #[test]
+    fn nanoseconds_refine_ticks_unless_a_thread_is_missing() {
+        let used = |process_ticks| {
+            let thread = ThreadSample { ticks: 12, ran_nanos: 125_000_000, ..ThreadSample::default() };
+            let sample = CpuSample { process_ticks, threads: HashMap::from([(1, thread)]) };
+            sample.since(&CpuSample::default(), Duration::from_secs(1)).seconds
+        };
+        assert_eq!((used(12), used(rustix::param::clock_ticks_per_second())), (0.125, 1.0));
     }
 
     #[test]
