@@ -16,8 +16,8 @@ use felix_bench::shape::ShapeError;
 use crate::args::{ShapeArgs, seconds};
 
 /// A whole run and a quick one: time, windows, what a log keeps.
-const WHOLE: Lengths = Lengths { limit_s: 14 * 60, warmup_s: 0.4, duration_s: 2.0, kept_bytes: 512 << 20 };
-const QUICK: Lengths = Lengths { limit_s: 170, warmup_s: 0.2, duration_s: 0.5, kept_bytes: 128 << 20 };
+const WHOLE: Lengths = Lengths { limit_s: 14 * 60, warmup_s: 0.2, duration_s: 0.5, kept_bytes: 512 << 20 };
+const QUICK: Lengths = Lengths { limit_s: 170, warmup_s: 0.1, duration_s: 0.25, kept_bytes: 128 << 20 };
 
 struct Lengths {
     limit_s: u64,
@@ -40,9 +40,12 @@ pub struct GateArgs {
     /// Run only this row; may be repeated.
     #[arg(long = "row", value_name = "NAME")]
     rows: Vec<String>,
-    /// Seconds to measure in each trial [default: 2, quick: 0.5].
+    /// Seconds to measure in each trial [default: 0.5, quick: 0.25].
     #[arg(long, value_parser = seconds)]
     seconds: Option<f64>,
+    /// Rounds after which a row without a verdict is inconclusive. A verdict takes at least 6, or 5 with --quick.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(5..=1_000))]
+    max_rounds: u32,
     /// Directory on the disk under test; a few GiB of temporary files are removed afterwards.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
@@ -79,6 +82,7 @@ impl GateArgs {
             only: self.rows.clone(),
             quick: self.quick,
             limit: Duration::from_secs(lengths.limit_s),
+            rounds_max: self.max_rounds,
             warmup_s: lengths.warmup_s,
             duration_s: self.seconds.unwrap_or(lengths.duration_s),
             kept_bytes: lengths.kept_bytes,

@@ -18,6 +18,8 @@ use crate::volume::FileSystem;
 pub struct Settings {
     pub quick: bool,
     pub limit_s: u64,
+    pub rounds_max: u32,
+    pub confidence: f64,
     pub warmup_s: f64,
     pub duration_s: f64,
     pub kept_bytes: u64,
@@ -35,6 +37,8 @@ impl Settings {
         Settings {
             quick: plan.quick,
             limit_s: plan.limit.as_secs(),
+            rounds_max: plan.rounds_max,
+            confidence: plan.confidence(),
             warmup_s: plan.warmup_s,
             duration_s: plan.duration_s,
             kept_bytes: plan.kept_bytes,
@@ -96,15 +100,14 @@ impl GateReport {
 impl fmt::Display for RowReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let judged = &self.judged;
-        let figure = match judged.median {
-            Some(value) if value.abs() >= 1_000.0 => format!("{value:.0}"),
-            Some(value) => format!("{value:.3}"),
-            None => "-".to_owned(),
-        };
-        let spread = judged.spread_percent.map_or("-".to_owned(), |percent| format!("+- {percent:.1} %"));
+        let show =
+            |value: f64| if value.abs() >= 1_000.0 { format!("{value:.0}") } else { format!("{value:.3}") };
+        let figure = judged.median.map_or("-".to_owned(), show);
+        let interval =
+            judged.interval.map_or("-".to_owned(), |(low, high)| format!("[{}, {}]", show(low), show(high)));
         write!(
             f,
-            "{:<24} {figure:>8} {spread:>10}  must {:<10} aim {:<9} {}",
+            "{:<24} {figure:>8} {interval:>16}  must {:<10} aim {:<9} {}",
             self.name,
             self.must,
             self.aim,
@@ -131,7 +134,7 @@ impl fmt::Display for GateReport {
         let (machine, settings) = (&self.machine, &self.settings);
         writeln!(
             f,
-            "gate{}: {} CPUs of {}, kernel {}, commit {}, {} build, files on {} ({}), windows of {} s, parked unless a row \
+            "gate{}: {} CPUs of {}, kernel {}, commit {}, {} build, files on {} ({}), windows of {} s, {:.0} % intervals, parked unless a row \
              says otherwise, load average {:.1} to {:.1}, {:.0} s",
             if settings.quick { ", quick" } else { "" },
             machine.cpus,
@@ -142,6 +145,7 @@ impl fmt::Display for GateReport {
             self.file_system.kind,
             self.file_system.source,
             settings.duration_s,
+            100.0 * settings.confidence,
             self.load_average.0,
             self.load_average.1,
             self.seconds,
@@ -171,6 +175,7 @@ mod tests {
             outcome,
             rounds: vec![1.1, 1.13, 1.2],
             median: Some(1.13),
+            interval: Some((1.1, 1.2)),
             spread_percent: Some(4.4),
             aim_reached: Some(false),
             core_busy_percent: (98.0, Some(95.0)),
@@ -198,6 +203,8 @@ mod tests {
             settings: Settings {
                 quick: true,
                 limit_s: 180,
+                rounds_max: 40,
+                confidence: 0.9,
                 warmup_s: 0.1,
                 duration_s: 0.5,
                 kept_bytes: 1,
@@ -220,7 +227,7 @@ mod tests {
         for part in [
             "bulk",
             "1.130",
-            "+- 4.4 %",
+            "[1.100, 1.200]",
             "must <= 1.20",
             "aim <= 1.08",
             "holds, aim not reached",

@@ -14,14 +14,8 @@ use crate::peers::compare_echo::EchoMode;
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
 
-/// Rounds of a row, and of the row of keys.
-const ROUNDS: usize = 3;
-const ROUNDS_OF_KEYS: usize = 7;
-/// Rounds that spread further are not judged: of costs, rates and medians, and of tails. Percent.
-const SPREAD_PERCENT: f64 = 10.0;
-const TAIL_SPREAD_PERCENT: f64 = 25.0;
-/// The same of a difference, which is small beside what it is the difference of.
-const DIFFERENCE_SPREAD_PERCENT: f64 = 50.0;
+/// A full run's. It takes at least six rounds.
+pub(super) const CONFIDENCE: f64 = 0.95;
 /// Shards that loads are spread over.
 const SHARDS: u32 = 48;
 /// Publishing streams of the row of keys: nine of ten is a whole number of them.
@@ -75,18 +69,13 @@ impl Entry {
 
 impl Row {
     fn new(name: &'static str, about: &'static str, figure: Figure, of: Arm, against: Arm) -> Row {
-        let spread_max_percent = match figure {
-            Figure::P99 | Figure::P999 => TAIL_SPREAD_PERCENT,
-            _ => SPREAD_PERCENT,
-        };
         let asked = Asked {
             figure,
             difference: false,
             must: None,
             aim: None,
             or_busy_s_per_gb: None,
-            rounds: ROUNDS,
-            spread_max_percent,
+            confidence: CONFIDENCE,
         };
         Row { name, about, asked, of, against: Some(against), quick: true }
     }
@@ -114,8 +103,8 @@ impl Row {
         self
     }
 
-    fn difference(mut self, spread_max_percent: f64) -> Row {
-        (self.asked.difference, self.asked.spread_max_percent) = (true, spread_max_percent);
+    fn difference(mut self) -> Row {
+        self.asked.difference = true;
         self
     }
 
@@ -245,18 +234,20 @@ fn memory_over_many(names: [[&'static str; 6]; 2]) -> Vec<Row> {
 
 /// The sink itself.
 fn sinks() -> Vec<Row> {
-    let row = |name, about, shape: &Shape, most| {
+    let row = |name, about, shape: &Shape| {
         let quinn = Arm::Load { server: Server::QuinnSink, shape: shape.clone() };
-        Row::new(name, about, Figure::CostPerByte, sink(shape), quinn).must(Bound::AtMost(most))
+        Row::new(name, about, Figure::CostPerByte, sink(shape), quinn)
     };
     vec![
-        row("sink", "our sink against one on tokio and quinn, 4 KiB x 64, one connection", &bulk(8), 1.05),
+        row("sink", "our sink against one on tokio and quinn, 4 KiB x 64, one connection", &bulk(8))
+            .must(Bound::AtMost(1.05)),
+        // Informational: it compares two test servers and says nothing about the broker.
         row(
             "sink-c16",
             "our sink against one on tokio and quinn, 4 KiB x 64, 16 connections",
             &over(16, bulk(8)),
-            0.80,
-        ),
+        )
+        .aim(Bound::AtMost(0.80)),
     ]
 }
 
@@ -294,7 +285,7 @@ fn on_commit() -> Vec<Row> {
         )
         .must(Bound::AtMost(1.3)),
         latency("commit-latency-more", "the same, as the broker's extra latency in microseconds")
-            .difference(DIFFERENCE_SPREAD_PERCENT)
+            .difference()
             .aim(Bound::AtMost(10.0)),
         peer(
             "commit-redis",
@@ -379,10 +370,9 @@ fn readers() -> Vec<Row> {
 fn keys() -> Row {
     let arm = |keys| broker(&Shape { streams: KEY_STREAMS, shards: SHARDS, keys, ..small_batched(8) });
     let about = "256 B x 64, 50 streams: 90 % to one of 48 shards against all evenly";
-    let mut row = Row::new("keys", about, Figure::CostPerRecord, arm(Keys::Hot), arm(Keys::Spread))
-        .must(Bound::Within(0.10));
-    row.asked.rounds = ROUNDS_OF_KEYS;
-    row.not_quick()
+    Row::new("keys", about, Figure::CostPerRecord, arm(Keys::Hot), arm(Keys::Spread))
+        .must(Bound::Within(0.10))
+        .not_quick()
 }
 
 /// Two connections to two shards at a fixed rate.

@@ -1,7 +1,7 @@
 //! A run of the table: which trial comes when. Scope: one run.
 //! Owns: the plan, the order of rounds, what has been measured so far.
 //! Invariants: each round runs every arm once, every second one the other way around, so that both arms of a row are
-//! measured close together; after the rounds that rows need, only unsettled rows go on; nothing begins that would not end
+//! measured close together; only rows without a verdict get more rounds; nothing begins that would not end
 //! within the time.
 //! Not here: one trial (`trial`), judging (`verdict`).
 
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::GateError;
 use super::arm::{Arm, Figures};
 use super::report::{GateReport, RowReport, Settings, Side};
-use super::rows::{Entry, Row, table};
+use super::rows::{CONFIDENCE, Entry, Row, table};
 use super::servers::Servers;
 use super::trial;
 use super::verdict::{Judged, Lacking, Outcome, Round, is_unsettled, judge};
@@ -21,9 +21,8 @@ use crate::measure::StolenSample;
 use crate::shape::Shape;
 use crate::volume::FileSystem;
 
-/// Rows whose rounds spread further get more of them, up to so many. Percent.
-const UNSETTLED_PERCENT: f64 = 5.0;
-const ROUNDS_MAX: u32 = 5;
+/// Needs five rounds instead of six, which is what a quick run has time for.
+const QUICK_CONFIDENCE: f64 = 0.90;
 /// What a trial may take beside its windows: starting a server, waiting for what is under way.
 const TRIAL_SLACK: Duration = Duration::from_secs(2);
 
@@ -36,6 +35,8 @@ pub struct GatePlan {
     pub quick: bool,
     /// The run ends within it.
     pub limit: Duration,
+    /// A row without a verdict after this many rounds is inconclusive.
+    pub rounds_max: u32,
     /// Seconds of each trial before anything is counted, and that are counted.
     pub warmup_s: f64,
     pub duration_s: f64,
@@ -67,9 +68,20 @@ impl GatePlan {
         Shape::canonical().mtu
     }
 
+    /// The confidence of every row's interval.
+    #[must_use]
+    pub fn confidence(&self) -> f64 {
+        if self.quick { QUICK_CONFIDENCE } else { CONFIDENCE }
+    }
+
     /// The rows that were asked for.
     fn entries(&self) -> Result<Vec<Entry>, GateError> {
-        let table = table();
+        let mut table = table();
+        for entry in &mut table {
+            if let Entry::Measured(row) = entry {
+                row.asked.confidence = self.confidence();
+            }
+        }
         let known: Vec<&'static str> = table.iter().map(Entry::name).collect();
         if let Some(name) = self.only.iter().find(|name| !known.contains(&name.as_str())) {
             return Err(GateError::NoRow { name: name.clone(), known });
@@ -129,15 +141,8 @@ impl Arms {
         arms.filter_map(|arm| self.known(arm)).find_map(|known| known.lacking.as_ref())
     }
 
-    /// The row wants one more round after `done` of them.
-    fn wants(&self, row: &Row, done: u32) -> bool {
-        if self.lacking(row).is_some() {
-            return false;
-        }
-        let needed = row.asked.rounds as u32;
-        done < needed
-            || (done < needed.max(ROUNDS_MAX)
-                && is_unsettled(&row.asked, &self.rounds(row), UNSETTLED_PERCENT))
+    fn needs_round(&self, row: &Row) -> bool {
+        self.lacking(row).is_none() && is_unsettled(&row.asked, &self.rounds(row))
     }
 }
 
@@ -160,8 +165,8 @@ pub fn run(plan: &GatePlan) -> Result<GateReport, GateError> {
     eprintln!("gate: {} rows, {} arms, at most {} s", rows.len(), arms.0.len(), plan.limit.as_secs());
     let mut servers = Servers::new(plan)?;
     let deadline = begun + plan.limit;
-    for round in 1.. {
-        let wanted: Vec<&Row> = rows.iter().copied().filter(|row| arms.wants(row, round - 1)).collect();
+    for round in 1..=plan.rounds_max {
+        let wanted: Vec<&Row> = rows.iter().copied().filter(|row| arms.needs_round(row)).collect();
         if wanted.is_empty() || !one_round(plan, &mut servers, &mut arms, (round, &wanted, deadline)) {
             break;
         }
@@ -298,6 +303,7 @@ mod tests {
             only: only.iter().map(|name| (*name).to_owned()).collect(),
             quick,
             limit: Duration::from_secs(60),
+            rounds_max: 40,
             warmup_s: 0.1,
             duration_s: 0.2,
             kept_bytes: 64 << 20,
@@ -352,18 +358,17 @@ mod tests {
     }
 
     #[test]
-    fn only_unsettled_rows_go_on_and_not_for_ever() {
-        let (bulk, keys) = (row("bulk"), row("keys"));
-        let mut arms = Arms::of(&[&bulk, &keys]);
-        assert!(arms.wants(&bulk, 0) && arms.wants(&bulk, 2) && arms.wants(&keys, 6));
-        fill(&mut arms, &bulk.of, &[0.30, 0.30, 0.30]);
-        fill(&mut arms, bulk.against.as_ref().unwrap(), &[0.30, 0.30, 0.30]);
-        assert!(!arms.wants(&bulk, 3));
-        fill(&mut arms, &bulk.of, &[0.30, 0.40, 0.30, 0.3, 0.3]);
-        fill(&mut arms, bulk.against.as_ref().unwrap(), &[0.30; 5]);
-        assert!(arms.wants(&bulk, 4) && !arms.wants(&bulk, 5));
+    fn only_rows_without_a_verdict_get_more_rounds() {
+        let bulk = row("bulk");
+        let mut arms = Arms::of(&[&bulk]);
+        assert!(arms.needs_round(&bulk));
+        fill(&mut arms, &bulk.of, &[0.30; 6]);
+        fill(&mut arms, bulk.against.as_ref().unwrap(), &[0.30; 6]);
+        assert!(!arms.needs_round(&bulk));
+        fill(&mut arms, &bulk.of, &[0.30, 0.40].repeat(3));
+        assert!(arms.needs_round(&bulk));
         arms.0[0].1.lacking = Some(Lacking::Failed("it ended".to_owned()));
-        assert!(!arms.wants(&bulk, 0));
+        assert!(!arms.needs_round(&bulk));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Whether a row holds. Scope: plain values; no clock, no process.
 //! Owns: the bounds and the judgement.
-//! Invariants: a row is judged by the median of the ratios of its rounds; one whose rounds spread too far, are too few, or
-//! show the load instead of the server is not judged; one with a run that was not clean fails.
+//! Invariants: a row passes or fails only when the confidence interval of its median ratio is wholly on one side of its
+//! bound. A row that measured the load generator or the hypervisor is inconclusive. An unclean run fails.
 //! Not here: where the figures come from (`run`).
 
 use std::fmt;
@@ -9,7 +9,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::arm::{Figure, Figures};
-use crate::measure::{Spread, median};
+use crate::measure::{Spread, median, median_interval};
 
 /// A core that is busier is the limit, percent.
 pub const BUSY_PERCENT: f64 = 95.0;
@@ -37,6 +37,16 @@ impl Bound {
             Bound::Within(distance) => (value - 1.0).abs() <= distance,
         }
     }
+
+    /// Whether the whole interval meets the bound or the whole interval misses it; `None` if it is on both sides.
+    fn decide(self, (low, high): (f64, f64)) -> Option<bool> {
+        let surrounds = matches!(self, Bound::Within(_)) && low < 1.0 && 1.0 < high;
+        match (self.holds(low), self.holds(high)) {
+            (true, true) => Some(true),
+            (false, false) if !surrounds => Some(false),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Bound {
@@ -60,10 +70,8 @@ pub struct Asked {
     pub aim: Option<Bound>,
     /// Also good: the core over 95 % busy at no more than this many CPU seconds for 10^9 bytes of payload.
     pub or_busy_s_per_gb: Option<f64>,
-    /// Rounds that are needed.
-    pub rounds: usize,
-    /// Rounds that spread further are not judged, percent.
-    pub spread_max_percent: f64,
+    /// Of the interval for the median, such as 0.95.
+    pub confidence: f64,
 }
 
 /// One round of a row: the arm, and what it is compared with.
@@ -115,6 +123,8 @@ pub struct Judged {
     /// Ratios of the rounds, or the figure itself where there is nothing to compare with.
     pub rounds: Vec<f64>,
     pub median: Option<f64>,
+    /// The confidence interval of the median.
+    pub interval: Option<(f64, f64)>,
     /// Half of the range of the rounds over their median, percent.
     pub spread_percent: Option<f64>,
     pub aim_reached: Option<bool>,
@@ -132,6 +142,7 @@ impl Judged {
             outcome,
             rounds: Vec::new(),
             median: None,
+            interval: None,
             spread_percent: None,
             aim_reached: None,
             core_busy_percent: (0.0, None),
@@ -164,13 +175,15 @@ pub fn judge(asked: &Asked, rounds: &[Round], lacking: Option<&Lacking>) -> Judg
     let Some(spread) = Spread::of(found.iter().copied()) else {
         return Judged::without(Outcome::NotJudged, "no round produced a measurement".to_owned());
     };
-    let (outcome, why) = outcome(asked, rounds, &spread);
+    let interval = median_interval(&found, asked.confidence);
+    let (outcome, why) = outcome(asked, rounds, found.len());
     let judged = !matches!(outcome, Outcome::NotJudged | Outcome::Failed);
     let busy = |of: &dyn Fn(&Round) -> Option<f64>| medians(rounds.iter().filter_map(of));
     Judged {
         outcome,
         rounds: found,
         median: Some(spread.median),
+        interval,
         spread_percent: Some(spread.percent()),
         aim_reached: asked.aim.filter(|_| judged).map(|aim| aim.holds(spread.median)),
         core_busy_percent: (
@@ -186,28 +199,24 @@ fn medians(values: impl Iterator<Item = f64>) -> Option<f64> {
     (!values.is_empty()).then(|| median(&values))
 }
 
-fn outcome(asked: &Asked, rounds: &[Round], spread: &Spread) -> (Outcome, Option<String>) {
+fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option<String>) {
     let not_judged = |why: String| (Outcome::NotJudged, Some(why));
-    let dirty = |(of, against): &Round| !of.clean || against.as_ref().is_some_and(|against| !against.clean);
-    if rounds.iter().any(dirty) {
+    if !rounds.iter().all(is_clean) {
         let why = "a batch was refused, lost, repeated or left unanswered";
         return (Outcome::Failed, Some(why.to_owned()));
     }
-    if spread.trials < asked.rounds {
-        return not_judged(format!("{} of {} rounds have figures", spread.trials, asked.rounds));
+    if interval(asked, rounds).is_none() {
+        return not_judged(format!("too few rounds for an interval: {measured}"));
     }
-    if let Some(why) = busy_enough(asked, rounds) {
+    if asked.must.is_none() {
+        return (Outcome::Stated, None);
+    }
+    if let (Some(true), Some(why)) = alternative(asked, rounds) {
         return (Outcome::Holds, Some(why));
     }
-    if spread.percent() > asked.spread_max_percent {
-        return not_judged(format!(
-            "rounds spread {:.0} %, more than {:.0}",
-            spread.percent(),
-            asked.spread_max_percent
-        ));
-    }
-    let Some(must) = asked.must else { return (Outcome::Stated, None) };
-    let holds = must.holds(spread.median);
+    let Some(holds) = decide(asked, rounds) else {
+        return not_judged(format!("the interval includes a bound after {measured} rounds"));
+    };
     if let Some(why) = taken_by_host(asked, rounds, holds) {
         return not_judged(why);
     }
@@ -226,16 +235,33 @@ fn outcome(asked: &Asked, rounds: &[Round], spread: &Spread) -> (Outcome, Option
     (if holds { Outcome::Holds } else { Outcome::FallsShort }, None)
 }
 
-/// The core is the limit and cheap enough for that.
-fn busy_enough(asked: &Asked, rounds: &[Round]) -> Option<String> {
-    let most = asked.or_busy_s_per_gb?;
-    let costs = Spread::of(rounds.iter().filter_map(|(of, _)| of.s_per_gb))?;
-    let busy = medians(rounds.iter().map(|(of, _)| of.core_busy_percent))?;
-    let good = busy > BUSY_PERCENT
-        && costs.median <= most
-        && costs.percent() <= asked.spread_max_percent
-        && costs.trials >= asked.rounds;
-    good.then(|| format!("core {busy:.0} % busy at {:.3} s/GB (target {most:.2})", costs.median))
+fn is_clean((of, against): &Round) -> bool {
+    of.clean && against.as_ref().is_none_or(|against| against.clean)
+}
+
+fn interval(asked: &Asked, rounds: &[Round]) -> Option<(f64, f64)> {
+    median_interval(&ratios(asked, rounds), asked.confidence)
+}
+
+/// Whether the row meets its bound or its alternative; `None` while that is uncertain.
+fn decide(asked: &Asked, rounds: &[Round]) -> Option<bool> {
+    match (asked.must?.decide(interval(asked, rounds)?), alternative(asked, rounds).0) {
+        (Some(true), _) | (_, Some(true)) => Some(true),
+        (Some(false), Some(false)) => Some(false),
+        _ => None,
+    }
+}
+
+/// Whether the core is saturated at a low enough cost per byte, with the figures in words.
+fn alternative(asked: &Asked, rounds: &[Round]) -> (Option<bool>, Option<String>) {
+    let busy = medians(rounds.iter().map(|(of, _)| of.core_busy_percent)).filter(|busy| *busy > BUSY_PERCENT);
+    let costs: Vec<f64> = rounds.iter().filter_map(|(of, _)| of.s_per_gb).collect();
+    let (Some(most), Some(busy), Some(cost)) = (asked.or_busy_s_per_gb, busy, medians(costs.iter().copied()))
+    else {
+        return (Some(false), None);
+    };
+    let cheap = median_interval(&costs, asked.confidence).and_then(|costs| Bound::AtMost(most).decide(costs));
+    (cheap, Some(format!("core {busy:.0} % busy at {cost:.3} s/GB (target {most:.2})")))
 }
 
 /// How busy the servers' core was when it was the load's CPU that was full.
@@ -254,10 +280,15 @@ fn taken_by_host(asked: &Asked, rounds: &[Round], holds: bool) -> Option<String>
     bent.then(|| format!("the host took {more:.0} % of the CPUs from {side}, {less:.0} % from the other"))
 }
 
-/// More rounds would help: the ratios spread further than `percent`.
+/// Whether more rounds could give the row a verdict. A row without a bound needs only an interval.
 #[must_use]
-pub fn is_unsettled(asked: &Asked, rounds: &[Round], percent: f64) -> bool {
-    Spread::of(ratios(asked, rounds)).is_some_and(|spread| spread.percent() > percent)
+pub fn is_unsettled(asked: &Asked, rounds: &[Round]) -> bool {
+    let open = if asked.must.is_some() {
+        decide(asked, rounds).is_none()
+    } else {
+        interval(asked, rounds).is_none()
+    };
+    open && rounds.iter().all(is_clean)
 }
 
 #[cfg(test)]
@@ -280,8 +311,7 @@ mod tests {
             must: Some(must),
             aim: Some(Bound::AtMost(1.05)),
             or_busy_s_per_gb: None,
-            rounds: 3,
-            spread_max_percent: 10.0,
+            confidence: 0.95,
         }
     }
 
@@ -304,30 +334,37 @@ mod tests {
     }
 
     #[test]
-    fn a_row_holds_or_falls_short_by_the_median_of_the_ratios_of_its_rounds() {
-        let judged = judge(&asked(Bound::AtMost(1.2)), &pairs(&[0.36, 0.33, 0.35], 0.3), None);
-        assert_eq!((judged.outcome, judged.aim_reached), (Outcome::Holds, Some(false)));
-        assert!((judged.median.unwrap() - 0.35 / 0.3).abs() < 1e-9 && judged.rounds.len() == 3);
-        assert_eq!(judged.core_busy_percent, (97.0, Some(97.0)));
-        let judged = judge(&asked(Bound::AtMost(1.2)), &pairs(&[0.37, 0.33, 0.37], 0.3), None);
-        assert_eq!((judged.outcome, judged.why), (Outcome::FallsShort, None));
-        let good = judge(&asked(Bound::AtMost(1.2)), &pairs(&[0.3, 0.31, 0.3], 0.3), None);
-        assert_eq!(good.aim_reached, Some(true));
-        // A machine that is half as fast in one round changes no ratio.
-        let mut drifted = pairs(&[0.33, 0.33], 0.3);
-        drifted.push((cost(0.66), Some(cost(0.6))));
-        assert_eq!(judge(&asked(Bound::AtMost(1.2)), &drifted, None).outcome, Outcome::Holds);
+    fn a_row_is_decided_when_its_interval_clears_the_bound() {
+        let (at_most, within) = (Bound::AtMost(1.2), Bound::Within(0.1));
+        for (bound, ratios, outcome) in [
+            (at_most, &[1.1, 1.15, 1.19].repeat(2), Outcome::Holds),
+            (at_most, &[1.21, 1.22, 1.3].repeat(2), Outcome::FallsShort),
+            // A wide spread does not matter far from the bound, and a narrow one does not help on it.
+            (at_most, &[0.3, 0.6, 1.1].repeat(2), Outcome::Holds),
+            (at_most, &[2.0, 4.0, 9.0].repeat(2), Outcome::FallsShort),
+            (at_most, &[1.19, 1.19, 1.21].repeat(2), Outcome::NotJudged),
+            // More rounds outvote an outlier.
+            (at_most, &[vec![5.0], vec![1.1; 7]].concat(), Outcome::NotJudged),
+            (at_most, &[vec![5.0], vec![1.1; 8]].concat(), Outcome::Holds),
+            (at_most, &vec![1.0; 5], Outcome::NotJudged),
+            (at_most, &Vec::new(), Outcome::NotJudged),
+            (within, &[0.95, 1.05].repeat(3), Outcome::Holds),
+            (within, &[0.7, 0.8].repeat(3), Outcome::FallsShort),
+            (within, &[0.7, 1.3].repeat(3), Outcome::NotJudged),
+        ] {
+            let (row, rounds) = (asked(bound), pairs(ratios, 1.0));
+            assert_eq!(judge(&row, &rounds, None).outcome, outcome, "{bound} with {ratios:?}");
+            assert_eq!(is_unsettled(&row, &rounds), outcome == Outcome::NotJudged, "{bound} with {ratios:?}");
+        }
     }
 
     #[test]
-    fn rounds_that_spread_too_far_or_are_too_few_are_not_judged() {
-        let wide = judge(&asked(Bound::AtMost(9.0)), &pairs(&[0.3, 0.4, 0.5], 0.3), None);
-        assert_eq!((wide.outcome, wide.aim_reached), (Outcome::NotJudged, None));
-        assert!(wide.why.unwrap().contains("spread 25 %") && wide.median.is_some());
-        let few = judge(&asked(Bound::AtMost(9.0)), &pairs(&[0.3, 0.3], 0.3), None);
-        assert_eq!(few.outcome, Outcome::NotJudged);
-        assert!(few.why.unwrap().starts_with("2 of 3"));
-        assert_eq!(judge(&asked(Bound::AtMost(9.0)), &[], None).outcome, Outcome::NotJudged);
+    fn drift_that_affects_both_sides_changes_no_ratio() {
+        let rounds = [pairs(&[0.25; 3], 0.25), pairs(&[0.5625; 3], 0.5)].concat();
+        let judged = judge(&asked(Bound::AtMost(1.2)), &rounds, None);
+        assert_eq!((judged.median, judged.interval), (Some(1.0625), Some((1.0, 1.125))));
+        assert_eq!((judged.outcome, judged.aim_reached), (Outcome::Holds, Some(false)));
+        assert_eq!(judged.core_busy_percent, (97.0, Some(97.0)));
     }
 
     #[test]
@@ -342,7 +379,7 @@ mod tests {
 
     #[test]
     fn a_rate_that_the_load_bounds_flatters_nobody() {
-        let rounds = |of: Figures, against: Figures| vec![(of, Some(against)); 3];
+        let rounds = |of: Figures, against: Figures| vec![(of, Some(against)); 6];
         let must = rates(Bound::AtLeast(0.85));
         // The sink could take more: that the broker keeps up with it says nothing.
         let judged = judge(&must, &rounds(rate(90.0, 98.0, 80.0), rate(100.0, 70.0, 99.0)), None);
@@ -362,7 +399,7 @@ mod tests {
     fn a_rate_is_not_judged_when_the_host_took_the_cpus_from_the_side_that_looks_worse() {
         let of = |mb_per_s, stolen_percent| Figures { stolen_percent, ..rate(mb_per_s, 90.0, 80.0) };
         let must = rates(Bound::AtLeast(0.85));
-        let outcome = |of, against| judge(&must, &[(of, Some(against)); 3], None).outcome;
+        let outcome = |of, against| judge(&must, &[(of, Some(against)); 6], None).outcome;
         assert_eq!(outcome(of(50.0, 18.0), of(100.0, 1.0)), Outcome::NotJudged);
         assert_eq!(
             outcome(of(50.0, 18.0), of(100.0, 17.0)),
@@ -372,7 +409,7 @@ mod tests {
         assert_eq!(outcome(of(50.0, 1.0), of(100.0, 18.0)), Outcome::FallsShort, "even so");
         assert_eq!(outcome(of(90.0, 1.0), of(100.0, 18.0)), Outcome::NotJudged, "it could have been faster");
         assert_eq!(outcome(of(90.0, 18.0), of(100.0, 1.0)), Outcome::Holds, "even so");
-        let cost = judge(&asked(Bound::AtMost(1.2)), &[(of(50.0, 18.0), Some(of(50.0, 0.0))); 3], None);
+        let cost = judge(&asked(Bound::AtMost(1.2)), &[(of(50.0, 18.0), Some(of(50.0, 0.0))); 6], None);
         assert_eq!(cost.outcome, Outcome::Holds, "what is used does not grow when it stands still");
     }
 
@@ -382,13 +419,15 @@ mod tests {
         let disk = Figures { mb_per_s: 5_000.0, clean: true, ..Figures::default() };
         let rounds = |cost: f64, busy: f64| {
             let of = Figures { s_per_gb: Some(cost), ..rate(2_000.0, busy, 60.0) };
-            vec![(of, Some(disk)); 3]
+            vec![(of, Some(disk)); 6]
         };
         let judged = judge(&must, &rounds(0.4, 97.0), None);
         assert_eq!(judged.outcome, Outcome::Holds);
         assert!(judged.why.unwrap().contains("97 % busy at 0.400 s/GB"));
         assert_eq!(judge(&must, &rounds(0.41, 97.0), None).outcome, Outcome::FallsShort);
         assert_eq!(judge(&must, &rounds(0.3, 95.0), None).outcome, Outcome::FallsShort);
+        let either = [rounds(0.39, 97.0), rounds(0.41, 97.0)].concat();
+        assert_eq!(judge(&must, &either, None).outcome, Outcome::NotJudged);
     }
 
     #[test]
@@ -400,24 +439,16 @@ mod tests {
             ..asked(Bound::AtMost(1.0))
         };
         let figures = Figures { idle_connection_bytes: Some(50_000.0), clean: true, ..Figures::default() };
-        let judged = judge(&row, &[(figures, None); 3], None);
+        let judged = judge(&row, &[(figures, None); 6], None);
         assert_eq!((judged.outcome, judged.aim_reached), (Outcome::Stated, Some(true)));
         assert_eq!((judged.median, judged.core_busy_percent.1), (Some(50_000.0), None));
-    }
-
-    #[test]
-    fn a_row_is_unsettled_while_its_ratios_differ() {
-        let row = asked(Bound::AtMost(1.2));
-        assert!(is_unsettled(&row, &pairs(&[0.3, 0.4], 0.3), 5.0));
-        assert!(!is_unsettled(&row, &pairs(&[0.3, 0.31], 0.3), 5.0));
-        assert!(!is_unsettled(&row, &[], 5.0));
     }
 
     #[test]
     fn a_difference_is_what_the_arm_has_more() {
         let more = Asked { figure: Figure::P50, difference: true, ..asked(Bound::AtMost(10.0)) };
         let of = |p50_us| Figures { p50_us, clean: true, ..Figures::default() };
-        let judged = judge(&more, &[(of(109.0), Some(of(100.0))); 3], None);
+        let judged = judge(&more, &[(of(109.0), Some(of(100.0))); 6], None);
         assert_eq!((judged.outcome, judged.median), (Outcome::Holds, Some(9.0)));
     }
 }

@@ -29,9 +29,41 @@ pub fn median(values: &[f64]) -> f64 {
     if sorted.len() % 2 == 1 { sorted[middle] } else { f64::midpoint(sorted[middle - 1], sorted[middle]) }
 }
 
+/// A confidence interval for the median that assumes nothing about the distribution: the narrowest pair of order
+/// statistics that has at least `confidence`. `None` if even the whole range has less.
+#[must_use]
+pub fn median_interval(values: &[f64], confidence: f64) -> Option<(f64, f64)> {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let count = sorted.len();
+    // The number of values below the true median is binomial with p = 1/2.
+    let (mut exactly, mut at_most) = (0.5_f64.powi(count as i32), 0.0);
+    let mut interval = None;
+    for dropped in 0..count / 2 {
+        at_most += exactly;
+        if 2.0 * at_most > 1.0 - confidence {
+            break;
+        }
+        interval = Some((sorted[dropped], sorted[count - 1 - dropped]));
+        exactly *= (count - dropped) as f64 / (dropped + 1) as f64;
+    }
+    interval
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_median_interval_has_the_ranks_of_the_sign_test() {
+        let ranks = |count: u32, confidence| {
+            median_interval(&(1..=count).rev().map(f64::from).collect::<Vec<_>>(), confidence)
+        };
+        assert_eq!([ranks(0, 0.95), ranks(4, 0.90), ranks(5, 0.95)], [None; 3]);
+        assert_eq!((ranks(5, 0.90), ranks(6, 0.95)), (Some((1.0, 5.0)), Some((1.0, 6.0))));
+        assert_eq!((ranks(9, 0.95), ranks(20, 0.95)), (Some((2.0, 8.0)), Some((6.0, 15.0))));
+        assert_eq!(ranks(100, 0.95), Some((40.0, 61.0)));
+    }
 
     #[test]
     fn the_median_is_the_middle_whatever_the_order() {

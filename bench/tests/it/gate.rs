@@ -34,7 +34,8 @@ fn rows_of_the_table_are_measured_and_judged() {
     let dir = folder.path().to_str().unwrap();
     let rows =
         ["bulk", "idle-memory", "wrong-core", "readers-10", "latency-beside", "commit-latency", "drift"];
-    let mut args = vec!["gate", "--quick", "--seconds", "0.2", "--output", "json", "--dir", dir];
+    let mut args =
+        vec!["gate", "--quick", "--seconds", "0.2", "--max-rounds", "5", "--output", "json", "--dir", dir];
     rows.iter().for_each(|row| args.extend(["--row", row]));
     let output = bench(&args);
     let report = line(&output);
@@ -46,9 +47,10 @@ fn rows_of_the_table_are_measured_and_judged() {
         let row = of(name);
         assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
         assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
-        // A busy machine may have windows in which nothing was answered, and more rounds are run where they differ.
+        // A busy machine may have windows without any ack.
         let rounds = row["rounds"].as_array().unwrap().len();
         assert!((1..=5).contains(&rounds), "{row}");
+        assert_eq!(row["interval"].is_array(), rounds == 5, "{row}");
         for trial in row["of"]["trials"].as_array().unwrap() {
             assert_eq!(trial["clean"], true, "{row}");
         }
