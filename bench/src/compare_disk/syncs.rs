@@ -2,18 +2,17 @@
 //! Invariants: a broker that does not count them gives nothing instead of zeros.
 //! Not here: serving them (`felix-broker`).
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 
 use serde::Serialize;
 
-use crate::scrape;
+use crate::scrape::{self, Page};
 use crate::target::Ready;
 
-/// Totals of the logs of all cores, by name without the prefix `felix_log_`.
+/// The log counters of all cores.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct LogTotals(BTreeMap<String, f64>);
+pub struct LogTotals(Page);
 
 /// Durable writes of one or several runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -67,31 +66,15 @@ impl LogTotals {
     /// # Errors
     /// It has no metrics, or they cannot be read.
     pub fn read(ready: &Ready) -> io::Result<LogTotals> {
-        let page = scrape::text(scrape::address(ready)?)?;
-        Ok(LogTotals::parse(&page))
-    }
-
-    fn parse(page: &str) -> LogTotals {
-        let mut totals = BTreeMap::new();
-        for line in page.lines() {
-            let Some((name, value)) = line.strip_prefix("felix_log_").and_then(|line| line.rsplit_once(' '))
-            else {
-                continue;
-            };
-            let name = name.split('{').next().unwrap_or(name);
-            if let Ok(value) = value.parse::<f64>() {
-                *totals.entry(name.to_owned()).or_default() += value;
-            }
-        }
-        LogTotals(totals)
+        Page::read(scrape::address(ready)?).map(LogTotals)
     }
 
     /// What happened since `earlier` while `batches` were published; `None` when the broker does not count it.
     #[must_use]
     pub fn since(&self, earlier: &LogTotals, batches: u64) -> Option<Syncs> {
-        let grown = |name: &str| Some(self.0.get(name)? - earlier.0.get(name).copied().unwrap_or(0.0));
-        let (rounds, direct) = (grown("rounds_total")?, grown("direct_writes_total")?);
-        let bytes = grown("round_bytes_total")? + grown("direct_bytes_total")?;
+        let grown = |name: &str| Some(self.0.totals.get(name)? - earlier.0.total(name));
+        let (rounds, direct) = (grown("log_rounds_total")?, grown("log_direct_writes_total")?);
+        let bytes = grown("log_round_bytes_total")? + grown("log_direct_bytes_total")?;
         let syncs = rounds + direct;
         let per_sync = |amount: f64| if syncs > 0.0 { amount / syncs } else { 0.0 };
         Some(Syncs {
@@ -107,7 +90,7 @@ impl LogTotals {
 mod tests {
     use super::*;
 
-    const PAGE: &str = "HTTP/1.1 200 OK\r\n\r\n# TYPE felix_log_rounds counter
+    const PAGE: &str = "# TYPE felix_log_rounds counter
 felix_log_rounds_total{core=\"0\"} 10
 felix_log_rounds_total{core=\"1\"} 5
 felix_log_round_bytes_total{core=\"0\"} 1000
@@ -118,7 +101,7 @@ felix_turns_total{core=\"0\"} 99
 
     #[test]
     fn cores_are_added_up_and_divided_by_the_syncs() {
-        let totals = LogTotals::parse(PAGE);
+        let totals = LogTotals(Page::parse(PAGE));
         let syncs = totals.since(&LogTotals::default(), 60).unwrap();
         assert_eq!(syncs, Syncs { syncs: 20.0, direct: 5.0, bytes_per_sync: 200.0, batches_per_sync: 3.0 });
         let none = totals.since(&totals, 0).unwrap();
@@ -137,6 +120,9 @@ felix_turns_total{core=\"0\"} 99
 
     #[test]
     fn a_broker_without_these_numbers_gives_none() {
-        assert_eq!(LogTotals::parse("felix_log_read_errors_total 1\n").since(&LogTotals::default(), 1), None);
+        assert_eq!(
+            LogTotals(Page::parse("felix_log_read_errors_total 1\n")).since(&LogTotals::default(), 1),
+            None
+        );
     }
 }
