@@ -1,25 +1,36 @@
-//! The charts of a report. Scope: values in, one picture out.
-//! Owns: scales, axes, legends.
-//! Invariants: every bar begins at 0; an axis with powers says so by its labels; what has no value is left out, and a chart
-//! without any value is no chart.
+//! Bar and line charts as SVG, drawn with plotters. Scope: one chart per call.
+//! Invariants: linear bars start at 0, and a title says when they are logarithmic. A chart without values is `None`.
 //! Not here: which figures are shown (the parent).
 
-use super::svg::{Anchor, Svg};
+use std::error::Error;
 
-const WIDTH: f64 = 960.0;
-const ROW: f64 = 24.0;
-const TOP: f64 = 40.0;
-const BOTTOM: f64 = 34.0;
-const LABEL: f64 = 270.0;
-const RIGHT: f64 = 170.0;
-const PLOT_HEIGHT: f64 = 300.0;
-const LEFT: f64 = 70.0;
-/// Labels are cut to what fits their column.
+use plotters::coord::Shift;
+use plotters::element::DashedPathElement;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+const WIDTH: u32 = 960;
+const ROW: u32 = 24;
+/// Labels are cut to fit their column.
 const LABEL_CHARS: usize = 42;
+/// Beyond this ratio of largest to smallest value, a linear axis would hide the smallest bar.
+const LINEAR_MAX: f64 = 100.0;
 
-/// Colours that are told apart by most eyes.
-pub const COLOURS: [&str; 8] =
-    ["#2f6fab", "#d9822b", "#3d9970", "#a0527d", "#7d6b5d", "#5bb0c9", "#c2a83e", "#5a5fbf"];
+const COLOURS: [RGBColor; 8] = [
+    RGBColor(47, 111, 171),
+    RGBColor(217, 130, 43),
+    RGBColor(61, 153, 112),
+    RGBColor(160, 82, 125),
+    RGBColor(125, 107, 93),
+    RGBColor(91, 176, 201),
+    RGBColor(194, 168, 62),
+    RGBColor(90, 95, 191),
+];
+const GRID: RGBColor = RGBColor(228, 231, 235);
+const FONT: (&str, u32) = ("sans-serif", 14);
+const TITLE_FONT: (&str, u32) = ("sans-serif", 18);
+
+type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// One bar.
 #[derive(Debug, Clone)]
@@ -80,58 +91,19 @@ pub fn figure(value: f64) -> String {
     rest.map_or(format!("{sign}{grouped}"), |rest| format!("{sign}{grouped}.{rest}"))
 }
 
-/// A step of 1, 2 or 5 times a power of ten that divides `max` into about five.
-fn step(max: f64) -> f64 {
-    let rough = (max / 5.0).max(f64::MIN_POSITIVE);
-    let power = 10_f64.powf(rough.log10().floor());
-    [1.0, 2.0, 5.0, 10.0].into_iter().map(|unit| unit * power).find(|step| *step >= rough).unwrap_or(rough)
+fn render(height: u32, draw: impl FnOnce(&Canvas<'_>) -> Result<(), Box<dyn Error>>) -> Option<String> {
+    let mut svg = String::new();
+    // Dropping the backend closes the document. Drawing into a string has no I/O to fail.
+    let canvas = SVGBackend::with_string(&mut svg, (WIDTH, height)).into_drawing_area();
+    canvas.fill(&WHITE).ok()?;
+    draw(&canvas).ok()?;
+    drop(canvas);
+    // plotters escapes markup, but passes control characters through.
+    Some(svg.replace(|c: char| c.is_control() && c != '\n', "?"))
 }
 
-/// Largest over smallest value from which on bars go in powers of ten: the smallest would not be seen.
-const LINEAR_MAX: f64 = 100.0;
-
-/// How long bars are.
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Length {
-    /// From 0.
-    Linear { max: f64, step: f64 },
-    /// From a power of ten to another one, as exponents.
-    Powers { low: f64, high: f64 },
-}
-
-impl Length {
-    fn of(bars: &[Bar], max: f64, powers: bool) -> Length {
-        let ends = bars.iter().flat_map(|bar| [bar.value, bar.range.map_or(bar.value, |(min, _)| min)]);
-        let min = ends.filter(|value| *value > 0.0).fold(max, f64::min);
-        match powers && max / min >= LINEAR_MAX {
-            true => Length::Powers { low: min.log10().floor(), high: max.log10().ceil() },
-            false => Length::Linear { max, step: step(max) },
-        }
-    }
-
-    /// 0 to 1. What is not above 0 has no length.
-    fn part(self, value: f64) -> f64 {
-        match self {
-            Length::Linear { max, .. } => value / max,
-            Length::Powers { .. } if value <= 0.0 => 0.0,
-            Length::Powers { low, high } => ((value.log10() - low) / (high - low)).max(0.0),
-        }
-    }
-
-    fn marks(self) -> Vec<f64> {
-        match self {
-            Length::Linear { max, step } => {
-                (0..).map(|mark| f64::from(mark) * step).take_while(|at| *at <= max * 1.000_1).collect()
-            }
-            Length::Powers { low, high } => {
-                (low as i32..=high as i32).map(|power| 10_f64.powi(power)).collect()
-            }
-        }
-    }
-}
-
-/// Bars side by side, one a row, with whiskers. `reference` is a line across all of them. With `powers` they go in powers of ten
-/// where they are too far apart, which the title says.
+/// One horizontal bar per row, with a dashed line at `reference`. With `powers`, values that are far apart get a
+/// logarithmic axis.
 #[must_use]
 pub fn bars(
     (title, unit): (&str, &str),
@@ -139,124 +111,128 @@ pub fn bars(
     reference: Option<(f64, &str)>,
     powers: bool,
 ) -> Option<String> {
-    let ends = bars
-        .iter()
-        .flat_map(|bar| [bar.value, bar.range.map_or(0.0, |(_, max)| max), bar.mark.unwrap_or(0.0)]);
-    let max = ends.chain(reference.map(|(value, _)| value)).filter(|v| v.is_finite()).fold(0.0, f64::max);
-    if bars.is_empty() || max <= 0.0 {
+    let end = |bar: &Bar| bar.range.map_or(0.0, |(_, max)| max).max(bar.value).max(bar.mark.unwrap_or(0.0));
+    let max = bars.iter().map(end).chain(reference.map(|(value, _)| value)).fold(0.0, f64::max);
+    if bars.is_empty() || !(max.is_finite() && max > 0.0) {
         return None;
     }
-    let height = TOP + ROW * bars.len() as f64 + BOTTOM;
-    let mut svg = Svg::new(WIDTH, height);
-    let length = Length::of(bars, max, powers);
-    let scale = |value: f64| LABEL + (WIDTH - LABEL - RIGHT) * length.part(value);
-    let how = if matches!(length, Length::Powers { .. }) { ", log scale" } else { "" };
-    svg.text((12.0, 22.0), Anchor::Start, "t", &format!("{title} ({unit}{how})"));
-    let base = TOP + ROW * bars.len() as f64;
-    for at in length.marks() {
-        svg.line((scale(at), TOP - 4.0), (scale(at), base + 4.0), "grid");
-        svg.text((scale(at), base + 18.0), Anchor::Middle, "s", &figure(at));
-    }
-    for (index, bar) in bars.iter().enumerate() {
-        let y = TOP + ROW * index as f64;
-        let middle = y + ROW / 2.0 - 1.0;
-        let colour = COLOURS[bar.colour % COLOURS.len()];
-        let hint = format!("{}: {} {unit} {}", bar.label, figure(bar.value), bar.note);
-        svg.text((LABEL - 8.0, middle + 4.0), Anchor::End, "l", &short(&bar.label));
-        svg.rect((LABEL, y + 3.0), (scale(bar.value) - LABEL, ROW - 8.0), colour, &hint);
-        if let Some((min, max)) = bar.range {
-            svg.line((scale(min), middle), (scale(max), middle), "whisker");
-            for end in [min, max] {
-                svg.line((scale(end), middle - 4.0), (scale(end), middle + 4.0), "whisker");
+    let starts = bars.iter().map(|bar| bar.range.map_or(bar.value, |(min, _)| min));
+    let min = starts.filter(|value| *value > 0.0).fold(max, f64::min);
+    // The axis holds exponents, so that both scales share one chart type.
+    let log = powers && max / min >= LINEAR_MAX;
+    let (low, high) = if log { (min.log10().floor(), max.log10().ceil()) } else { (0.0, max) };
+    let x = |value: f64| if log { value.log10().max(low) } else { value };
+    let rows = bars.len() as f64;
+    render(ROW * bars.len() as u32 + 90, |canvas| {
+        let mut chart = ChartBuilder::on(canvas)
+            .caption(format!("{title} ({unit}{})", if log { ", log scale" } else { "" }), TITLE_FONT)
+            .margin(10)
+            .margin_left(270)
+            .margin_right(220)
+            .x_label_area_size(30)
+            .build_cartesian_2d(low..high, 0.0..rows)?;
+        let ticks = if log { (high - low) as usize + 1 } else { 7 };
+        let tick = |at: &f64| figure(if log { 10_f64.powf(*at) } else { *at });
+        let mut mesh = chart.configure_mesh();
+        mesh.disable_y_mesh().max_light_lines(0).bold_line_style(GRID).label_style(FONT);
+        mesh.x_labels(ticks).x_label_formatter(&tick).draw()?;
+        let area = chart.plotting_area();
+        // Labels lie outside the plotting area, where chart coordinates would be clamped.
+        let write = |text: &str, at: (f64, f64), side| {
+            let (x, y) = area.map_coordinate(&at);
+            let x = if matches!(side, HPos::Left) { x + 8 } else { x - 8 };
+            canvas.draw_text(text, &TextStyle::from(FONT).pos(Pos::new(side, VPos::Center)), (x, y))
+        };
+        for (index, bar) in bars.iter().enumerate() {
+            let y = rows - index as f64 - 0.5;
+            let colour = COLOURS[bar.colour % COLOURS.len()];
+            area.draw(&Rectangle::new([(low, y - 0.35), (x(bar.value), y + 0.35)], colour.filled()))?;
+            if let Some((min, max)) = bar.range.filter(|(min, max)| min < max) {
+                area.draw(&ErrorBar::new_horizontal(y, x(min), x(bar.value), x(max), BLACK.filled(), 6))?;
             }
+            if let Some(mark) = bar.mark {
+                area.draw(&PathElement::new(
+                    [(x(mark), y - 0.45), (x(mark), y + 0.45)],
+                    RED.stroke_width(2),
+                ))?;
+            }
+            write(&short(&bar.label), (low, y), HPos::Right)?;
+            write(
+                &if bar.note.is_empty() { figure(bar.value) } else { bar.note.clone() },
+                (x(end(bar)), y),
+                HPos::Left,
+            )?;
         }
-        if let Some(mark) = bar.mark {
-            svg.line((scale(mark), y + 1.0), (scale(mark), y + ROW - 3.0), "mark");
+        if let Some((value, label)) = reference {
+            area.draw(&DashedPathElement::new(
+                [(x(value), 0.0), (x(value), rows)],
+                6,
+                4,
+                RED.stroke_width(2),
+            ))?;
+            write(label, (x(value), rows + 0.1), HPos::Left)?;
         }
-        let last = bar.range.map_or(bar.value, |(_, max)| max).max(bar.value).max(bar.mark.unwrap_or(0.0));
-        let note = if bar.note.is_empty() { figure(bar.value) } else { bar.note.clone() };
-        svg.text((scale(last) + 8.0, middle + 4.0), Anchor::Start, "s", &note);
-    }
-    if let Some((value, label)) = reference {
-        svg.line((scale(value), TOP - 8.0), (scale(value), base + 2.0), "ref");
-        svg.text((scale(value) - 4.0, TOP - 10.0), Anchor::End, "s", label);
-    }
-    svg.line((LABEL, TOP - 4.0), (LABEL, base + 4.0), "axis");
-    Some(svg.finish())
+        Ok(())
+    })
 }
 
 /// How the horizontal axis is divided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Across {
-    /// Quantiles, each further nine as wide as the one before.
+    /// Quantiles, with the same width for each further nine.
     Quantiles,
-    /// From 0 on.
+    /// From 0.
     Linear,
 }
 
-/// Where a quantile lies: how many nines it has.
-fn nines(quantile: f64) -> f64 {
-    -(1.0 - quantile).max(1e-9).log10()
-}
-
-/// Lines over one another; the vertical axis goes in powers of ten.
+/// Lines on a logarithmic vertical axis.
 #[must_use]
 pub fn curves(title: &str, units: (&str, &str), across: Across, curves: &[Curve]) -> Option<String> {
-    let points = || curves.iter().flat_map(|curve| curve.points.iter()).filter(|(_, y)| *y > 0.0);
-    let low = points().map(|(_, y)| *y).fold(f64::INFINITY, f64::min);
-    let high = points().map(|(_, y)| *y).fold(0.0, f64::max);
-    let place = |x: f64| if across == Across::Quantiles { nines(x) } else { x };
-    let last = points().map(|(x, _)| place(*x)).fold(0.0, f64::max);
-    if !low.is_finite() || last <= 0.0 {
-        return None;
-    }
-    let (bottom, top) = (low.log10().floor(), (high.log10().ceil()).max(low.log10().floor() + 1.0));
-    let legend = TOP + PLOT_HEIGHT + BOTTOM + 12.0;
-    let mut svg = Svg::new(WIDTH, legend + 18.0 * curves.len() as f64 + 8.0);
-    let x = |value: f64| LEFT + (WIDTH - LEFT - 40.0) * place(value) / last;
-    let y = |value: f64| TOP + PLOT_HEIGHT * (1.0 - (value.log10() - bottom) / (top - bottom));
-    svg.text((12.0, 22.0), Anchor::Start, "t", &format!("{title} ({})", units.1));
-    let mut power = bottom;
-    while power <= top {
-        let value = 10_f64.powf(power);
-        svg.line((LEFT, y(value)), (WIDTH - 40.0, y(value)), "grid");
-        svg.text((LEFT - 8.0, y(value) + 4.0), Anchor::End, "s", &figure(value));
-        power += 1.0;
-    }
-    let (ticks, named): (Vec<f64>, fn(f64) -> String) = match across {
-        Across::Quantiles => {
-            (vec![0.0, 0.5, 0.9, 0.99, 0.999, 0.999_9, 0.999_99], |q| format!("p{}", figure_percent(q)))
-        }
-        Across::Linear => ((0..=6).map(|tick| f64::from(tick) * step(last)).collect(), figure),
+    let quantiles = across == Across::Quantiles;
+    let place = |&(x, y): &(f64, f64)| {
+        (y > 0.0 && y.is_finite()).then(|| (if quantiles { -(1.0 - x).max(1e-9).log10() } else { x }, y))
     };
-    for tick in ticks.into_iter().filter(|tick| place(*tick) <= last * 1.000_1) {
-        svg.line((x(tick), TOP), (x(tick), TOP + PLOT_HEIGHT), "grid");
-        svg.text((x(tick), TOP + PLOT_HEIGHT + 16.0), Anchor::Middle, "s", &named(tick));
-    }
-    svg.text((WIDTH - 40.0, TOP + PLOT_HEIGHT + 32.0), Anchor::End, "s", units.0);
-    for (index, curve) in curves.iter().enumerate() {
-        let colour = COLOURS[curve.colour % COLOURS.len()];
-        let line: Vec<(f64, f64)> = curve
-            .points
-            .iter()
-            .filter(|(_, value)| *value > 0.0)
-            .map(|(q, value)| (x(*q), y(*value)))
-            .collect();
-        svg.path(&line, colour, curve.dashed);
-        for ((at, value), place) in curve.points.iter().filter(|(_, value)| *value > 0.0).zip(&line) {
-            svg.dot(
-                *place,
-                colour,
-                &format!("{} at {}: {} {}", curve.label, figure(*at), figure(*value), units.1),
-            );
+    let points = || curves.iter().flat_map(|curve| &curve.points).filter_map(place);
+    let last = points().map(|(x, _)| x).reduce(f64::max).filter(|last| *last > 0.0)?;
+    let bottom = 10_f64.powf(points().map(|(_, y)| y).reduce(f64::min)?.log10().floor());
+    let top = points().map(|(_, y)| 2.0 * y).fold(10.0 * bottom, f64::max);
+    render(420, |canvas| {
+        let mut chart = ChartBuilder::on(canvas)
+            .caption(format!("{title} ({})", units.1), TITLE_FONT)
+            .margin(10)
+            .margin_right(40)
+            .x_label_area_size(45)
+            .y_label_area_size(70)
+            .build_cartesian_2d(0.0..last, (bottom..top).log_scale())?;
+        let tick = |at: &f64| {
+            if quantiles { format!("p{}", figure_percent(1.0 - 10_f64.powf(-at))) } else { figure(*at) }
+        };
+        let mut mesh = chart.configure_mesh();
+        mesh.max_light_lines(0).bold_line_style(GRID).label_style(FONT).x_desc(units.0);
+        mesh.x_labels(if quantiles { last as usize + 1 } else { 8 }).x_label_formatter(&tick);
+        mesh.y_labels(8).y_label_formatter(&|at| figure(*at)).draw()?;
+        for curve in curves {
+            let style = COLOURS[curve.colour % COLOURS.len()].stroke_width(2);
+            let line: Vec<_> = curve.points.iter().filter_map(place).collect();
+            let dash = if curve.dashed { 5 } else { WIDTH };
+            chart.draw_series(line.iter().map(|point| Circle::new(*point, 3, style.filled())))?;
+            let series = chart.draw_series([DashedPathElement::new(
+                line,
+                dash,
+                4 * u32::from(curve.dashed),
+                style,
+            )])?;
+            series
+                .label(short(&curve.label))
+                .legend(move |(x, y)| DashedPathElement::new([(x, y), (x + 22, y)], dash, 4, style));
         }
-        let row = legend + 18.0 * index as f64;
-        svg.path(&[(LEFT, row - 4.0), (LEFT + 28.0, row - 4.0)], colour, curve.dashed);
-        svg.text((LEFT + 36.0, row), Anchor::Start, "l", &curve.label);
-    }
-    svg.line((LEFT, TOP), (LEFT, TOP + PLOT_HEIGHT), "axis");
-    svg.line((LEFT, TOP + PLOT_HEIGHT), (WIDTH - 40.0, TOP + PLOT_HEIGHT), "axis");
-    Some(svg.finish())
+        let mut legend = chart.configure_series_labels();
+        Ok(legend
+            .position(SeriesLabelPosition::LowerRight)
+            .background_style(WHITE.mix(0.8))
+            .label_font(FONT)
+            .draw()?)
+    })
 }
 
 /// `99.9` of 0.999.
@@ -296,11 +272,6 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_round() {
-        assert_eq!((step(10.0), step(37.0), step(0.3)), (2.0, 10.0, 0.1));
-    }
-
-    #[test]
     fn a_chart_of_nothing_is_none() {
         assert!(bars(("t", "u"), &[], None, true).is_none());
         assert!(bars(("t", "u"), &[bar("a", 0.0)], None, true).is_none());
@@ -312,10 +283,8 @@ mod tests {
     #[test]
     fn bars_that_are_far_apart_go_in_powers_of_ten() {
         let far = [bar("a", 0.4), bar("b", 555.0), bar("c", 0.0)];
-        let length = Length::of(&far, 555.0, true);
-        assert_eq!(length, Length::Powers { low: -1.0, high: 3.0 });
-        assert_eq!(length.marks(), [0.1, 1.0, 10.0, 100.0, 1_000.0]);
-        assert_eq!((length.part(0.1), length.part(10.0), length.part(0.0)), (0.0, 0.5, 0.0));
+        let picture = bars(("t", "u"), &far, None, true).unwrap();
+        assert!(picture.contains("\n0.100\n") && picture.contains("\n1,000\n"), "{picture}");
         assert!(bars(("t", "u"), &far, None, true).unwrap().contains("t (u, log scale)"));
         assert!(bars(("t", "u"), &far, None, false).unwrap().contains("t (u)"));
         assert!(bars(("t", "u"), &[bar("a", 60.0), bar("b", 555.0)], None, true).unwrap().contains("t (u)"));
@@ -330,7 +299,7 @@ mod tests {
             .skip(2)
             .map(|part| part.split("width=\"").nth(1).unwrap().split('"').next().unwrap().parse().unwrap())
             .collect();
-        assert!((widths[0] - 2.0 * widths[1]).abs() < 0.2, "{widths:?}");
+        assert!((widths[0] - 2.0 * widths[1]).abs() <= 2.0, "{widths:?}");
         assert!(picture.contains("disk"));
     }
 

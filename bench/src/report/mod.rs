@@ -2,12 +2,11 @@
 //! Owns: what is shown, in which order.
 //! Invariants: the page is well-formed whatever names hold; it loads nothing; a figure is shown with its spread, and a run
 //! that is not clean says so at the top.
-//! Not here: drawing (`charts`, `svg`), what is in a result (`campaign::result`).
+//! Not here: drawing (`charts`), what is in a result (`campaign::result`).
 
 pub mod charts;
 mod figures;
 mod summary;
-pub mod svg;
 #[cfg(test)]
 mod tests;
 
@@ -19,7 +18,6 @@ use crate::campaign::{CellResult, FolderError, RunFolder, RunResult, System};
 use crate::measure::{Histograms, Spread};
 use crate::shape::Shape;
 use charts::figure;
-use svg::escape;
 
 /// What is drawn of a cell's histograms: quantiles and microseconds, all trials together.
 #[derive(Debug, Clone, Default)]
@@ -310,6 +308,24 @@ fn settings(page: &mut String, result: &RunResult) {
         [cell.cell.name.clone(), summary::server_settings(cell), shape]
     });
     table(page, "Settings", &["cell", "server", "shape"], cells);
+}
+
+/// Text for an element or an attribute. Characters that XML does not know become a question mark.
+fn escape(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '&' => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '"' => out.push_str("&quot;"),
+            '\'' => out.push_str("&#39;"),
+            '\n' | '\t' => out.push(c),
+            c if c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}') => out.push('?'),
+            c => out.push(c),
+        }
+    }
+    out
 }
 
 const STYLE: &str = "body{font-family:system-ui,sans-serif;color:#1f2933;max-width:1200px;margin:24px auto;padding:0 16px;\

@@ -121,7 +121,7 @@ fn assert_text(text: &str) {
     assert!(!text.contains('>'), "a stray `>` in {text}");
     for (at, _) in text.match_indices('&') {
         let entity = text[at..].split(';').next().unwrap_or_default();
-        assert!(["&amp", "&lt", "&gt", "&quot", "&#39"].contains(&entity), "{entity} in {text}");
+        assert!(["&amp", "&lt", "&gt", "&quot", "&#39", "&apos"].contains(&entity), "{entity} in {text}");
     }
 }
 
