@@ -75,6 +75,15 @@ pub enum Command {
     Agent(runs::AgentArgs),
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum ClientArg {
+    /// The load generator, which sends prebuilt frames.
+    #[default]
+    Generator,
+    /// The Rust SDK, on one thread.
+    Sdk,
+}
+
 /// What a load is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum To {
@@ -241,6 +250,9 @@ pub struct LoadArgs {
     /// Where to send the load.
     #[arg(long, value_enum, default_value_t = To::Broker)]
     pub to: To,
+    /// What publishes and subscribes.
+    #[arg(long, value_enum, default_value_t)]
+    pub client: ClientArg,
     /// Ready file of a running `felix dev` or sink.
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub dev: Option<PathBuf>,
@@ -293,6 +305,7 @@ impl Default for LoadArgs {
             requests: RequestArgs::default(),
             form: FormArg::Binary,
             to: To::Broker,
+            client: ClientArg::Generator,
             dev: None,
             addr: None,
             ca: None,

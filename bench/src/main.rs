@@ -27,7 +27,7 @@ use felix_bench::target::{Ready, Target};
 use felix_bench::{compare_cluster, compare_disk};
 
 use args::cluster::CompareClusterArgs;
-use args::{Command, CompareArgs, CompareDiskArgs, DriverArg, LoadArgs, SinkArgs, To};
+use args::{ClientArg, Command, CompareArgs, CompareDiskArgs, DriverArg, LoadArgs, SinkArgs, To};
 
 /// The broker's allocator, so that the sink has the same.
 #[global_allocator]
@@ -98,6 +98,12 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<ExitCode> {
 fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
     let shape = args.shape()?;
     shape.check()?;
+    let sdk = args.client == ClientArg::Sdk;
+    if sdk && (args.to == To::Sink || args.requests.kind().is_some()) {
+        anyhow::bail!(
+            "--client sdk only publishes to a broker and subscribes; it takes neither a sink nor requests"
+        );
+    }
     let started = args.to == To::Broker && args.dev.is_none() && args.named_target()?.is_none();
     if shape.storage.is_durable() && !started {
         anyhow::bail!("a shape that sets storage starts its own broker; remove --dev or --addr");
@@ -131,6 +137,7 @@ fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
             let sink = args.to == To::Sink;
             if sink { requests::run_unprepared(&plan)? } else { requests::run(&plan)? }
         }
+        None if sdk => load::run_sdk(&LoadPlan { name, target, shape })?,
         None => load::run(&LoadPlan { name, target, shape })?,
     };
     drop(started);

@@ -58,6 +58,10 @@ pub enum Arm {
         server: Server,
         shape: Shape,
     },
+    /// The same load from the SDK, to the broker in memory.
+    Sdk(Shape),
+    /// `felix pub` with a file of lines as long as the shape's records, to the broker in memory.
+    Pub(Shape),
     /// An echo, asked one request at a time.
     Echo(EchoMode),
     /// The disk: as many writes as batches are in flight, each as long as a batch in the log, then one sync of them all.
@@ -77,6 +81,8 @@ impl Arm {
     pub fn name(&self) -> String {
         match self {
             Arm::Load { server, shape } => format!("{}: {}", server.name(), words(shape)),
+            Arm::Sdk(shape) => format!("SDK: {}", words(shape)),
+            Arm::Pub(shape) => format!("felix pub: lines of {} B", shape.record_bytes),
             Arm::Echo(mode) => format!("echo, {}", mode.name()),
             Arm::Raw(shape) => format!("raw disk, {} writes of {} and a sync", shape.inflight, shape.name),
             Arm::Peer { system, shape } => format!("{}: {}", system.name(), words(shape)),
@@ -171,6 +177,8 @@ pub enum Figure {
     CostPerDeliveredByte,
     RecordsPerSecond,
     BytesPerSecond,
+    /// The same in rows that measure the client, so a saturated client does not make them inconclusive.
+    ClientBytesPerSecond,
     P50,
     P99,
     P999,
@@ -186,7 +194,7 @@ impl Figure {
             Figure::CostPerRecord => figures.s_per_million?,
             Figure::CostPerDeliveredByte => figures.s_per_delivered_gb?,
             Figure::RecordsPerSecond => figures.records_per_s,
-            Figure::BytesPerSecond => figures.mb_per_s,
+            Figure::BytesPerSecond | Figure::ClientBytesPerSecond => figures.mb_per_s,
             Figure::P50 => figures.p50_us,
             Figure::P99 => figures.p99_us,
             Figure::P999 => figures.p999_us,
@@ -204,7 +212,8 @@ impl Figure {
     /// It is worse when the machine stands still.
     #[must_use]
     pub fn is_of_time(self) -> bool {
-        self.is_rate() || matches!(self, Figure::P50 | Figure::P99 | Figure::P999)
+        self.is_rate()
+            || matches!(self, Figure::ClientBytesPerSecond | Figure::P50 | Figure::P99 | Figure::P999)
     }
 
     #[must_use]
@@ -214,7 +223,7 @@ impl Figure {
             Figure::CostPerRecord => "CPU per message",
             Figure::CostPerDeliveredByte => "CPU per delivered byte",
             Figure::RecordsPerSecond => "messages/s",
-            Figure::BytesPerSecond => "payload MB/s",
+            Figure::BytesPerSecond | Figure::ClientBytesPerSecond => "payload MB/s",
             Figure::P50 => "ack p50",
             Figure::P99 => "ack p99",
             Figure::P999 => "ack p99.9",

@@ -159,6 +159,7 @@ pub fn table() -> Vec<Entry> {
     ]));
     rows.extend(sinks());
     rows.extend(latencies());
+    rows.extend(clients());
     rows.extend(on_commit());
     rows.extend(shards());
     rows.extend(readers());
@@ -264,6 +265,23 @@ fn latencies() -> Vec<Row> {
         row("latency-spinning-p99", about, Figure::P99, spinning, EchoMode::Spinning).most(1.5, 1.15),
         row("latency-parked", about_parked, Figure::P50, parked, EchoMode::Parked).most(1.3, 1.15),
         row("latency-parked-p99", about_parked, Figure::P99, parked, EchoMode::Parked).most(1.5, 1.15),
+    ]
+}
+
+/// The clients that users run, against the load generator. Readers share the publisher's thread on both sides.
+fn clients() -> Vec<Row> {
+    let row = |name, about, of, shape: &Shape| {
+        Row::new(name, about, Figure::ClientBytesPerSecond, of, broker(shape)).not_quick()
+    };
+    let sdk = |name, about, shape: Shape| row(name, about, Arm::Sdk(shape.clone()), &shape).least(0.9, 1.0);
+    let read = |shape| Shape { subscribers: 1, ..shape };
+    vec![
+        sdk("sdk-bulk", "4 KiB x 64, 8 in flight: the SDK against the generator", bulk(8)),
+        sdk("sdk-small", "256 B x 1, 64 in flight: the SDK against the generator", small(64)),
+        sdk("sdk-read-bulk", "the same as sdk-bulk, with one subscriber", read(bulk(8))),
+        sdk("sdk-read-small", "the same as sdk-small, with one subscriber", read(small(64))),
+        row("pub-bulk", "lines of 4 KiB: felix pub against the generator", Arm::Pub(bulk(8)), &bulk(8))
+            .least(0.7, 1.0),
     ]
 }
 

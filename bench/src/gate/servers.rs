@@ -119,6 +119,14 @@ impl<'p> Servers<'p> {
         Page::read(scrape::address(held.ready()).ok()?).ok()
     }
 
+    /// The ready file of a broker that has been started.
+    pub fn ready_file(&self, server: Server) -> Option<&Path> {
+        self.held.iter().find_map(|held| match held {
+            (kind, Held::Broker(broker)) if *kind == server => Some(broker.ready_file()),
+            _ => None,
+        })
+    }
+
     /// Ends a server; the next one asked for is another process.
     pub fn end(&mut self, server: Server) {
         self.held.retain(|(held, _)| *held != server);

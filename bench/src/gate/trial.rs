@@ -2,6 +2,8 @@
 //! Invariants: the load runs on a thread of the load's CPU; its windows are those of the plan, whatever the arm.
 //! Not here: starting servers (`servers`), the order of trials (`run`).
 
+use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use super::GateError;
@@ -9,10 +11,11 @@ use super::arm::{Arm, Figures, Server};
 use super::rows::{bulk, small};
 use super::run::GatePlan;
 use super::servers::Servers;
+use crate::cluster::binary;
 use crate::compare_disk::write::logged_bytes;
 use crate::load::{self, LoadError, LoadPlan};
 use crate::machine::pin_thread;
-use crate::measure::LoadReport;
+use crate::measure::{LoadReport, MB};
 use crate::peers::echo;
 use crate::peers::runs::{self, PeersComparison};
 use crate::peers::system::System;
@@ -23,6 +26,10 @@ use crate::target::Target;
 
 /// How long a load beside another one runs before and after it.
 const BESIDE_LEAD: Duration = Duration::from_millis(400);
+/// Larger than a CPU's own caches.
+const PUB_FILE_BYTES: usize = 32 << 20;
+/// About 1 GB for each second of a trial.
+const PUB_FILES_PER_S: f64 = 32.0;
 
 /// Runs one trial of `arm`.
 pub fn run(plan: &GatePlan, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figures, GateError> {
@@ -38,6 +45,12 @@ pub fn run(plan: &GatePlan, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figu
             }
             outcome
         }
+        Arm::Sdk(shape) => {
+            let target = servers.target(Server::Memory, shape)?;
+            let load = LoadPlan { name: "gate".to_owned(), target, shape: plan.timed(shape) };
+            Ok(Figures::of(&on_cpu(plan.client_cpu, "SDK", move || load::run_sdk(&load))?))
+        }
+        Arm::Pub(shape) => felix_pub(plan, servers, shape),
         Arm::Echo(mode) => {
             let (target, shape) = (servers.echo(*mode)?, plan.timed(&small(1)));
             let report = on_cpu(plan.client_cpu, "echo", move || echo::run("echo", &target, &shape))?;
@@ -96,6 +109,35 @@ fn on_cpu<T: Send + 'static>(
     });
     let outcome = thread.join().map_err(|_| GateError::LoadThread)?;
     outcome.map_err(|error| GateError::Load { what: what.to_owned(), error })
+}
+
+/// Publishes a cached file over and over in one command, and takes the rate from the command's summary.
+fn felix_pub(plan: &GatePlan, servers: &mut Servers<'_>, shape: &Shape) -> Result<Figures, GateError> {
+    #[derive(serde::Deserialize)]
+    struct Summary {
+        acknowledged: f64,
+        bytes: f64,
+        seconds: f64,
+    }
+    let stream = servers.target(Server::Memory, shape)?.stream;
+    let (file, line) = (servers.folder().join("lines"), "x".repeat(shape.record_bytes as usize) + "\n");
+    let mut command = Command::new(binary("felix")?);
+    command.args(["pub", "--output", "json", &stream]).arg("--dev").args(servers.ready_file(Server::Memory));
+    command.args(vec![&file; (plan.duration_s * PUB_FILES_PER_S).ceil() as usize]);
+    on_cpu(plan.client_cpu, "felix pub", move || {
+        if !file.exists() {
+            fs::write(&file, line.repeat(PUB_FILE_BYTES / line.len()))?;
+        }
+        let output = command.output()?;
+        let summary: Summary = serde_json::from_slice(&output.stdout)
+            .map_err(|_| LoadError::Closed(String::from_utf8_lossy(&output.stderr).into_owned()))?;
+        Ok(Figures {
+            records_per_s: summary.acknowledged / summary.seconds,
+            mb_per_s: summary.bytes / MB / summary.seconds,
+            clean: output.status.success(),
+            ..Figures::default()
+        })
+    })
 }
 
 fn raw(plan: &GatePlan, servers: &mut Servers<'_>, shape: &Shape) -> Result<Figures, GateError> {

@@ -28,7 +28,7 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    fn bytes(self) -> [u8; STAMP_BYTES] {
+    pub fn bytes(self) -> [u8; STAMP_BYTES] {
         let mut bytes = [0; STAMP_BYTES];
         let mut rest = bytes.as_mut_slice();
         rest.put_u32(self.lane);

@@ -11,6 +11,7 @@ mod lane;
 mod pace;
 mod reader;
 mod run;
+mod sdk;
 #[cfg(test)]
 mod tests;
 pub(crate) mod window;
@@ -28,6 +29,7 @@ use crate::target::Target;
 
 pub use frames::STAMP_BYTES;
 pub use history::{HistoryPlan, HistoryReport, read_history};
+pub use sdk::run_sdk;
 
 /// Flag bits the generator reads.
 const CLIENT_FLAGS: Flags = Flags(0x1fff);

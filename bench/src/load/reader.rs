@@ -173,7 +173,9 @@ impl Reader {
                 if Flags(frame.flags).intersects(Flags::EVENT_BATCH | Flags::EVENT_BATCH_SHARED) {
                     let batch = EventBatch::decode(frame.flags, &frame.payload)
                         .map_err(|error| LoadError::Protocol(error.to_string()))?;
-                    count(&batch, &mut events.next, &mut self.counts, (now, window))?;
+                    for event in batch.iter() {
+                        self.counts.count(&event.payload, &mut events.next, now, window)?;
+                    }
                 } else if !matches!(Message::decode(&frame.payload), Ok(Message::EventStreamHello(_))) {
                     self.counts.ended += 1;
                 }
@@ -190,31 +192,31 @@ impl Reader {
     }
 }
 
-/// Compares a batch with what was expected.
-fn count(
-    batch: &EventBatch,
-    next: &mut [u64],
-    counts: &mut ReaderCounts,
-    (now, window): (Tick, &mut Window),
-) -> Result<(), LoadError> {
-    for event in batch.iter() {
-        let stamp = Stamp::read(&event.payload);
-        let slot = stamp.and_then(|stamp| next.get_mut(stamp.lane as usize).map(|next| (stamp, next)));
+impl ReaderCounts {
+    /// Compares a record with `next`, the number that is expected of each publishing stream.
+    pub fn count(
+        &mut self,
+        record: &[u8],
+        next: &mut [u64],
+        now: Tick,
+        window: &mut Window,
+    ) -> Result<(), LoadError> {
+        let slot = Stamp::read(record).and_then(|stamp| Some((stamp, next.get_mut(stamp.lane as usize)?)));
         let Some((stamp, next)) = slot else {
             return Err(LoadError::Protocol("a record that this run did not publish".to_owned()));
         };
         if stamp.number < *next {
-            counts.repeated += 1;
-            continue;
+            self.repeated += 1;
+            return Ok(());
         }
-        counts.missing += stamp.number - *next;
-        counts.delivered += 1;
+        self.missing += stamp.number - *next;
+        self.delivered += 1;
         *next = stamp.number + 1;
         if window.is_open() {
             window.latencies.delivery.record(now.saturating_since(stamp.due));
         }
+        Ok(())
     }
-    Ok(())
 }
 
 /// The request for one shard from `start` on.

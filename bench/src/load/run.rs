@@ -30,9 +30,9 @@ use crate::target::Route;
 /// Until every stream is authenticated and every reader subscribed.
 const SETUP_DEADLINE: Duration = Duration::from_secs(30);
 /// Until everything that was sent is answered.
-const SETTLE_DEADLINE: Duration = Duration::from_secs(15);
+pub const SETTLE_DEADLINE: Duration = Duration::from_secs(15);
 /// Readers that get nothing for this long after publishing ended will get nothing more.
-const READ_PATIENCE: Duration = Duration::from_secs(1);
+pub const READ_PATIENCE: Duration = Duration::from_secs(1);
 
 type Map<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
 
@@ -455,7 +455,7 @@ fn enqueue(ready: &mut VecDeque<usize>, queued: &mut [bool], lane: usize) {
 }
 
 /// With enough connections all streams of one write to one shard, so that it can land on the core of that shard.
-fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
+pub fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
     let lane = connection * shape.streams + stream;
     if shape.keys == Keys::Hot && !lane.is_multiple_of(10) {
         return 0;

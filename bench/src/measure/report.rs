@@ -157,11 +157,8 @@ impl fmt::Display for LoadReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let loop_kind =
             self.shape.rate.map_or("closed loop".to_owned(), |rate| format!("{rate} batches/s offered"));
-        writeln!(
-            f,
-            "{} of {}, {loop_kind}, {:.1} s, datagrams of {} B",
-            self.shape.name, self.target, self.seconds, self.mtu
-        )?;
+        let datagrams = if self.mtu == 0 { String::new() } else { format!(", datagrams of {} B", self.mtu) };
+        writeln!(f, "{} of {}, {loop_kind}, {:.1} s{datagrams}", self.shape.name, self.target, self.seconds)?;
         writeln!(f, "  throughput   {:.1} MB/s, {:.0} batches/s", self.mb_per_s(), self.batches_per_s())?;
         if let (Some(server), Some(cost)) = (&self.server, self.server_s_per_gb()) {
             writeln!(f, "  server       {cost:.3} s/GB, core {:.0} % busy", server.core_busy_percent)?;

@@ -1,0 +1,269 @@
+//! Runs a load through the Rust SDK, as an application would. Scope: one run, on one thread.
+//! Invariants: each publishing stream of the shape is one `Publisher` with the SDK's default batching and idempotence.
+//! The run is counted and checked like one of the load generator, so the two reports can be compared.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use felix_runtime::{Clock, Tick};
+use felix_sdk::{AckMode, Bytes, Client, Publisher, Receipt, Subscription, limits};
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{sleep, sleep_until, timeout};
+
+use super::ask::Layout;
+use super::frames::Stamp;
+use super::pace::Schedule;
+use super::reader::ReaderCounts;
+use super::run::{READ_PATIENCE, SETTLE_DEADLINE, shard_of};
+use super::window::Window;
+use super::{LoadError, LoadPlan, STAMP_BYTES};
+use crate::measure::{LoadReport, ReadReport};
+use crate::peers::report::{Sent, count, of_window};
+use crate::shape::{Acks, Keys, Landing, Shape, ShapeError};
+use crate::target::Target;
+
+/// What the tasks of a run share.
+struct Run {
+    shape: Shape,
+    clock: Clock,
+    tally: RefCell<Tally>,
+}
+
+struct Tally {
+    window: Window,
+    sent: Sent,
+    read: ReaderCounts,
+}
+
+/// One publishing stream of the shape.
+struct Lane {
+    number: u32,
+    publisher: Publisher,
+    key: Option<Bytes>,
+    record: Bytes,
+}
+
+/// Like [`super::run`], with the SDK as the client.
+///
+/// # Errors
+/// The shape needs something that the SDK decides for itself, or the run cannot start.
+pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
+    let shape = &plan.shape;
+    shape.check()?;
+    if shape.idle > 0 || shape.landing == Landing::Wrong {
+        let rule = "the SDK manages its own connections, so it cannot leave them idle or use the wrong core"
+            .to_owned();
+        return Err(ShapeError::Rule { shape: shape.name.clone(), rule }.into());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new().block_on(&runtime, async {
+        let mut clients = Vec::new();
+        for _ in 0..shape.connections + shape.subscribers {
+            clients.push(connect(&plan.target).await?);
+        }
+        let (writers, readers) = clients.split_at(shape.connections as usize);
+        let (lanes, mut subscriptions) = (open_lanes(plan, writers).await?, Vec::new());
+        for client in (0..shape.subscriptions).flat_map(|_| readers) {
+            subscriptions.push(client.subscribe(plan.target.stream.as_str()).open().await.map_err(refused)?);
+        }
+        let report = measure(plan, lanes, subscriptions).await;
+        for client in clients {
+            client.close().await;
+        }
+        report
+    })
+}
+
+fn refused(error: impl std::fmt::Display) -> LoadError {
+    LoadError::Refused { what: "the stream", message: error.to_string() }
+}
+
+async fn connect(target: &Target) -> Result<Client, LoadError> {
+    let pem = |der| {
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", BASE64_STANDARD.encode(der))
+    };
+    Client::builder()
+        .broker(target.address.to_string())
+        .ca_pem(target.roots.iter().map(pem).collect::<String>())
+        .server_name(&target.server_name)
+        .token(&target.token)
+        .tenant(&target.tenant)
+        .namespace(&target.namespace)
+        .connect()
+        .await
+        .map_err(|error| LoadError::Connect(error.to_string()))
+}
+
+async fn open_lanes(plan: &LoadPlan, clients: &[Client]) -> Result<Vec<Lane>, LoadError> {
+    let (shape, stream) = (&plan.shape, plan.target.stream.as_str());
+    let found = clients[0].stream_shards(stream).await.map_err(refused)?;
+    if found.shards < shape.shards {
+        return Err(LoadError::TooFewShards {
+            stream: stream.to_owned(),
+            width: found.shards,
+            wanted: shape.shards,
+        });
+    }
+    let layout =
+        Layout { width: found.shards, mapping: found.mapping, cores: Vec::new(), leaders: Vec::new() };
+    // Without acks, only the budget limits what is in flight. With them it must not limit the shape.
+    let wanted =
+        if shape.acks == Acks::None { 0 } else { 2 * shape.batch_bytes() * u64::from(shape.inflight) };
+    let budget = u32::try_from(wanted).unwrap_or(u32::MAX).max(limits::PUBLISH_BUDGET_BYTES);
+    let ack = if shape.acks == Acks::None { AckMode::None } else { AckMode::PerBatch };
+    let record: Bytes = (0..shape.record_bytes).map(|index| index as u8).collect();
+    let mut lanes = Vec::new();
+    for number in 0..shape.lanes() {
+        let connection = number / shape.streams;
+        let builder = clients[connection as usize].publisher(stream).ack(ack).budget_bytes(budget);
+        let shard = shard_of(shape, connection, number % shape.streams);
+        let key = layout.key_for(shard).filter(|_| shape.keys != Keys::Plain).map(Bytes::from);
+        lanes.push(Lane {
+            number,
+            publisher: builder.open().await.map_err(refused)?,
+            key,
+            record: record.clone(),
+        });
+    }
+    Ok(lanes)
+}
+
+async fn measure(
+    plan: &LoadPlan,
+    lanes: Vec<Lane>,
+    subscriptions: Vec<Subscription>,
+) -> Result<LoadReport, LoadError> {
+    let (shape, clock) = (&plan.shape, Clock::start());
+    let window = Window::new(clock.now(), shape.warmup(), shape.duration(), plan.target.server_pid);
+    let tally = RefCell::new(Tally { window, sent: Sent::default(), read: ReaderCounts::default() });
+    let run = Rc::new(Run { shape: shape.clone(), clock, tally });
+    let (mut publishing, mut reading) = (JoinSet::new(), JoinSet::new());
+    for lane in lanes {
+        publishing.spawn_local(Rc::clone(&run).publish(lane));
+    }
+    for subscription in subscriptions {
+        reading.spawn_local(Rc::clone(&run).read(subscription));
+    }
+    while let Some(change) = run.advance() {
+        sleep_until(clock.instant(change).into()).await;
+    }
+    // Batches that are still in flight at the deadline stay counted as unanswered.
+    let _ = timeout(SETTLE_DEADLINE, publishing.join_all()).await;
+    let records = run.tally.borrow().sent.batches * u64::from(shape.batch_records);
+    let expected_records = records * reading.len() as u64;
+    let (mut seen, mut since) = (0, clock.now());
+    while seen < expected_records && clock.now() < since + READ_PATIENCE {
+        sleep(Duration::from_millis(10)).await;
+        let ReaderCounts { delivered, missing, .. } = run.tally.borrow().read;
+        if delivered + missing > seen {
+            (seen, since) = (delivered + missing, clock.now());
+        }
+    }
+    let Tally { window, sent, read } = &*run.tally.borrow();
+    let report = of_window(&plan.name, shape, window, *sent)
+        .ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })?;
+    let read = (shape.subscribers > 0).then(|| ReadReport {
+        expected_records,
+        delivered_records: read.delivered,
+        missing_records: read.missing,
+        repeated_records: read.repeated,
+        ended: read.ended,
+        delivery_latency: window.latencies.delivery.summary(),
+    });
+    Ok(LoadReport { read, ..report })
+}
+
+impl Run {
+    /// Opens or closes the window if that is due, and returns the time of its next change.
+    fn advance(&self) -> Option<Tick> {
+        let window = &mut self.tally.borrow_mut().window;
+        window.advance(self.clock.now());
+        window.next_change()
+    }
+
+    async fn publish(self: Rc<Self>, lane: Lane) {
+        let shape = &self.shape;
+        let mut schedule =
+            shape.rate.map(|rate| Schedule::new(self.clock.now(), rate / f64::from(shape.lanes())));
+        let (mut in_flight, mut batches): (VecDeque<(Receipt, Tick)>, u64) = (VecDeque::new(), 0);
+        loop {
+            let over = self.tally.borrow().window.measured().is_some();
+            let has_room = !over && in_flight.len() < shape.inflight as usize;
+            let now = self.clock.now();
+            let due = schedule.as_ref().map_or(now, Schedule::next_due);
+            if has_room && due <= now {
+                schedule.as_mut().map(|schedule| schedule.take(now));
+                let sent = lane.send(shape, batches, due).await;
+                batches += 1;
+                let tally = &mut self.tally.borrow_mut().sent;
+                tally.batches += 1;
+                let Ok(receipt) = sent else { return tally.refused += 1 };
+                tally.unanswered += 1;
+                in_flight.push_back((receipt, due));
+                continue;
+            }
+            let answer = async { Some(in_flight.front_mut().map(|(receipt, _)| receipt)?.await) };
+            tokio::select! {
+                biased;
+                Some(answer) = answer => self.settle(answer.is_ok(), in_flight.pop_front().map(|(_, due)| due)),
+                () = async { sleep_until(self.clock.instant(due).into()).await }, if has_room => {}
+                else => break,
+            }
+        }
+        // Reports what was lost without acks.
+        if lane.publisher.close().await.is_err() {
+            self.tally.borrow_mut().sent.refused += 1;
+        }
+    }
+
+    fn settle(&self, accepted: bool, due: Option<Tick>) {
+        let Tally { window, sent, .. } = &mut *self.tally.borrow_mut();
+        sent.unanswered -= 1;
+        match due.filter(|_| accepted) {
+            None => sent.refused += 1,
+            Some(due) if self.shape.acks == Acks::Batch => {
+                count(window, self.shape.batch_bytes(), self.clock.now().saturating_since(due));
+            }
+            Some(_) if window.is_open() => {
+                window.batches += 1;
+                window.payload_bytes += self.shape.batch_bytes();
+            }
+            Some(_) => {}
+        }
+    }
+
+    async fn read(self: Rc<Self>, mut subscription: Subscription) {
+        let mut next = vec![0; self.shape.lanes() as usize];
+        while let Some(Ok(event)) = subscription.next().await {
+            let Tally { window, read, .. } = &mut *self.tally.borrow_mut();
+            if read.count(&event.payload, &mut next, self.clock.now(), window).is_err() {
+                break;
+            }
+        }
+        self.tally.borrow_mut().read.ended += 1;
+    }
+}
+
+impl Lane {
+    /// Sends batch number `batch`, with stamps if the shape has readers.
+    async fn send(&self, shape: &Shape, batch: u64, due: Tick) -> Result<Receipt, felix_sdk::PublishError> {
+        let (count, len) = (shape.batch_records as usize, self.record.len());
+        if shape.subscribers == 0 && count == 1 {
+            return self.publisher.send(self.record.clone(), self.key.clone()).await;
+        }
+        let records = if shape.subscribers == 0 {
+            vec![self.record.clone(); count]
+        } else {
+            let mut all = self.record.repeat(count);
+            for (record, number) in all.chunks_mut(len).zip(batch * count as u64..) {
+                record[..STAMP_BYTES].copy_from_slice(&Stamp { lane: self.number, number, due }.bytes());
+            }
+            let mut all = Bytes::from(all);
+            (0..count).map(|_| all.split_to(len)).collect()
+        };
+        self.publisher.send_batch(records, self.key.clone()).await
+    }
+}
