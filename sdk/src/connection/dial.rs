@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::address::HostPort;
 use crate::connection::Identity;
 use crate::error::Error;
-use crate::limits::{DIAL_AGAIN, DIAL_STAGGER, UDP_BUFFER_BYTES};
+use crate::limits::{DIAL_AGAIN, DIAL_STAGGER, MTU_UPPER_BOUND, UDP_BUFFER_BYTES};
 
 const WRONG_NAME_ADVICE: &str = "to expect another name, pass --server-name (`server_name` in the SDK)";
 
@@ -120,7 +120,10 @@ fn bind(local: SocketAddr) -> std::io::Result<Endpoint> {
     let _ = buffers.set_recv_buffer_size(UDP_BUFFER_BYTES);
     let _ = buffers.set_send_buffer_size(UDP_BUFFER_BYTES);
     let runtime = quinn::default_runtime().ok_or_else(|| std::io::Error::other("no async runtime"))?;
-    Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime)
+    // The default would limit what the broker sends to 1,472 bytes, whatever the path allows.
+    let mut config = quinn::EndpointConfig::default();
+    config.max_udp_payload_size(MTU_UPPER_BOUND).map_err(std::io::Error::other)?;
+    Endpoint::new(config, None, socket, runtime)
 }
 
 /// The families in turn, each in the resolver's order, so one broken family costs one stagger.

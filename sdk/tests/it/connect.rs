@@ -274,3 +274,23 @@ async fn an_expired_token_is_named_as_the_cause() {
     let error = publisher.send("x", None).await.unwrap().await.unwrap_err();
     assert!(error.to_string().contains("the token expired"), "{error}");
 }
+
+#[tokio::test]
+async fn a_broker_may_send_datagrams_larger_than_an_ethernet_frame() {
+    let (ca_pem, mut config) = fake::certificates(&["127.0.0.1"]);
+    let (mut transport, mut discovery) =
+        (quinn::TransportConfig::default(), quinn::MtuDiscoveryConfig::default());
+    discovery.upper_bound(8_900);
+    transport.mtu_discovery_config(Some(discovery));
+    config.transport_config(Arc::new(transport));
+    let broker = quinn::Endpoint::server(config, ([127, 0, 0, 1], 0).into()).unwrap();
+    let client = Client::builder().broker(broker.local_addr().unwrap().to_string()).ca_pem(ca_pem);
+    tokio::spawn(client.tenant(fake::TENANT).token(TOKEN).connect());
+    let discovered = async {
+        let connection = broker.accept().await.unwrap().await.unwrap();
+        while connection.stats().path.current_mtu <= 1_472 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, discovered).await.expect("the client accepts only small datagrams");
+}

@@ -364,7 +364,7 @@ impl Drop for FakeBroker {
     }
 }
 
-fn certificates(names: &[&str]) -> (String, ServerConfig) {
+pub fn certificates(names: &[&str]) -> (String, ServerConfig) {
     let ca_key = KeyPair::generate().expect("a key");
     let mut ca = CertificateParams::new(Vec::<String>::new()).expect("no names");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
