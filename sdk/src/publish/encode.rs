@@ -22,6 +22,8 @@ use crate::topology::StreamShards;
 
 /// Where the length is in a frame header.
 const LENGTH_AT: usize = 8;
+/// Room for the names and key of a typical frame.
+const HEAD_ROOM: usize = 512;
 
 /// See the module.
 pub(crate) struct Encoder {
@@ -60,8 +62,15 @@ impl Encoder {
         }
         let count: usize = items.iter().map(Item::records).sum();
         let run_len: usize = items.iter().map(|item| item.run_len).sum();
+        let records = items.iter().flat_map(|item| item.payloads.as_slice());
+        let shared: usize = records.clone().map(Bytes::len).filter(|len| *len >= ZERO_COPY_BYTES).sum();
+        if run_len - shared >= ZERO_COPY_BYTES {
+            // Growing the buffer would copy this frame, and those before it, several times.
+            self.close_open();
+            self.open.reserve(HEAD_ROOM + run_len - shared);
+        }
         self.head(frame, key, count, run_len)?;
-        for record in items.iter().flat_map(|item| item.payloads.as_slice()) {
+        for record in records {
             // A record's length was checked to fit a frame, whose length has 32 bits.
             self.open.put_u32(record.len() as u32);
             if record.len() >= ZERO_COPY_BYTES {

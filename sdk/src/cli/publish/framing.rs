@@ -85,7 +85,7 @@ impl Framer {
 
     fn next_line(&mut self) -> Option<Bytes> {
         let unsearched = self.held.get(self.searched..)?;
-        let Some(ahead) = unsearched.iter().position(|byte| *byte == b'\n') else {
+        let Some(ahead) = memchr::memchr(b'\n', unsearched) else {
             self.searched = self.held.len();
             return None;
         };

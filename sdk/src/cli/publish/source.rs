@@ -193,7 +193,7 @@ impl Source<'_> {
         if let Some(warning) = keys.warning(&text) {
             self.warn(number, warning);
         }
-        if text.contains(&b'\r') {
+        if memchr::memchr(b'\r', &text).is_some() {
             self.warn(number, "a carriage return alone does not end a line; if it should, use --framing csv");
         }
         // Plain lines are published byte for byte. JSON parsers would reject a byte order mark.
