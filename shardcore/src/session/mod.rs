@@ -624,7 +624,8 @@ impl Session {
         if self.partial_bytes < self.partial_bytes_max(cx.limits) || self.partial_owner == Some(id) {
             return true;
         }
-        if self.partial_owner.is_none() {
+        // A stream that has just finished a frame goes behind those that waited for it.
+        if self.partial_owner.is_none() && self.partial_waiting.is_empty() {
             self.partial_owner = Some(id);
             return true;
         }

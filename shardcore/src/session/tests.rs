@@ -629,6 +629,19 @@ fn a_quiet_stream_does_not_keep_the_turn_to_finish_from_the_others() {
 }
 
 #[test]
+fn a_stream_of_large_frames_does_not_starve_the_others_of_its_connection() {
+    let limits = CoreLimits { partial_frame_bytes_max: 40_000, ..CoreLimits::default() };
+    let mut pair = Pair::new(limits, true);
+    let (paused, busy, small) = (pair.publisher(), pair.publisher(), pair.publisher());
+    let large = publish(1, None, 60_000);
+    pair.write(paused, &large[..39_999]);
+    pair.write(busy, &large[..59_900]);
+    pair.write(small, &publish(1, None, 1));
+    pair.write(busy, &[&large[59_900..], &large[..100]].concat());
+    assert_eq!((pair.ack(busy), pair.ack(small)), ((1, None), (1, None)));
+}
+
+#[test]
 fn credit_for_held_streams_is_bounded_and_leaves_half_of_the_budget_to_new_connections() {
     const MIB: usize = 1 << 20;
     let limits = CoreLimits { windows_bytes_max: 400 * MIB, ..CoreLimits::default() };
