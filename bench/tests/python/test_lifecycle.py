@@ -235,9 +235,8 @@ def test_a_drain_under_load_loses_no_acked_record_of_a_connected_subscriber(make
 
     reading = Job(read)
     until("it is busy", lambda: len(got) > 500)
-    broker.process.terminate()
-    # Shorter than the drain timeout.
-    assert broker.process.wait(20) == 0
+    # This waits for less than the drain timeout.
+    assert broker.stop() == 0
     for job in writers:
         job.result(60)
     reading.result(20)

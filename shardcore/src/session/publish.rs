@@ -4,13 +4,17 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use felix_runtime::Tick;
 use felix_runtime::quic::{Dir, StreamId};
 use felix_wire::client::{
     AckRequest, BinaryPublish, Form, PublishAgain, PublishWidth, RecordRun, Records, encode_names,
 };
 use felix_wire::control::{Action as Right, NAME_BYTES_MAX};
+use felix_wire::error_code::RetryClass;
+use felix_wire::features::Features;
 use felix_wire::frame::{Frame, HEADER_LEN, whole_frame};
 use felix_wire::id::{ProducerId, RequestId, Sequence, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
@@ -25,6 +29,8 @@ use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::route::{ELSEWHERE, Place, Placing, RouteError, place_or_forward};
 
+/// Twice as long as the Python client avoids an owner that refused a publish.
+const OWNER_REVISIT_MAX: Duration = Duration::from_secs(60);
 /// Frames with larger payloads are not copied out of the piece they arrived in.
 const IN_PLACE_BYTES_MAX: usize = 2 << 10;
 
@@ -133,10 +139,12 @@ impl Session {
         incoming: &Incoming<'_>,
         cx: &mut Cx<'_>,
     ) -> Result<Granted<Place>, Refusal> {
-        let identity = self.identities.get(identity).filter(|identity| !identity.expired);
-        let Some((identity, stream)) = identity.zip(self.streams.get_mut(&id)) else {
+        let Some((identity, stream)) = self.identities.get(identity).zip(self.streams.get_mut(&id)) else {
             return Err(Refusal::unauthenticated());
         };
+        if identity.expired {
+            return Err(expired(stream, incoming, &mut self.no_identity_since, cx));
+        }
         check_count(incoming.records.count())?;
         publish_route(&mut stream.memo, &identity.principal, incoming.name, cx)?;
         let Some(memo) = &stream.memo else { return Err(Refusal::unauthenticated()) };
@@ -146,6 +154,26 @@ impl Session {
         };
         place_publish(stream, memo, incoming.shard, incoming.key.as_deref(), cx).map_err(refuse)
     }
+}
+
+/// Refuses a publish whose token has expired.
+///
+/// The Python client renews its token only with the broker that it was given, and never with shard owners. If an owner's
+/// refusal is retryable, it sends the record through that first broker instead. It later returns on the same connection,
+/// and would fail a publish if that had closed, so the time for closing is put off.
+#[cold]
+fn expired(
+    stream: &Stream,
+    incoming: &Incoming<'_>,
+    no_identity_since: &mut Option<Tick>,
+    cx: &Cx<'_>,
+) -> Refusal {
+    let renews_everywhere = stream.features.contains(Features::CORE_HINTS);
+    if renews_everywhere || incoming.producer.is_some() || cx.routes.cluster.brokers.len() < 2 {
+        return Refusal::unauthenticated();
+    }
+    *no_identity_since = no_identity_since.map(|_| cx.now + OWNER_REVISIT_MAX);
+    Refusal { retry: RetryClass::Retry, ..Refusal::unauthenticated() }
 }
 
 fn check_count(records: u32) -> Result<(), Refusal> {
