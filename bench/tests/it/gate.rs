@@ -32,8 +32,17 @@ fn errors(output: &Output) -> String {
 fn rows_of_the_table_are_measured_and_judged() {
     let folder = on_disk();
     let dir = folder.path().to_str().unwrap();
-    let rows =
-        ["bulk", "idle-memory", "wrong-core", "readers-10", "latency-beside", "commit-latency", "drift"];
+    let rows = [
+        "bulk",
+        "idle-memory",
+        "wrong-core",
+        "readers-10",
+        "latency-beside",
+        "commit-latency",
+        "sdk-small",
+        "pub-bulk",
+        "drift",
+    ];
     let mut args =
         vec!["gate", "--quick", "--seconds", "0.2", "--max-rounds", "5", "--output", "json", "--dir", dir];
     rows.iter().for_each(|row| args.extend(["--row", row]));
@@ -43,7 +52,7 @@ fn rows_of_the_table_are_measured_and_judged() {
         let rows = report["rows"].as_array().unwrap();
         rows.iter().find(|row| row["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
     };
-    for name in &rows[..6] {
+    for name in &rows[..8] {
         let row = of(name);
         assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
         assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
@@ -65,6 +74,23 @@ fn rows_of_the_table_are_measured_and_judged() {
     assert_eq!(output.status.code(), Some(i32::from(fell_short)));
     assert_eq!(report["passed"], !fell_short);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
+}
+
+#[test]
+fn the_sdk_delivers_every_record_of_closed_open_and_unacked_loads() {
+    let load = |more: &str| {
+        let shape = "--size 100 --batch 3 --connections 2 --streams 2 --shards 3 --subscribers 2";
+        let line = format!("load --client sdk --json --warmup 0.1s --duration 0.4s {shape} {more}");
+        bench(&line.split_whitespace().collect::<Vec<_>>())
+    };
+    for more in ["--inflight 1", "--rate 200", "--rate 200 --acks none"] {
+        let output = load(more);
+        assert!(output.status.success(), "{more}: {}", errors(&output));
+        let report = line(&output);
+        let sent = report["sent_batches"].as_u64().unwrap();
+        assert!(sent >= 4 && report["read"]["delivered_records"] == sent * 3 * 2, "{more}: {report}");
+    }
+    assert!(errors(&load("--to sink")).contains("--client sdk"));
 }
 
 #[test]
