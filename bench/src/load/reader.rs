@@ -241,14 +241,8 @@ mod tests {
 
     use super::*;
 
-    fn stamped(lane: u32, numbers: &[u64]) -> EventBatch {
-        let records = numbers.iter().map(|number| {
-            let mut record = lane.to_be_bytes().to_vec();
-            record.extend_from_slice(&number.to_be_bytes());
-            record.extend_from_slice(&7_u64.to_be_bytes());
-            record
-        });
-        EventBatch::new(felix_wire::client::Records::from_payloads(records))
+    fn stamped(lane: u32, number: u64) -> Vec<u8> {
+        Stamp { lane, number, due: Tick(7) }.bytes().to_vec()
     }
 
     #[test]
@@ -256,7 +250,9 @@ mod tests {
         let mut window = Window::new(Tick::ZERO, Duration::ZERO, Duration::from_secs(1), None);
         let (mut next, mut counts) = (vec![0; 2], ReaderCounts::default());
         for (lane, numbers) in [(0, &[0, 1, 2][..]), (1, &[0]), (0, &[5, 6]), (0, &[6, 7]), (1, &[1])] {
-            count(&stamped(lane, numbers), &mut next, &mut counts, (Tick(9), &mut window)).unwrap();
+            for number in numbers {
+                counts.count(&stamped(lane, *number), &mut next, Tick(9), &mut window).unwrap();
+            }
         }
         assert_eq!(counts, ReaderCounts { delivered: 8, missing: 2, repeated: 1, ended: 0 });
         assert_eq!(next, [8, 2]);
@@ -266,7 +262,6 @@ mod tests {
     fn a_record_of_somebody_else_fails_the_run() {
         let mut window = Window::new(Tick::ZERO, Duration::ZERO, Duration::from_secs(1), None);
         let mut counts = ReaderCounts::default();
-        let foreign = stamped(2, &[0]);
-        assert!(count(&foreign, &mut [0, 0], &mut counts, (Tick(9), &mut window)).is_err());
+        assert!(counts.count(&stamped(2, 0), &mut [0, 0], Tick(9), &mut window).is_err());
     }
 }
