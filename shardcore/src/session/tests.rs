@@ -634,10 +634,16 @@ fn a_stream_of_large_frames_does_not_starve_the_others_of_its_connection() {
     let mut pair = Pair::new(limits, true);
     let (paused, busy, small) = (pair.publisher(), pair.publisher(), pair.publisher());
     let large = publish(1, None, 60_000);
-    pair.write(paused, &large[..39_999]);
-    pair.write(busy, &large[..59_900]);
-    pair.write(small, &publish(1, None, 1));
-    pair.write(busy, &[&large[59_900..], &large[..100]].concat());
+    for (stream, bytes) in [
+        // This leaves almost nothing of the budget.
+        (paused, &publish(1, None, 39_900)[..39_900]),
+        (busy, &large[..59_900]),
+        (small, &publish(1, None, 1)),
+        (busy, &[&large[59_900..], &large[..500]].concat()),
+    ] {
+        pair.write(stream, bytes);
+        pair.run(MS * 100);
+    }
     assert_eq!((pair.ack(busy), pair.ack(small)), ((1, None), (1, None)));
 }
 
