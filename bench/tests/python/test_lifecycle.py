@@ -137,11 +137,12 @@ def test_with_the_policy_block_a_stopped_subscriber_makes_publishes_fail_in_time
     broker = make_broker(settings={"sub_queue_policy": "block", "replay_ring_max_bytes": "1MiB"})
     stalled, other = broker.create_stream("stalled"), broker.create_stream("other")
     one, client = subscriber(broker, stalled), new_client(broker)
-    payload = bytes(64 << 10)
+    # The ring must fill before the stopped subscriber's connection times out, so this takes few round trips.
+    payload = bytes(256 << 10)
     with one.stopped():
 
         def stall():
-            for _ in range(3_000):
+            for _ in range(750):
                 try:
                     client.publish(stalled, payload)
                 except felix.OverloadedError as error:
