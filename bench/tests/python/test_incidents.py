@@ -62,6 +62,7 @@ def test_a_suspended_subscriber_reports_that_its_stream_was_recreated(small_brok
     broker.run(f"pub {broker.create_stream('s', durable=True)}", "old")
     subscriber = broker.spawn("sub s --from earliest --count 2")
     assert in_time(subscriber.stdout.readline) == "old\n"
+    until("its connection is counted", lambda: broker.metric("connections") > 0)
     with paused(subscriber):
         until("its connection times out", lambda: broker.metric("connections") == 0)
         broker.delete_stream("s")
@@ -94,9 +95,10 @@ def test_running_commands_name_an_expired_token(small_broker):
     stream, token = broker.create_stream("s"), broker.plane.mint(ALL_RIGHTS, ttl=3)
     publisher, subscriber = (broker.spawn(f"{verb} {stream} --token {token}") for verb in ["pub", "sub"])
     assert "reading" in in_time(subscriber.stderr.readline)
+    # Metrics lag, so a count of zero does not show that the token has expired. The subscriber's error does.
+    assert "token expired" in in_time(subscriber.stderr.readline)
     until("the broker closes both connections", lambda: broker.metric("connections") == 0)
     assert "token expired" in publisher.communicate("record\n", 60)[1]
-    assert "token expired" in in_time(subscriber.stderr.readline)
 
 
 def test_an_expired_certificate_does_not_replace_a_valid_one(small_broker, tmp_path):
