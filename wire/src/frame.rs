@@ -279,6 +279,13 @@ impl FrameReader {
         matches!(self.state, State::Payload { .. } | State::Discard { .. })
     }
 
+    /// Bytes that the current frame's payload still lacks; 0 between frames.
+    #[must_use]
+    pub fn missing_bytes(&self) -> usize {
+        let State::Payload { header, gathered } = &self.state else { return 0 };
+        (header.length as usize - gathered.len()).saturating_sub(self.chunk_bytes)
+    }
+
     /// Moves bytes into the header; true once the state has changed.
     fn read_header(&mut self) -> bool {
         let State::Header { bytes, have } = &mut self.state else { return true };
@@ -321,25 +328,25 @@ impl FrameReader {
         let trusted = self.trusted_bytes;
         let State::Payload { header, gathered } = &mut self.state else { return None };
         let length = header.length as usize;
-        let payload = loop {
-            let missing = length - gathered.len();
-            if missing == 0 {
-                break Bytes::from(std::mem::take(gathered));
-            }
-            let chunk = self.chunks.front_mut()?;
-            let take = missing.min(chunk.len());
-            let part = chunk.split_to(take);
-            self.chunk_bytes -= take;
-            if chunk.is_empty() {
-                self.chunks.pop_front();
-            }
-            if take == length {
-                break part;
-            }
+        let flags = header.flags;
+        let mut left = self.chunk_bytes.min(length - gathered.len());
+        let whole = self.chunks.front().filter(|chunk| gathered.is_empty() && chunk.len() >= length);
+        let (take, mut payload) = (left, whole.map(|chunk| chunk.slice(..length)));
+        if payload.is_none() {
             grow(gathered, take, length, trusted);
-            gathered.extend_from_slice(&part);
-        };
-        let frame = Frame { flags: header.flags, payload };
+            // Dropping a chunk is a locked instruction, which waits for the copy before it. So all copies come first.
+            for chunk in &self.chunks {
+                let part = chunk.get(..left).unwrap_or(chunk);
+                gathered.extend_from_slice(part);
+                left -= part.len();
+                if left == 0 {
+                    break;
+                }
+            }
+            payload = (gathered.len() == length).then(|| Bytes::from(std::mem::take(gathered)));
+        }
+        self.skip(take);
+        let frame = Frame { flags, payload: payload? };
         self.state = EMPTY_HEADER;
         Some(frame)
     }
@@ -347,19 +354,22 @@ impl FrameReader {
     /// Drops bytes of a body nobody can read; the bare frame once it is all gone.
     fn discard(&mut self) -> Option<Frame> {
         let State::Discard { flags, remaining } = &mut self.state else { return None };
-        while *remaining > 0 {
-            let chunk = self.chunks.front_mut()?;
-            let take = chunk.len().min(*remaining);
-            chunk.advance(take);
-            *remaining -= take;
-            self.chunk_bytes -= take;
-            if chunk.is_empty() {
-                self.chunks.pop_front();
-            }
+        let take = self.chunk_bytes.min(*remaining);
+        *remaining -= take;
+        let frame = (*remaining == 0).then_some(Frame { flags: *flags, payload: Bytes::new() });
+        self.skip(take);
+        frame.inspect(|_| self.state = EMPTY_HEADER)
+    }
+
+    /// Drops the next `bytes`, which have arrived.
+    fn skip(&mut self, mut bytes: usize) {
+        self.chunk_bytes -= bytes;
+        while let Some(chunk) = self.chunks.pop_front_if(|chunk| chunk.len() <= bytes) {
+            bytes -= chunk.len();
         }
-        let frame = Frame { flags: *flags, payload: Bytes::new() };
-        self.state = EMPTY_HEADER;
-        Some(frame)
+        if let Some(chunk) = self.chunks.front_mut() {
+            chunk.advance(bytes);
+        }
     }
 }
 

@@ -42,8 +42,9 @@ impl Quic {
         (total, end)
     }
 
-    /// `None`: a limit ended the read, there may be more.
-    fn read_chunks(
+    /// Passes the next chunks of a stream to `take`. Returns `None` if a limit ended the read, and otherwise the state of
+    /// the stream as [`Quic::read_into`] does.
+    pub fn read_chunks(
         &mut self,
         key: ConnKey,
         stream: StreamId,

@@ -28,7 +28,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, Dir, Quic, ReadOutcome, StreamId, VarInt};
 use felix_wire::client::{Message, NotLeader, Records};
@@ -82,6 +81,8 @@ const HELD_CREDIT_STREAMS_MAX: usize = 12;
 pub const STREAMS_FIRST: u32 = 64;
 /// Largest piece taken from QUIC at once.
 const READ_BYTES_MAX: usize = 64 << 10;
+/// Packets read at once within a frame. The stream keeps room for this many handles.
+const READ_CHUNKS_MAX: usize = 32;
 
 /// Application close codes (client-protocol 18); the last two are ours.
 pub const CLOSE_SHUTDOWN: u32 = 0;
@@ -377,24 +378,19 @@ impl Session {
             if !self.may_grow(id, cx) {
                 break false;
             }
-            match cx.quic.read(self.key, id, READ_BYTES_MAX) {
-                ReadOutcome::Data(chunk) => {
-                    bytes += chunk.len();
-                    self.push_chunk(id, chunk, cx.now);
-                }
-                ReadOutcome::Blocked => {
-                    self.yield_partial(id);
-                    break false;
-                }
-                ReadOutcome::Finished => {
-                    self.read_done(id, cx);
-                    break false;
-                }
-                ReadOutcome::Reset(_) | ReadOutcome::Gone => {
-                    self.reading_lost(id, cx);
-                    break false;
-                }
+            let (read, end) = self.read_more(id, cx);
+            bytes += read;
+            let Some(end) = end else { continue };
+            if read > 0 {
+                // The frame is still incomplete; this copies its bytes out of the receive buffers.
+                self.take_frames(id, cx);
             }
+            match end {
+                ReadOutcome::Data(_) | ReadOutcome::Blocked => self.yield_partial(id),
+                ReadOutcome::Finished => self.read_done(id, cx),
+                ReadOutcome::Reset(_) | ReadOutcome::Gone => self.reading_lost(id, cx),
+            }
+            break false;
         };
         self.flush(id, cx);
         Pumped { bytes, again }
@@ -601,14 +597,25 @@ impl Session {
         }
     }
 
-    fn push_chunk(&mut self, id: StreamId, chunk: Bytes, now: Tick) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
-        let before = stream.reader.buffered_bytes();
-        stream.begin_frame(now);
-        stream.frame_bytes += chunk.len() as u64;
-        stream.reader.push(chunk);
-        self.partial_bytes += stream.reader.buffered_bytes() - before;
-        self.next_check.get_or_insert(now + TRICKLE_CHECK);
+    /// Reads one packet's bytes, or those of many packets within a frame. Also returns why no more can be read, if so.
+    fn read_more(&mut self, id: StreamId, cx: &mut Cx<'_>) -> (usize, Option<ReadOutcome>) {
+        let Some(stream) = self.streams.get_mut(&id) else { return (0, Some(ReadOutcome::Gone)) };
+        let (bytes_max, chunks_max) = match stream.reader.missing_bytes() {
+            0 => (READ_BYTES_MAX, 1),
+            missing => (missing.min(READ_BYTES_MAX), READ_CHUNKS_MAX),
+        };
+        let (before, mut read) = (stream.reader.buffered_bytes(), 0);
+        let end = cx.quic.read_chunks(self.key, id, bytes_max, chunks_max, |chunk| {
+            read += chunk.len();
+            stream.reader.push(chunk);
+        });
+        if read > 0 {
+            stream.begin_frame(cx.now);
+            stream.frame_bytes += read as u64;
+            self.partial_bytes += stream.reader.buffered_bytes() - before;
+            self.next_check.get_or_insert(cx.now + TRICKLE_CHECK);
+        }
+        (read, end)
     }
 
     /// A stream with nothing to read is in nobody's way.
