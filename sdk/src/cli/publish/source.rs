@@ -20,7 +20,7 @@ use crate::cli::output::remark;
 
 pub const READ_BYTES: usize = 128 << 10;
 /// Chunks of records read ahead of the publisher.
-const CHUNKS_AHEAD: usize = 8;
+const CHUNKS_AHEAD: usize = 2;
 pub const BOM: &[u8] = b"\xef\xbb\xbf";
 
 pub struct Record {
