@@ -20,7 +20,7 @@ use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
 use felix_wire::id::CoreId;
-use felix_wire::quic::{Backlog, CloseAwareCubic};
+use felix_wire::quic::{Backlog, CloseAware};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use tokio::sync::Notify;
 
@@ -227,7 +227,7 @@ impl Link {
 
     /// Tells both sides that nothing more will come over this connection.
     pub(crate) fn close(&self) {
-        CloseAwareCubic::prepare_close(self.connection.congestion_state());
+        CloseAware::prepare_close(self.connection.congestion_state());
         self.connection.close(VarInt::from_u32(0), b"");
     }
 

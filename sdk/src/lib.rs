@@ -73,6 +73,7 @@ pub use counter::Counters;
 pub use error::{CursorReason, Error, ProducerEnd, PublishError, Refusal, SubscribeError, TryPublishError};
 pub use felix_wire::error_code::{ErrorCode, RetryClass};
 pub use felix_wire::id::{CoreId, LeaseId, Offset};
+pub use felix_wire::quic::CongestionControl;
 pub use felix_wire::routing::{KeyMapping, shard_for};
 pub use group::deliveries::{Deliveries, DeliveriesBuilder, PollError};
 pub use group::lease::{GroupMember, MemberLease};

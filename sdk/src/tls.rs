@@ -8,7 +8,7 @@ mod verifier;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use felix_wire::quic::{Backlog, CloseAwareCubic};
+use felix_wire::quic::{Backlog, CloseAware, CongestionControl};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, ConnectionId, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use rustls::RootCertStore;
@@ -72,7 +72,11 @@ impl Transport {
     ///
     /// # Errors
     /// [`Error::Config`] when the anchors cannot be read or hold no certificate.
-    pub(crate) fn new(trust: &Trust, name_is_configured: bool) -> Result<Self, Error> {
+    pub(crate) fn new(
+        trust: &Trust,
+        name_is_configured: bool,
+        congestion: CongestionControl,
+    ) -> Result<Self, Error> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -85,7 +89,7 @@ impl Transport {
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let crypto =
             QuicClientConfig::try_from(tls).map_err(|e| Error::config(format!("QUIC over TLS: {e}")))?;
-        Ok(Self { crypto: Arc::new(crypto), settings: Arc::new(transport_settings()?), provider })
+        Ok(Self { crypto: Arc::new(crypto), settings: Arc::new(transport_settings(congestion)?), provider })
     }
 
     /// The configuration for a connection to `core` of a broker, or to whichever core it lands on.
@@ -124,14 +128,14 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, Error> {
     Ok(store)
 }
 
-fn transport_settings() -> Result<TransportConfig, Error> {
+fn transport_settings(congestion: CongestionControl) -> Result<TransportConfig, Error> {
     let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT)
         .map_err(|e| Error::config(format!("idle timeout: {e}")))?;
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(limits::MTU_UPPER_BOUND);
     let mut transport = TransportConfig::default();
     transport
-        .congestion_controller_factory(Arc::new(CloseAwareCubic))
+        .congestion_controller_factory(Arc::new(CloseAware(congestion)))
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(limits::KEEP_ALIVE))
         .initial_mtu(limits::MTU_INITIAL)
@@ -160,10 +164,13 @@ mod tests {
     #[test]
     fn anchors_without_a_certificate_are_refused() {
         assert!(matches!(
-            Transport::new(&Trust::Pem(b"nothing here".to_vec()), false),
+            Transport::new(&Trust::Pem(b"nothing here".to_vec()), false, CongestionControl::Cubic),
             Err(Error::Config { .. })
         ));
         let missing = Trust::File(PathBuf::from("/nonexistent/ca.pem"));
-        assert!(matches!(Transport::new(&missing, false), Err(Error::Config { .. })));
+        assert!(matches!(
+            Transport::new(&missing, false, CongestionControl::Cubic),
+            Err(Error::Config { .. })
+        ));
     }
 }

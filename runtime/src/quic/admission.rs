@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::{hkdf, hmac};
 use bytes::Bytes;
-use felix_wire::quic::{Backlog, CloseAwareCubic};
+use felix_wire::quic::{Backlog, CloseAware};
 use foldhash::fast::RandomState;
 use quinn_proto::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig};
 use quinn_proto::{
@@ -314,7 +314,7 @@ impl Quic {
     pub fn close(&mut self, now: Tick, key: ConnKey, code: VarInt, reason: Bytes) {
         let at = self.instant(now);
         if let Some(conn) = self.open_conn_mut(key) {
-            CloseAwareCubic::prepare_close(conn.inner.congestion_state().clone_box());
+            CloseAware::prepare_close(conn.inner.congestion_state().clone_box());
             conn.inner.close(at, code, reason);
             self.touch(key.slot);
             self.close_locally(key);

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::quic::CloseAwareCubic;
+use felix_wire::quic::{CloseAware, CongestionControl};
 use quinn_proto::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use thiserror::Error;
 
@@ -38,6 +38,7 @@ pub struct QuicSettings {
     pub mtu_upper_bound: u16,
     /// What we announce to accept, bytes of UDP payload, 1,200 to 65,507. The socket must really take it.
     pub max_udp_payload: u16,
+    pub congestion_control: CongestionControl,
     /// Credit of one stream. 4 MiB costs nothing; above about 2 MiB a slow reader costs copies.
     pub stream_window: u64,
     /// Credit of a connection until `set_receive_window` raises it.
@@ -81,6 +82,7 @@ impl QuicSettings {
             initial_mtu: MTU_MIN,
             mtu_upper_bound: 8_900,
             max_udp_payload: 8_900,
+            congestion_control: CongestionControl::default(),
             stream_window: 4 << 20,
             conn_window_before_auth: 256 << 10,
             send_window: 8 << 20,
@@ -131,7 +133,7 @@ impl QuicSettings {
         discovery.upper_bound(self.mtu_upper_bound);
         let mut transport = TransportConfig::default();
         transport
-            .congestion_controller_factory(Arc::new(CloseAwareCubic))
+            .congestion_controller_factory(Arc::new(CloseAware(self.congestion_control)))
             .initial_mtu(self.initial_mtu)
             .initial_rtt(self.initial_rtt)
             .mtu_discovery_config(Some(discovery))

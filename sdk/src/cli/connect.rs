@@ -9,7 +9,7 @@ use super::claims::explain;
 use super::failure::{Failure, Kind, Outcome, silent};
 use super::retries;
 use super::settings::{Secret, Settings};
-use crate::client::Client;
+use crate::client::{Client, ClientBuilder};
 use crate::error::Error;
 use crate::token::expiry_refusal;
 
@@ -25,9 +25,17 @@ const REFUSAL_WAIT: Duration = Duration::from_millis(50);
 /// # Errors
 /// `Usage` for what is missing, else what the client said.
 pub async fn connect(settings: &Settings) -> Outcome<Client> {
+    connect_with(Client::builder(), settings).await
+}
+
+/// The same, starting from a builder with a command's own options.
+///
+/// # Errors
+/// As `connect`.
+pub async fn connect_with(builder: ClientBuilder, settings: &Settings) -> Outcome<Client> {
     // Of what is missing, this is named first.
     settings.tenant()?;
-    connect_to(settings, settings.brokers()?).await
+    dial(builder, settings, settings.brokers()?).await
 }
 
 /// The same, to these brokers.
@@ -35,7 +43,11 @@ pub async fn connect(settings: &Settings) -> Outcome<Client> {
 /// # Errors
 /// As `connect`.
 pub async fn connect_to(settings: &Settings, brokers: &[String]) -> Outcome<Client> {
-    let mut builder = Client::builder().tenant(settings.tenant()?).namespace(settings.namespace());
+    dial(Client::builder(), settings, brokers).await
+}
+
+async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -> Outcome<Client> {
+    let mut builder = builder.tenant(settings.tenant()?).namespace(settings.namespace());
     for broker in brokers {
         builder = builder.broker(broker);
     }

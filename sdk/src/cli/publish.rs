@@ -25,7 +25,7 @@ use self::framing::Framing;
 use self::layout::{Layout, LayoutArgs, Syntax};
 use self::pace::Pace;
 use self::source::Record;
-use super::connect::connect;
+use super::connect::connect_with;
 use super::failure::{Failure, Kind, Outcome};
 use super::interrupt::{self, Interrupt};
 use super::named::Named;
@@ -33,6 +33,7 @@ use super::output::{Format, OutputArgs, remark};
 use super::settings::Settings;
 use crate::error::PublishError;
 use crate::publish::{AckMode, BatchLimits, Idempotence, Publisher, Receipt};
+use crate::{Client, CongestionControl};
 
 /// Receipts that may wait to be looked at.
 const RECEIPTS_AHEAD: usize = 4_096;
@@ -79,6 +80,9 @@ pub struct PubArgs {
     /// Maximum records per second, such as 500 or 20k
     #[arg(long, value_name = "RECORDS", value_parser = pace::parse_rate)]
     rate: Option<f64>,
+    /// Congestion controller: cubic, or bbr for a distant or lossy network
+    #[arg(long, value_name = "NAME", default_value = "cubic")]
+    congestion_control: CongestionControl,
     #[command(flatten)]
     pub output: OutputArgs,
 }
@@ -112,7 +116,8 @@ impl PubArgs {
     /// What kept records from being acknowledged.
     pub async fn run(self, settings: &Settings) -> Outcome {
         let layout = self.layout.clone().layout()?;
-        let client = connect(settings).await?;
+        let client =
+            connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
         let publisher = Named::stream(&self.stream, settings).ask(&client, self.open(&client)).await?;
         let started = Instant::now();
         let progress = self.progress();
@@ -152,7 +157,7 @@ impl PubArgs {
         sent
     }
 
-    async fn open(&self, client: &crate::client::Client) -> Outcome<Publisher> {
+    async fn open(&self, client: &Client) -> Outcome<Publisher> {
         let mut batch = BatchLimits::default();
         match self.batch {
             Some(1) => batch = BatchLimits::one_send_per_frame(),

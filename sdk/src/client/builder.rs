@@ -6,6 +6,7 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::CongestionControl;
 use crate::address::HostPort;
 use crate::client::{Client, Shared, keep_identity_fresh};
 use crate::connection::{Deadlines, Identity};
@@ -26,6 +27,7 @@ pub struct ClientBuilder {
     namespace: Option<String>,
     token: Option<TokenSource>,
     deadlines: Deadlines,
+    congestion_control: CongestionControl,
     on_retry: Option<OnRetry>,
 }
 
@@ -99,6 +101,13 @@ impl ClientBuilder {
         self
     }
 
+    /// Selects the congestion controller for what this client sends. The broker's `congestion_control` setting applies to
+    /// what it receives.
+    pub fn congestion_control(mut self, algorithm: CongestionControl) -> Self {
+        self.congestion_control = algorithm;
+        self
+    }
+
     /// Calls `callback` for each failed attempt that the client retries, such as a publish to a full volume. Without it
     /// the cause is reported only when the retries end. The callback runs on the client's tasks and must not block.
     pub fn on_retry(mut self, callback: impl Fn(&Retry) + Send + Sync + 'static) -> Self {
@@ -123,10 +132,11 @@ impl ClientBuilder {
         let tenant = self.tenant.ok_or_else(|| missing("tenant", "FELIX_AUTH_TENANT"))?;
         let token = self.token.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
         let trust = self.trust.unwrap_or(Trust::System);
-        let name_is_configured = self.server_name.is_some();
-        let transport = tokio::task::spawn_blocking(move || Transport::new(&trust, name_is_configured))
-            .await
-            .map_err(|e| Error::config(e.to_string()))??;
+        let (name_is_configured, congestion) = (self.server_name.is_some(), self.congestion_control);
+        let transport =
+            tokio::task::spawn_blocking(move || Transport::new(&trust, name_is_configured, congestion))
+                .await
+                .map_err(|e| Error::config(e.to_string()))??;
         let identity = Identity {
             tenant: tenant.into(),
             tokens: Tokens::new(token),

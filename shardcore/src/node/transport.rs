@@ -77,6 +77,7 @@ impl TransportKeys {
             initial_mtu: small(settings.initial_mtu),
             mtu_upper_bound: small(settings.mtu_upper_bound),
             max_udp_payload: small(settings.max_udp_payload),
+            congestion_control: settings.congestion_control,
             stream_window: u64::from(limits.stream_window),
             conn_window_before_auth: u64::from(limits.conn_window_before_auth),
             max_bidi_streams: STREAMS_FIRST,

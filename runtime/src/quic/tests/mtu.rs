@@ -1,5 +1,7 @@
 //! Path MTU: discovery, black holes, and first guesses that are large for the initial window.
 
+use felix_wire::quic::CongestionControl;
+
 use super::*;
 
 /// Transport settings no checked setting can ask for: a first guess of `initial_mtu`.
@@ -117,4 +119,16 @@ fn trains_never_exceed_what_one_send_takes() {
         }
         assert!(largest > 60_000, "trains are long: {largest} at {upper_bound}");
     }
+}
+
+#[test]
+fn bbr_keeps_its_rate_on_a_lossy_path() {
+    let took = |congestion_control| {
+        let settings = QuicSettings { congestion_control, ..settings() };
+        let faults = Faults { loss_ppm: 5_000, mtu: 1_472, ..Faults::none(10 * MS) };
+        upload(&mut Pair::with(settings.clone(), settings, 1, faults), 60 * SECOND)
+    };
+    // Virtual time, so the result does not depend on the machine.
+    let (cubic, bbr) = (took(CongestionControl::Cubic), took(CongestionControl::Bbr));
+    assert!(2 * bbr < cubic, "BBR took {bbr:?} and Cubic {cubic:?}");
 }

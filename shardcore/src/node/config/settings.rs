@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 
+use felix_wire::quic::CongestionControl;
 use serde::{Deserialize, Serialize};
 
 use super::values::{CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, SettingType, Size};
@@ -219,6 +220,8 @@ settings! {
     initial_mtu: u64 = 1_200, "FELIX_INITIAL_MTU", Size;
     /// Largest datagram that clients may send.
     max_udp_payload: u64 = 8_900, "FELIX_MAX_UDP_PAYLOAD", Size;
+    /// Congestion controller for what the broker sends: `cubic` or `bbr`.
+    congestion_control: CongestionControl = CongestionControl::Cubic, "FELIX_CONGESTION_CONTROL";
     /// Keep-alive interval on idle connections. 0 disables keep-alives.
     keepalive_ms: u64 = 2_000, "FELIX_KEEPALIVE_MS";
     /// Close a connection after this long without a packet.

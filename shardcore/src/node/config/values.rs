@@ -7,6 +7,7 @@ use std::str::FromStr;
 use felix_logstore::id::Fsync;
 pub use felix_wire::input::settings::Kind;
 use felix_wire::input::{self, excerpt};
+use felix_wire::quic::CongestionControl;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -43,6 +44,10 @@ impl SettingType for QueuePolicy {
 }
 impl SettingType for FsyncMode {
     const KIND: Kind = Kind::Choice(&["none", "periodic", "on_commit"]);
+}
+
+impl SettingType for CongestionControl {
+    const KIND: Kind = Kind::Choice(&["cubic", "bbr"]);
 }
 impl SettingType for LogFormat {
     const KIND: Kind = Kind::Choice(&["text", "json"]);
