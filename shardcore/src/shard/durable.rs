@@ -20,6 +20,9 @@ use crate::projection::producer::OwnIds;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
 use crate::store::{PageFor, PageReader, Store};
 
+/// The largest record of which two fit a shared batch.
+const SHARED_RECORD_BYTES_MAX: usize = felix_logstore::limits::GROWN_BYTES_MAX / 2 - 64;
+
 /// A batch to write.
 #[derive(Debug, Clone)]
 pub struct Write {
@@ -34,7 +37,17 @@ pub struct Write {
 #[derive(Debug)]
 pub struct Claimed {
     offsets: Range<Offset>,
-    write: Write,
+    kept: Kept,
+    commit: Option<Bytes>,
+}
+
+/// The records of a batch, for the subscribers that the shard has when it is committed.
+#[derive(Debug)]
+enum Kept {
+    Sent(Records),
+    /// Without subscribers only the log's copy is kept. The next frame then reuses this frame's memory while it is still
+    /// in the CPU cache.
+    Stored(Batch),
 }
 
 /// Offsets that recovery skipped and that no record will ever have.
@@ -76,48 +89,66 @@ impl Shard {
         self.gap.as_ref().filter(|gap| gap.offsets.contains(&from)).map(|gap| gap.offsets.end)
     }
 
-    /// Appends a batch to the log and returns its first offset. `await_commit` must follow.
-    pub(super) fn append_to_log(&mut self, write: &Write, cx: &mut ShardCx<'_>) -> Result<Offset, NoClaim> {
+    /// Appends a batch to the log and returns its first offset. Readers see it, and `writer` gets its ack, once it is
+    /// committed.
+    pub(super) fn append_to_log(
+        &mut self,
+        writer: Writer,
+        write: &Write,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<Offset, NoClaim> {
         let log = self.log.as_mut().ok_or(NoClaim::Gone)?;
         let Write { records, commit, producer } = write;
         let count = records.count() as usize;
         let info = |kind, payload_bytes| BatchInfo { kind, count, payload_bytes, producer: *producer };
-        match commit {
-            Some(commit) => {
-                log.append_batch(info(BatchKind::Commit, commit.len()), std::iter::once(&commit[..]), cx)
+        let stored = |batch: Batch| (batch.head().base, Some(batch));
+        let (base, batch) = match (commit, records.iter().next()) {
+            (Some(commit), _) => stored(log.append_batch(
+                info(BatchKind::Commit, commit.len()),
+                std::iter::once(&commit[..]),
+                cx,
+            )?),
+            // Small single records share a batch, which saves a header and most of the work for each.
+            (None, Some(record)) if count == 1 && record.len() <= SHARED_RECORD_BYTES_MAX => {
+                (log.append(*producer, record, cx)?, None)
             }
-            None => log.append_batch(info(BatchKind::Data, records.payload_bytes()), records.iter(), cx),
-        }
-    }
-
-    /// Keeps an appended batch for readers, and its ack for the writer, until it is committed.
-    pub(super) fn await_commit(&mut self, writer: Writer, base: Offset, write: Write, cx: &mut ShardCx<'_>) {
-        let offsets = base..Offset(base.0 + u64::from(write.records.count()));
-        if let Some(log) = &mut self.log {
-            log.ack_after(offsets.clone(), writer, cx);
-        }
-        self.claimed.push_back(Claimed { offsets, write });
+            _ => stored(log.append_batch(
+                info(BatchKind::Data, records.payload_bytes()),
+                records.iter(),
+                cx,
+            )?),
+        };
+        let offsets = base..Offset(base.0 + count as u64);
+        log.ack_after(offsets.clone(), writer, cx);
+        let kept =
+            batch.filter(|_| self.links.is_empty()).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
+        self.claimed.push_back(Claimed { offsets, kept, commit: commit.clone() });
+        Ok(base)
     }
 
     /// Makes the committed batches readable and acknowledges them.
     pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
         let bytes_max = cx.free_bytes + self.ring.bytes();
-        while let Some(Claimed { offsets, write }) =
+        while let Some(Claimed { offsets, kept, commit }) =
             self.claimed.pop_front_if(|claimed| claimed.offsets.end <= committed.end)
         {
-            let Some(count) = NonZeroU32::new(write.records.count()) else { continue };
+            let Some(count) = NonZeroU32::new((offsets.end.0 - offsets.start.0) as u32) else { continue };
             // Later subscribers, and those that miss an evicted batch, read the log.
             let base = if self.links.is_empty() {
                 self.ring.pass(count)
             } else {
-                let (bytes, pin) = (write.records.encoded_len(), self.pin());
+                let records = match kept {
+                    Kept::Sent(records) => records,
+                    Kept::Stored(batch) => records_of(&batch),
+                };
+                let (bytes, pin) = (records.encoded_len(), self.pin());
                 self.ring.make_room(bytes, pin);
                 while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
                 let claim = self.ring.claim(count);
-                self.ring.append(claim, write.records, pin).base()
+                self.ring.append(claim, records, pin).base()
             };
             assert_eq!(base, offsets.start, "the ring follows the log");
-            if let Some((commit, requests)) = write.commit.as_ref().zip(self.requests.as_mut()) {
+            if let Some((commit, requests)) = commit.as_ref().zip(self.requests.as_mut()) {
                 requests.state.committed(commit, base);
             }
         }
@@ -162,16 +193,21 @@ pub fn page_of(batches: &[Batch], from: Offset) -> Page {
         if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
             continue;
         }
-        let mut run = RecordsBuilder::with_capacity(batch.bytes().len());
-        for record in batch.records() {
-            match head.kind {
-                BatchKind::Commit => run.push(&event_seen(&record)),
-                _ => run.push(&record.payload),
-            }
-        }
-        page.slots.push(Slot { base: head.base, records: run.finish() });
+        page.slots.push(Slot { base: head.base, records: records_of(batch) });
     }
     page
+}
+
+/// What readers see of a data or commit batch.
+fn records_of(batch: &Batch) -> Records {
+    let mut run = RecordsBuilder::with_capacity(batch.bytes().len());
+    for record in batch.records() {
+        match batch.head().kind {
+            BatchKind::Commit => run.push(&event_seen(&record)),
+            _ => run.push(&record.payload),
+        }
+    }
+    run.finish()
 }
 
 /// What readers see of a commit. One that cannot be read, though its checksum is right, keeps its place and is empty.

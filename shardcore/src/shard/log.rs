@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use felix_logstore::engine::Engine;
 use felix_logstore::log::{AppendMeta, ClaimError, Log};
-use felix_logstore::record::BatchKind;
+use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use super::ShardCx;
@@ -154,7 +154,7 @@ impl ShardLog {
         Ok(offset)
     }
 
-    /// Appends one or more records as a batch and returns the first offset.
+    /// Appends one or more records as a batch of their own.
     ///
     /// # Errors
     /// Nothing was appended.
@@ -163,7 +163,7 @@ impl ShardLog {
         batch: BatchInfo,
         records: impl Iterator<Item = &'r [u8]>,
         cx: &mut ShardCx<'_>,
-    ) -> Result<Offset, NoClaim> {
+    ) -> Result<Batch, NoClaim> {
         let count = u32::try_from(batch.count).ok().and_then(NonZeroU32::new);
         let count = count.ok_or(NoClaim::Refused(NotWritten::TooLarge))?;
         let (log, meta) = (self.at.log, self.meta(batch.producer, cx));
@@ -172,11 +172,10 @@ impl ShardLog {
             Ok(claim) => claim,
             Err(why) => return Err(self.no_claim(why, cx)),
         };
-        let base = claim.base();
         let appended = engine.append(log, claim, meta, records.map(|record| (meta.timestamp_ms, record)));
-        let bytes = appended.expect("a log that granted a claim takes its append").bytes().len();
-        self.count_appended(bytes, cx);
-        Ok(base)
+        let batch = appended.expect("a log that granted a claim takes its append");
+        self.count_appended(batch.bytes().len(), cx);
+        Ok(batch)
     }
 
     fn meta(&self, producer: Option<(ProducerId, Sequence)>, cx: &ShardCx<'_>) -> AppendMeta {

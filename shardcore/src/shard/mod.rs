@@ -284,9 +284,9 @@ impl Shard {
     fn append_logged(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
         let writer = Writer::Publish(from, job.token);
         let write = Write { records: job.records, commit: None, producer: job.producer };
-        let appended = self.append_to_log(&write, cx);
+        let appended = self.append_to_log(writer, &write, cx);
         match appended {
-            Ok(base) => self.await_commit(writer, base, write, cx),
+            Ok(_) => {}
             Err(NoClaim::Full) => self.bounce(from, Job { records: write.records, ..job }, cx.out),
             Err(NoClaim::Gone) => {
                 sender_of(&mut self.senders, from).next = None;

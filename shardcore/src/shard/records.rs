@@ -127,7 +127,7 @@ impl Shard {
             }
             return None;
         }
-        match self.append_to_log(&write, cx) {
+        match self.append_to_log(writer, &write, cx) {
             Ok(base) => {
                 if write.commit.is_some() {
                     self.track_state(cx);
@@ -135,7 +135,6 @@ impl Shard {
                 if let Some(numbered) = numbered {
                     self.numbers.claimed(&numbered, base);
                 }
-                self.await_commit(writer, base, write, cx);
             }
             Err(NoClaim::Full) => return Some(parked),
             Err(NoClaim::Gone) => self.instance.give_back(parked.asker, parked.ask, cx.out),

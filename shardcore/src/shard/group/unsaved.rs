@@ -4,7 +4,6 @@
 //! Not here: what changes (`projection::group`).
 
 use felix_logstore::record::BatchKind;
-use felix_wire::id::Offset;
 
 use super::GroupShard;
 use crate::projection::group::Draft;
@@ -97,8 +96,8 @@ impl GroupShard {
         let batch = BatchInfo { kind: BatchKind::Data, count: records.len(), payload_bytes, producer: None };
         self.unsaved.short = false;
         match self.log.append_batch(batch, records.iter().map(Vec::as_slice), cx) {
-            Ok(base) => {
-                self.groups.claimed(Offset(base.0 + records.len() as u64));
+            Ok(batch) => {
+                self.groups.claimed(batch.head().end());
                 self.unsaved.drafts.clear();
                 return Saved::All;
             }

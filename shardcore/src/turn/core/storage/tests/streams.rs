@@ -436,3 +436,38 @@ fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() 
     world.run(Duration::from_secs(31));
     assert!(matches!(ask(&mut world, read()), Reply::State { value: Some(_), .. }));
 }
+
+#[test]
+fn small_publishes_of_one_turn_share_a_batch_and_keep_their_own_offsets() {
+    let mut world = world(1);
+    (1..=20).for_each(|token| world.publish(0, token, None));
+    world.run(MS * 20);
+    let acked = world.answers.drain(..).map(|answer| match answer {
+        ShardOutput::Published { token, base, .. } => (token.0, base.0),
+        other => panic!("not stored: {other:?}"),
+    });
+    assert!(acked.eq((1..=20).map(|token| (token, token))));
+
+    let mut world = world.restart(Fsync::OnCommit);
+    assert_eq!(read(&mut world, page(7, Some(9), 10, 1 << 20)), (vec![(7, 7), (8, 8)], 9));
+    let image = world.disk.image();
+    let segments = image.files().into_iter().filter(|(path, _)| path.as_str().starts_with("shards/"));
+    let bytes: Vec<u8> = segments.flat_map(|(path, _)| image.read(&path).expect("it is listed")).collect();
+    assert_eq!(bytes.windows(4).filter(|magic| magic == b"FLXB").count(), 2);
+}
+
+#[test]
+fn a_subscriber_that_arrives_during_a_write_gets_its_records_live() {
+    let mut world = world(1);
+    let records = Records::from_payloads([b"one", b"two"]);
+    world.send(0, Job { token: JobToken(1), records: records.clone(), producer: None });
+    world.turn();
+    world.ask(0, ShardInput::Subscribe { token: SubToken(1), hold: false, start: Start::Latest });
+    world.ask(0, ShardInput::Pull { reader: Reader::Live, from: Offset(1), bytes_max: 1 << 20 });
+    world.run(MS * 20);
+    let live = world.answers.iter().find_map(|answer| match answer {
+        ShardOutput::Page { reader: Reader::Live, page } => page.slots.first(),
+        _ => None,
+    });
+    assert_eq!(live.map(|slot| (slot.base, slot.records.bytes())), Some((Offset(1), records.bytes())));
+}
