@@ -173,9 +173,9 @@ impl Desk {
     }
 
     /// Opens `path` twice, plain and with a sync in each write, and locks both against recovery.
-    pub async fn open_writer(&self, path: DiskPath, mode: OpenMode) -> Result<Handles, DiskError> {
-        let (plain, _) = self.open(path.clone(), OpenFlags::plain(mode)).await?;
-        let second = self.open(path, OpenFlags::dsync(OpenMode::Write)).await;
+    pub async fn open_writer(&self, path: DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
+        let (plain, _) = self.open(path.clone(), flags).await?;
+        let second = self.open(path, OpenFlags { mode: OpenMode::Write, dsync: true, ..flags }).await;
         let dsync = match second {
             Ok((dsync, _)) => dsync,
             Err(error) => {

@@ -208,6 +208,7 @@ impl Store {
             let config = EngineConfig {
                 first_token: TOKENS_PER_VOLUME * u64::from(number),
                 slot_bytes: settings.slot_bytes,
+                buffered: settings.policy != Fsync::OnCommit,
                 memory_bytes_max: settings.memory_bytes_max,
                 flush_every: settings.flush_every,
                 space_low_bytes: settings.space_low_bytes,

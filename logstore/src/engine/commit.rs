@@ -4,7 +4,7 @@
 //! Not here: slots (`slots`).
 
 use felix_runtime::clock::Tick;
-use felix_runtime::file::DiskError;
+use felix_runtime::file::{DiskError, SharedBuf};
 use felix_runtime::planted::{self, Defect};
 
 use super::scripts::{Ended, Written};
@@ -55,7 +55,8 @@ impl Engine {
     pub(super) fn submit(&mut self, now: Tick) {
         let able = self.take_ready();
         self.directs.look_again();
-        let alone = able.len() == 1;
+        // A lone log skips the commit file, so its bytes are written once. The page cache acknowledges sooner, though.
+        let alone = able.len() == 1 && !self.config.buffered;
         let threshold = if self.slots.behind() { DIRECT_BYTES_BEHIND } else { DIRECT_BYTES };
         let mut packed = Vec::new();
         for log in able {
@@ -118,16 +119,21 @@ impl Engine {
     /// Writes the next piece of a log straight to its segment. False when there is no buffer for it now.
     fn write_direct(&mut self, log: LogId, now: Tick) -> bool {
         let Some(shard) = self.logs.get_mut(&log) else { return false };
-        let Ok(mut buffer) = self.desk.pool().take(shard.log.next_piece_len(PIECE_BYTES_MAX)) else {
-            return false;
-        };
+        // A large batch on its own needs no copy. Once the disk falls behind, fewer and larger writes matter more.
+        let keeps_up = shard.log.in_flight().0 < self.config.direct_depth / 2;
+        let max =
+            if keeps_up && shard.log.next_batch_len() >= DEEP_BYTES { DEEP_BYTES } else { PIECE_BYTES_MAX };
+        let in_place = shard.log.next_piece_blocks(max).and_then(SharedBuf::from_blocks);
+        let copied = if in_place.is_some() { 0 } else { shard.log.next_piece_len(max) };
+        let Ok(mut buffer) = self.desk.pool().take(copied) else { return false };
         let dsync = shard.log.config().policy == Fsync::OnCommit;
-        let Some(piece) = shard.log.take_piece(None, PIECE_BYTES_MAX, now) else { return false };
+        let Some(piece) = shard.log.take_piece(None, max, now) else { return false };
         let Some(files) = shard.log.files_of(piece.place.segment) else { return false };
-        for batch in &piece.batches {
-            buffer.push(batch.bytes());
-        }
-        shard.gathers = piece.batches.len() > 1;
+        let data = in_place.unwrap_or_else(|| {
+            piece.batches.iter().for_each(|batch| buffer.push(batch.bytes()));
+            buffer.freeze()
+        });
+        shard.gathers = piece.batches.len() > 1 && !self.config.buffered;
         let file = if dsync { files.dsync } else { files.plain };
         let (desk, at) = (self.desk.clone(), piece.place.byte);
         self.directs.begin(now);
@@ -139,7 +145,7 @@ impl Engine {
             asked: now,
         };
         self.scripts.start(async move {
-            let result = desk.write(file, at, buffer.freeze()).await;
+            let result = desk.write(file, at, data).await;
             Ended::PieceWritten { log, written, result }
         });
         true

@@ -28,6 +28,9 @@ pub struct EngineConfig {
     /// Files the commit file consists of.
     pub slots: usize,
     pub slot_bytes: u64,
+    /// Writes the commit file through the page cache. Logs that settle before a sync then do not wait for the drive,
+    /// while synced rounds get slower.
+    pub buffered: bool,
     /// Bytes of all logs that may be in memory on their way to segments.
     pub memory_bytes_max: usize,
     /// Writes to one segment in flight at once; of small ones two, so that those behind them gather.
@@ -68,6 +71,7 @@ impl EngineConfig {
             first_token: 0,
             slots: SLOTS_MIN,
             slot_bytes: 64 << 20,
+            buffered: false,
             memory_bytes_max: 64 << 20,
             direct_depth: 8,
             flush_every: Duration::from_millis(250),

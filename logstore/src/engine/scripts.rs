@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
-use felix_runtime::file::{DiskError, DiskPath, FileId, OpenMode};
+use felix_runtime::file::{DiskError, DiskPath, FileId, OpenFlags, OpenMode};
 
 use super::event::{LogId, ReadId};
 use crate::id::{SegmentSeq, ShardKey};
@@ -166,8 +166,8 @@ pub(super) async fn make_log(desk: &Desk, dir: DiskPath) -> Result<(), DiskError
 }
 
 /// Opens a new or recycled file for writing. An open that fails halfway, for lack of descriptors say, leaves no file.
-async fn open_or_remove(desk: &Desk, path: &DiskPath, mode: OpenMode) -> Result<Handles, DiskError> {
-    let opened = desk.open_writer(path.clone(), mode).await;
+async fn open_or_remove(desk: &Desk, path: &DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
+    let opened = desk.open_writer(path.clone(), flags).await;
     if opened.is_err_and(|error| error != DiskError::Exists) {
         let _ = desk.unlink(path.clone()).await;
     }
@@ -175,9 +175,15 @@ async fn open_or_remove(desk: &Desk, path: &DiskPath, mode: OpenMode) -> Result<
 }
 
 /// Makes the file of a slot.
-pub(super) async fn make_slot(desk: &Desk, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
+pub(super) async fn make_slot(
+    desk: &Desk,
+    path: DiskPath,
+    bytes: u64,
+    buffered: bool,
+) -> Result<Handles, DiskError> {
     let since = desk.before_name();
-    let files = open_or_remove(desk, &path, OpenMode::CreateNew).await?;
+    let files =
+        open_or_remove(desk, &path, OpenFlags { buffered, ..OpenFlags::plain(OpenMode::CreateNew) }).await?;
     let ready = async {
         desk.presize(files.plain, bytes).await?;
         desk.sync(files.plain).await?;
@@ -207,7 +213,7 @@ pub(super) async fn make_segment(
         None => false,
     };
     let mode = if recycled { OpenMode::Write } else { OpenMode::CreateNew };
-    let files = open_or_remove(desk, &path, mode).await?;
+    let files = open_or_remove(desk, &path, OpenFlags::plain(mode)).await?;
     let ready = async {
         if !recycled {
             desk.presize(files.plain, bytes).await?;
@@ -282,7 +288,7 @@ pub(super) async fn pool_segment(desk: &Desk, from: DiskPath, to: DiskPath) -> R
 
 /// Makes a file for the pool, to be filled.
 pub(super) async fn begin_fill(desk: &Desk, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
-    let files = open_or_remove(desk, &path, OpenMode::CreateNew).await?;
+    let files = open_or_remove(desk, &path, OpenFlags::plain(OpenMode::CreateNew)).await?;
     if let Err(error) = desk.presize(files.plain, bytes).await {
         desk.close_both(files).await;
         let _ = desk.unlink(path).await;

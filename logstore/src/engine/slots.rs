@@ -229,10 +229,10 @@ impl Engine {
     fn start_slot(&mut self, at: usize) {
         let name = self.slots.all[at].index;
         let path = names::slot(self.config.volume, self.config.run, self.config.core, name);
-        let (desk, bytes) = (self.desk.clone(), self.config.slot_bytes);
+        let (desk, bytes, buffered) = (self.desk.clone(), self.config.slot_bytes, self.config.buffered);
         self.slots.all[at].state = SlotState::Making;
         self.scripts.start(async move {
-            let files = scripts::make_slot(&desk, path, bytes).await;
+            let files = scripts::make_slot(&desk, path, bytes, buffered).await;
             Ended::SlotMade { index: at, files }
         });
     }

@@ -71,7 +71,8 @@ fn read(tree: &Tree, path: DiskPath, sink: &mut Sink<'_>) -> Result<Slot, Inspec
     let io = tree.io(&path);
     let whole = bytes - bytes % BLOCK;
     let heads = read_at(&file, 0, ROUNDS_AT.min(whole) as usize).map_err(&io)?;
-    let read = SlotRead { path: path.clone(), head: None, damaged: false, rounds: Vec::new() };
+    let read =
+        SlotRead { path: path.clone(), head: None, damaged: false, sync_failed: false, rounds: Vec::new() };
     let mut slot = Slot { read, bytes, places: Vec::new(), bad: Vec::new() };
     match SlotHead::decode(&heads) {
         Ok(head) => {

@@ -5,6 +5,7 @@
 
 use std::num::NonZeroU32;
 
+use bytes::Bytes;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::pieces::{Pending, Waiting};
@@ -118,8 +119,7 @@ impl Log {
         true
     }
 
-    /// Makes the batch of a claim from `records` (time and payload of each) and queues it. The copy of the payloads into the
-    /// batch is the only one before the disk buffer.
+    /// Makes the batch of a claim from `records` (time and payload of each) and queues it. The payloads are copied once.
     ///
     /// # Panics
     /// When claims are not appended in their order, or the records are not those that were claimed.
@@ -137,14 +137,14 @@ impl Log {
             newest_ms = newest_ms.max(timestamp_ms);
             encoder.push(timestamp_ms, payload);
         }
-        let batch = encoder.finish();
+        let (batch, blocks) = encoder.finish_blocks();
         assert_eq!(batch.bytes().len(), claim.len, "a batch has the bytes it claimed");
         self.appended = head.end();
         if self.stop.is_some() {
             // Claimed before the log stopped: it will never settle.
             return batch;
         }
-        self.queue(&claim, Waiting::Whole(batch.clone()), newest_ms);
+        self.queue(&claim, Waiting::Whole(batch.clone()), blocks, newest_ms);
         batch
     }
 
@@ -159,7 +159,7 @@ impl Log {
         assert_eq!((claim.count.get(), encoder.encoded_len()), (1, claim.len), "a batch has what it claimed");
         self.appended = head.end();
         if self.stop.is_none() {
-            self.queue(&claim, Waiting::Grows(encoder), meta.timestamp_ms);
+            self.queue(&claim, Waiting::Grows(encoder), None, meta.timestamp_ms);
         }
     }
 
@@ -208,9 +208,9 @@ impl Log {
         }
     }
 
-    fn queue(&mut self, claim: &Claim, batch: Waiting, newest_ms: u64) {
+    fn queue(&mut self, claim: &Claim, batch: Waiting, blocks: Option<Bytes>, newest_ms: u64) {
         self.unstamped += 1;
         self.memory_bytes += claim.len;
-        self.pending.push_back(Pending { batch, segment: claim.segment, newest_ms });
+        self.pending.push_back(Pending { batch, blocks, segment: claim.segment, newest_ms });
     }
 }

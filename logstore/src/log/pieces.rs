@@ -20,6 +20,8 @@ use crate::record::{Batch, Encoder};
 #[derive(Debug)]
 pub(super) struct Pending {
     pub batch: Waiting,
+    /// A large batch as aligned blocks.
+    pub blocks: Option<Bytes>,
     pub segment: SegmentSeq,
     pub newest_ms: u64,
 }
@@ -146,6 +148,19 @@ impl Log {
     #[must_use]
     pub fn next_piece_len(&self, max: usize) -> usize {
         self.piece_shape(max).0
+    }
+
+    /// Bytes of the first batch that waits.
+    #[must_use]
+    pub fn next_batch_len(&self) -> usize {
+        self.pending.front().map_or(0, |pending| pending.batch.len())
+    }
+
+    /// The next piece as aligned blocks, if it is a single large batch.
+    #[must_use]
+    pub fn next_piece_blocks(&self, max: usize) -> Option<Bytes> {
+        let blocks = self.pending.front()?.blocks.as_ref()?;
+        (self.piece_shape(max).1 == 1).then(|| blocks.clone())
     }
 
     /// Bytes and batches of the next piece.

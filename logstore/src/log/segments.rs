@@ -10,7 +10,7 @@ use felix_wire::id::Offset;
 use super::{Log, Point, SealedState};
 use crate::checksum::Epoch;
 use crate::id::{Fsync, Place, SegmentSeq};
-use crate::limits::{BLOCK, CEILING_STEP, PIECE_BYTES_MAX};
+use crate::limits::{BLOCK, CEILING_STEP, DEEP_BYTES};
 use crate::script::Handles;
 use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::index::Index;
@@ -59,7 +59,7 @@ impl OpenSegment {
     /// Bytes that everything pending and one more batch of `len` may need, with the padding before each piece.
     pub(super) fn fits(&self, len: usize) -> bool {
         let bytes = self.pending_bytes + len as u64;
-        let pieces = (2 * bytes / PIECE_BYTES_MAX as u64 + 1).min(self.pending_batches + 1);
+        let pieces = (2 * bytes / DEEP_BYTES as u64 + 1).min(self.pending_batches + 1);
         self.at + bytes + (pieces + 1) * BLOCK <= self.size_bytes
     }
 

@@ -1,8 +1,10 @@
 //! Writing a batch. Scope: one [`Encoder`] per batch, of so many records as its head says or of ever more.
-//! Invariants: each payload byte is read once for its checksum and copied once, right after, while it is in the cache.
+//! Invariants: each payload byte is copied once and checksummed right after, while it is in the cache.
 //! Not here: reading it back (`decode`).
 
 use bytes::Bytes;
+use felix_runtime::file::BLOCK_BYTES;
+use smallvec::SmallVec;
 
 use super::{
     BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, Batch, BatchHead, CHECKSUM_AT, RECORD_HEAD_BYTES,
@@ -10,10 +12,10 @@ use super::{
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::{Writer, patch_u32};
-use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
+use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DIRECT_BYTES};
 use crate::record::BatchKind;
 
-/// Bytes that are summed and copied together: they are in the nearest cache for the copy.
+/// Bytes copied before they are checksummed, so that they are still in the nearest cache.
 const PASS_BYTES: usize = 16 << 10;
 
 /// A batch that is being written.
@@ -23,9 +25,11 @@ pub struct Encoder {
     epoch: Epoch,
     seed: u32,
     out: Vec<u8>,
+    /// Where a large batch starts in `out`: at the first address that is aligned for direct I/O.
+    aligned_at: Option<usize>,
     pushed: u32,
     /// Of the record checksums so far, to be continued from the head's.
-    record_checksums: Vec<u8>,
+    record_checksums: SmallVec<[u8; 64]>,
 }
 
 impl Encoder {
@@ -41,15 +45,18 @@ impl Encoder {
         let records = if head.kind == BatchKind::Skip { 0 } else { head.count as usize };
         let len = encoded_len(records, payload_bytes);
         assert!(len <= BATCH_BYTES_MAX as usize, "a batch of {len} bytes");
-        let mut out = Vec::with_capacity(len);
-        out.resize(BATCH_HEAD_BYTES, 0);
+        let large = len >= DIRECT_BYTES;
+        let mut out: Vec<u8> = Vec::with_capacity(if large { len + 2 * BLOCK_BYTES } else { len });
+        let aligned_at = large.then(|| out.as_ptr().addr().wrapping_neg() % BLOCK_BYTES);
+        out.resize(aligned_at.unwrap_or(0) + BATCH_HEAD_BYTES, 0);
         Encoder {
             head,
             epoch,
             seed: epoch.seed(),
             out,
+            aligned_at,
             pushed: 0,
-            record_checksums: Vec::with_capacity(records * 4),
+            record_checksums: SmallVec::with_capacity(records * 4),
         }
     }
 
@@ -79,13 +86,13 @@ impl Encoder {
     /// Bytes of the batch as it stands.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        self.out.len().next_multiple_of(BATCH_ALIGN)
+        self.len().next_multiple_of(BATCH_ALIGN)
     }
 
     /// Bytes of the batch with one more record of `payload_bytes`.
     #[must_use]
     pub fn grown_len(&self, payload_bytes: usize) -> usize {
-        (self.out.len() + RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)
+        (self.len() + RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)
     }
 
     /// Adds a record. Its time is kept as a difference of at most 24 days to the batch's.
@@ -94,11 +101,13 @@ impl Encoder {
         let delta = delta.clamp(i128::from(i32::MIN), i128::from(i32::MAX)) as i32;
         let (len, delta) = ((payload.len() as u32).to_le_bytes(), delta.to_le_bytes());
         let begin = self.out.len();
-        Writer::new(&mut self.out).bytes(&len).u32(0).bytes(&delta);
-        let mut crc = extend(self.seed, [len, delta].as_flattened());
-        for part in payload.chunks(PASS_BYTES) {
-            crc = extend(crc, part);
+        // The checksum's field holds the length for now, so that the bytes it covers are contiguous.
+        let (first, rest) = payload.split_at(payload.len().min(PASS_BYTES));
+        Writer::new(&mut self.out).bytes([len, len, delta].as_flattened()).bytes(first);
+        let mut crc = extend(self.seed, &self.out[begin + 4..]);
+        for part in rest.chunks(PASS_BYTES) {
             self.out.extend_from_slice(part);
+            crc = extend(crc, part);
         }
         patch_u32(&mut self.out, begin + 4, crc);
         self.record_checksums.extend_from_slice(&crc.to_le_bytes());
@@ -110,18 +119,34 @@ impl Encoder {
     /// # Panics
     /// When not as many records were pushed as the head says.
     #[must_use]
-    pub fn finish(mut self) -> Batch {
+    pub fn finish(self) -> Batch {
+        self.finish_blocks().0
+    }
+
+    /// As [`Encoder::finish`]. A large batch also comes as aligned, zero-padded blocks that share its memory, so it can
+    /// be written without a copy.
+    pub(crate) fn finish_blocks(mut self) -> (Batch, Option<Bytes>) {
         let records = if self.head.kind == BatchKind::Skip { 0 } else { self.head.count };
         assert_eq!(self.pushed, records, "a batch has the records it claimed");
-        let stored = self.out.len() - BATCH_HEAD_BYTES;
-        self.out.resize(self.out.len().next_multiple_of(BATCH_ALIGN), 0);
-        let head = head_bytes(&self.head, self.epoch, self.out.len(), stored);
+        let (start, total) = (self.aligned_at.unwrap_or(0), self.encoded_len());
+        let head = head_bytes(&self.head, self.epoch, total, self.len() - BATCH_HEAD_BYTES);
         let checksum = extend(extend(self.seed, &head), &self.record_checksums);
-        self.out[..BATCH_HEAD_BYTES].copy_from_slice(&head);
-        patch_u32(&mut self.out, CHECKSUM_AT, checksum);
+        self.out[start..][..BATCH_HEAD_BYTES].copy_from_slice(&head);
+        patch_u32(&mut self.out, start + CHECKSUM_AT, checksum);
+        if self.aligned_at.is_some() {
+            self.out.resize(start + total.next_multiple_of(BLOCK_BYTES), 0);
+            let blocks = Bytes::from(self.out).slice(start..);
+            return (Batch { head: self.head, bytes: blocks.slice(..total), checksum }, Some(blocks));
+        }
+        self.out.resize(total, 0);
         // One that grew has more room than it needs, and memory is counted by bytes.
         self.out.shrink_to_fit();
-        Batch { head: self.head, bytes: Bytes::from(self.out), checksum }
+        (Batch { head: self.head, bytes: Bytes::from(self.out), checksum }, None)
+    }
+
+    /// Bytes so far, without padding.
+    fn len(&self) -> usize {
+        self.out.len() - self.aligned_at.unwrap_or(0)
     }
 }
 

@@ -43,6 +43,21 @@ fn a_batch_comes_back_as_it_was_written() {
 }
 
 #[test]
+fn a_large_batch_can_be_written_from_its_own_memory() {
+    for len in [65_536 - 108, 65_536, 200_001] {
+        let payload: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
+        let mut encoder = Encoder::new(head(1), EPOCH, len);
+        encoder.push(1_700_000_000_000, &payload);
+        let (made, blocks) = encoder.finish_blocks();
+        let blocks = felix_runtime::file::SharedBuf::from_blocks(blocks.expect("large")).expect("aligned");
+        assert_eq!(blocks.as_ptr(), made.bytes().as_ptr());
+        assert!(blocks[made.bytes().len()..].iter().all(|byte| *byte == 0));
+        let read = Batch::from_bytes(&Bytes::copy_from_slice(&blocks), EPOCH).expect("a batch");
+        assert!(read == made && read.record_refs().map(|record| record.payload).eq([&payload[..]]));
+    }
+}
+
+#[test]
 fn bytes_of_an_earlier_use_of_the_file_are_no_batch() {
     let made = batch(&[b"one"]);
     assert_eq!(decode(made.bytes(), Epoch(EPOCH.0 + 1)), Err(BatchFault::NotABatch));

@@ -40,7 +40,8 @@ pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recov
         volume: config.volume,
         wait: config.lock_wait,
         boot: config.boot,
-        rebooted: evidence.boot.is_some_and(|boot| boot != config.boot),
+        rebooted: evidence.boot.is_some_and(|boot| boot != config.boot)
+            || slots.iter().any(|slot| slot.sync_failed),
         slots: files.clone(),
     };
     let (keys, mut refused) = find_logs(desk, &config, &evidence).await?;

@@ -27,6 +27,8 @@ pub(crate) struct SlotRead {
     /// None when it was never used or its head is gone.
     pub head: Option<SlotHead>,
     pub damaged: bool,
+    /// Rounds that were only in the page cache could not be written back, so they may be lost.
+    pub sync_failed: bool,
     pub rounds: Vec<RoundRead>,
 }
 
@@ -52,12 +54,14 @@ pub(super) async fn read_slot(
     };
     let (file, len) = desk.open(path.clone(), OpenFlags::plain(OpenMode::Write)).await.map_err(disk)?;
     desk.lock(file, LockKind::Exclusive, wait).await.map_err(disk)?;
+    let sync_failed = desk.sync(file).await.is_err();
     let whole = usize::try_from(len - len % BLOCK).unwrap_or(usize::MAX);
     let mut bytes = look::read(desk, file, 0, whole).await.map_err(disk)?;
     if SlotHead::decode(&bytes).is_err() {
         read_again(desk, file, &mut bytes, 0, BLOCK as usize).await.map_err(disk)?;
     }
-    let mut read = SlotRead { path: path.clone(), head: None, damaged: false, rounds: Vec::new() };
+    let mut read =
+        SlotRead { path: path.clone(), head: None, damaged: false, sync_failed, rounds: Vec::new() };
     match SlotHead::decode(&bytes) {
         Ok(head) => {
             read.head = Some(head);

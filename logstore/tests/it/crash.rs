@@ -137,6 +137,7 @@ impl Run {
         let mut world = World::start_with(traced(seed, image), boot, |config| {
             config.pool_fill = usize::from(seed.is_multiple_of(3));
             config.pool_fill_bytes = 128 << 10;
+            config.buffered = seed % 4 >= 2;
             // Frequent sweeps, so that power is also lost around truncations.
             config.space_every = Duration::from_millis(if seed.is_multiple_of(2) { 1_000 } else { 20 });
         });

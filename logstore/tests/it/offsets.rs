@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::support::*;
 use felix_logstore::id::Fsync;
 use felix_logstore::log::Log;
+use felix_runtime::file::DiskError;
 use felix_runtime::sim::{Fault, OpKind, SimRng};
 use felix_wire::id::Offset;
 
@@ -47,4 +48,23 @@ fn a_spare_that_a_large_batch_passes_over_does_not_break_recovery() {
     assert_eq!(world.recovered.refused, []);
     let log = world.engine.find(key(1, 1)).expect("recovered");
     assert_eq!(world.read_log(log).expect("readable").len(), 2);
+}
+
+#[test]
+fn offsets_are_skipped_if_the_page_cache_cannot_be_written_back_after_a_kill() {
+    for fails in [false, true] {
+        let mut world = World::start_with(fresh_disk(1), 1, |config| config.buffered = true);
+        let log = world.create(key(1, 1), Fsync::Periodic);
+        world.publish(log, &[b"acked".to_vec()]);
+        world.settle(log);
+        let mut disk = world.disk;
+        disk.sim().kill();
+        let mut failures = usize::from(fails);
+        disk.sim().choose_faults(move |asked| {
+            let fail = asked.kind == OpKind::Sync && std::mem::take(&mut failures) > 0;
+            fail.then_some(Fault::Error(DiskError::Io { errno: 5 }))
+        });
+        let state = recover(&mut disk, 1).logs.remove(0);
+        assert_eq!((state.end, state.next > state.end), (Offset(1), fails));
+    }
 }

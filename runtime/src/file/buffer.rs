@@ -12,6 +12,8 @@ use std::ops::Deref;
 use std::ptr::NonNull;
 use std::rc::Rc;
 
+use bytes::Bytes;
+
 /// Places and lengths of reads and writes are multiples of this many bytes, and so is the alignment of buffers.
 pub const BLOCK_BYTES: usize = 4096;
 /// Pieces of memory have `BLOCK_BYTES << class` bytes; larger ones are not kept.
@@ -261,7 +263,7 @@ impl AlignedBuf {
     /// its capacity until the last clone is gone.
     pub fn freeze(mut self) -> SharedBuf {
         self.pad_to_block();
-        SharedBuf { piece: Rc::new(self.piece), len: self.len }
+        SharedBuf(Filled::Pooled { piece: Rc::new(self.piece), len: self.len })
     }
 }
 
@@ -273,17 +275,31 @@ impl fmt::Debug for AlignedBuf {
 
 /// A filled buffer: whole blocks that do not change any more. Clones are the same memory.
 #[derive(Clone)]
-pub struct SharedBuf {
-    piece: Rc<Piece>,
-    len: usize,
+pub struct SharedBuf(Filled);
+
+#[derive(Clone)]
+enum Filled {
+    Pooled { piece: Rc<Piece>, len: usize },
+    Borrowed(Bytes),
+}
+
+impl SharedBuf {
+    /// Wraps `bytes` without a copy, if they are whole blocks at an aligned address. No pool counts them.
+    pub fn from_blocks(bytes: Bytes) -> Option<SharedBuf> {
+        let aligned = bytes.as_ptr().addr().is_multiple_of(BLOCK_BYTES);
+        (aligned && bytes.len().is_multiple_of(BLOCK_BYTES)).then_some(SharedBuf(Filled::Borrowed(bytes)))
+    }
 }
 
 impl Deref for SharedBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the first `len` bytes were written before it was frozen.
-        unsafe { self.piece.first(self.len) }
+        match &self.0 {
+            // SAFETY: the first `len` bytes were written before it was frozen.
+            Filled::Pooled { piece, len } => unsafe { piece.first(*len) },
+            Filled::Borrowed(bytes) => bytes,
+        }
     }
 }
 

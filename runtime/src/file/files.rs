@@ -231,7 +231,9 @@ impl Files {
                     return Err(DiskError::Misaligned);
                 }
                 handle.busy += 1;
-                self.ring.ask(note, Work::Write { file, at, data });
+                // XFS and btrfs complete buffered writes on the submitting thread, where the sync would block the core.
+                let in_worker = handle.flags.buffered && handle.flags.dsync;
+                self.ring.ask(note, Work::Write { file, at, data, in_worker });
             }
             Op::Read { at, room, .. } => {
                 if !at.is_multiple_of(BLOCK_BYTES as u64) {

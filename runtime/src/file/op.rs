@@ -38,17 +38,21 @@ pub struct OpenFlags {
     /// Each write is durable when it is answered, as if a sync came with it. The property of this [`FileId`], not of the
     /// file: open it twice to have both kinds of writes.
     pub dsync: bool,
+    /// Goes through the page cache instead of using direct I/O. A completed write still survives the process, and the
+    /// core never waits for writeback: io_uring hands a write that could block to a worker thread. All handles that write
+    /// to one file must agree on this flag.
+    pub buffered: bool,
 }
 
 impl OpenFlags {
     /// Writes become durable by [`Op::Sync`].
     pub const fn plain(mode: OpenMode) -> OpenFlags {
-        OpenFlags { mode, dsync: false }
+        OpenFlags { mode, dsync: false, buffered: false }
     }
 
     /// Writes are durable when they are answered.
     pub const fn dsync(mode: OpenMode) -> OpenFlags {
-        OpenFlags { mode, dsync: true }
+        OpenFlags { mode, dsync: true, buffered: false }
     }
 }
 

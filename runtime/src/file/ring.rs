@@ -26,9 +26,21 @@ use super::buffer::Filling;
 /// What the kernel is to do.
 #[derive(Debug)]
 pub(super) enum Work {
-    Write { file: Arc<File>, at: u64, data: SharedBuf },
-    Read { file: Arc<File>, at: u64, into: Filling },
-    Sync { file: Arc<File> },
+    /// `in_worker` keeps the kernel from starting the write on the core's thread.
+    Write {
+        file: Arc<File>,
+        at: u64,
+        data: SharedBuf,
+        in_worker: bool,
+    },
+    Read {
+        file: Arc<File>,
+        at: u64,
+        into: Filling,
+    },
+    Sync {
+        file: Arc<File>,
+    },
 }
 
 /// Work that the kernel has finished, and what it said: bytes, or the negative number of an error.
@@ -180,9 +192,10 @@ pub(crate) fn open_cooperative(entries: u32) -> io::Result<IoUring> {
 fn entry(work: &Work) -> squeue::Entry {
     let fd = |file: &Arc<File>| types::Fd(file.as_raw_fd());
     match work {
-        Work::Write { file, at, data } => {
+        Work::Write { file, at, data, in_worker } => {
             let len = u32::try_from(data.len()).expect("a buffer of the pool is below 4 GiB");
-            opcode::Write::new(fd(file), data.as_ptr(), len).offset(*at).build()
+            let flags = if *in_worker { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
+            opcode::Write::new(fd(file), data.as_ptr(), len).offset(*at).build().flags(flags)
         }
         Work::Read { file, at, into } => {
             let len = u32::try_from(into.len()).expect("a buffer of the pool is below 4 GiB");
@@ -237,7 +250,10 @@ mod tests {
         for round in 0..20 {
             for note in 0..ENTRIES {
                 let data = pattern(&pool, (round + note) as u8);
-                ring.ask(note, Work::Write { file: file.clone(), at: at(note), data });
+                ring.ask(
+                    note,
+                    Work::Write { file: file.clone(), at: at(note), data, in_worker: round % 2 == 0 },
+                );
             }
             assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 4096))));
             (0..ENTRIES).for_each(|note| ring.ask(note, Work::Sync { file: file.clone() }));
@@ -272,7 +288,7 @@ mod tests {
     fn a_ring_that_is_dropped_keeps_the_memory_that_the_kernel_has() {
         let (file, pool) = (file(), BufPool::new(ENTRIES * BLOCK_BYTES));
         let ring = Ring::open(ENTRIES).expect("a ring");
-        ring.ask(1, Work::Write { file, at: 0, data: pattern(&pool, 1) });
+        ring.ask(1, Work::Write { file, at: 0, data: pattern(&pool, 1), in_worker: false });
         ring.hand_over();
         drop(ring);
         assert_eq!(pool.used_bytes(), BLOCK_BYTES);

@@ -87,13 +87,14 @@ pub(super) fn open_by_name(path: &Path, flags: OpenFlags) -> io::Result<(File, u
     Err(io::Error::from_raw_os_error(if metadata.is_dir() { libc::EISDIR } else { libc::ENOENT }))
 }
 
-/// Opens what `file` is open on once more, for direct I/O. Blocks.
+/// Reopens `file` for reads and writes, with direct I/O unless `flags` ask for the page cache. Blocks.
 pub(super) fn open_direct(file: &File, flags: OpenFlags) -> Result<File, DiskError> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let mut options = fs::OpenOptions::new();
     options.read(true).write(flags.mode != OpenMode::Read);
     let dsync = if flags.dsync { libc::O_DSYNC } else { 0 };
-    options.custom_flags(libc::O_DIRECT | dsync);
+    let direct = if flags.buffered { 0 } else { libc::O_DIRECT };
+    options.custom_flags(direct | dsync);
     options.open(path).map_err(|error| match DiskError::from_io(&error) {
         DiskError::Io { errno: libc::EINVAL } => DiskError::DirectRefused,
         error => error,

@@ -159,6 +159,19 @@ fn plain(mode: OpenMode) -> OpenFlags {
 }
 
 #[test]
+fn a_direct_read_sees_a_buffered_write_that_was_never_synced() {
+    let dir = Dir::on_disk("buffered");
+    on_core(&dir, SETTINGS, |mut core| async move {
+        let direct = core.create("a").await;
+        let (file, _) = core.open("a", OpenFlags { buffered: true, ..plain(OpenMode::Write) }).await;
+        let data = core.blocks(7, 2);
+        core.ok(Op::Write { file, at: 0, data }).await;
+        assert_eq!(core.read(direct, 0, 2 * BLOCK_BYTES).await, vec![7; 2 * BLOCK_BYTES]);
+        (core, ())
+    });
+}
+
+#[test]
 fn what_was_written_through_either_handle_is_read_back() {
     let dir = Dir::on_disk("read-back");
     on_core(&dir, SETTINGS, |mut core| async move {
