@@ -8,6 +8,7 @@ pub mod compare_echo;
 pub mod compare_sinks;
 pub mod echo;
 pub mod nats;
+pub mod pipeline;
 pub mod programs;
 #[cfg(feature = "peers")]
 pub mod quinn_sink;

@@ -2,9 +2,7 @@
 //! Not here: the table its figures go into (`runs`).
 
 pub mod benchmark;
-mod load;
-mod replies;
 mod server;
 
-pub use load::{RedisCommand, run};
+pub use super::pipeline::{RedisCommand, run};
 pub use server::{Aof, RedisServer};

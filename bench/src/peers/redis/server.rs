@@ -10,9 +10,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use super::replies::{Replies, Reply};
 use crate::cluster::Process;
 use crate::peers::PeerError;
+use crate::peers::pipeline::replies::{Replies, Reply};
 use crate::peers::programs::{self, REDIS_SERVER};
 
 /// From start to the first answer.

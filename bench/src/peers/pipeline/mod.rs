@@ -5,6 +5,8 @@
 //! deadline.
 //! Not here: starting the server (`server`), what a reply is (`replies`).
 
+pub(super) mod replies;
+
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +15,7 @@ use std::time::Duration;
 use felix_runtime::{Clock, Tick};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::replies::{Replies, Reply};
+use self::replies::{Replies, Reply};
 use crate::load::LoadError;
 use crate::load::window::Window;
 use crate::measure::LoadReport;
