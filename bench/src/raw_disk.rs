@@ -249,13 +249,7 @@ impl RawCore {
     fn noise(&self, bytes: usize) -> Result<SharedBuf, RawError> {
         let mut buffer =
             self.files.pool().take(bytes).map_err(|_| RawError::Plan("cannot allocate a write buffer"))?;
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        for part in buffer.push_zeros(bytes).chunks_mut(8) {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            part.copy_from_slice(&state.to_le_bytes()[..part.len()]);
-        }
+        buffer.push_zeros(bytes).copy_from_slice(&crate::load::noise(bytes));
         Ok(buffer.freeze())
     }
 }

@@ -85,7 +85,7 @@ impl Arm {
             Arm::Pub(shape) => format!("felix pub: lines of {} B", shape.record_bytes),
             Arm::Echo(mode) => format!("echo, {}", mode.name()),
             Arm::Raw(shape) => format!("raw disk, {} writes of {} and a sync", shape.inflight, shape.name),
-            Arm::Peer { system, shape } => format!("{}: {}", system.name(), words(shape)),
+            Arm::Peer { system, shape } => format!("{system}: {}", words(shape)),
             Arm::Beside(server) => format!("{}: one in flight beside a load", server.name()),
         }
     }

@@ -308,13 +308,13 @@ fn on_commit() -> Vec<Row> {
         peer(
             "commit-redis",
             "256 B x 1, 64 in flight, on_commit, against redis-benchmark, appendfsync always",
-            System::RedisBenchmarkSetAlways,
+            System::named("redis-benchmark-set-always"),
         )
         .least(1.5, 2.0),
         peer(
             "commit-nats",
             "256 B x 1, 64 in flight, on_commit, against NATS file, sync always",
-            System::NatsAlways,
+            System::named("nats-always"),
         )
         .must(Bound::AtLeast(10.0)),
         disk("commit-bulk", "4 KiB x 64, 8 in flight, on_commit, against the raw disk", bulk(8))

@@ -84,10 +84,11 @@ impl Frames {
     pub fn new(spec: &FrameSpec<'_>) -> Result<Frames, EncodeError> {
         let stride = RECORD_PREFIX_LEN + spec.record_bytes as usize;
         let mut run = BytesMut::with_capacity(stride * spec.batch_records as usize);
-        let mut noise = Noise(0x9e37_79b9_7f4a_7c15);
-        for _ in 0..spec.batch_records {
+        let (len, count) = (spec.record_bytes as usize, spec.batch_records as usize);
+        let payloads = noise(len * count);
+        for record in 0..count {
             run.put_u32(spec.record_bytes);
-            run.extend((0..spec.record_bytes).map(|_| noise.next()));
+            run.put_slice(&payloads[record * len..][..len]);
         }
         let head = |acked: bool| {
             let head = PublishHead {
@@ -144,16 +145,16 @@ impl Frames {
     }
 }
 
-/// Bytes without a pattern, the same ones every time.
-struct Noise(u64);
-
-impl Noise {
-    fn next(&mut self) -> u8 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 56) as u8
-    }
+/// Incompressible bytes, the same on every call.
+pub(crate) fn noise(len: usize) -> Vec<u8> {
+    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+    let next = || {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        state.to_le_bytes()
+    };
+    std::iter::repeat_with(next).flatten().take(len).collect()
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ use crate::shape::Shape;
 use crate::target::Target;
 
 pub use frames::STAMP_BYTES;
+pub(crate) use frames::noise;
 pub use history::{HistoryPlan, HistoryReport, read_history};
 pub use sdk::run_sdk;
 

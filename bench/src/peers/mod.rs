@@ -51,6 +51,8 @@ pub enum PeerError {
     NoProgram { name: &'static str, looked: String, how: &'static str },
     #[error("{name}: this felix-bench was built without the feature `peers`")]
     NoFeature { name: &'static str },
+    #[error("this redis-server was built without TLS")]
+    NoTls,
     #[error("{name}: {why}")]
     Program { name: String, why: String },
     #[error("no free port on loopback: {0}")]
@@ -78,15 +80,16 @@ pub(crate) fn on_a_disk(dir: &Path) -> Result<(), PeerError> {
 }
 
 /// Runs a load on a thread that stays on `cpu`.
-pub(crate) fn on_cpu<T: Send + 'static>(
+pub(crate) fn on_cpu<T: Send>(
     cpu: usize,
     what: &str,
-    work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
+    work: impl FnOnce() -> Result<T, LoadError> + Send,
 ) -> Result<T, PeerError> {
-    let thread = std::thread::spawn(move || {
+    let pinned = || {
         pin_thread(cpu);
         work()
-    });
-    let outcome = thread.join().map_err(|_| PeerError::LoadThread)?;
+    };
+    let outcome =
+        std::thread::scope(|scope| scope.spawn(pinned).join()).map_err(|_| PeerError::LoadThread)?;
     outcome.map_err(|error| PeerError::Load { what: what.to_owned(), error })
 }

@@ -7,9 +7,50 @@ use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use super::PeerError;
 use crate::cluster::{Process, binary};
+
+/// How long a server may take to start.
+pub const READY_DEADLINE: Duration = Duration::from_secs(20);
+
+/// A running NATS or Redis server. It stops when dropped.
+#[derive(Debug)]
+pub struct PeerServer {
+    pub(super) _process: Process,
+    pub listener: Listener,
+}
+
+/// How a load reaches a NATS or Redis server.
+#[derive(Debug, Clone)]
+pub struct Listener {
+    pub address: SocketAddr,
+    /// The process whose CPU time is measured.
+    pub pid: Option<u32>,
+    /// The certificate to trust, if the server requires TLS.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// A self-signed certificate for loopback, and its key.
+pub(super) struct TlsFiles {
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
+impl TlsFiles {
+    pub fn create(folder: &Path) -> Result<TlsFiles, PeerError> {
+        let files = TlsFiles { certificate: folder.join("cert.pem"), key: folder.join("key.pem") };
+        let write = || {
+            let signed = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()])
+                .map_err(std::io::Error::other)?;
+            std::fs::write(&files.certificate, signed.cert.pem())?;
+            std::fs::write(&files.key, signed.signing_key.serialize_pem())
+        };
+        write().map_err(|error| PeerError::Folder { dir: folder.to_owned(), error })?;
+        Ok(files)
+    }
+}
 
 /// A program that can be looked for.
 #[derive(Debug, Clone, Copy)]

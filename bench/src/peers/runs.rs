@@ -4,15 +4,16 @@
 //! CPU; a row with a run that was not clean is refused, and so is one that did not run, with the reason.
 //! Not here: what an answer promises (`system`), how the table looks (`table`).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::nats::{Keeps, NatsServer};
-use super::programs::{NATS_SERVER, REDIS_BENCHMARK, REDIS_SERVER};
-use super::redis::{self, Aof, RedisCommand, RedisServer};
-use super::system::{Promise, System};
+use super::nats::{self, Keeps};
+use super::pipeline::{self, Command};
+use super::programs::{NATS_SERVER, PeerServer, REDIS_BENCHMARK, REDIS_SERVER};
+use super::redis::{self, Aof};
+use super::system::{Kind, System};
 use super::table::{PeersReport, Refused, Row};
 use super::{PeerError, on_cpu};
-use crate::cluster::{DevBroker, SinkProcess};
+use crate::cluster::SinkProcess;
 use crate::load::{self, LoadPlan};
 use crate::machine::{Machine, load_average};
 use crate::measure::LoadReport;
@@ -21,6 +22,7 @@ use crate::target::{Ready, Target};
 use crate::volume::FileSystem;
 
 const STREAM: &str = "peers";
+const NO_JETSTREAM: PeerError = PeerError::NoFeature { name: "JetStream" };
 
 /// What is compared, and where.
 #[derive(Debug, Clone)]
@@ -85,13 +87,10 @@ pub fn run(comparison: &PeersComparison) -> Result<PeersReport, PeerError> {
             match one(comparison, *system) {
                 Ok(report) => {
                     let per_s = report.batches_per_s() * f64::from(report.shape.batch_records);
-                    eprintln!(
-                        "round {round}: {}: {per_s:.0} records/s, ack {}",
-                        system.name(),
-                        report.ack_latency
-                    );
+                    eprintln!("round {round}: {system}: {per_s:.0} records/s, ack {}", report.ack_latency);
                     reports.push(report);
                 }
+                Err(error @ PeerError::NoTls) => *refused = Some(Refused::Missing(error.to_string())),
                 Err(error) if comparison.all_must_run => return Err(error),
                 Err(error) => *refused = Some(Refused::Failed(error.to_string())),
             }
@@ -109,26 +108,17 @@ pub fn run(comparison: &PeersComparison) -> Result<PeersReport, PeerError> {
     })
 }
 
-/// What a system needs and this machine does not have.
+/// Checks that a system's binaries and client are available.
 ///
 /// # Errors
-/// That.
+/// One is missing.
 pub fn missing(system: System) -> Result<(), PeerError> {
-    match system {
-        System::FelixMemory | System::FelixPeriodic | System::FelixOnCommit | System::Sink => Ok(()),
-        System::NatsCore | System::NatsMemory | System::NatsFile | System::NatsAlways => {
-            if !cfg!(feature = "peers") {
-                return Err(PeerError::NoFeature { name: system.name() });
-            }
-            NATS_SERVER.find().map(|_| ())
-        }
-        System::RedisBenchmarkSetAlways => REDIS_SERVER.find().and(REDIS_BENCHMARK.find()).map(|_| ()),
-        System::RedisXadd
-        | System::RedisXaddEverysec
-        | System::RedisXaddAlways
-        | System::RedisSet
-        | System::RedisSetAlways
-        | System::RedisGet => REDIS_SERVER.find().map(|_| ()),
+    match system.about.kind {
+        Kind::Felix(_) | Kind::Sink => Ok(()),
+        Kind::Nats(keeps) if keeps != Keeps::Nothing && !cfg!(feature = "peers") => Err(NO_JETSTREAM),
+        Kind::Nats(_) => NATS_SERVER.find().map(drop),
+        Kind::Redis(..) => REDIS_SERVER.find().map(drop),
+        Kind::RedisBenchmark => REDIS_SERVER.find().and(REDIS_BENCHMARK.find()).map(drop),
     }
 }
 
@@ -138,103 +128,43 @@ pub fn missing(system: System) -> Result<(), PeerError> {
 /// It is not there or could not be started, or its load could not be run. Everything started is ended.
 pub fn one(comparison: &PeersComparison, system: System) -> Result<LoadReport, PeerError> {
     let folder = super::folder(&comparison.dir)?;
-    let folder = folder.path();
-    match system {
-        System::FelixMemory | System::FelixPeriodic | System::FelixOnCommit => {
-            felix(comparison, system, folder)
-        }
-        System::Sink => {
-            let args = [
-                "--cpu",
-                &comparison.server_cpu.to_string(),
-                "--mtu",
-                &comparison.shape.mtu.to_string(),
-                "--spin-us",
-                "0",
-            ];
-            let args: Vec<String> = args.into_iter().map(str::to_owned).collect();
-            let sink = SinkProcess::start(&comparison.program, folder, &args)?;
-            publish(comparison, system, sink.ready())
-        }
-        System::NatsCore => nats(comparison, system, Keeps::Nothing, folder),
-        System::NatsMemory => nats(comparison, system, Keeps::Memory, folder),
-        System::NatsFile => nats(comparison, system, Keeps::File, folder),
-        System::NatsAlways => nats(comparison, system, Keeps::FileAlways, folder),
-        System::RedisXadd => redis(comparison, system, (Aof::Off, RedisCommand::Xadd), folder),
-        System::RedisXaddEverysec => redis(comparison, system, (Aof::Everysec, RedisCommand::Xadd), folder),
-        System::RedisXaddAlways => redis(comparison, system, (Aof::Always, RedisCommand::Xadd), folder),
-        System::RedisSet => redis(comparison, system, (Aof::Off, RedisCommand::Set), folder),
-        System::RedisSetAlways => redis(comparison, system, (Aof::Always, RedisCommand::Set), folder),
-        System::RedisGet => redis(comparison, system, (Aof::Off, RedisCommand::Get), folder),
-        System::RedisBenchmarkSetAlways => {
-            let server = RedisServer::start(Aof::Always, comparison.server_cpu, folder)?;
-            let at = (server.address(), server.pid());
-            redis::benchmark::run(system.name(), at, &comparison.shape, comparison.client_cpu)
-        }
-    }
-}
-
-fn felix(comparison: &PeersComparison, system: System, folder: &Path) -> Result<LoadReport, PeerError> {
-    let mut settings = vec!["spin_us=0".to_owned(), format!("mtu_upper_bound={}", comparison.shape.mtu)];
-    let promise = system.about().promise;
-    match promise {
-        Promise::Read | Promise::Memory => {}
-        Promise::Written => settings.push("fsync=periodic".to_owned()),
-        Promise::Synced => settings.push("fsync=on_commit".to_owned()),
-    }
-    let args: Vec<&str> = settings.iter().flat_map(|setting| ["--set", setting]).collect();
-    let broker = DevBroker::start(folder, &comparison.server_cpu.to_string(), &args)?;
-    if promise == Promise::Memory {
-        broker.create_stream(STREAM, 1)?;
-    } else {
-        broker.create_durable_stream(STREAM, 1)?;
-    }
-    publish(comparison, system, broker.ready())
-}
-
-/// A load over the client protocol.
-fn publish(comparison: &PeersComparison, system: System, ready: &Ready) -> Result<LoadReport, PeerError> {
-    let plan = LoadPlan {
-        name: system.name().to_owned(),
-        target: Target::from_ready(ready, STREAM)?,
-        shape: comparison.shape.clone(),
+    let (folder, name, shape) = (folder.path(), system.to_string(), comparison.shape.clone());
+    let (server_cpu, client_cpu) = (comparison.server_cpu, comparison.client_cpu);
+    let publish = |ready: &Ready| {
+        let plan =
+            LoadPlan { name: name.clone(), target: Target::from_ready(ready, STREAM)?, shape: shape.clone() };
+        on_cpu(client_cpu, &name, move || load::run(&plan))
     };
-    on_cpu(comparison.client_cpu, system.name(), move || load::run(&plan))
-}
-
-#[cfg(feature = "peers")]
-fn nats(
-    comparison: &PeersComparison,
-    system: System,
-    keeps: Keeps,
-    folder: &Path,
-) -> Result<LoadReport, PeerError> {
-    let server = NatsServer::start(keeps, comparison.server_cpu, folder)?;
-    let (at, shape) = ((server.address(), Some(server.pid())), comparison.shape.clone());
-    on_cpu(comparison.client_cpu, system.name(), move || super::nats::run(system.name(), at, &shape, keeps))
-}
-
-#[cfg(not(feature = "peers"))]
-fn nats(
-    comparison: &PeersComparison,
-    system: System,
-    keeps: Keeps,
-    folder: &Path,
-) -> Result<LoadReport, PeerError> {
-    // Its server can be started; its client is not built in.
-    let _ = NatsServer::start(keeps, comparison.server_cpu, folder)?;
-    Err(PeerError::NoFeature { name: system.name() })
-}
-
-fn redis(
-    comparison: &PeersComparison,
-    system: System,
-    (aof, command): (Aof, RedisCommand),
-    folder: &Path,
-) -> Result<LoadReport, PeerError> {
-    let server = RedisServer::start(aof, comparison.server_cpu, folder)?;
-    let (at, shape) = ((server.address(), Some(server.pid())), comparison.shape.clone());
-    on_cpu(comparison.client_cpu, system.name(), move || redis::run(system.name(), at, &shape, command))
+    let pipeline = |server: PeerServer, command| {
+        on_cpu(client_cpu, &name, || pipeline::run(&name, &server.listener, &shape, command))
+    };
+    match system.about.kind {
+        Kind::Felix(storage) => {
+            let shape = Shape { storage, ..shape.clone() };
+            let broker = crate::compare::start_broker(folder, server_cpu, &shape)?;
+            crate::compare::create_stream(&broker, STREAM, &shape)?;
+            publish(broker.ready())
+        }
+        Kind::Sink => {
+            let args = ["--cpu", &server_cpu.to_string(), "--mtu", &shape.mtu.to_string(), "--spin-us", "0"];
+            publish(SinkProcess::start(&comparison.program, folder, &args.map(str::to_owned))?.ready())
+        }
+        Kind::Nats(Keeps::Nothing) => {
+            pipeline(nats::start(Keeps::Nothing, system.tls, "", server_cpu, folder)?, Command::NatsPublish)
+        }
+        #[cfg(feature = "peers")]
+        Kind::Nats(keeps) => {
+            let server = nats::start(keeps, system.tls, "", server_cpu, folder)?;
+            on_cpu(client_cpu, &name, || nats::run(&name, &server.listener, &shape, keeps, 1))
+        }
+        #[cfg(not(feature = "peers"))]
+        Kind::Nats(_) => Err(NO_JETSTREAM),
+        Kind::Redis(aof, command) => pipeline(redis::start(aof, system.tls, server_cpu, folder)?, command),
+        Kind::RedisBenchmark => {
+            let server = redis::start(Aof::Always, system.tls, server_cpu, folder)?;
+            redis::benchmark::run(&name, &server.listener, &shape, client_cpu)
+        }
+    }
 }
 
 #[cfg(test)]
@@ -245,7 +175,7 @@ mod tests {
         let mut shape = Shape::canonical();
         change(&mut shape);
         PeersComparison {
-            systems: vec![System::FelixMemory],
+            systems: vec![System::named("felix-memory")],
             all_must_run: true,
             shape,
             rounds: 1,
@@ -279,8 +209,8 @@ mod tests {
     #[cfg(not(feature = "peers"))]
     #[test]
     fn a_build_without_clients_says_so() {
-        assert!(matches!(missing(System::NatsCore), Err(PeerError::NoFeature { name: "nats-core" })));
-        let comparison = PeersComparison { systems: vec![System::NatsCore], ..comparison(|_| {}) };
+        assert!(matches!(missing(System::named("nats-file")), Err(PeerError::NoFeature { .. })));
+        let comparison = PeersComparison { systems: vec![System::named("nats-file")], ..comparison(|_| {}) };
         // On a disk or not, nothing is started.
         assert!(matches!(
             run(&comparison).unwrap_err(),

@@ -1,8 +1,14 @@
-//! What can be measured beside the broker, and what an answer of each promises. Scope: a fixed table.
-//! Invariants: every system has a promise and says what still differs from the broker's; names are unique.
-//! Not here: running one (`runs`).
+//! The systems that `peers` compares, and what an ack of each promises. Scope: a fixed table.
+//! Invariants: names are unique. Every NATS and Redis system also runs with TLS, under its name plus `-tls`.
+
+use std::fmt;
 
 use serde::Serialize;
+
+use super::nats::Keeps;
+use super::pipeline::Command;
+use super::redis::Aof;
+use crate::shape::Storage;
 
 /// What is known when an answer has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -28,153 +34,133 @@ impl Promise {
             Promise::Synced => "synced",
         }
     }
-
-    /// The broker with the same promise, or the nearest that keeps more.
-    #[must_use]
-    pub fn counterpart(self) -> System {
-        match self {
-            Promise::Read | Promise::Memory => System::FelixMemory,
-            Promise::Written => System::FelixPeriodic,
-            Promise::Synced => System::FelixOnCommit,
-        }
-    }
 }
 
-/// One system under test, with its settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum System {
-    FelixMemory,
-    FelixPeriodic,
-    FelixOnCommit,
+/// A server and its settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Felix(Storage),
     Sink,
-    NatsCore,
-    NatsMemory,
-    NatsFile,
-    NatsAlways,
-    RedisXadd,
-    RedisXaddEverysec,
-    RedisXaddAlways,
-    RedisSet,
-    RedisSetAlways,
-    RedisGet,
-    RedisBenchmarkSetAlways,
+    Nats(Keeps),
+    Redis(Aof, Command),
+    /// Redis with `appendfsync always`, loaded by `redis-benchmark`.
+    RedisBenchmark,
 }
 
 /// A row of the table.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct About {
-    pub system: System,
-    pub name: &'static str,
+    pub kind: Kind,
+    name: &'static str,
     pub promise: Promise,
-    /// What an answer says, in words.
+    /// What an ack means.
     pub says: &'static str,
-    /// What still differs from the broker with the same promise.
-    pub differs: &'static str,
+    /// How it differs from the broker with the same promise, apart from a peer's transport.
+    differs: &'static str,
 }
 
 /// Every system, in the order rounds run.
-pub const SYSTEMS: &[About] = &[
+const SYSTEMS: &[About] = &[
     About {
-        system: System::FelixMemory,
+        kind: Kind::Felix(Storage::Memory),
         name: "felix-memory",
         promise: Promise::Memory,
         says: "a batch is in the stream's memory, with its offsets, and readers see it",
         differs: "QUIC with TLS; 64 MiB or 1,024 records are kept for replay",
     },
     About {
-        system: System::FelixPeriodic,
+        kind: Kind::Felix(Storage::FsyncPeriodic),
         name: "felix-periodic",
         promise: Promise::Written,
         says: "a batch was written to the log; a sync follows every 250 ms",
         differs: "bypasses the page cache; every record has a checksum",
     },
     About {
-        system: System::FelixOnCommit,
+        kind: Kind::Felix(Storage::FsyncOnCommit),
         name: "felix-on-commit",
         promise: Promise::Synced,
         says: "a batch was written to the log and synced",
         differs: "every record has a checksum",
     },
     About {
-        system: System::Sink,
+        kind: Kind::Sink,
         name: "sink",
         promise: Promise::Read,
         says: "a batch was read and thrown away",
         differs: "the broker's transport, frames and acks, without storage",
     },
     About {
-        system: System::NatsCore,
+        kind: Kind::Nats(Keeps::Nothing),
         name: "nats-core",
         promise: Promise::Read,
         says: "the last message of a batch came back to its publisher, so the server forwarded the whole batch",
-        differs: "TCP without TLS; nothing is kept, nobody else subscribes; each record is a message",
+        differs: "nothing is kept, nobody else subscribes; each record is a message",
     },
     About {
-        system: System::NatsMemory,
+        kind: Kind::Nats(Keeps::Memory),
         name: "nats-memory",
         promise: Promise::Memory,
         says: "every message of a batch was stored in memory by JetStream",
-        differs: "TCP without TLS; each record is acked separately; 64 MiB are kept",
+        differs: "each record is acked separately; 64 MiB are kept",
     },
     About {
-        system: System::NatsFile,
+        kind: Kind::Nats(Keeps::File),
         name: "nats-file",
         promise: Promise::Written,
         says: "every message of a batch was written by JetStream; a sync follows every two minutes",
-        differs: "TCP without TLS; each record is acked separately; written to the page cache",
+        differs: "each record is acked separately; written to the page cache",
     },
     About {
-        system: System::NatsAlways,
+        kind: Kind::Nats(Keeps::FileAlways),
         name: "nats-always",
         promise: Promise::Synced,
         says: "every message of a batch was written and synced by JetStream (sync_interval: always)",
-        differs: "TCP without TLS; each record is synced and acked separately",
+        differs: "each record is synced and acked separately",
     },
     About {
-        system: System::RedisXadd,
+        kind: Kind::Redis(Aof::Off, Command::Xadd),
         name: "redis-xadd",
         promise: Promise::Memory,
         says: "every entry of a batch is in an in-memory stream",
-        differs: "TCP without TLS; each record is a separate command; about 64 MiB are kept",
+        differs: "each record is a separate command; about 64 MiB are kept",
     },
     About {
-        system: System::RedisXaddEverysec,
+        kind: Kind::Redis(Aof::Everysec, Command::Xadd),
         name: "redis-xadd-everysec",
         promise: Promise::Written,
         says: "every entry of a batch is in a stream and its command in the append-only file; a sync follows every second",
-        differs: "TCP without TLS; each record is a separate command; written to the page cache",
+        differs: "each record is a separate command; written to the page cache",
     },
     About {
-        system: System::RedisXaddAlways,
+        kind: Kind::Redis(Aof::Always, Command::Xadd),
         name: "redis-xadd-always",
         promise: Promise::Synced,
         says: "every entry of a batch is in a stream and its command in the append-only file, synced",
-        differs: "TCP without TLS; each record is a separate command; one sync per event-loop pass",
+        differs: "each record is a separate command; one sync per event-loop pass",
     },
     About {
-        system: System::RedisSet,
+        kind: Kind::Redis(Aof::Off, Command::Set),
         name: "redis-set",
         promise: Promise::Memory,
         says: "every value of a batch replaced its key's previous value",
-        differs: "TCP without TLS; no stream: one key for each publishing stream, older values are gone",
+        differs: "no stream: one key for each publishing stream, older values are gone",
     },
     About {
-        system: System::RedisSetAlways,
+        kind: Kind::Redis(Aof::Always, Command::Set),
         name: "redis-set-always",
         promise: Promise::Synced,
         says: "every value of a batch replaced its key's previous value and was synced",
-        differs: "TCP without TLS; no stream: older values are only in the append-only file; one sync per event-loop pass",
+        differs: "no stream: older values are only in the append-only file; one sync per event-loop pass",
     },
     About {
-        system: System::RedisGet,
+        kind: Kind::Redis(Aof::Off, Command::Get),
         name: "redis-get",
         promise: Promise::Read,
         says: "every value of a batch was read from memory and sent",
-        differs: "TCP without TLS; a read, so it is not compared with a publish",
+        differs: "a read, so it is not compared with a publish",
     },
     About {
-        system: System::RedisBenchmarkSetAlways,
+        kind: Kind::RedisBenchmark,
         name: "redis-benchmark-set-always",
         promise: Promise::Synced,
         says: "as redis-set-always",
@@ -182,57 +168,80 @@ pub const SYSTEMS: &[About] = &[
     },
 ];
 
+/// One system under test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct System {
+    pub about: &'static About,
+    /// Whether a NATS or Redis server requires TLS. Felix and the sink always do.
+    pub tls: bool,
+}
+
 impl System {
-    #[must_use]
-    pub fn about(self) -> &'static About {
-        let found = SYSTEMS.iter().find(|about| about.system == self);
-        found.expect("the test `every_system_is_in_the_table_once`")
+    /// Every system, in the order they run.
+    pub fn all() -> impl Iterator<Item = System> {
+        let both = SYSTEMS.iter().flat_map(|about| [false, true].map(|tls| System { about, tls }));
+        both.filter(|system| !system.tls || system.uses_tcp())
     }
 
+    /// # Panics
+    /// No system has this name.
     #[must_use]
-    pub fn name(self) -> &'static str {
-        self.about().name
+    pub fn named(name: &str) -> System {
+        System::all().find(|system| system.to_string() == name).expect("a name from the table")
     }
 
-    /// The broker it stands beside. None for the broker itself, and for what the broker's own loads do not do: a value that is
-    /// read from memory is no publish.
+    fn uses_tcp(self) -> bool {
+        !matches!(self.about.kind, Kind::Felix(_) | Kind::Sink)
+    }
+
+    /// How it differs from the broker with the same promise.
+    #[must_use]
+    pub fn differs(self) -> String {
+        let transport = match (self.uses_tcp(), self.tls) {
+            (false, _) => "",
+            (true, false) => "TCP without TLS; ",
+            (true, true) => "TCP with TLS; ",
+        };
+        format!("{transport}{}", self.about.differs)
+    }
+
+    /// The broker with the same promise, or the nearest stronger one. `None` for the broker itself and for reads.
     #[must_use]
     pub fn counterpart(self) -> Option<System> {
-        let compared = self.is_peer() && self != System::RedisGet;
-        compared.then(|| self.about().promise.counterpart())
+        let name = match (self.about.kind, self.about.promise) {
+            (Kind::Felix(_) | Kind::Redis(_, Command::Get), _) => return None,
+            (_, Promise::Read | Promise::Memory) => "felix-memory",
+            (_, Promise::Written) => "felix-periodic",
+            (_, Promise::Synced) => "felix-on-commit",
+        };
+        Some(System::named(name))
     }
+}
 
-    /// Part of what the broker is compared with, not of the broker.
-    #[must_use]
-    pub fn is_peer(self) -> bool {
-        !matches!(self, System::FelixMemory | System::FelixPeriodic | System::FelixOnCommit)
+impl fmt::Display for System {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.about.name, if self.tls { "-tls" } else { "" })
     }
 }
 
 /// A name that is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown system {0}; choose from {known}, or the families nats, redis and felix", known = SYSTEMS.iter().map(|about| about.name).collect::<Vec<_>>().join(", "))]
+#[error("unknown system {0}; choose from {known}, or the families nats, redis and felix; add -tls for a peer with TLS", known = SYSTEMS.iter().map(|about| about.name).collect::<Vec<_>>().join(", "))]
 pub struct UnknownSystem(pub String);
 
-/// The systems that `names` mean: each a name or the first part of some. None named: all. The brokers they are compared with
-/// are among them.
+/// The systems that have one of `names`, or begin with one and a dash, plus the brokers they are compared with. Without
+/// names, every system.
 ///
 /// # Errors
-/// A name means nothing.
+/// A name matches nothing.
 pub fn select(names: &[String]) -> Result<Vec<System>, UnknownSystem> {
-    let means = |name: &str, about: &About| {
-        about.name == name || about.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('-'))
-    };
-    for name in names {
-        if !SYSTEMS.iter().any(|about| means(name, about)) {
-            return Err(UnknownSystem(name.clone()));
-        }
+    let matches = |name: &str, system: System| format!("{system}-").starts_with(&format!("{name}-"));
+    if let Some(name) = names.iter().find(|name| !System::all().any(|system| matches(name, system))) {
+        return Err(UnknownSystem(name.clone()));
     }
-    let named = |about: &About| names.is_empty() || names.iter().any(|name| means(name, about));
-    let needed: Vec<System> =
-        SYSTEMS.iter().filter(|about| named(about)).filter_map(|about| about.system.counterpart()).collect();
-    let wanted = |about: &&About| named(about) || needed.contains(&about.system);
-    Ok(SYSTEMS.iter().filter(wanted).map(|about| about.system).collect())
+    let named = |system: &System| names.is_empty() || names.iter().any(|name| matches(name, *system));
+    let brokers: Vec<System> = System::all().filter(named).filter_map(System::counterpart).collect();
+    Ok(System::all().filter(|system| named(system) || brokers.contains(system)).collect())
 }
 
 #[cfg(test)]
@@ -240,73 +249,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_system_is_in_the_table_once() {
-        let mut names: Vec<&str> = SYSTEMS.iter().map(|about| about.name).collect();
-        for about in SYSTEMS {
-            // The name of the result is the name on the command line.
-            assert_eq!(serde_json::to_value(about.system).unwrap(), about.name);
-            assert_eq!(about.system.about().name, about.name);
-            assert!(!about.says.is_empty() && !about.differs.is_empty());
+    fn every_system_has_its_own_name_and_a_counterpart_that_promises_no_less() {
+        for system in System::all() {
+            assert_eq!(System::named(&system.to_string()), system);
+            assert!(!system.about.says.is_empty() && !system.about.differs.is_empty());
+            assert_eq!(system.differs().contains("TCP with TLS"), system.tls);
+            assert_eq!(system.differs().contains("TCP without TLS"), system.uses_tcp() && !system.tls);
+            match system.counterpart() {
+                Some(broker) => assert!(broker.about.promise as u8 >= system.about.promise as u8, "{system}"),
+                None => assert!(system.about.name.starts_with("felix") || system.about.name == "redis-get"),
+            }
         }
-        names.sort_unstable();
-        names.dedup();
-        assert_eq!(names.len(), SYSTEMS.len());
-        assert_eq!(
-            SYSTEMS.len(),
-            System::RedisBenchmarkSetAlways as usize + 1,
-            "the last one of the enumeration"
-        );
     }
 
     #[test]
-    fn a_counterpart_promises_no_less() {
-        for about in SYSTEMS {
-            let Some(counterpart) = about.system.counterpart() else {
-                assert!(!about.system.is_peer() || about.system == System::RedisGet);
-                continue;
-            };
-            assert!(!counterpart.is_peer());
-            let rank = |promise: Promise| promise as u8;
-            assert!(rank(counterpart.about().promise) >= rank(about.promise), "{}", about.name);
-        }
-        assert!(
-            SYSTEMS.iter().filter(|about| about.differs.contains("TCP without TLS")).count() >= 10,
-            "said wherever it is so"
-        );
-    }
-
-    #[test]
-    fn a_group_means_all_of_its_kind_and_their_brokers() {
-        let names = |of: &[&str]| -> Vec<&str> {
-            let of: Vec<String> = of.iter().map(|name| (*name).to_owned()).collect();
-            select(&of).unwrap().into_iter().map(System::name).collect()
+    fn a_family_selects_its_members_and_their_brokers() {
+        let names = |name: &str| {
+            select(&[name.to_owned()]).unwrap().iter().map(System::to_string).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(
-            names(&["nats"]),
-            [
-                "felix-memory",
-                "felix-periodic",
-                "felix-on-commit",
-                "nats-core",
-                "nats-memory",
-                "nats-file",
-                "nats-always"
-            ]
-        );
-        assert_eq!(names(&["redis-get"]), ["redis-get"]);
-        assert_eq!(names(&["redis-set-always"]), ["felix-on-commit", "redis-set-always"]);
-        assert_eq!(
-            names(&["redis-xadd"]),
-            [
-                "felix-memory",
-                "felix-periodic",
-                "felix-on-commit",
-                "redis-xadd",
-                "redis-xadd-everysec",
-                "redis-xadd-always"
-            ]
-        );
-        assert_eq!(names(&[]).len(), SYSTEMS.len());
+        let brokers = "felix-memory felix-periodic felix-on-commit";
+        assert!(names("nats").starts_with(&format!("{brokers} nats-core nats-core-tls nats-memory ")));
+        assert!(names("redis-xadd").starts_with(brokers) && names("redis-xadd").ends_with("xadd-always-tls"));
+        assert_eq!(names("redis-get"), "redis-get redis-get-tls");
+        assert_eq!(names("redis-set-always-tls"), "felix-on-commit redis-set-always-tls");
+        assert_eq!(select(&[]).unwrap().len(), 26);
         assert_eq!(select(&["nat".to_owned()]), Err(UnknownSystem("nat".to_owned())));
         assert!(UnknownSystem("nat".to_owned()).to_string().contains("nats-core, nats-memory"));
     }

@@ -53,7 +53,7 @@ impl Figures {
 /// A peer beside the broker, medians of the ratios of each round.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Beside {
-    pub broker: System,
+    pub broker: String,
     /// The broker's records per second over the peer's.
     pub rate_ratio: Series,
     /// The broker's CPU time for a record over the peer's.
@@ -69,7 +69,7 @@ impl Beside {
             Series::of(rounds.map(|(ours, theirs)| ours / theirs.max(f64::MIN_POSITIVE)).collect())
         };
         Beside {
-            broker,
+            broker: broker.to_string(),
             rate_ratio: ratio(|figures| &figures.records_per_s),
             cost_ratio: ratio(|figures| &figures.server_s_per_million),
             p50_ratio: ratio(|figures| &figures.p50_us),
@@ -80,10 +80,10 @@ impl Beside {
 /// One system.
 #[derive(Debug, Clone, Serialize)]
 pub struct Row {
-    pub name: &'static str,
+    pub name: String,
     pub promise: Promise,
     pub says: &'static str,
-    pub differs: &'static str,
+    pub differs: String,
     /// Absent when the row was refused.
     pub figures: Option<Figures>,
     /// Absent for the broker, for what stands beside no publish, and when one of the two was refused.
@@ -118,10 +118,11 @@ impl Row {
             runs.iter().map(|(system, _, _)| system.counterpart()).collect();
         let mut rows: Vec<Row> =
             runs.into_iter().map(|(system, reports, refused)| Row::of(system, &reports, refused)).collect();
-        let brokers: Vec<(&'static str, Option<Figures>)> =
-            rows.iter().map(|row| (row.name, row.figures.clone())).collect();
+        let brokers: Vec<(String, Option<Figures>)> =
+            rows.iter().map(|row| (row.name.clone(), row.figures.clone())).collect();
         for (row, broker) in rows.iter_mut().zip(counterparts) {
-            let ours = brokers.iter().find(|(name, _)| broker.is_some_and(|broker| *name == broker.name()));
+            let ours =
+                brokers.iter().find(|(name, _)| broker.is_some_and(|broker| *name == broker.to_string()));
             let ours = ours.and_then(|(_, figures)| figures.as_ref());
             if let (Some(broker), Some(ours), Some(theirs)) = (broker, ours, &row.figures) {
                 row.beside = Some(Beside::of(broker, ours, theirs));
@@ -131,13 +132,13 @@ impl Row {
     }
 
     fn of(system: System, reports: &[LoadReport], refused: Option<Refused>) -> Row {
-        let about = system.about();
+        let about = system.about;
         let refused = refused.or_else(|| why_not(reports).map(Refused::Failed));
         Row {
-            name: about.name,
+            name: system.to_string(),
             promise: about.promise,
             says: about.says,
-            differs: about.differs,
+            differs: system.differs(),
             figures: refused.is_none().then(|| Figures::of(reports)),
             beside: None,
             refused,
@@ -213,11 +214,11 @@ impl fmt::Display for PeersReport {
         )?;
         writeln!(
             f,
-            "{:<27} {:<8} {:>10} {:>8} {:>8} {:>7} {:>6} {:>6} {:>9} {:>9}  broker: rate, cost, p50",
+            "{:<30} {:<8} {:>10} {:>8} {:>8} {:>7} {:>6} {:>6} {:>9} {:>9}  broker: rate, cost, p50",
             "", "promise", "records/s", "MB/s", "s/M rec", "s/GB", "server", "client", "p50 us", "p99 us"
         )?;
         for row in &self.rows {
-            write!(f, "{:<27} {:<8}", row.name, row.promise.name())?;
+            write!(f, "{:<30} {:<8}", row.name, row.promise.name())?;
             match (&row.figures, &row.refused) {
                 (Some(figures), _) => figures.fmt(f)?,
                 (None, Some(refused)) => write!(f, " {refused}")?,
@@ -227,7 +228,7 @@ impl fmt::Display for PeersReport {
                 write!(
                     f,
                     "  {} {:.2}x, {:.2}x, {:.2}x",
-                    beside.broker.name(),
+                    beside.broker,
                     beside.rate_ratio.median,
                     beside.cost_ratio.median,
                     beside.p50_ratio.median
@@ -237,7 +238,7 @@ impl fmt::Display for PeersReport {
         }
         writeln!(f, "an ack means:")?;
         for row in &self.rows {
-            writeln!(f, "  {:<27} {}; differs: {}", row.name, row.says, row.differs)?;
+            writeln!(f, "  {:<30} {}; differs: {}", row.name, row.says, row.differs)?;
         }
         Ok(())
     }
@@ -294,10 +295,10 @@ mod tests {
     #[test]
     fn a_peer_stands_beside_the_broker_that_promises_as_much() {
         let rows = Row::all(vec![
-            (System::FelixMemory, vec![report(3_000_000, 2.0)], None),
-            (System::FelixOnCommit, vec![report(1_000_000, 2.0)], None),
-            (System::RedisXadd, vec![report(1_000_000, 1.0)], None),
-            (System::NatsAlways, vec![report(10_000, 1.0)], None),
+            (System::named("felix-memory"), vec![report(3_000_000, 2.0)], None),
+            (System::named("felix-on-commit"), vec![report(1_000_000, 2.0)], None),
+            (System::named("redis-xadd"), vec![report(1_000_000, 1.0)], None),
+            (System::named("nats-always"), vec![report(10_000, 1.0)], None),
         ]);
         let memory = rows[0].figures.as_ref().unwrap();
         assert_eq!((memory.records_per_s.median, memory.mb_per_s.median), (6e6, 1_500.0));
@@ -306,12 +307,12 @@ mod tests {
         assert_eq!((memory.server_busy_percent.median, memory.client_busy_percent.median), (100.0, 50.0));
         assert!(rows[0].beside.is_none() && rows[1].beside.is_none());
         let xadd = rows[2].beside.as_ref().unwrap();
-        assert_eq!((xadd.broker, xadd.rate_ratio.median), (System::FelixMemory, 3.0));
+        assert_eq!((&*xadd.broker, xadd.rate_ratio.median), ("felix-memory", 3.0));
         assert!(
             (xadd.cost_ratio.median - 2.0 / 3.0).abs() < 1e-9 && (xadd.p50_ratio.median - 2.0).abs() < 1e-9
         );
         let always = rows[3].beside.as_ref().unwrap();
-        assert_eq!((always.broker, always.rate_ratio.median), (System::FelixOnCommit, 100.0));
+        assert_eq!((&*always.broker, always.rate_ratio.median), ("felix-on-commit", 100.0));
     }
 
     #[test]
@@ -324,8 +325,8 @@ mod tests {
         ];
         for bad in dirty {
             let rows = Row::all(vec![
-                (System::FelixMemory, vec![report(10, 1.0), bad], None),
-                (System::RedisXadd, vec![report(10, 1.0), report(10, 1.0)], None),
+                (System::named("felix-memory"), vec![report(10, 1.0), bad], None),
+                (System::named("redis-xadd"), vec![report(10, 1.0), report(10, 1.0)], None),
             ]);
             assert!(rows[0].figures.is_none() && rows[1].beside.is_none() && rows[1].figures.is_some());
             assert!(
@@ -334,7 +335,7 @@ mod tests {
                 rows[0].refused
             );
         }
-        let rows = Row::all(vec![(System::NatsCore, Vec::new(), None)]);
+        let rows = Row::all(vec![(System::named("nats-core"), Vec::new(), None)]);
         assert_eq!(rows[0].refused, Some(Refused::Failed("it did not run".to_owned())));
     }
 
@@ -353,15 +354,15 @@ mod tests {
             client_cpu: 1,
             load_average: (0.0, 0.0),
             rows: Row::all(vec![
-                (System::FelixMemory, vec![report(10, 1.0)], None),
-                (System::NatsCore, Vec::new(), Some(Refused::Missing("no server".to_owned()))),
+                (System::named("felix-memory"), vec![report(10, 1.0)], None),
+                (System::named("nats-core"), Vec::new(), Some(Refused::Missing("no server".to_owned()))),
             ]),
         };
         let text = report.to_string();
-        assert!(text.contains("missing: no server") && text.contains(System::NatsCore.about().says));
+        assert!(text.contains("missing: no server") && text.contains(System::named("nats-core").about.says));
         assert!(report.is_whole(), "what is not there spoils nothing");
         let line = serde_json::to_value(&report).unwrap();
-        assert_eq!(line["rows"][0]["says"], System::FelixMemory.about().says);
+        assert_eq!(line["rows"][0]["says"], System::named("felix-memory").about.says);
         assert_eq!(line["rows"][1]["promise"], "read");
         assert_eq!(line["rows"][1]["refused"]["missing"], "no server");
         assert!(line["rows"][1]["differs"].as_str().unwrap().contains("TCP without TLS"));

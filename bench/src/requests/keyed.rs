@@ -28,20 +28,13 @@ pub struct Keyed {
 
 impl Keyed {
     pub fn new(plan: &RequestPlan) -> Keyed {
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut noise = || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 56) as u8
-        };
         let to_fill = if plan.kind == RequestKind::CacheGet { plan.keys } else { 0 };
         Keyed {
             target: plan.target.clone(),
             kind: plan.kind,
             keys: plan.keys,
             key: String::new(),
-            value: (0..plan.shape.record_bytes).map(|_| noise()).collect(),
+            value: crate::load::noise(plan.shape.record_bytes as usize).into(),
             to_fill,
             unfilled: to_fill,
             next: 0,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use felix_runtime::Tick;
 use felix_runtime::quic::{
     CLIENT_ALPN, ConnKey, QuicEvent, ReadOutcome, StreamId, VarInt, WriteState, client_tls,
@@ -15,8 +15,8 @@ use felix_runtime::quic::{
 
 use super::requests::{Answers, HEAD_BYTES, REQUEST_BYTES_MAX};
 use crate::endpoint::Endpoint;
-use crate::load::LoadError;
 use crate::load::window::Window;
+use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;
 use crate::peers::report::{Sent, count, of_window};
 use crate::shape::{Shape, ShapeError};
@@ -71,16 +71,7 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
 
 /// A length and as many bytes without a pattern.
 fn request(bytes: u32) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES + bytes as usize);
-    out.put_u32(bytes);
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    for _ in 0..bytes {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        out.put_u8((state >> 56) as u8);
-    }
-    out.freeze()
+    [&bytes.to_be_bytes()[..], &noise(bytes as usize)].concat().into()
 }
 
 struct Run {

@@ -9,12 +9,12 @@ use async_nats::jetstream::Context;
 use async_nats::jetstream::context::ContextBuilder;
 use bytes::Bytes;
 
-use super::load::{run_replicated, stream_config};
-use super::{Keeps, NatsServer};
+use super::Keeps;
+use super::load::{run, stream_config};
 use crate::cluster::end_by_id;
 use crate::load::LoadError;
 use crate::measure::LoadReport;
-use crate::peers::programs::free_port;
+use crate::peers::programs::{Listener, PeerServer, free_port};
 use crate::peers::{PeerError, folder, on_cpu};
 use crate::scratch::Scratch;
 use crate::shape::Shape;
@@ -33,7 +33,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct NatsCluster {
     /// Each is named after its index.
-    servers: Vec<NatsServer>,
+    servers: Vec<PeerServer>,
     dirs: Vec<Scratch>,
     client_cpu: usize,
 }
@@ -52,7 +52,7 @@ impl NatsCluster {
             let settings = format!(
                 "server_name: \"{index}\"\ncluster {{ name: bench, listen: \"{listener}\", routes: {routes:?} }}\n"
             );
-            cluster.servers.push(NatsServer::start_with(KEEPS, &settings, server_cpu, dir.path())?);
+            cluster.servers.push(super::start(KEEPS, false, &settings, server_cpu, dir.path())?);
             cluster.dirs.push(dir);
         }
         Ok(cluster)
@@ -63,9 +63,8 @@ impl NatsCluster {
     /// # Errors
     /// No leader was elected, or the load could not run.
     pub fn load(&self, shape: Shape) -> Result<LoadReport, PeerError> {
-        let leader = self.leader()?;
-        let server = (leader.address(), Some(leader.pid()));
-        on_cpu(self.client_cpu, NAME, move || run_replicated(NAME, server, &shape, KEEPS, REPLICAS))
+        let leader = self.leader()?.clone();
+        on_cpu(self.client_cpu, NAME, move || run(NAME, &leader, &shape, KEEPS, REPLICAS))
     }
 
     /// Publishes one record at a time for `warmup`, kills the leader and returns the time until the next ack.
@@ -74,9 +73,9 @@ impl NatsCluster {
     /// No publish was acknowledged within a minute.
     pub fn failover_pause(self, warmup: Duration) -> Result<Duration, PeerError> {
         let leader = self.leader()?;
-        let pid = leader.pid();
+        let pid = leader.pid.unwrap_or_default();
         // The client learns the other servers from the leader, and reconnects without delay.
-        self.with_client(leader.address(), ACK_TIMEOUT, async move |context| {
+        self.with_client(leader.address, ACK_TIMEOUT, async move |context| {
             let record = Bytes::from_static(&[1; 256]);
             let publish = async || context.publish("bench.0", record.clone()).await.ok()?.await.ok();
             let started = Instant::now();
@@ -91,8 +90,8 @@ impl NatsCluster {
     }
 
     /// Creates the stream if necessary, and waits for it to have a leader.
-    fn leader(&self) -> Result<&NatsServer, PeerError> {
-        let index = self.with_client(self.servers[0].address(), API_TIMEOUT, async |context| {
+    fn leader(&self) -> Result<&Listener, PeerError> {
+        let index = self.with_client(self.servers[0].listener.address, API_TIMEOUT, async |context| {
             retry("electing a stream leader", async || {
                 let stream = context.get_or_create_stream(stream_config(KEEPS, REPLICAS)).await.ok()?;
                 let name = stream.cached_info().cluster.as_ref()?.leader.as_ref()?;
@@ -100,7 +99,7 @@ impl NatsCluster {
             })
             .await
         })?;
-        Ok(&self.servers[index])
+        Ok(&self.servers[index].listener)
     }
 
     fn with_client<T: Send + 'static>(

@@ -1,28 +1,26 @@
-//! A load for a NATS server, through the client that its makers publish. Scope: one run, on the calling thread.
-//! Owns: a client for each connection of the shape, a task for each batch that may be under way.
-//! Invariants: a task begins its next batch when the last one was answered; without JetStream a batch is answered when its
-//! last message has come back, with JetStream when each of its messages was acknowledged; every wait has a deadline.
-//! Not here: starting the server (`server`).
+//! A JetStream load through the official client. Scope: one run, on the calling thread.
+//! Invariants: each connection of the shape is a client, and each batch in flight a task. A batch is acknowledged when all
+//! its messages are. Every wait has a deadline.
+//! Not here: core NATS, which this client cannot saturate (`pipeline`).
 
 use std::cell::{Cell, RefCell};
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType};
-use async_nats::{Client, Subject, Subscriber};
+use async_nats::{Client, ConnectOptions, Subject};
 use bytes::Bytes;
 use felix_runtime::Clock;
-use futures::StreamExt;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::timeout;
 
 use super::Keeps;
-use crate::load::LoadError;
 use crate::load::window::Window;
+use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;
+use crate::peers::programs::Listener;
 use crate::peers::report::{Sent, count, of_window};
 use crate::shape::Shape;
 
@@ -34,24 +32,13 @@ const KEPT_BYTES: i64 = 64 << 20;
 const LOOK: Duration = Duration::from_millis(1);
 const STREAM: &str = "BENCH";
 
-/// Sends batches to the server at `address`, process `pid`, as `shape` says: each record is a message.
+/// Publishes each record of `shape` as a message, to a stream with `replicas` replicas.
 ///
 /// # Errors
-/// The server cannot be reached, refuses the stream, or went away. Messages that were not acknowledged are no errors: the
-/// report counts their batches.
+/// The server is unreachable, rejects the stream, or disconnects. The report counts batches without an ack.
 pub fn run(
     name: &str,
-    server: (SocketAddr, Option<u32>),
-    shape: &Shape,
-    keeps: Keeps,
-) -> Result<LoadReport, LoadError> {
-    run_replicated(name, server, shape, keeps, 1)
-}
-
-/// Like `run`, for a stream with `replicas` replicas.
-pub(super) fn run_replicated(
-    name: &str,
-    (address, pid): (SocketAddr, Option<u32>),
+    server: &Listener,
     shape: &Shape,
     keeps: Keeps,
     replicas: usize,
@@ -59,23 +46,25 @@ pub(super) fn run_replicated(
     shape.check()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async {
-        let clients = connect(address, shape, keeps, replicas).await?;
+        let clients = connect(server, shape, keeps, replicas).await?;
         let clock = Clock::start();
         let shared = Rc::new(Shared {
-            window: RefCell::new(Window::new(clock.now(), shape.warmup(), shape.duration(), pid)),
+            window: RefCell::new(Window::new(clock.now(), shape.warmup(), shape.duration(), server.pid)),
             ends: Cell::new(false),
             sent: Cell::new(Sent::default()),
             shape: shape.clone(),
-            record: Bytes::from(noise(shape.record_bytes)),
+            record: Bytes::from(noise(shape.record_bytes as usize)),
         });
         let mut tasks = JoinSet::new();
         for (number, client) in clients.iter().enumerate() {
             for lane in 0..shape.streams {
-                for depth in 0..shape.inflight {
-                    let subject = format!("bench.{number}.{lane}");
-                    let mark = format!("mark.{number}.{lane}.{depth}");
-                    let task = Task::new(client, subject, mark, keeps).await?;
-                    tasks.spawn_local(task.publish(Rc::clone(&shared)));
+                for _ in 0..shape.inflight {
+                    let context = ContextBuilder::new().ack_timeout(DEADLINE).build(client.clone());
+                    tasks.spawn_local(publish(
+                        context,
+                        format!("bench.{number}.{lane}").into(),
+                        Rc::clone(&shared),
+                    ));
                 }
             }
         }
@@ -102,18 +91,6 @@ fn joined(ended: Result<Result<(), LoadError>, tokio::task::JoinError>) -> Resul
     ended.map_err(|error| LoadError::Closed(format!("a load task failed: {error}")))?
 }
 
-/// Bytes without a pattern, the same ones every time.
-fn noise(bytes: u32) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 56) as u8
-    };
-    (0..bytes).map(|_| next()).collect()
-}
-
 /// Waits for `answer`, which has a deadline.
 async fn due<T, E: std::fmt::Display>(
     what: &'static str,
@@ -126,20 +103,20 @@ async fn due<T, E: std::fmt::Display>(
     }
 }
 
-/// Clients for every connection; with JetStream, the stream is made.
+/// Connects a client for each connection of the shape, and creates the stream.
 async fn connect(
-    address: SocketAddr,
+    server: &Listener,
     shape: &Shape,
     keeps: Keeps,
     replicas: usize,
 ) -> Result<Vec<Client>, LoadError> {
     let mut clients = Vec::new();
     for _ in 0..shape.connections {
-        clients.push(due("connecting", async_nats::connect(address.to_string())).await?);
+        let options =
+            server.ca_file.iter().cloned().fold(ConnectOptions::new(), ConnectOptions::add_root_certificates);
+        clients.push(due("connecting", options.connect(server.address.to_string())).await?);
     }
-    if keeps != Keeps::Nothing
-        && let Some(client) = clients.first()
-    {
+    if let Some(client) = clients.first() {
         let context = async_nats::jetstream::new(client.clone());
         due("the stream", context.create_stream(stream_config(keeps, replicas))).await?;
     }
@@ -176,92 +153,25 @@ impl Shared {
     }
 }
 
-/// How a batch is answered.
-enum Answered {
-    /// By its last message, which comes back.
-    Mark { client: Client, mark: Subject, back: Subscriber },
-    /// By an acknowledgement of each message.
-    Acks { context: Context },
-}
-
-/// One batch under way after another.
-struct Task {
-    subject: Subject,
-    answered: Answered,
-}
-
-impl Task {
-    async fn new(client: &Client, subject: String, mark: String, keeps: Keeps) -> Result<Task, LoadError> {
-        let answered = if keeps == Keeps::Nothing {
-            let mark = Subject::from(mark);
-            let back = due("subscribing", client.subscribe(mark.clone())).await?;
-            Answered::Mark { client: client.clone(), mark, back }
-        } else {
-            let context = ContextBuilder::new().ack_timeout(DEADLINE).build(client.clone());
-            Answered::Acks { context }
-        };
-        Ok(Task { subject: Subject::from(subject), answered })
-    }
-
-    async fn publish(mut self, shared: Rc<Shared>) -> Result<(), LoadError> {
-        while !shared.ends.get() {
-            let begun = Instant::now();
-            shared.add(|sent| sent.batches += 1);
-            let records = shared.shape.batch_records;
-            let accepted = match &mut self.answered {
-                Answered::Mark { client, mark, back } => {
-                    for _ in 1..records {
-                        let sent = client.publish(self.subject.clone(), shared.record.clone()).await;
-                        sent.map_err(|error| LoadError::Closed(error.to_string()))?;
-                    }
-                    let sent = client.publish(mark.clone(), shared.record.clone()).await;
-                    sent.map_err(|error| LoadError::Closed(error.to_string()))?;
-                    came_back(back).await?
-                }
-                Answered::Acks { context } => {
-                    acknowledged(context, &self.subject, &shared.record, records).await?
-                }
-            };
-            match accepted {
-                Some(true) => {
-                    let mut window = shared.window.borrow_mut();
-                    count(&mut window, shared.shape.batch_bytes(), begun.elapsed());
-                }
-                Some(false) => shared.add(|sent| sent.refused += 1),
-                None => {
-                    shared.add(|sent| sent.unanswered += 1);
-                    return Ok(());
-                }
-            }
+/// Keeps one batch in flight until the run ends.
+async fn publish(context: Context, subject: Subject, shared: Rc<Shared>) -> Result<(), LoadError> {
+    while !shared.ends.get() {
+        let begun = Instant::now();
+        shared.add(|sent| sent.batches += 1);
+        let mut acks = Vec::with_capacity(shared.shape.batch_records as usize);
+        for _ in 0..shared.shape.batch_records {
+            let sent = context.publish(subject.clone(), shared.record.clone()).await;
+            acks.push(sent.map_err(|error| LoadError::Closed(error.to_string()))?);
         }
-        Ok(())
+        let mut stored = true;
+        for ack in acks {
+            stored &= ack.await.is_ok();
+        }
+        if stored {
+            count(&mut shared.window.borrow_mut(), shared.shape.batch_bytes(), begun.elapsed());
+        } else {
+            shared.add(|sent| sent.refused += 1);
+        }
     }
-}
-
-/// True once the mark is back; nothing when it does not come.
-async fn came_back(back: &mut Subscriber) -> Result<Option<bool>, LoadError> {
-    match timeout(DEADLINE, back.next()).await {
-        Ok(Some(_)) => Ok(Some(true)),
-        Ok(None) => Err(LoadError::Closed("a subscription ended".to_owned())),
-        Err(_) => Ok(None),
-    }
-}
-
-/// True when every message was stored.
-async fn acknowledged(
-    context: &Context,
-    subject: &Subject,
-    record: &Bytes,
-    records: u32,
-) -> Result<Option<bool>, LoadError> {
-    let mut acks = Vec::with_capacity(records as usize);
-    for _ in 0..records {
-        let sent = context.publish(subject.clone(), record.clone()).await;
-        acks.push(sent.map_err(|error| LoadError::Closed(error.to_string()))?);
-    }
-    let mut stored = true;
-    for ack in acks {
-        stored &= ack.await.is_ok();
-    }
-    Ok(Some(stored))
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! NATS as a peer: its server, and a load through its own client. Scope: one server or cluster and one load at a time.
+//! NATS as a peer: its server, and a JetStream load through its own client. Scope: one server or cluster and one load at a time.
 //! Not here: the table its figures go into (`runs`).
 
 #[cfg(feature = "peers")]
@@ -11,4 +11,4 @@ mod server;
 pub use cluster::NatsCluster;
 #[cfg(feature = "peers")]
 pub use load::run;
-pub use server::{Keeps, NatsServer};
+pub use server::{Keeps, start};

@@ -1,7 +1,5 @@
-//! A NATS server of our own. Scope: one process.
-//! Owns: the process; it is ended when dropped.
-//! Invariants: it listens on loopback on a port it chose and keeps its files in the folder it was given.
-//! Not here: loading it (`load`).
+//! Starts a NATS server. Scope: one process.
+//! Invariants: it listens on a loopback port of its choice, and keeps its files in the given directory.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -9,12 +7,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cluster::Process;
 use crate::peers::PeerError;
-use crate::peers::programs::{self, NATS_SERVER};
+use crate::peers::programs::{self, Listener, NATS_SERVER, PeerServer, READY_DEADLINE, TlsFiles};
 
-/// From start to the first word of the server.
-const READY_DEADLINE: Duration = Duration::from_secs(20);
 /// For one look at a server that is starting.
 const LOOK_DEADLINE: Duration = Duration::from_millis(500);
 
@@ -31,56 +26,43 @@ pub enum Keeps {
     FileAlways,
 }
 
-/// See the module.
-#[derive(Debug)]
-pub struct NatsServer {
-    process: Process,
-    address: SocketAddr,
+/// Starts a server on `cpu`, with `settings` appended to its configuration, and waits for its greeting.
+///
+/// # Errors
+/// `nats-server` is missing or did not start in time.
+pub fn start(
+    keeps: Keeps,
+    tls: bool,
+    settings: &str,
+    cpu: usize,
+    folder: &Path,
+) -> Result<PeerServer, PeerError> {
+    let (file, mut text) = (folder.join("nats.conf"), configuration(keeps, folder) + settings);
+    let tls = tls.then(|| TlsFiles::create(folder)).transpose()?;
+    if let Some(TlsFiles { certificate, key }) = &tls {
+        text += &format!("tls {{ cert_file: {}, key_file: {} }}\n", quoted(certificate), quoted(key));
+    }
+    std::fs::write(&file, text).map_err(|error| PeerError::Folder { dir: folder.to_owned(), error })?;
+    let mut process = programs::start(NATS_SERVER, &[OsString::from("-c"), file.into()], cpu, folder)?;
+    let ports = folder.join(format!("nats-server_{}.ports", process.id()));
+    let address = process.wait_for("it did not write its ports file", READY_DEADLINE, || {
+        let address = client_address(&std::fs::read_to_string(&ports).ok()?)?;
+        speaks(address).then_some(address)
+    })?;
+    let listener = Listener { address, pid: Some(process.id()), ca_file: tls.map(|files| files.certificate) };
+    Ok(PeerServer { _process: process, listener })
 }
 
-impl NatsServer {
-    /// Starts one on `cpu` with its files in `folder` and waits until it speaks.
-    ///
-    /// # Errors
-    /// There is no `nats-server`, or it did not speak within 20 seconds; nothing is left running then.
-    pub fn start(keeps: Keeps, cpu: usize, folder: &Path) -> Result<NatsServer, PeerError> {
-        NatsServer::start_with(keeps, "", cpu, folder)
-    }
-
-    /// Like `start`, with `settings` appended to the configuration file.
-    pub(super) fn start_with(
-        keeps: Keeps,
-        settings: &str,
-        cpu: usize,
-        folder: &Path,
-    ) -> Result<NatsServer, PeerError> {
-        let file = folder.join("nats.conf");
-        std::fs::write(&file, configuration(keeps, folder) + settings)
-            .map_err(|error| PeerError::Folder { dir: folder.to_owned(), error })?;
-        let mut process = programs::start(NATS_SERVER, &[OsString::from("-c"), file.into()], cpu, folder)?;
-        let ports = folder.join(format!("nats-server_{}.ports", process.id()));
-        let address = process.wait_for("it did not write its ports file", READY_DEADLINE, || {
-            let address = client_address(&std::fs::read_to_string(&ports).ok()?)?;
-            speaks(address).then_some(address)
-        })?;
-        Ok(NatsServer { process, address })
-    }
-
-    #[must_use]
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    #[must_use]
-    pub fn pid(&self) -> u32 {
-        self.process.id()
-    }
+fn quoted(path: &Path) -> String {
+    serde_json::Value::from(path.to_string_lossy()).to_string()
 }
 
 fn configuration(keeps: Keeps, folder: &Path) -> String {
-    let quoted = |path: &Path| serde_json::Value::from(path.to_string_lossy()).to_string();
     let mut text = format!("listen: \"127.0.0.1:-1\"\nports_file_dir: {}\n", quoted(folder));
-    if keeps != Keeps::Nothing {
+    if keeps == Keeps::Nothing {
+        // The pipelining load does not answer pings.
+        text.push_str("ping_max: 1000000\n");
+    } else {
         let sync = if keeps == Keeps::FileAlways { "  sync_interval: always\n" } else { "" };
         let store = quoted(&folder.join("jetstream"));
         text.push_str(&format!(
@@ -93,7 +75,7 @@ fn configuration(keeps: Keeps, folder: &Path) -> String {
 /// The first address for clients in a file of ports.
 fn client_address(text: &str) -> Option<SocketAddr> {
     let ports: serde_json::Value = serde_json::from_str(text).ok()?;
-    ports.get("nats")?.as_array()?.iter().find_map(|url| url.as_str()?.strip_prefix("nats://")?.parse().ok())
+    ports.get("nats")?.as_array()?.iter().find_map(|url| url.as_str()?.split_once("://")?.1.parse().ok())
 }
 
 /// Whether a server at `address` begins as NATS does.

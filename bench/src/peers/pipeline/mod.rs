@@ -1,23 +1,24 @@
-//! A pipelining load for a Redis server. Scope: one run, on the calling thread.
-//! Owns: a connection for each publishing stream of the shape, the batches under way on it.
-//! Invariants: at most `inflight` batches of a connection are unanswered; a batch is answered when each of its commands is;
-//! each answer is the right one for its command, an error counts as refused, anything else fails the run; every wait has a
-//! deadline.
-//! Not here: starting the server (`server`), what a reply is (`replies`).
+//! A pipelining load for Redis and core NATS. It writes prebuilt batches, as the broker's load generator does.
+//! Scope: one run, on the calling thread, with a connection for each publishing stream of the shape.
+//! Invariants: a connection has at most `inflight` batches in flight. An error reply counts as a refusal, and any other
+//! unexpected reply fails the run. Every wait has a deadline.
 
-pub(super) mod replies;
+mod replies;
+mod socket;
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use felix_runtime::{Clock, Tick};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use self::replies::{Replies, Reply};
-use crate::load::LoadError;
+use self::socket::Socket;
+use super::programs::Listener;
 use crate::load::window::Window;
+use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;
 use crate::peers::report::{Sent, count, of_window};
 use crate::shape::Shape;
@@ -34,27 +35,32 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// What is asked again and again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RedisCommand {
+pub enum Command {
     /// An entry of a stream with one field, and the oldest entries go.
     Xadd,
     /// A value over the last one.
     Set,
     /// The value, which is set before the run.
     Get,
+    /// A core NATS message. The publisher subscribes to the last one of each batch, which serves as the ack.
+    NatsPublish,
 }
 
-impl RedisCommand {
+impl Command {
     /// The command for a value of `bytes`, in the protocol's form.
     fn encode(self, key: &str, value: &[u8]) -> Vec<u8> {
         let entries = (KEPT_BYTES / value.len().max(1) as u64).max(KEPT_ENTRIES).to_string();
         match self {
-            RedisCommand::Xadd => {
+            Command::Xadd => {
                 let words: [&[u8]; 8] =
                     [b"XADD", key.as_bytes(), b"MAXLEN", b"~", entries.as_bytes(), b"*", b"f", value];
                 command(&words)
             }
-            RedisCommand::Set => command(&[b"SET", key.as_bytes(), value]),
-            RedisCommand::Get => command(&[b"GET", key.as_bytes()]),
+            Command::Set => command(&[b"SET", key.as_bytes(), value]),
+            Command::Get => command(&[b"GET", key.as_bytes()]),
+            Command::NatsPublish => {
+                [format!("PUB {key} {}\r\n", value.len()).as_bytes(), value, b"\r\n"].concat()
+            }
         }
     }
 
@@ -62,9 +68,13 @@ impl RedisCommand {
     fn check(self, reply: &Reply, record_bytes: u32) -> Result<bool, LoadError> {
         match (self, reply) {
             (_, Reply::Error(_)) => Ok(false),
-            (RedisCommand::Xadd, Reply::Value(Some(_))) => Ok(true),
-            (RedisCommand::Set, Reply::Status(status)) if status == "OK" => Ok(true),
-            (RedisCommand::Get, Reply::Value(Some(bytes))) if *bytes == u64::from(record_bytes) => Ok(true),
+            (Command::Xadd, Reply::Value(Some(_))) => Ok(true),
+            (Command::Set, Reply::Status(status)) if status == "OK" => Ok(true),
+            (Command::Get | Command::NatsPublish, Reply::Value(Some(bytes)))
+                if *bytes == u64::from(record_bytes) =>
+            {
+                Ok(true)
+            }
             (_, other) => Err(LoadError::Protocol(format!("{other:?} in response to {self:?}"))),
         }
     }
@@ -81,22 +91,17 @@ fn command(words: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// Sends `what` to the server at `address`, process `pid`, as `shape` says: a batch is as many commands as it has records,
+/// Sends `what` to `server` as `shape` says: a batch is as many commands as it has records,
 /// each with a record's bytes.
 ///
 /// # Errors
 /// The server cannot be reached, went away or answered wrongly. Refused commands are no errors: the report counts them.
-pub fn run(
-    name: &str,
-    (address, pid): (SocketAddr, Option<u32>),
-    shape: &Shape,
-    what: RedisCommand,
-) -> Result<LoadReport, LoadError> {
+pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Result<LoadReport, LoadError> {
     shape.check()?;
     let lanes: Result<Vec<Lane>, LoadError> =
-        (0..shape.lanes()).map(|number| Lane::open(address, shape, what, number)).collect();
+        (0..shape.lanes()).map(|number| Lane::open(server, shape, what, number)).collect();
     let clock = Clock::start();
-    let window = Window::new(clock.now(), shape.warmup(), shape.duration(), pid);
+    let window = Window::new(clock.now(), shape.warmup(), shape.duration(), server.pid);
     let mut run =
         Run { shape, what, lanes: lanes?, clock, window, sent: Sent::default(), buffer: vec![0; IO_BYTES] };
     run.finish()?;
@@ -115,7 +120,7 @@ struct Batch {
 
 /// One connection.
 struct Lane {
-    socket: TcpStream,
+    socket: Socket,
     /// Batches one behind the other, as many as one write takes, at least one.
     batches: Vec<u8>,
     batch_bytes: usize,
@@ -127,17 +132,21 @@ struct Lane {
 }
 
 impl Lane {
-    fn open(address: SocketAddr, shape: &Shape, what: RedisCommand, number: u32) -> Result<Lane, LoadError> {
-        let mut socket = TcpStream::connect_timeout(&address, DEADLINE)?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(DEADLINE))?;
-        let key = format!("bench:{number}");
-        let value = noise(shape.record_bytes);
-        if what == RedisCommand::Get {
-            set(&mut socket, &key, &value)?;
+    fn open(server: &Listener, shape: &Shape, what: Command, number: u32) -> Result<Lane, LoadError> {
+        let mut socket = connect(server, what == Command::NatsPublish)?;
+        let (key, value) = (format!("bench:{number}"), noise(shape.record_bytes as usize));
+        let mut batch = what.encode(&key, &value).repeat(shape.batch_records as usize - 1);
+        let last = if what == Command::NatsPublish { format!("mark:{number}") } else { key };
+        batch.extend(what.encode(&last, &value));
+        match what {
+            Command::Get => request(&mut socket, &Command::Set.encode(&last, &value), "OK")?,
+            Command::NatsPublish => {
+                let subscribe = format!("CONNECT {{\"verbose\":false}}\r\nSUB {last} 1\r\nPING\r\n");
+                request(&mut socket, subscribe.as_bytes(), "PONG")?;
+            }
+            Command::Xadd | Command::Set => {}
         }
-        socket.set_nonblocking(true)?;
-        let batch = what.encode(&key, &value).repeat(shape.batch_records as usize);
+        socket.tcp.set_nonblocking(true)?;
         Ok(Lane {
             socket,
             batch_bytes: batch.len(),
@@ -164,46 +173,50 @@ impl Lane {
                 Err(error) => return Err(LoadError::Closed(error.to_string())),
             }
         }
-        Ok(())
+        match self.socket.flush() {
+            Err(error) if error.kind() != ErrorKind::WouldBlock => Err(LoadError::Closed(error.to_string())),
+            _ => Ok(()),
+        }
     }
 }
 
-/// Fills a key before the run.
-fn set(socket: &mut TcpStream, key: &str, value: &[u8]) -> Result<(), LoadError> {
-    socket.write_all(&RedisCommand::Set.encode(key, value))?;
-    let (mut replies, mut buffer) = (Replies::default(), [0; 1_024]);
+/// NATS sends a line of greeting before TLS starts.
+fn connect(server: &Listener, greets: bool) -> io::Result<Socket> {
+    let mut tcp = TcpStream::connect_timeout(&server.address, DEADLINE)?;
+    tcp.set_nodelay(true)?;
+    tcp.set_read_timeout(Some(DEADLINE))?;
+    let mut byte = [0];
+    while greets && byte != *b"\n" {
+        tcp.read_exact(&mut byte)?;
+    }
+    Socket::new(tcp, server.ca_file.as_deref())
+}
+
+/// Succeeds once a Redis server is up and has read its files.
+pub(super) fn ping_redis(server: &Listener) -> Result<(), LoadError> {
+    request(&mut connect(server, false)?, b"PING\r\n", "PONG")
+}
+
+/// Sends a request on a blocking socket, and expects `status` as the reply.
+fn request(socket: &mut Socket, request: &[u8], status: &str) -> Result<(), LoadError> {
+    socket.write_all(request)?;
+    socket.flush()?;
+    let (mut replies, mut byte) = (Replies::default(), [0]);
     loop {
-        let count = socket.read(&mut buffer)?;
-        if count == 0 {
-            return Err(LoadError::Closed("before a key was filled".to_owned()));
-        }
-        let mut bytes = &buffer[..count];
-        let reply = replies.next(&mut bytes).map_err(|error| LoadError::Protocol(error.to_string()))?;
-        match reply {
+        socket.read_exact(&mut byte)?;
+        match replies.next(&mut &byte[..]).map_err(|error| LoadError::Protocol(error.to_string()))? {
             None => {}
-            Some(Reply::Status(status)) if status == "OK" => return Ok(()),
+            Some(Reply::Status(found)) if found == status => return Ok(()),
             Some(other) => {
-                return Err(LoadError::Refused { what: "filling a key", message: format!("{other:?}") });
+                return Err(LoadError::Refused { what: "the setup", message: format!("{other:?}") });
             }
         }
     }
 }
 
-/// Bytes without a pattern, the same ones every time.
-fn noise(bytes: u32) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 56) as u8
-    };
-    (0..bytes).map(|_| next()).collect()
-}
-
 struct Run<'s> {
     shape: &'s Shape,
-    what: RedisCommand,
+    what: Command,
     lanes: Vec<Lane>,
     clock: Clock,
     window: Window,
@@ -239,7 +252,8 @@ impl Run<'_> {
     fn begin(&mut self, now: Tick) {
         for lane in &mut self.lanes {
             while lane.waiting.len() < self.shape.inflight as usize {
-                let answers_left = self.shape.batch_records;
+                let answers_left =
+                    if self.what == Command::NatsPublish { 1 } else { self.shape.batch_records };
                 lane.waiting.push_back(Batch { begun: now, answers_left, refused: false });
                 lane.unwritten += lane.batch_bytes;
                 self.sent.batches += 1;
@@ -255,9 +269,9 @@ impl Run<'_> {
             .lanes
             .iter()
             .map(|lane| {
-                let blocked = lane.unwritten > 0;
+                let blocked = lane.unwritten > 0 || lane.socket.needs_flush();
                 PollFd::new(
-                    &lane.socket,
+                    &lane.socket.tcp,
                     if blocked { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN },
                 )
             })
@@ -308,7 +322,7 @@ impl Run<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::net::{SocketAddr, TcpListener};
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -342,7 +356,7 @@ mod tests {
 
     /// Commands of these tests are all of one length once their key is filled.
     fn answer(mut socket: TcpStream, answers: &[&str], count: &AtomicU64) {
-        let length = RedisCommand::Xadd.encode("bench:0", &noise(shape().record_bytes)).len();
+        let length = Command::Xadd.encode("bench:0", &noise(shape().record_bytes as usize)).len();
         let (mut buffer, mut have) = (vec![0; 64 << 10], 0);
         while let Ok(read @ 1..) = socket.read(&mut buffer) {
             have += read;
@@ -360,7 +374,7 @@ mod tests {
 
     fn loaded(answers: &'static [&'static str]) -> (Result<LoadReport, LoadError>, u64) {
         let (address, answered) = server(answers);
-        let outcome = run("redis", (address, None), &shape(), RedisCommand::Xadd);
+        let outcome = run("redis", &Listener { address, pid: None, ca_file: None }, &shape(), Command::Xadd);
         (outcome, answered.load(Ordering::SeqCst))
     }
 
@@ -391,8 +405,8 @@ mod tests {
 
     #[test]
     fn a_command_is_an_array_of_strings() {
-        assert_eq!(RedisCommand::Set.encode("k", b"v\r\n"), b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\nv\r\n\r\n");
-        let text = String::from_utf8(RedisCommand::Xadd.encode("k", &[b'x'; 256])).unwrap();
+        assert_eq!(Command::Set.encode("k", b"v\r\n"), b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\nv\r\n\r\n");
+        let text = String::from_utf8(Command::Xadd.encode("k", &[b'x'; 256])).unwrap();
         assert!(text.starts_with(
             "*8\r\n$4\r\nXADD\r\n$1\r\nk\r\n$6\r\nMAXLEN\r\n$1\r\n~\r\n$6\r\n262144\r\n$1\r\n*\r\n"
         ));
@@ -400,20 +414,20 @@ mod tests {
 
     #[test]
     fn replies_that_do_not_fit_their_command_fail_the_run() {
-        let check = RedisCommand::check;
-        assert!(check(RedisCommand::Xadd, &Reply::Value(Some(15)), 1).unwrap());
-        assert!(check(RedisCommand::Set, &Reply::Status("OK".to_owned()), 1).unwrap());
-        assert!(!check(RedisCommand::Set, &Reply::Error("OOM".to_owned()), 1).unwrap());
-        assert!(check(RedisCommand::Get, &Reply::Value(Some(9)), 9).unwrap());
-        assert!(check(RedisCommand::Get, &Reply::Value(Some(8)), 9).is_err());
-        assert!(check(RedisCommand::Get, &Reply::Value(None), 9).is_err());
-        assert!(check(RedisCommand::Set, &Reply::Status("QUEUED".to_owned()), 9).is_err());
+        let check = Command::check;
+        assert!(check(Command::Xadd, &Reply::Value(Some(15)), 1).unwrap());
+        assert!(check(Command::Set, &Reply::Status("OK".to_owned()), 1).unwrap());
+        assert!(!check(Command::Set, &Reply::Error("OOM".to_owned()), 1).unwrap());
+        assert!(check(Command::Get, &Reply::Value(Some(9)), 9).unwrap());
+        assert!(check(Command::Get, &Reply::Value(Some(8)), 9).is_err());
+        assert!(check(Command::Get, &Reply::Value(None), 9).is_err());
+        assert!(check(Command::Set, &Reply::Status("QUEUED".to_owned()), 9).is_err());
     }
 
     #[test]
     fn a_server_that_is_not_there_is_an_error() {
         let address = crate::peers::programs::free_port().unwrap();
-        let outcome = run("redis", (address, None), &shape(), RedisCommand::Set);
+        let outcome = run("redis", &Listener { address, pid: None, ca_file: None }, &shape(), Command::Set);
         assert!(matches!(outcome.unwrap_err(), LoadError::Io(_)));
     }
 }

@@ -1,6 +1,6 @@
-//! Replies of a Redis server (RESP2), as far as streams and strings give them. Scope: one connection.
+//! Parses the replies of Redis (RESP2, without arrays) and core NATS, which share their framing. Scope: one connection.
 //! Invariants: bytes from the network never panic; a value's bytes are counted, not kept; a line is bounded.
-//! Not here: which reply is the right one (`load`).
+//! Not here: which reply is the right one (`super`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 /// The longest line. Errors and status are short.
@@ -17,7 +17,7 @@ pub enum Reply {
     Error(String),
     /// `:`
     Integer(i64),
-    /// `$`: a value of so many bytes; none where there is no value.
+    /// `$` or `MSG`: a value of so many bytes; none where there is no value.
     Value(Option<u64>),
 }
 
@@ -65,6 +65,10 @@ impl Replies {
             match self.state {
                 State::Line => {
                     let Some(line) = self.take_line(bytes)? else { return Ok(None) };
+                    // NATS sends these unprompted.
+                    if line == b"PING" || line.starts_with(b"INFO ") {
+                        continue;
+                    }
                     match parse(&line)? {
                         Reply::Value(Some(bytes)) => self.state = State::Value { bytes, left: bytes + 2 },
                         reply => return Ok(Some(reply)),
@@ -124,7 +128,11 @@ fn skip_value(bytes: &mut &[u8], left: u64) -> Result<Option<u64>, NoReply> {
 
 fn parse(line: &[u8]) -> Result<Reply, NoReply> {
     let text = std::str::from_utf8(line).map_err(|_| shown(line))?;
-    let (kind, rest) = text.split_at_checked(1).ok_or_else(|| shown(line))?;
+    let (kind, rest) = match text.rsplit_once(' ') {
+        Some((_, bytes)) if text.starts_with("MSG ") => ("$", bytes),
+        None if text == "PONG" => ("+", text),
+        _ => text.split_at_checked(1).ok_or_else(|| shown(line))?,
+    };
     match kind {
         "+" => Ok(Reply::Status(rest.to_owned())),
         "-" => Ok(Reply::Error(rest.to_owned())),
@@ -160,7 +168,8 @@ mod tests {
 
     #[test]
     fn replies_are_the_same_however_they_are_cut() {
-        let stream = b"+OK\r\n$5\r\na\r\nbc\r\n$0\r\n\r\n:-7\r\n$-1\r\n-ERR no\r\n+half";
+        let stream =
+            b"+OK\r\n$5\r\na\r\nbc\r\n$0\r\n\r\n:-7\r\n$-1\r\n-ERR no\r\nPING\r\nMSG m 1 2\r\nab\r\n+half";
         let wanted = [
             Reply::Status("OK".to_owned()),
             Reply::Value(Some(5)),
@@ -168,6 +177,7 @@ mod tests {
             Reply::Integer(-7),
             Reply::Value(None),
             Reply::Error("ERR no".to_owned()),
+            Reply::Value(Some(2)),
         ];
         for piece in 1..=stream.len() {
             assert_eq!(replies(stream, piece).unwrap(), wanted, "pieces of {piece}");

@@ -1,9 +1,9 @@
 //! `redis-benchmark` as the load: what users of Redis know. Scope: one run.
 //! Invariants: it is told a number of requests that lasts about as long as the window; the server's time is taken over
 //! exactly those requests; a run that it did not end well is an error.
-//! Not here: our own load (`load`).
+//! Not here: our own load (`pipeline`).
 
-use std::net::SocketAddr;
+use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -11,7 +11,7 @@ use std::time::Instant;
 use crate::machine::Machine;
 use crate::measure::{CpuSample, Histograms, LatencySummary, LoadReport};
 use crate::peers::PeerError;
-use crate::peers::programs::{REDIS_BENCHMARK, TASKSET};
+use crate::peers::programs::{Listener, REDIS_BENCHMARK, TASKSET};
 use crate::shape::Shape;
 
 /// Requests that show how fast the server is, before the run.
@@ -57,27 +57,22 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
     })
 }
 
-/// SETs to the server at `address`, process `pid`: a client for each publishing stream of the shape, pipelines as long as the
+/// Sends SETs with a client for each publishing stream of the shape, pipelines as long as the
 /// shape has records in flight.
 ///
 /// # Errors
 /// There is no `redis-benchmark`, it left with an error, or what it printed is not known.
-pub fn run(
-    name: &str,
-    (address, pid): (SocketAddr, u32),
-    shape: &Shape,
-    cpu: usize,
-) -> Result<LoadReport, PeerError> {
+pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, PeerError> {
     let program = REDIS_BENCHMARK.find()?;
-    let first = ask(&program, address, shape, (FIRST_REQUESTS, cpu))?;
+    let first = ask(&program, server, shape, (FIRST_REQUESTS, cpu))?;
     let pipelines = (first.requests_per_s * shape.duration_s) as u64;
     let requests = pipelines.clamp(FIRST_REQUESTS, REQUESTS_MAX);
     let sample = || {
-        CpuSample::of(pid)
+        CpuSample::of(server.pid.unwrap_or_default())
             .map_err(|error| PeerError::Program { name: name.to_owned(), why: error.to_string() })
     };
     let (before, begun) = (sample()?, Instant::now());
-    let line = ask(&program, address, shape, (requests, cpu))?;
+    let line = ask(&program, server, shape, (requests, cpu))?;
     let length = begun.elapsed();
     let server = sample()?.since(&before, length);
     let micros = |millis: f64| millis * 1e3;
@@ -125,14 +120,14 @@ fn depth(shape: &Shape) -> u32 {
 
 fn ask(
     program: &Path,
-    address: SocketAddr,
+    server: &Listener,
     shape: &Shape,
     (requests, cpu): (u64, usize),
 ) -> Result<BenchmarkLine, PeerError> {
     let failed = |why: String| PeerError::Program { name: REDIS_BENCHMARK.name.to_owned(), why };
     let args = [
-        ("-h", address.ip().to_string()),
-        ("-p", address.port().to_string()),
+        ("-h", server.address.ip().to_string()),
+        ("-p", server.address.port().to_string()),
         ("-t", "set".to_owned()),
         ("-d", shape.record_bytes.to_string()),
         ("-c", shape.lanes().to_string()),
@@ -143,6 +138,9 @@ fn ask(
         .args(["-c", &cpu.to_string()])
         .arg(program)
         .args(args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]))
+        .args(
+            server.ca_file.iter().flat_map(|file| [OsStr::new("--tls"), "--cacert".as_ref(), file.as_ref()]),
+        )
         .arg("--csv")
         .stdin(Stdio::null())
         .output()

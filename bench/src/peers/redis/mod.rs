@@ -1,8 +1,54 @@
-//! Redis as a peer: its server, a pipelining load, and its own load program. Scope: one server and one load at a time.
-//! Not here: the table its figures go into (`runs`).
+//! Redis as a peer. Scope: one server.
+//! Invariants: the server listens on loopback, takes no snapshots and never rewrites its append-only file.
+//! Not here: our own load (`pipeline`).
 
 pub mod benchmark;
-mod server;
 
-pub use super::pipeline::{RedisCommand, run};
-pub use server::{Aof, RedisServer};
+use std::ffi::OsString;
+use std::path::Path;
+
+use super::programs::{self, Listener, PeerServer, READY_DEADLINE, REDIS_SERVER, TlsFiles};
+use super::{PeerError, pipeline};
+
+/// When a command reaches the append-only file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Aof {
+    Off,
+    /// Written before the reply, synced every second.
+    Everysec,
+    /// Synced before the reply.
+    Always,
+}
+
+/// Starts a server on `cpu` with its files in `folder`, and waits until it responds.
+///
+/// # Errors
+/// `redis-server` is missing, was built without TLS, or did not respond in time.
+pub fn start(aof: Aof, tls: bool, cpu: usize, folder: &Path) -> Result<PeerServer, PeerError> {
+    let address = programs::free_port()?;
+    let port = address.port().to_string();
+    let args = [
+        ["--bind", "127.0.0.1"],
+        ["--port", if tls { "0" } else { &port }],
+        ["--save", ""],
+        ["--appendonly", if aof == Aof::Off { "no" } else { "yes" }],
+        ["--appendfsync", if aof == Aof::Always { "always" } else { "everysec" }],
+        ["--auto-aof-rewrite-percentage", "0"],
+        ["--daemonize", "no"],
+    ];
+    let mut args: Vec<OsString> = args.into_iter().flatten().map(OsString::from).collect();
+    args.extend(["--dir".into(), folder.into()]);
+    let tls = tls.then(|| TlsFiles::create(folder)).transpose()?;
+    if let Some(TlsFiles { certificate, key }) = &tls {
+        args.extend(["--tls-port", &port, "--tls-auth-clients", "no"].map(OsString::from));
+        args.extend(["--tls-cert-file".into(), certificate.into(), "--tls-key-file".into(), key.into()]);
+    }
+    let mut process = programs::start(REDIS_SERVER, &args, cpu, folder)?;
+    let listener = Listener { address, pid: Some(process.id()), ca_file: tls.map(|files| files.certificate) };
+    match process.wait_for("no reply to PING", READY_DEADLINE, || pipeline::ping_redis(&listener).ok()) {
+        Ok(()) => Ok(PeerServer { _process: process, listener }),
+        // TLS is a build option of Redis, and is off by default.
+        Err(_) if process.log().contains(">>> 'tls-port") => Err(PeerError::NoTls),
+        Err(error) => Err(error.into()),
+    }
+}
