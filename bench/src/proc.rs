@@ -33,12 +33,21 @@ pub fn folder(pid: u32) -> PathBuf {
 /// # Errors
 /// There is no such process, or the kernel does not tell.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
-    let status = fs::read_to_string(folder(pid).join("status"))?;
-    resident(&status).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no VmRSS in it"))
+    status_bytes(pid, "VmRSS:")
 }
 
-fn resident(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+/// The most resident memory that process `pid` has had, in bytes.
+pub(crate) fn peak_resident_bytes(pid: u32) -> io::Result<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> io::Result<u64> {
+    let status = fs::read_to_string(folder(pid).join("status"))?;
+    parse_bytes(&status, field).ok_or_else(|| io::Error::other(format!("process {pid} reports no {field}")))
+}
+
+fn parse_bytes(status: &str, field: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1_024)
 }
@@ -72,6 +81,7 @@ mod tests {
 
     #[test]
     fn resident_memory_is_told_in_bytes() {
+        let resident = |status| parse_bytes(status, "VmRSS:");
         assert_eq!(resident("Name:\tx\nVmRSS:\t    1532 kB\nRssAnon:\t 1 kB\n"), Some(1_568_768));
         assert_eq!((resident("VmRSS: many kB"), resident("Name:\tx\n")), (None, None));
         assert!(resident_bytes(std::process::id()).unwrap() > 1 << 20);

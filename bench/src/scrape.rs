@@ -42,6 +42,16 @@ pub fn get(address: SocketAddr, path: &str) -> io::Result<String> {
     body.map_err(|error| io::Error::other(format!("{url}: {error}")))
 }
 
+/// A broker's settings, with every value as text.
+///
+/// # Errors
+/// As [`get`].
+pub fn settings(address: SocketAddr) -> io::Result<BTreeMap<String, String>> {
+    let settings: BTreeMap<String, serde_json::Value> = serde_json::from_str(&get(address, "/settings")?)?;
+    let text = |value: serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    Ok(settings.into_iter().map(|(key, value)| (key, text(value))).collect())
+}
+
 /// The metrics page.
 ///
 /// # Errors

@@ -43,12 +43,8 @@ impl Brokers {
         }
         let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for address in &self.metrics {
-            let settings: BTreeMap<String, serde_json::Value> =
-                serde_json::from_str(&scrape::get(*address, "/settings")?)?;
-            for (key, value) in settings {
-                all.entry(key)
-                    .or_default()
-                    .push(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+            for (key, value) in scrape::settings(*address)? {
+                all.entry(key).or_default().push(value);
             }
         }
         let join = |values: Vec<String>| {

@@ -28,6 +28,8 @@ pub enum Server {
     MemorySpinning,
     /// A broker in memory on the server's CPU and the load's.
     TwoCores,
+    /// A broker with the default `fsync=periodic`.
+    Periodic,
     /// A broker that syncs before it answers, one shard a stream.
     OnCommit,
     /// The same with logs so short that 48 of them use their blocks again.
@@ -45,6 +47,7 @@ impl Server {
             Server::FreshMemory => "broker, started anew",
             Server::MemorySpinning => "broker, spinning",
             Server::TwoCores => "broker on two cores",
+            Server::Periodic => "broker, periodic",
             Server::OnCommit => "broker, on commit",
             Server::OnCommitShards => "broker, on commit, short logs",
         }
@@ -108,6 +111,7 @@ fn words(shape: &Shape) -> String {
     add(shape.subscribers > 0, format!("{} readers x {}", shape.subscribers, shape.subscriptions));
     add(shape.idle > 0, format!("{} idle connections", shape.idle));
     add(shape.landing == Landing::Wrong, "on the wrong core".to_owned());
+    add(shape.mtu != Shape::canonical().mtu, format!("MTU {}", shape.mtu));
     add(shape.rate.is_some(), format!("{} batches/s", shape.rate.unwrap_or_default()));
     out
 }

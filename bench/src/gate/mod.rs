@@ -6,6 +6,7 @@
 //! Not here: one load (`load`), the drift over minutes (`drift`).
 
 pub mod arm;
+pub mod memory;
 pub mod report;
 pub mod rows;
 pub mod run;

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::arm::Figures;
+use super::memory::PeakMemory;
 use super::run::GatePlan;
 use super::verdict::{Judged, Outcome};
 use crate::machine::Machine;
@@ -68,6 +69,8 @@ pub struct RowReport {
     pub aim: String,
     pub of: Option<Side>,
     pub against: Option<Side>,
+    /// The reference for `cpu_ratio`.
+    pub in_memory: Option<Side>,
     #[serde(flatten)]
     pub judged: Judged,
 }
@@ -83,6 +86,7 @@ pub struct GateReport {
     pub load_average: (f64, f64),
     pub seconds: f64,
     pub rows: Vec<RowReport>,
+    pub memory: Vec<PeakMemory>,
 }
 
 impl GateReport {
@@ -90,10 +94,13 @@ impl GateReport {
         self.rows.iter().filter(|row| row.judged.outcome == outcome).count()
     }
 
-    /// No must fell short and nothing failed. Rows that were not judged are no failure, and no proof.
+    /// Whether no row missed its bound or failed, and every broker stayed within its memory budget. Inconclusive rows
+    /// do not count against a run.
     #[must_use]
     pub fn passed(&self) -> bool {
-        self.count(Outcome::FallsShort) == 0 && self.count(Outcome::Failed) == 0
+        self.count(Outcome::FallsShort) == 0
+            && self.count(Outcome::Failed) == 0
+            && self.memory.iter().all(PeakMemory::is_within_budget)
     }
 }
 
@@ -121,6 +128,9 @@ impl fmt::Display for RowReport {
                 (of, Some(against)) => write!(f, "; cores {of:.0} %, {against:.0} % busy")?,
                 (of, None) => write!(f, "; core {of:.0} % busy")?,
             }
+        }
+        if let Some(ratio) = judged.cpu_ratio {
+            write!(f, "; {ratio:.2} times the in-memory CPU per byte")?;
         }
         if let Some(why) = &judged.why {
             write!(f, "; {why}")?;
@@ -153,6 +163,9 @@ impl fmt::Display for GateReport {
         for row in &self.rows {
             writeln!(f, "{row}")?;
         }
+        for peak in &self.memory {
+            writeln!(f, "{peak}")?;
+        }
         writeln!(
             f,
             "{} hold, {} fall short, {} failed, {} not judged, {} stated, {} not run",
@@ -179,6 +192,7 @@ mod tests {
             spread_percent: Some(4.4),
             aim_reached: Some(false),
             core_busy_percent: (98.0, Some(95.0)),
+            cpu_ratio: Some(2.2),
             why: None,
         };
         let (must, aim) = ("<= 1.20".to_owned(), "<= 1.08".to_owned());
@@ -190,6 +204,7 @@ mod tests {
             aim,
             of: None,
             against: None,
+            in_memory: None,
             judged,
         }
     }
@@ -217,6 +232,7 @@ mod tests {
             load_average: (0.0, 0.0),
             seconds: 1.0,
             rows,
+            memory: Vec::new(),
         }
     }
 
@@ -232,6 +248,7 @@ mod tests {
             "aim <= 1.08",
             "holds, aim not reached",
             "98 %, 95 %",
+            "2.20 times the in-memory CPU",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }
@@ -251,6 +268,9 @@ mod tests {
             text.ends_with("1 hold, 1 fall short, 0 failed, 1 not judged, 0 stated, 0 not run\n"),
             "{text}"
         );
+        let peak = PeakMemory { broker: "broker", peak_bytes: 3, budget_bytes: 2, log_buffer_bytes: 1 };
+        let over = GateReport { memory: vec![peak], ..of(&[Outcome::Holds]) };
+        assert!(!over.passed() && over.to_string().contains("OVER BUDGET"));
         let line = serde_json::to_value(of(&[Outcome::FallsShort])).unwrap();
         assert_eq!(
             (&line["rows"][0]["outcome"], &line["rows"][0]["name"]),

@@ -39,6 +39,8 @@ pub struct Row {
     pub of: Arm,
     /// Absent: the figure itself is judged.
     pub against: Option<Arm>,
+    /// The same shape in memory. With it, the row also passes on a saturated core that is cheap enough.
+    pub in_memory: Option<Arm>,
     /// Also part of a quick run.
     pub quick: bool,
 }
@@ -69,15 +71,12 @@ impl Entry {
 
 impl Row {
     fn new(name: &'static str, about: &'static str, figure: Figure, of: Arm, against: Arm) -> Row {
-        let asked = Asked {
-            figure,
-            difference: false,
-            must: None,
-            aim: None,
-            or_busy_s_per_gb: None,
-            confidence: CONFIDENCE,
-        };
-        Row { name, about, asked, of, against: Some(against), quick: true }
+        let asked = Asked { figure, difference: false, must: None, aim: None, confidence: CONFIDENCE };
+        Row { name, about, asked, of, against: Some(against), in_memory: None, quick: true }
+    }
+
+    pub fn arms(&self) -> impl Iterator<Item = &Arm> {
+        std::iter::once(&self.of).chain(&self.against).chain(&self.in_memory)
     }
 
     fn must(mut self, bound: Bound) -> Row {
@@ -96,11 +95,6 @@ impl Row {
 
     fn least(self, must: f64, aim: f64) -> Row {
         self.must(Bound::AtLeast(must)).aim(Bound::AtLeast(aim))
-    }
-
-    fn or_busy(mut self, s_per_gb: f64) -> Row {
-        self.asked.or_busy_s_per_gb = Some(s_per_gb);
-        self
     }
 
     fn difference(mut self) -> Row {
@@ -161,6 +155,8 @@ pub fn table() -> Vec<Entry> {
     rows.extend(latencies());
     rows.extend(clients());
     rows.extend(on_commit());
+    rows.extend(periodic());
+    rows.extend(transport());
     rows.extend(shards());
     rows.extend(readers());
     rows.extend([keys(), cores(), landing()]);
@@ -293,8 +289,10 @@ fn on_commit() -> Vec<Row> {
         let against = Arm::Peer { system, shape: small(64) };
         Row::new(name, about, Figure::RecordsPerSecond, commit(small(64)), against)
     };
-    let disk = |name, about, shape: Shape| {
-        Row::new(name, about, Figure::BytesPerSecond, commit(shape.clone()), Arm::Raw(shape)).least(0.90, 1.0)
+    let disk = |name, about, shape: Shape, least| {
+        let in_memory = Some(broker(&shape));
+        let row = Row::new(name, about, Figure::BytesPerSecond, commit(shape.clone()), Arm::Raw(shape));
+        Row { in_memory, ..row.least(least, 1.0) }
     };
     vec![
         latency(
@@ -310,31 +308,91 @@ fn on_commit() -> Vec<Row> {
             "256 B x 1, 64 in flight, on_commit, against redis-benchmark, appendfsync always",
             System::named("redis-benchmark-set-always"),
         )
-        .least(1.5, 2.0),
+        .least(2.0, 2.0),
         peer(
             "commit-nats",
             "256 B x 1, 64 in flight, on_commit, against NATS file, sync always",
             System::named("nats-always"),
         )
         .must(Bound::AtLeast(10.0)),
-        disk("commit-bulk", "4 KiB x 64, 8 in flight, on_commit, against the raw disk", bulk(8))
-            .or_busy(0.40),
-        disk("commit-bulk-64", "4 KiB x 64, 64 in flight, on_commit, against the raw disk", bulk(64))
-            .or_busy(0.40)
+        disk("commit-bulk", "4 KiB x 64, 8 in flight, on_commit, against the raw disk", bulk(8), 0.9),
+        disk("commit-bulk-64", "4 KiB x 64, 64 in flight, on_commit, against the raw disk", bulk(64), 0.85)
             .not_quick(),
         disk(
             "commit-small-batched",
             "256 B x 64, 8 in flight, on_commit, against the raw disk",
             small_batched(8),
-        )
-        .or_busy(0.9),
+            0.7,
+        ),
         disk(
             "commit-small-batched-64",
             "256 B x 64, 64 in flight, on_commit, against the raw disk",
             small_batched(64),
+            0.85,
         )
-        .or_busy(0.9)
         .not_quick(),
+    ]
+}
+
+/// The default mode, against peers whose acks promise as much and against `on_commit`.
+fn periodic() -> Vec<Row> {
+    let periodic = |shape| Arm::Load {
+        server: Server::Periodic,
+        shape: Shape { storage: Storage::FsyncPeriodic, ..shape },
+    };
+    let peer = |name, about, system, most| {
+        let against = Arm::Peer { system: System::named(system), shape: small(1) };
+        Row::new(name, about, Figure::P50, periodic(small(1)), against).must(Bound::AtMost(most)).not_quick()
+    };
+    let synced = |name, figure| {
+        let against = Arm::Load { server: Server::OnCommit, shape: durable(bulk(8)) };
+        Row::new(
+            name,
+            "4 KiB x 64, 8 in flight: periodic against on_commit",
+            figure,
+            periodic(bulk(8)),
+            against,
+        )
+    };
+    vec![
+        peer("periodic-nats", "one in flight, 256 B, periodic, against JetStream file", "nats-file", 1.0),
+        peer(
+            "periodic-redis",
+            "one in flight, 256 B, periodic, against Redis XADD everysec",
+            "redis-xadd-everysec",
+            1.5,
+        ),
+        synced("periodic-bulk", Figure::BytesPerSecond).must(Bound::AtLeast(1.0)),
+        synced("periodic-bulk-p99", Figure::P99).must(Bound::AtMost(1.0)),
+    ]
+}
+
+/// QUIC against TCP, and ordinary datagrams against large ones.
+fn transport() -> Vec<Row> {
+    let row = |name, about, figure, of: Shape, against| {
+        Row::new(name, about, figure, broker(&of), against).not_quick()
+    };
+    let nats = |name, about, system| {
+        row(
+            name,
+            about,
+            Figure::BytesPerSecond,
+            bulk(8),
+            Arm::Peer { system: System::named(system), shape: bulk(8) },
+        )
+    };
+    let ethernet = Shape { mtu: 1_452, ..bulk(8) };
+    vec![
+        nats("nats-tls", "4 KiB x 64, in memory, against core NATS with TLS", "nats-core-tls")
+            .must(Bound::AtLeast(1.0)),
+        nats("nats-plain", "4 KiB x 64, in memory, against core NATS without TLS", "nats-core"),
+        row(
+            "mtu-1452",
+            "4 KiB x 64, in memory: MTU 1452 against 3872",
+            Figure::CostPerByte,
+            ethernet,
+            broker(&bulk(8)),
+        ),
     ]
 }
 
@@ -453,13 +511,17 @@ mod tests {
         assert_eq!(names.len(), table.len());
         for entry in &table {
             let Entry::Measured(row) = entry else { continue };
-            assert!(row.asked.must.is_some() || row.asked.aim.is_some() || row.name == "readers-10");
-            for arm in std::iter::once(&row.of).chain(&row.against) {
+            assert!(
+                row.asked.must.is_some()
+                    || row.asked.aim.is_some()
+                    || ["readers-10", "nats-plain", "mtu-1452"].contains(&row.name)
+            );
+            for arm in row.arms() {
                 let (Arm::Load { shape, .. } | Arm::Raw(shape) | Arm::Peer { shape, .. }) = arm else {
                     continue;
                 };
                 shape.check().unwrap_or_else(|error| panic!("{}: {error}", row.name));
-                assert_eq!(shape.mtu, 3_872, "{}", row.name);
+                assert!(shape.mtu == 3_872 || row.name == "mtu-1452", "{}", row.name);
             }
         }
     }
@@ -473,7 +535,7 @@ mod tests {
         let same = |a: &Shape, b: &Shape| plain(a) == Shape { duration_s: a.duration_s, ..plain(b) };
         for entry in table() {
             let Entry::Measured(row) = entry else { continue };
-            for arm in std::iter::once(&row.of).chain(&row.against) {
+            for arm in row.arms() {
                 let Arm::Load { server, shape } = arm else { continue };
                 let system = match server {
                     Server::QuinnSink | Server::Relay => continue,

@@ -15,7 +15,7 @@ use super::report::{GateReport, RowReport, Settings, Side};
 use super::rows::{CONFIDENCE, Entry, Row, table};
 use super::servers::Servers;
 use super::trial;
-use super::verdict::{Judged, Lacking, Outcome, Round, is_unsettled, judge};
+use super::verdict::{BUSY_COST_RATIO, Judged, Lacking, Outcome, Round, is_unsettled, judge};
 use crate::machine::{Machine, load_average};
 use crate::measure::StolenSample;
 use crate::shape::Shape;
@@ -113,7 +113,7 @@ struct Arms(Vec<(Arm, Known)>);
 impl Arms {
     fn of(rows: &[&Row]) -> Arms {
         let mut arms = Arms::default();
-        for arm in rows.iter().flat_map(|row| std::iter::once(&row.of).chain(&row.against)) {
+        for arm in rows.iter().flat_map(|row| row.arms()) {
             if arms.known(arm).is_none() {
                 arms.0.push((arm.clone(), Known::default()));
             }
@@ -125,19 +125,21 @@ impl Arms {
         self.0.iter().find(|(known, _)| known == arm).map(|(_, known)| known)
     }
 
-    /// Rounds in which both arms of the row have figures.
+    /// Rounds in which all arms of the row have figures.
     fn rounds(&self, row: &Row) -> Vec<Round> {
         let Some(of) = self.known(&row.of) else { return Vec::new() };
-        let against = row.against.as_ref().map(|arm| self.known(arm));
-        let pair = |(round, figures): (&u32, &Figures)| match against {
-            None => Some((*figures, None)),
-            Some(known) => Some((*figures, Some(*known?.rounds.get(round)?))),
+        let pair = |(round, figures): (&u32, &Figures)| {
+            let side = |arm: &Option<Arm>| match arm {
+                Some(arm) => self.known(arm)?.rounds.get(round).copied().map(Some),
+                None => Some(None),
+            };
+            Some(Round { of: *figures, against: side(&row.against)?, in_memory: side(&row.in_memory)? })
         };
         of.rounds.iter().filter_map(pair).collect()
     }
 
     fn lacking(&self, row: &Row) -> Option<&Lacking> {
-        let arms = std::iter::once(&row.of).chain(&row.against);
+        let arms = row.arms();
         arms.filter_map(|arm| self.known(arm)).find_map(|known| known.lacking.as_ref())
     }
 
@@ -171,7 +173,7 @@ pub fn run(plan: &GatePlan) -> Result<GateReport, GateError> {
             break;
         }
     }
-    drop(servers);
+    let memory = servers.finish();
     let reports = entries.iter().map(|entry| row_report(plan, entry, &arms)).collect();
     Ok(GateReport {
         kind: "gate",
@@ -181,6 +183,7 @@ pub fn run(plan: &GatePlan) -> Result<GateReport, GateError> {
         load_average: (load_before, load_average()),
         seconds: begun.elapsed().as_secs_f64(),
         rows: reports,
+        memory,
     })
 }
 
@@ -200,7 +203,7 @@ fn one_round(
     arms: &mut Arms,
     (round, wanted, deadline): (u32, &[&Row], Instant),
 ) -> bool {
-    let used = |arm: &Arm| wanted.iter().any(|row| row.of == *arm || row.against.as_ref() == Some(arm));
+    let used = |arm: &Arm| wanted.iter().any(|row| row.arms().any(|used| used == arm));
     let mut order: Vec<usize> = (0..arms.0.len()).filter(|index| used(&arms.0[*index].0)).collect();
     if round.is_multiple_of(2) {
         order.reverse();
@@ -260,6 +263,7 @@ fn row_report(plan: &GatePlan, entry: &Entry, arms: &Arms) -> RowReport {
             aim: (*aim).to_owned(),
             of: None,
             against: None,
+            in_memory: None,
             judged: Judged::without(Outcome::NotRun, (*why).to_owned()),
         },
         Entry::Measured(row) => {
@@ -272,22 +276,22 @@ fn row_report(plan: &GatePlan, entry: &Entry, arms: &Arms) -> RowReport {
             let bound = |bound: Option<super::verdict::Bound>| {
                 bound.map_or_else(|| "-".to_owned(), |bound| bound.to_string())
             };
-            let must = match row.asked.or_busy_s_per_gb {
-                Some(cost) => format!("{} or core > 95 % at {cost:.2} s/GB", bound(row.asked.must)),
-                None => bound(row.asked.must),
+            let mut must = bound(row.asked.must);
+            if row.in_memory.is_some() {
+                must += &format!(" or core > 95 % at {BUSY_COST_RATIO} x in-memory CPU");
+            }
+            let side = |arm: Option<&Arm>, of: fn(&Round) -> Option<Figures>| {
+                arm.map(|arm| Side { arm: arm.name(), trials: rounds.iter().filter_map(of).collect() })
             };
-            let side = |arm: &Arm, trials: Vec<Figures>| Side { arm: arm.name(), trials };
             RowReport {
                 name: row.name,
                 about: row.about,
                 figure: row.asked.figure.name(),
                 must,
                 aim: bound(row.asked.aim),
-                of: Some(side(&row.of, rounds.iter().map(|(of, _)| *of).collect())),
-                against: row
-                    .against
-                    .as_ref()
-                    .map(|arm| side(arm, rounds.iter().filter_map(|(_, against)| *against).collect())),
+                of: side(Some(&row.of), |round| Some(round.of)),
+                against: side(row.against.as_ref(), |round| round.against),
+                in_memory: side(row.in_memory.as_ref(), |round| round.in_memory),
                 judged,
             }
         }
@@ -352,7 +356,8 @@ mod tests {
         fill(&mut arms, &bulk.of, &[0.30, 0.31, 0.32]);
         fill(&mut arms, bulk.against.as_ref().unwrap(), &[0.20, 0.21]);
         let rounds = arms.rounds(&bulk);
-        let costs: Vec<_> = rounds.iter().map(|(of, to)| (of.s_per_gb, to.unwrap().s_per_gb)).collect();
+        let costs: Vec<_> =
+            rounds.iter().map(|round| (round.of.s_per_gb, round.against.unwrap().s_per_gb)).collect();
         assert_eq!(costs, [(Some(0.30), Some(0.20)), (Some(0.31), Some(0.21))]);
         assert!(arms.rounds(&unacked).is_empty());
     }

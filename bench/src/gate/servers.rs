@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::GateError;
 use super::arm::Server;
+use super::memory::PeakMemory;
 use super::rows::bulk;
 use super::run::GatePlan;
 use crate::cluster::{DevBroker, SinkProcess};
@@ -57,6 +58,8 @@ pub struct Servers<'p> {
     raw: Option<RawFile>,
     /// Bulk batches per second that keep half a core of the broker in memory busy.
     pub half_rate: Option<f64>,
+    /// The highest peak of each kind of broker that has been stopped.
+    peaks: Vec<PeakMemory>,
     folders: u32,
     folder: Scratch,
 }
@@ -81,6 +84,7 @@ impl<'p> Servers<'p> {
             streams: Vec::new(),
             raw: None,
             half_rate: None,
+            peaks: Vec::new(),
             folders: 0,
             folder,
         })
@@ -129,8 +133,29 @@ impl<'p> Servers<'p> {
 
     /// Ends a server; the next one asked for is another process.
     pub fn end(&mut self, server: Server) {
+        if let Some((_, Held::Broker(broker))) = self.held.iter().find(|(held, _)| *held == server) {
+            match PeakMemory::read(
+                server.name(),
+                broker.ready(),
+                if server == Server::TwoCores { 2 } else { 1 },
+            ) {
+                Ok(peak) => match self.peaks.iter_mut().find(|known| known.broker == peak.broker) {
+                    Some(known) => known.peak_bytes = known.peak_bytes.max(peak.peak_bytes),
+                    None => self.peaks.push(peak),
+                },
+                Err(error) => eprintln!("gate: cannot read the peak memory of {}: {error}", server.name()),
+            }
+        }
         self.held.retain(|(held, _)| *held != server);
         self.streams.retain(|(held, _)| *held != server);
+    }
+
+    /// Stops every server and returns the brokers' peak memory.
+    pub fn finish(mut self) -> Vec<PeakMemory> {
+        while let Some((server, _)) = self.held.first() {
+            self.end(*server);
+        }
+        self.peaks
     }
 
     /// Where requests to the echo go.
@@ -208,7 +233,7 @@ impl<'p> Servers<'p> {
 /// What a log of the server keeps of a shard, bytes; `None` in memory.
 fn kept_bytes(plan: &GatePlan, server: Server) -> Option<u64> {
     match server {
-        Server::OnCommit => Some(plan.kept_bytes.max(KEPT_BYTES_MIN)),
+        Server::OnCommit | Server::Periodic => Some(plan.kept_bytes.max(KEPT_BYTES_MIN)),
         Server::OnCommitShards => Some((plan.kept_bytes / KEPT_PART).max(KEPT_BYTES_MIN)),
         _ => None,
     }
@@ -217,7 +242,7 @@ fn kept_bytes(plan: &GatePlan, server: Server) -> Option<u64> {
 fn start_broker(plan: &GatePlan, server: Server, dir: &Path) -> Result<DevBroker, GateError> {
     let kept = kept_bytes(plan, server);
     let mut settings = brokers::settings(plan.mtu(), kept);
-    if kept.is_none() {
+    if kept.is_none() || server == Server::Periodic {
         settings.retain(|setting| !setting.starts_with("fsync="));
     }
     if server == Server::MemorySpinning {

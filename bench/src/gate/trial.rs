@@ -170,7 +170,10 @@ fn peer(plan: &GatePlan, servers: &Servers<'_>, system: System, shape: &Shape) -
         client_cpu: plan.client_cpu,
         program: plan.program.clone(),
     };
-    Ok(Figures::of(&runs::one(&comparison, system)?))
+    let report = runs::one(&comparison, system)?;
+    // All of a peer's threads share the server's CPU, so its busiest thread would understate the load on it.
+    let core_busy_percent = report.server.as_ref().map_or(0.0, |used| 100.0 * used.seconds / report.seconds);
+    Ok(Figures { core_busy_percent, ..Figures::of(&report) })
 }
 
 /// One in flight while a bulk load keeps half of the broker's core busy.

@@ -14,6 +14,9 @@ use crate::measure::{Spread, median, median_interval};
 /// A core that is busier is the limit, percent.
 pub const BUSY_PERCENT: f64 = 95.0;
 
+/// A saturated core passes instead of a rate if its CPU per byte is at most this multiple of the in-memory cost.
+pub const BUSY_COST_RATIO: f64 = 1.4;
+
 /// When the host takes so much more of the machine's CPUs from one side than from the other, rates and latencies are the
 /// host's, percent.
 const STOLEN_PERCENT: f64 = 3.0;
@@ -68,14 +71,18 @@ pub struct Asked {
     pub difference: bool,
     pub must: Option<Bound>,
     pub aim: Option<Bound>,
-    /// Also good: the core over 95 % busy at no more than this many CPU seconds for 10^9 bytes of payload.
-    pub or_busy_s_per_gb: Option<f64>,
     /// Of the interval for the median, such as 0.95.
     pub confidence: f64,
 }
 
-/// One round of a row: the arm, and what it is compared with.
-pub type Round = (Figures, Option<Figures>);
+/// One round of a row.
+#[derive(Debug, Clone, Copy)]
+pub struct Round {
+    pub of: Figures,
+    pub against: Option<Figures>,
+    /// The same shape in memory, if the row may pass on a saturated core.
+    pub in_memory: Option<Figures>,
+}
 
 /// Why an arm has no rounds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -130,6 +137,8 @@ pub struct Judged {
     pub aim_reached: Option<bool>,
     /// Medians of the busiest thread of the arm and of what it is compared with, percent.
     pub core_busy_percent: (f64, Option<f64>),
+    /// Median CPU per byte relative to the same shape in memory.
+    pub cpu_ratio: Option<f64>,
     /// In words, where the outcome does not say all.
     pub why: Option<String>,
 }
@@ -146,6 +155,7 @@ impl Judged {
             spread_percent: None,
             aim_reached: None,
             core_busy_percent: (0.0, None),
+            cpu_ratio: None,
             why: Some(why),
         }
     }
@@ -155,7 +165,7 @@ impl Judged {
 #[must_use]
 pub fn ratios(asked: &Asked, rounds: &[Round]) -> Vec<f64> {
     let figure = asked.figure;
-    let ratio = |(of, against): &Round| match against {
+    let ratio = |Round { of, against, .. }: &Round| match against {
         Some(against) if asked.difference => Some(figure.of(of)? - figure.of(against)?),
         Some(against) => Some(figure.of(of)? / figure.of(against)?),
         None => figure.of(of),
@@ -187,9 +197,10 @@ pub fn judge(asked: &Asked, rounds: &[Round], lacking: Option<&Lacking>) -> Judg
         spread_percent: Some(spread.percent()),
         aim_reached: asked.aim.filter(|_| judged).map(|aim| aim.holds(spread.median)),
         core_busy_percent: (
-            busy(&|(of, _)| Some(of.core_busy_percent)).unwrap_or(0.0),
-            busy(&|(_, against)| against.as_ref().map(|against| against.core_busy_percent)),
+            busy(&|Round { of, .. }| Some(of.core_busy_percent)).unwrap_or(0.0),
+            busy(&|Round { against, .. }| against.as_ref().map(|against| against.core_busy_percent)),
         ),
+        cpu_ratio: medians(cpu_ratios(rounds)),
         why,
     }
 }
@@ -211,8 +222,8 @@ fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option
     if asked.must.is_none() {
         return (Outcome::Stated, None);
     }
-    if let (Some(true), Some(why)) = alternative(asked, rounds) {
-        return (Outcome::Holds, Some(why));
+    if alternative(asked, rounds) == Some(true) {
+        return (Outcome::Holds, Some("the core is saturated at a low enough cost".to_owned()));
     }
     let Some(holds) = decide(asked, rounds) else {
         return not_judged(format!("the interval includes a bound after {measured} rounds"));
@@ -222,9 +233,9 @@ fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option
     }
     // A rate that the load bounds is not the server's: such a reference flatters, such an arm is belittled.
     let bounded = if holds {
-        load_bound(rounds.iter().filter_map(|(_, against)| against.as_ref()))
+        load_bound(rounds.iter().filter_map(|Round { against, .. }| against.as_ref()))
     } else {
-        load_bound(rounds.iter().map(|(of, _)| of))
+        load_bound(rounds.iter().map(|Round { of, .. }| of))
     };
     if let Some(core) = bounded.filter(|_| asked.figure.is_rate()) {
         let side = if holds { "of the baseline" } else { "of the broker" };
@@ -235,8 +246,8 @@ fn outcome(asked: &Asked, rounds: &[Round], measured: usize) -> (Outcome, Option
     (if holds { Outcome::Holds } else { Outcome::FallsShort }, None)
 }
 
-fn is_clean((of, against): &Round) -> bool {
-    of.clean && against.as_ref().is_none_or(|against| against.clean)
+fn is_clean(round: &Round) -> bool {
+    round.of.clean && round.against.iter().chain(&round.in_memory).all(|other| other.clean)
 }
 
 fn interval(asked: &Asked, rounds: &[Round]) -> Option<(f64, f64)> {
@@ -245,23 +256,26 @@ fn interval(asked: &Asked, rounds: &[Round]) -> Option<(f64, f64)> {
 
 /// Whether the row meets its bound or its alternative; `None` while that is uncertain.
 fn decide(asked: &Asked, rounds: &[Round]) -> Option<bool> {
-    match (asked.must?.decide(interval(asked, rounds)?), alternative(asked, rounds).0) {
+    match (asked.must?.decide(interval(asked, rounds)?), alternative(asked, rounds)) {
         (Some(true), _) | (_, Some(true)) => Some(true),
         (Some(false), Some(false)) => Some(false),
         _ => None,
     }
 }
 
-/// Whether the core is saturated at a low enough cost per byte, with the figures in words.
-fn alternative(asked: &Asked, rounds: &[Round]) -> (Option<bool>, Option<String>) {
-    let busy = medians(rounds.iter().map(|(of, _)| of.core_busy_percent)).filter(|busy| *busy > BUSY_PERCENT);
-    let costs: Vec<f64> = rounds.iter().filter_map(|(of, _)| of.s_per_gb).collect();
-    let (Some(most), Some(busy), Some(cost)) = (asked.or_busy_s_per_gb, busy, medians(costs.iter().copied()))
-    else {
-        return (Some(false), None);
-    };
-    let cheap = median_interval(&costs, asked.confidence).and_then(|costs| Bound::AtMost(most).decide(costs));
-    (cheap, Some(format!("core {busy:.0} % busy at {cost:.3} s/GB (target {most:.2})")))
+/// Each round's CPU per byte relative to the same shape in memory.
+fn cpu_ratios(rounds: &[Round]) -> impl Iterator<Item = f64> {
+    rounds.iter().filter_map(|round| Some(round.of.s_per_gb? / round.in_memory?.s_per_gb?))
+}
+
+/// Whether the core is saturated at a low enough cost per byte; `None` while that is uncertain.
+fn alternative(asked: &Asked, rounds: &[Round]) -> Option<bool> {
+    let busy = medians(rounds.iter().map(|round| round.of.core_busy_percent));
+    let ratios: Vec<f64> = cpu_ratios(rounds).collect();
+    if ratios.is_empty() || busy? <= BUSY_PERCENT {
+        return Some(false);
+    }
+    Bound::AtMost(BUSY_COST_RATIO).decide(median_interval(&ratios, asked.confidence)?)
 }
 
 /// How busy the servers' core was when it was the load's CPU that was full.
@@ -273,8 +287,9 @@ fn load_bound<'f>(figures: impl Iterator<Item = &'f Figures> + Clone) -> Option<
 
 /// The host took CPUs from the side that looks worse, and not from the other.
 fn taken_by_host(asked: &Asked, rounds: &[Round], holds: bool) -> Option<String> {
-    let of = medians(rounds.iter().map(|(of, _)| of.stolen_percent))?;
-    let against = medians(rounds.iter().filter_map(|(_, against)| Some(against.as_ref()?.stolen_percent)))?;
+    let of = medians(rounds.iter().map(|Round { of, .. }| of.stolen_percent))?;
+    let against =
+        medians(rounds.iter().filter_map(|Round { against, .. }| Some(against.as_ref()?.stolen_percent)))?;
     let (more, less, side) = if holds { (against, of, "the baseline") } else { (of, against, "the broker") };
     let bent = asked.figure.is_of_time() && more - less > STOLEN_PERCENT;
     bent.then(|| format!("the host took {more:.0} % of the CPUs from {side}, {less:.0} % from the other"))
@@ -310,7 +325,6 @@ mod tests {
             difference: false,
             must: Some(must),
             aim: Some(Bound::AtMost(1.05)),
-            or_busy_s_per_gb: None,
             confidence: 0.95,
         }
     }
@@ -319,8 +333,12 @@ mod tests {
         Asked { figure: Figure::BytesPerSecond, aim: None, ..asked(must) }
     }
 
+    fn pair(of: Figures, against: Figures) -> Round {
+        Round { of, against: Some(against), in_memory: None }
+    }
+
     fn pairs(of: &[f64], against: f64) -> Vec<Round> {
-        of.iter().map(|of| (cost(*of), Some(cost(against)))).collect()
+        of.iter().map(|of| pair(cost(*of), cost(against))).collect()
     }
 
     #[test]
@@ -370,7 +388,7 @@ mod tests {
     #[test]
     fn a_run_that_was_not_clean_fails_whatever_it_shows() {
         let mut rounds = pairs(&[0.1, 0.1, 0.1], 0.3);
-        rounds[1].1.as_mut().unwrap().clean = false;
+        rounds[1].against.as_mut().unwrap().clean = false;
         assert_eq!(judge(&asked(Bound::AtMost(1.2)), &rounds, None).outcome, Outcome::Failed);
         let lacking = |lacking| judge(&asked(Bound::AtMost(1.2)), &[], Some(&lacking)).outcome;
         assert_eq!(lacking(Lacking::Missing("no redis".to_owned())), Outcome::NotJudged);
@@ -379,7 +397,7 @@ mod tests {
 
     #[test]
     fn a_rate_that_the_load_bounds_flatters_nobody() {
-        let rounds = |of: Figures, against: Figures| vec![(of, Some(against)); 6];
+        let rounds = |of: Figures, against: Figures| vec![pair(of, against); 6];
         let must = rates(Bound::AtLeast(0.85));
         // The sink could take more: that the broker keeps up with it says nothing.
         let judged = judge(&must, &rounds(rate(90.0, 98.0, 80.0), rate(100.0, 70.0, 99.0)), None);
@@ -399,7 +417,7 @@ mod tests {
     fn a_rate_is_not_judged_when_the_host_took_the_cpus_from_the_side_that_looks_worse() {
         let of = |mb_per_s, stolen_percent| Figures { stolen_percent, ..rate(mb_per_s, 90.0, 80.0) };
         let must = rates(Bound::AtLeast(0.85));
-        let outcome = |of, against| judge(&must, &[(of, Some(against)); 6], None).outcome;
+        let outcome = |of, against| judge(&must, &[pair(of, against); 6], None).outcome;
         assert_eq!(outcome(of(50.0, 18.0), of(100.0, 1.0)), Outcome::NotJudged);
         assert_eq!(
             outcome(of(50.0, 18.0), of(100.0, 17.0)),
@@ -409,24 +427,25 @@ mod tests {
         assert_eq!(outcome(of(50.0, 1.0), of(100.0, 18.0)), Outcome::FallsShort, "even so");
         assert_eq!(outcome(of(90.0, 1.0), of(100.0, 18.0)), Outcome::NotJudged, "it could have been faster");
         assert_eq!(outcome(of(90.0, 18.0), of(100.0, 1.0)), Outcome::Holds, "even so");
-        let cost = judge(&asked(Bound::AtMost(1.2)), &[(of(50.0, 18.0), Some(of(50.0, 0.0))); 6], None);
+        let cost = judge(&asked(Bound::AtMost(1.2)), &[pair(of(50.0, 18.0), of(50.0, 0.0)); 6], None);
         assert_eq!(cost.outcome, Outcome::Holds, "what is used does not grow when it stands still");
     }
 
     #[test]
     fn a_busy_core_that_is_cheap_holds_without_the_disk() {
-        let must = Asked { or_busy_s_per_gb: Some(0.4), ..rates(Bound::AtLeast(0.9)) };
+        let must = rates(Bound::AtLeast(0.9));
         let disk = Figures { mb_per_s: 5_000.0, clean: true, ..Figures::default() };
-        let rounds = |cost: f64, busy: f64| {
-            let of = Figures { s_per_gb: Some(cost), ..rate(2_000.0, busy, 60.0) };
-            vec![(of, Some(disk)); 6]
+        let rounds = |ratio: f64, busy: f64| {
+            let of = Figures { s_per_gb: Some(ratio / 2.0), ..rate(2_000.0, busy, 60.0) };
+            vec![Round { in_memory: Some(cost(0.5)), ..pair(of, disk) }; 6]
         };
-        let judged = judge(&must, &rounds(0.4, 97.0), None);
+        let judged = judge(&must, &rounds(1.4, 97.0), None);
         assert_eq!(judged.outcome, Outcome::Holds);
-        assert!(judged.why.unwrap().contains("97 % busy at 0.400 s/GB"));
-        assert_eq!(judge(&must, &rounds(0.41, 97.0), None).outcome, Outcome::FallsShort);
-        assert_eq!(judge(&must, &rounds(0.3, 95.0), None).outcome, Outcome::FallsShort);
-        let either = [rounds(0.39, 97.0), rounds(0.41, 97.0)].concat();
+        assert!(judged.why.unwrap().contains("saturated"));
+        assert_eq!(judge(&must, &rounds(1.41, 97.0), None).outcome, Outcome::FallsShort);
+        let idle = judge(&must, &rounds(1.25, 95.0), None);
+        assert_eq!((idle.outcome, idle.cpu_ratio), (Outcome::FallsShort, Some(1.25)));
+        let either = [rounds(1.39, 97.0), rounds(1.41, 97.0)].concat();
         assert_eq!(judge(&must, &either, None).outcome, Outcome::NotJudged);
     }
 
@@ -439,7 +458,7 @@ mod tests {
             ..asked(Bound::AtMost(1.0))
         };
         let figures = Figures { idle_connection_bytes: Some(50_000.0), clean: true, ..Figures::default() };
-        let judged = judge(&row, &[(figures, None); 6], None);
+        let judged = judge(&row, &[Round { of: figures, against: None, in_memory: None }; 6], None);
         assert_eq!((judged.outcome, judged.aim_reached), (Outcome::Stated, Some(true)));
         assert_eq!((judged.median, judged.core_busy_percent.1), (Some(50_000.0), None));
     }
@@ -448,7 +467,7 @@ mod tests {
     fn a_difference_is_what_the_arm_has_more() {
         let more = Asked { figure: Figure::P50, difference: true, ..asked(Bound::AtMost(10.0)) };
         let of = |p50_us| Figures { p50_us, clean: true, ..Figures::default() };
-        let judged = judge(&more, &[(of(109.0), Some(of(100.0))); 6], None);
+        let judged = judge(&more, &[pair(of(109.0), of(100.0)); 6], None);
         assert_eq!((judged.outcome, judged.median), (Outcome::Holds, Some(9.0)));
     }
 }

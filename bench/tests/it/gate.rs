@@ -41,6 +41,7 @@ fn rows_of_the_table_are_measured_and_judged() {
         "commit-latency",
         "sdk-small",
         "pub-bulk",
+        "mtu-1452",
         "drift",
     ];
     let mut args =
@@ -52,7 +53,7 @@ fn rows_of_the_table_are_measured_and_judged() {
         let rows = report["rows"].as_array().unwrap();
         rows.iter().find(|row| row["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
     };
-    for name in &rows[..8] {
+    for name in &rows[..9] {
         let row = of(name);
         assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
         assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
@@ -63,6 +64,12 @@ fn rows_of_the_table_are_measured_and_judged() {
         for trial in row["of"]["trials"].as_array().unwrap() {
             assert_eq!(trial["clean"], true, "{row}");
         }
+    }
+    let memory = report["memory"].as_array().unwrap();
+    assert_eq!(memory.len(), 4, "one entry for each kind of broker: {memory:?}");
+    for broker in memory {
+        let bytes = |field: &str| broker[field].as_u64().unwrap();
+        assert!((1 << 20..bytes("budget_bytes")).contains(&bytes("peak_bytes")), "{broker}");
     }
     assert_eq!(of("drift")["outcome"], "not_run");
     // Whether figures are good, or near enough to each other to be judged, is not asked here; that the status says so is.
