@@ -6,12 +6,19 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::Duration;
 
-use felix_runtime::quic::{KEY_BYTES, Quic, QuicSettings, Transmits};
+use bytes::Bytes;
+use felix_runtime::quic::{
+    CLIENT_ALPN, ConnKey, KEY_BYTES, Quic, QuicSettings, Transmits, VarInt, client_tls,
+};
 use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup, UdpIo};
 use felix_runtime::{Clock, Tick};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::load::LoadError;
+use crate::target::Target;
 
 /// Bytes received before the machine runs.
 const RECV_BYTES: usize = 1 << 20;
@@ -67,6 +74,25 @@ impl Endpoint {
             drained: false,
             blocked: false,
         })
+    }
+
+    /// Starts a connection to one of the target's brokers, aimed at `core` if there is one.
+    pub(crate) fn connect(
+        &mut self,
+        target: &Target,
+        address: SocketAddr,
+        core: Option<u16>,
+    ) -> Result<ConnKey, LoadError> {
+        let tls = Arc::new(client_tls(&target.roots, &[CLIENT_ALPN]).map_err(LoadError::connect)?);
+        self.quic
+            .connect(self.clock.now(), tls, address, &target.server_name, core)
+            .map_err(LoadError::connect)
+    }
+
+    /// Closes every connection and tells the server.
+    pub fn close(&mut self) {
+        self.quic.close_all(self.clock.now(), VarInt::from_u32(0), &Bytes::new());
+        self.transmit();
     }
 
     pub fn now(&self) -> Tick {

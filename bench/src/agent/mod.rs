@@ -17,6 +17,7 @@ use felix_runtime::udp::BufferSizes;
 
 use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
+use crate::load::window::unix_now;
 use crate::load::{self, LoadError, LoadPlan};
 use crate::machine::pin_thread;
 use crate::measure::Histograms;
@@ -199,9 +200,6 @@ impl Job {
     ) -> Result<(Outcome, Histograms), LoadError> {
         let thread = std::thread::spawn(move || {
             pin_thread(cpu);
-            if self.kind != Kind::Publish {
-                return workers::run(&self, start, server_pid);
-            }
             let target = Target {
                 address: self.address,
                 server_name: self.server_name,
@@ -214,15 +212,14 @@ impl Job {
                 routing: self.routing,
             };
             let plan = LoadPlan { name: self.shape.name.clone(), target, shape: self.shape };
+            if self.kind != Kind::Publish {
+                return workers::run(self.kind, &plan, start);
+            }
             let report = start.map_or_else(|| load::run(&plan), |start| load::run_at(&plan, start))?;
             Ok((Outcome::of("here", &report), report.histograms))
         });
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
-}
-
-fn unix_now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

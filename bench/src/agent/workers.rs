@@ -2,21 +2,20 @@
 //! Invariants: each connection has `inflight` workers, and each worker one operation in flight. A worker stops at its
 //! first error, which counts as a refusal.
 
+use std::cell::Cell;
 use std::error::Error;
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use felix_runtime::Clock;
 use felix_sdk::{Bytes, Cache, Client, Publisher, shard_for};
 use tokio::task::JoinSet;
 
-use super::talk::Job;
 use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
-use crate::load::LoadError;
-use crate::load::window::Window;
+use crate::load::sdk::{self, Run};
+use crate::load::{LoadError, LoadPlan};
 use crate::measure::Histograms;
-use crate::peers::report::{Sent, count, of_window};
 
 const CACHE_KEYS: u64 = 256;
 /// How long operations may stay in flight after the window.
@@ -42,10 +41,10 @@ enum Operation {
 }
 
 impl Operation {
-    async fn prepare(job: &Job, client: &Client) -> Result<Operation, Failure> {
-        let (name, shape) = (job.stream.as_str(), &job.shape);
+    async fn prepare(kind: Kind, plan: &LoadPlan, client: &Client) -> Result<Operation, Failure> {
+        let (name, shape) = (plan.target.stream.as_str(), &plan.shape);
         let value: Bytes = (0..shape.record_bytes).map(|index| index as u8).collect();
-        if job.kind == Kind::Failover {
+        if kind == Kind::Failover {
             let publisher = client.publisher(name).open().await?;
             let layout = client.stream_shards(name).await?;
             let key_for = |shard| {
@@ -63,11 +62,7 @@ impl Operation {
         let fills: JoinSet<_> = (0..CACHE_KEYS).map(|key| Arc::clone(&put).perform(key)).collect();
         fills.join_all().await.into_iter().collect::<Result<(), _>>()?;
         let cache = client.cache(name)?;
-        Ok(if job.kind == Kind::CachePut {
-            Operation::Put { cache, value }
-        } else {
-            Operation::Get { cache }
-        })
+        Ok(if kind == Kind::CachePut { Operation::Put { cache, value } } else { Operation::Get { cache } })
     }
 
     async fn perform(self: Arc<Self>, number: u64) -> Result<(), Failure> {
@@ -87,86 +82,56 @@ impl Operation {
 }
 
 pub fn run(
-    job: &Job,
+    kind: Kind,
+    plan: &LoadPlan,
     start: Option<SystemTime>,
-    server_pid: Option<u32>,
 ) -> Result<(Outcome, Histograms), LoadError> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut connections = Vec::new();
-        for _ in 0..job.shape.connections {
-            connections.push(connect(job).await.map_err(|error| LoadError::Connect(error.to_string()))?);
+    sdk::block_on(async {
+        let (mut clients, mut operations) = (Vec::new(), Vec::new());
+        for _ in 0..plan.shape.connections {
+            let client = sdk::connect(&plan.target).await?;
+            operations
+                .push(Arc::new(Operation::prepare(kind, plan, &client).await.map_err(LoadError::connect)?));
+            clients.push(client);
         }
         let lead = start.and_then(|start| start.duration_since(SystemTime::now()).ok());
         tokio::time::sleep(lead.unwrap_or_default()).await;
-        let operations: Vec<_> = connections.iter().map(|(_, operation)| Arc::clone(operation)).collect();
-        let measured = measure(job, &operations, server_pid).await;
-        for (client, _) in connections {
+        let (run, shared, mut workers) = (Run::start(plan), Rc::new(Shared::default()), JoinSet::new());
+        for operation in (0..plan.shape.inflight).flat_map(|_| &operations) {
+            workers.spawn_local(work(Rc::clone(&run), Arc::clone(operation), Rc::clone(&shared)));
+        }
+        let report = run.finish(&plan.name, workers, SETTLE_DEADLINE).await;
+        for client in clients {
             client.close().await;
         }
-        measured
+        let (report, thirds) = (report?, shared.thirds.each_ref().map(Cell::get));
+        let failover_batches = (kind == Kind::Failover).then_some(thirds);
+        Ok((Outcome { failover_batches, ..Outcome::of("here", &report) }, report.histograms))
     })
 }
 
-async fn connect(job: &Job) -> Result<(Client, Arc<Operation>), Failure> {
-    let builder = Client::builder()
-        .broker(job.address.to_string())
-        .ca_pem(job.roots.as_str())
-        .server_name(&job.server_name)
-        .token(&job.token)
-        .tenant(&job.tenant)
-        .namespace(&job.namespace);
-    let others = job.routing.brokers.iter().filter(|(_, address)| *address != job.address);
-    let client =
-        others.fold(builder, |builder, (_, address)| builder.broker(address.to_string())).connect().await?;
-    let operation = Operation::prepare(job, &client).await?;
-    Ok((client, Arc::new(operation)))
+#[derive(Default)]
+struct Shared {
+    /// Operations that finished in each third of the window.
+    thirds: [Cell<u64>; 3],
+    /// Only the first error is logged.
+    failed: Cell<bool>,
 }
 
-async fn measure(
-    job: &Job,
-    operations: &[Arc<Operation>],
-    server_pid: Option<u32>,
-) -> Result<(Outcome, Histograms), LoadError> {
-    let (shape, clock) = (&job.shape, Clock::start());
-    let opens = clock.now() + shape.warmup();
-    let gives_up = opens + shape.duration() + SETTLE_DEADLINE;
-    let mut window = Window::new(clock.now(), shape.warmup(), shape.duration(), server_pid);
-    let (mut sent, mut thirds) = (Sent::default(), [0; 3]);
-    let mut idle: Vec<_> = (0..shape.inflight).flat_map(|_| operations.iter().cloned()).collect();
-    let mut in_flight = JoinSet::new();
-    loop {
-        let over = window.advance(clock.now());
-        if over && (in_flight.is_empty() || clock.now() >= gives_up) {
-            break;
-        }
-        for operation in idle.drain(..).filter(|_| !over) {
-            let (begun, performed) = (Instant::now(), Arc::clone(&operation).perform(sent.batches));
-            in_flight.spawn(async move { performed.await.map(|()| (operation, begun.elapsed())) });
-            sent.batches += 1;
-        }
-        let wait = window.next_change().unwrap_or(gives_up).saturating_since(clock.now());
-        let finished = tokio::select! {
-            Some(finished) = in_flight.join_next() => finished.unwrap_or_else(|error| Err(error.into())),
-            () = tokio::time::sleep(wait) => continue,
-        };
-        match finished {
-            Ok((operation, latency)) => {
-                count(&mut window, shape.batch_bytes(), latency);
-                let third = 3.0 * clock.now().saturating_since(opens).as_secs_f64() / shape.duration_s;
-                thirds[(third as usize).min(2)] += u64::from(window.is_open());
-                idle.push(operation);
+async fn work(run: Rc<Run>, operation: Arc<Operation>, shared: Rc<Shared>) {
+    let opens = run.clock.now() + run.shape.warmup();
+    while !run.is_over() {
+        let begun = run.clock.now();
+        if let Err(error) = Arc::clone(&operation).perform(run.begin()).await {
+            if !shared.failed.replace(true) {
+                eprintln!("felix-bench: {}: {error}", run.shape.name);
             }
-            Err(error) => {
-                if sent.refused == 0 {
-                    eprintln!("felix-bench: {}: {error}", shape.name);
-                }
-                sent.refused += 1;
-            }
+            run.settle(None);
+            return;
+        }
+        if run.settle(Some(begun)) {
+            let third = 3.0 * run.clock.now().saturating_since(opens).as_secs_f64() / run.shape.duration_s;
+            shared.thirds[(third as usize).min(2)].update(|count| count + 1);
         }
     }
-    sent.unanswered = in_flight.len() as u64;
-    let report = of_window(&shape.name, shape, &window, sent)
-        .ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })?;
-    let failover_batches = (job.kind == Kind::Failover).then_some(thirds);
-    Ok((Outcome { failover_batches, ..Outcome::of("here", &report) }, report.histograms))
 }

@@ -4,26 +4,19 @@
 //! Not here: publishing (`lane`), reading (`reader`).
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
-use felix_runtime::Tick;
-use felix_runtime::quic::{
-    CLIENT_ALPN, ConnKey, QuicEvent, ReadOutcome, StreamId, VarInt, WriteState, client_tls,
-};
-use felix_wire::client::{AuthOk, Message, ShardKind, ShardOwners, StreamShards};
+use felix_wire::client::{Message, ShardKind, ShardOwners, StreamShards};
 use felix_wire::features::Features;
-use felix_wire::frame::{Frame, FrameReader};
 use felix_wire::id::RequestId;
-use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use felix_wire::routing::{KeyMapping, shard_for};
 
-use super::{LoadError, auth_frame};
+use super::LoadError;
+use super::dialog::Dialog;
 use crate::endpoint::Endpoint;
 use crate::target::{Route, Routing, Target};
 
-/// For the whole conversation.
+/// For each response.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// A stream that was just made is not served at once: it is asked for again and again for this long.
 const UNKNOWN_PATIENCE: Duration = Duration::from_secs(5);
@@ -105,191 +98,63 @@ pub fn layout(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadEr
 }
 
 fn layout_at(endpoint: &mut Endpoint, target: &Target, address: SocketAddr) -> Result<Layout, LoadError> {
-    let tls =
-        client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| LoadError::Connect(error.to_string()))?;
-    let begun = endpoint.now();
-    let key = endpoint
-        .quic
-        .connect(begun, Arc::new(tls), address, &target.server_name, None)
-        .map_err(|error| LoadError::Connect(error.to_string()))?;
-    let deadline = begun + DEADLINE;
-    let mut talk =
-        Talk { endpoint, key, stream: None, reader: FrameReader::new(FRAME_PAYLOAD_MAX), deadline };
-    let outcome = talk.layout(target);
-    let now = endpoint.now();
-    endpoint.quic.close(now, key, VarInt::from_u32(0), Bytes::new());
-    endpoint.transmit();
+    let mut dialog = Dialog::start(endpoint, target, address, DEADLINE)?;
+    let outcome = await_layout(&mut dialog, target);
+    dialog.close();
     outcome
 }
 
-/// A core and a node id.
-type Owner = (Option<u16>, Option<String>);
-
-/// Questions and answers on one stream.
-struct Talk<'e> {
-    endpoint: &'e mut Endpoint,
-    key: ConnKey,
-    stream: Option<StreamId>,
-    reader: FrameReader,
-    deadline: Tick,
+fn await_layout(dialog: &mut Dialog<'_>, target: &Target) -> Result<Layout, LoadError> {
+    let hello = dialog.authenticate(target)?;
+    if !hello.features().contains(Features::STREAM_SHARDS | Features::SHARD_OWNERS) {
+        let cores = vec![hello.core.map(|core| core.0)];
+        return Ok(Layout { width: 1, mapping: KeyMapping::Modulo, cores, leaders: Vec::new() });
+    }
+    let started = Instant::now();
+    for request in (2..).step_by(2).take_while(|_| started.elapsed() < UNKNOWN_PATIENCE) {
+        if let Some(layout) = request_layout(dialog, target, request)? {
+            return Ok(layout);
+        }
+        dialog.pause(UNKNOWN_PAUSE)?;
+    }
+    let Target { stream, tenant, namespace, .. } = target;
+    let message = format!("{stream} does not exist in `{tenant}/{namespace}`, or is not served yet");
+    Err(LoadError::Refused { what: "the stream", message })
 }
 
-impl Talk<'_> {
-    fn layout(&mut self, target: &Target) -> Result<Layout, LoadError> {
-        let hello = self.authenticate(target)?;
-        if !hello.features().contains(Features::STREAM_SHARDS | Features::SHARD_OWNERS) {
-            let cores = vec![hello.core.map(|core| core.0)];
-            return Ok(Layout { width: 1, mapping: KeyMapping::Modulo, cores, leaders: Vec::new() });
-        }
-        let patience = self.endpoint.now() + UNKNOWN_PATIENCE;
-        let mut request = 0;
-        loop {
-            request += 2;
-            if let Some((width, mapping)) = self.width(target, RequestId(request))?
-                && let Some(owners) = self.owners(target, RequestId(request + 1))?
-            {
-                let (cores, leaders) = owners.into_iter().unzip();
-                return Ok(Layout { width, mapping, cores, leaders });
-            }
-            let now = self.endpoint.now();
-            if now >= patience {
-                let message = format!(
-                    "{} does not exist in `{}/{}`, or is not served yet",
-                    target.stream, target.tenant, target.namespace
-                );
-                return Err(LoadError::Refused { what: "the stream", message });
-            }
-            let again = now + UNKNOWN_PAUSE;
-            self.until("a pause", again, |_, now| Ok((now >= again).then_some(())))?;
-        }
+/// Sends requests `request` and `request + 1`. `None` while the stream is unknown or any shard is unavailable.
+fn request_layout(
+    dialog: &mut Dialog<'_>,
+    target: &Target,
+    request: u64,
+) -> Result<Option<Layout>, LoadError> {
+    dialog.send(&Message::StreamShards(StreamShards {
+        tenant_id: target.tenant.as_str().into(),
+        namespace: target.namespace.as_str().into(),
+        stream: target.stream.as_str().into(),
+        request_id: RequestId(request),
+    }))?;
+    let (width, mapping) = dialog.receive("stream_shards", |message| match message {
+        Message::StreamShardsView(view) => Some((view.shards, view.routing)),
+        _ => None,
+    })?;
+    if width == 0 {
+        return Ok(None);
     }
-
-    /// Width and mapping; `None` while the server does not know the stream.
-    fn width(
-        &mut self,
-        target: &Target,
-        request_id: RequestId,
-    ) -> Result<Option<(u32, KeyMapping)>, LoadError> {
-        self.send(&Message::StreamShards(StreamShards {
-            tenant_id: target.tenant.as_str().into(),
-            namespace: target.namespace.as_str().into(),
-            stream: target.stream.as_str().into(),
-            request_id,
-        }))?;
-        let frame = self.receive()?;
-        match decode(&frame)? {
-            Message::StreamShardsView(view) => Ok((view.shards > 0).then_some((view.shards, view.routing))),
-            other => Err(unexpected("stream_shards", &other)),
-        }
-    }
-
-    /// The owner of each shard, or `None` while any shard is unavailable.
-    fn owners(&mut self, target: &Target, request_id: RequestId) -> Result<Option<Vec<Owner>>, LoadError> {
-        self.send(&Message::ShardOwners(ShardOwners {
-            tenant_id: target.tenant.as_str().into(),
-            namespace: target.namespace.as_str().into(),
-            name: target.stream.as_str().into(),
-            kind: ShardKind::Stream,
-            request_id,
-        }))?;
-        let frame = self.receive()?;
-        match decode(&frame)? {
-            Message::ShardOwnersView(view) if view.owners.iter().any(|owner| owner.unavailable.is_some()) => {
-                Ok(None)
-            }
-            Message::ShardOwnersView(view) => {
-                let owners = view.owners.into_iter();
-                Ok(Some(owners.map(|it| (it.core.map(|core| core.0), it.node_id.map(Into::into))).collect()))
-            }
-            other => Err(unexpected("shard_owners", &other)),
-        }
-    }
-
-    fn authenticate(&mut self, target: &Target) -> Result<AuthOk, LoadError> {
-        self.until("connecting", self.deadline, |talk, _| Ok(talk.stream.map(|_| ())))?;
-        self.write(auth_frame(target))?;
-        let frame = self.receive()?;
-        match decode(&frame)? {
-            Message::AuthOk(hello) => Ok(hello),
-            Message::Ok => Ok(AuthOk::default()),
-            other => Err(unexpected("auth", &other)),
-        }
-    }
-
-    fn send(&mut self, message: &Message<'_>) -> Result<(), LoadError> {
-        let mut out = BytesMut::new();
-        message.encode_frame(&mut out);
-        self.write(out.freeze())
-    }
-
-    /// The few bytes of a question always fit the window of a fresh stream.
-    fn write(&mut self, mut bytes: Bytes) -> Result<(), LoadError> {
-        let Some(stream) = self.stream else {
-            return Err(LoadError::Closed("before it was open".to_owned()));
-        };
-        match self.endpoint.quic.write(self.key, stream, &mut bytes).state {
-            WriteState::All => Ok(()),
-            state => Err(LoadError::Closed(format!("cannot send a request: {state:?}"))),
-        }
-    }
-
-    fn receive(&mut self) -> Result<Frame, LoadError> {
-        self.until("a response", self.deadline, |talk, _| {
-            let Some(stream) = talk.stream else { return Ok(None) };
-            loop {
-                if let Some(frame) =
-                    talk.reader.next().map_err(|error| LoadError::Protocol(error.to_string()))?
-                {
-                    return Ok(Some(frame));
-                }
-                match talk.endpoint.quic.read(talk.key, stream, usize::MAX) {
-                    ReadOutcome::Data(chunk) => talk.reader.push(chunk),
-                    ReadOutcome::Blocked => return Ok(None),
-                    end => {
-                        return Err(LoadError::Closed(format!(
-                            "the stream ended before the response: {end:?}"
-                        )));
-                    }
-                }
-            }
-        })
-    }
-
-    /// Drives the connection until `done` gives something; looks again when something came and at `look`.
-    fn until<T>(
-        &mut self,
-        what: &'static str,
-        look: Tick,
-        mut done: impl FnMut(&mut Self, Tick) -> Result<Option<T>, LoadError>,
-    ) -> Result<T, LoadError> {
-        loop {
-            let now = self.endpoint.receive()?;
-            while let Some((key, event)) = self.endpoint.quic.poll_event() {
-                match event {
-                    QuicEvent::Connected if key == self.key => self.stream = self.endpoint.quic.open_bi(key),
-                    QuicEvent::Closed { reason } if key == self.key => {
-                        return Err(LoadError::Closed(format!("{reason:?}")));
-                    }
-                    _ => {}
-                }
-            }
-            if let Some(value) = done(self, now)? {
-                return Ok(value);
-            }
-            if now >= self.deadline {
-                return Err(LoadError::TimedOut { what, waited_s: DEADLINE.as_secs() });
-            }
-            self.endpoint.transmit();
-            self.endpoint.wait(Some(look))?;
-        }
-    }
-}
-
-fn decode(frame: &Frame) -> Result<Message<'_>, LoadError> {
-    if frame.flags != 0 {
-        return Err(LoadError::Protocol(format!("expected JSON, got flags {:#06x}", frame.flags)));
-    }
-    Message::decode(&frame.payload).map_err(|error| LoadError::Protocol(error.to_string()))
+    dialog.send(&Message::ShardOwners(ShardOwners {
+        tenant_id: target.tenant.as_str().into(),
+        namespace: target.namespace.as_str().into(),
+        name: target.stream.as_str().into(),
+        kind: ShardKind::Stream,
+        request_id: RequestId(request + 1),
+    }))?;
+    dialog.receive("shard_owners", |message| {
+        let Message::ShardOwnersView(view) = message else { return None };
+        let cores = view.owners.iter().map(|owner| owner.core.map(|core| core.0)).collect();
+        let leaders = view.owners.iter().map(|owner| owner.node_id.as_deref().map(str::to_owned)).collect();
+        let served = view.owners.iter().all(|owner| owner.unavailable.is_none());
+        Some(served.then_some(Layout { width, mapping, cores, leaders }))
+    })
 }
 
 /// The error for an answer that is none.

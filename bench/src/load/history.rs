@@ -5,12 +5,11 @@
 //! a new connection; every offset is delivered, told as skipped, or counted as missing; every wait has a deadline.
 //! Not here: records that are published meanwhile (`reader`), checking what is in a record.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use felix_runtime::Tick;
-use felix_runtime::quic::{CLIENT_ALPN, ConnKey, Dir, QuicEvent, ReadOutcome, StreamId, VarInt, client_tls};
+use felix_runtime::quic::{ConnKey, Dir, QuicEvent, ReadOutcome, StreamId, VarInt};
 use felix_wire::client::{EventBatch, Message, StartPosition, Subscribed};
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
@@ -141,7 +140,7 @@ impl History<'_> {
                 self.handle(now, key, event)?;
             }
             if self.window.as_mut().is_some_and(|window| window.advance(now)) {
-                return self.end(now);
+                return self.end();
             }
             let deadline = match (&self.lap, &self.window) {
                 (Some(lap), _) if lap.progress.until.is_none() => lap.deadline,
@@ -163,13 +162,7 @@ impl History<'_> {
 
     fn begin_lap(&mut self, now: Tick) -> Result<(), LoadError> {
         let target = &self.plan.target;
-        let refused = |error: &dyn std::fmt::Display| LoadError::Connect(error.to_string());
-        let tls = Arc::new(client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| refused(&error))?);
-        let core = self.layout.core_of(self.plan.shard);
-        let quic = &mut self.endpoint.quic;
-        let key = quic
-            .connect(now, tls, target.address, &target.server_name, core)
-            .map_err(|error| refused(&error))?;
+        let key = self.endpoint.connect(target, target.address, self.layout.core_of(self.plan.shard))?;
         self.lap = Some(Lap::new(key, now + START_DEADLINE));
         Ok(())
     }
@@ -202,12 +195,8 @@ impl History<'_> {
     fn read_answers(&mut self, stream: StreamId) -> Result<(), LoadError> {
         let Some(lap) = &mut self.lap else { return Ok(()) };
         loop {
-            while let Some(frame) =
-                lap.answers.next().map_err(|error| LoadError::Protocol(error.to_string()))?
-            {
-                match Message::decode(&frame.payload)
-                    .map_err(|error| LoadError::Protocol(error.to_string()))?
-                {
+            while let Some(frame) = lap.answers.next().map_err(LoadError::protocol)? {
+                match Message::decode(&frame.payload).map_err(LoadError::protocol)? {
                     Message::AuthOk(_) | Message::Ok => {
                         let mut question =
                             subscribe_frame(&self.plan.target, self.plan.shard, StartPosition::Earliest);
@@ -237,9 +226,7 @@ impl History<'_> {
             let Some(lap) = &mut self.lap else { return Ok(()) };
             let (_, end) = self.endpoint.quic.read_into(lap.key, stream, READ_BYTES, &mut self.chunks);
             self.chunks.drain(..).for_each(|chunk| lap.events.push(chunk));
-            while let Some(frame) =
-                lap.events.next().map_err(|error| LoadError::Protocol(error.to_string()))?
-            {
+            while let Some(frame) = lap.events.next().map_err(LoadError::protocol)? {
                 let came = lap.progress.take(&frame)?;
                 self.missing_records += came.missing;
                 if let Some(window) = self.window.as_mut().filter(|window| window.is_open()) {
@@ -261,13 +248,10 @@ impl History<'_> {
         }
     }
 
-    fn end(&mut self, now: Tick) -> Result<HistoryReport, LoadError> {
-        self.endpoint.quic.close_all(now, VarInt::from_u32(0), &Bytes::new());
-        self.endpoint.transmit();
-        let window = self.window.as_ref();
-        let Some((window, measured)) = window.and_then(|window| Some((window, window.measured()?))) else {
-            return Err(LoadError::TimedOut { what: "the steady window", waited_s: 0 });
-        };
+    fn end(&mut self) -> Result<HistoryReport, LoadError> {
+        self.endpoint.close();
+        let window = self.window.as_ref().ok_or(LoadError::NO_WINDOW)?;
+        let measured = window.measured().ok_or(LoadError::NO_WINDOW)?;
         Ok(HistoryReport {
             seconds: measured.length.as_secs_f64(),
             payload_bytes: window.payload_bytes,
@@ -327,8 +311,7 @@ impl Progress {
                 Err(error) => Err(LoadError::Protocol(error.to_string())),
             };
         }
-        let batch = EventBatch::decode(frame.flags, &frame.payload)
-            .map_err(|error| LoadError::Protocol(error.to_string()))?;
+        let batch = EventBatch::decode(frame.flags, &frame.payload).map_err(LoadError::protocol)?;
         let Some(base) = batch.base_offset else {
             return Err(LoadError::Protocol("events without offsets".to_owned()));
         };

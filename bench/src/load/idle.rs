@@ -56,11 +56,9 @@ impl Idle {
                 ReadOutcome::Data(chunk) => {
                     let Some(reader) = &mut self.answer else { continue };
                     reader.push(chunk);
-                    let frame = reader.next().map_err(|error| LoadError::Protocol(error.to_string()))?;
+                    let frame = reader.next().map_err(LoadError::protocol)?;
                     let Some(frame) = frame else { continue };
-                    match Message::decode(&frame.payload)
-                        .map_err(|error| LoadError::Protocol(error.to_string()))?
-                    {
+                    match Message::decode(&frame.payload).map_err(LoadError::protocol)? {
                         Message::AuthOk(_) | Message::Ok => {
                             self.answer = None;
                             return Ok(true);

@@ -162,9 +162,7 @@ impl Lane {
         let Some(stream) = self.stream else { return Ok(false) };
         let mut progress = false;
         loop {
-            while let Some(frame) =
-                self.reader.next().map_err(|error| LoadError::Protocol(error.to_string()))?
-            {
+            while let Some(frame) = self.reader.next().map_err(LoadError::protocol)? {
                 self.take(&frame, now, window)?;
                 progress = true;
             }
@@ -249,8 +247,7 @@ impl Lane {
 
     fn take(&mut self, frame: &Frame, now: Tick, window: &mut Window) -> Result<(), LoadError> {
         if self.state == State::Authenticating || frame.flags == 0 {
-            let message =
-                Message::decode(&frame.payload).map_err(|error| LoadError::Protocol(error.to_string()))?;
+            let message = Message::decode(&frame.payload).map_err(LoadError::protocol)?;
             return match message {
                 Message::AuthOk(hello) if self.state == State::Authenticating => {
                     if let Some(granted) = hello.publish_window {
@@ -269,8 +266,7 @@ impl Lane {
         if !Flags(frame.flags).contains(Flags::PUBLISH_ACK) {
             return Err(LoadError::Protocol(format!("flags {:#06x} on a publishing stream", frame.flags)));
         }
-        let ack = PublishAck::decode(frame.flags, &frame.payload)
-            .map_err(|error| LoadError::Protocol(error.to_string()))?;
+        let ack = PublishAck::decode(frame.flags, &frame.payload).map_err(LoadError::protocol)?;
         self.answered(&ack, now, window)
     }
 

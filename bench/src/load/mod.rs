@@ -4,6 +4,7 @@
 //! Not here: starting the server (`cluster`, `sink`), results (`measure`).
 
 mod ask;
+pub(crate) mod dialog;
 mod frames;
 mod history;
 mod idle;
@@ -11,7 +12,7 @@ mod lane;
 mod pace;
 mod reader;
 mod run;
-mod sdk;
+pub(crate) mod sdk;
 #[cfg(test)]
 mod tests;
 pub(crate) mod window;
@@ -83,6 +84,18 @@ pub enum LoadError {
     Late,
     #[error("{what} took longer than {waited_s} s")]
     TimedOut { what: &'static str, waited_s: u64 },
+}
+
+impl LoadError {
+    pub(crate) const NO_WINDOW: LoadError = LoadError::TimedOut { what: "the steady window", waited_s: 0 };
+
+    pub(crate) fn protocol(error: impl ToString) -> LoadError {
+        LoadError::Protocol(error.to_string())
+    }
+
+    pub(crate) fn connect(error: impl ToString) -> LoadError {
+        LoadError::Connect(error.to_string())
+    }
 }
 
 /// Runs the plan on the calling thread, which should stay on a CPU of its own.

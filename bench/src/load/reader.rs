@@ -124,10 +124,8 @@ impl Reader {
     fn read_answers(&mut self, quic: &mut Quic, target: &Target, auth: &Bytes) -> Result<(), LoadError> {
         while let Some((stream, reader)) = &mut self.asking {
             let stream = *stream;
-            if let Some(frame) = reader.next().map_err(|error| LoadError::Protocol(error.to_string()))? {
-                match Message::decode(&frame.payload)
-                    .map_err(|error| LoadError::Protocol(error.to_string()))?
-                {
+            if let Some(frame) = reader.next().map_err(LoadError::protocol)? {
+                match Message::decode(&frame.payload).map_err(LoadError::protocol)? {
                     Message::AuthOk(_) | Message::Ok => {
                         let mut question =
                             subscribe_frame(target, self.subscribed % self.shards, StartPosition::Latest);
@@ -167,12 +165,10 @@ impl Reader {
                 next: vec![0; lanes],
             });
             self.chunks.drain(..).for_each(|chunk| events.frames.push(chunk));
-            while let Some(frame) =
-                events.frames.next().map_err(|error| LoadError::Protocol(error.to_string()))?
-            {
+            while let Some(frame) = events.frames.next().map_err(LoadError::protocol)? {
                 if Flags(frame.flags).intersects(Flags::EVENT_BATCH | Flags::EVENT_BATCH_SHARED) {
-                    let batch = EventBatch::decode(frame.flags, &frame.payload)
-                        .map_err(|error| LoadError::Protocol(error.to_string()))?;
+                    let batch =
+                        EventBatch::decode(frame.flags, &frame.payload).map_err(LoadError::protocol)?;
                     for event in batch.iter() {
                         self.counts.count(&event.payload, &mut events.next, now, window)?;
                     }

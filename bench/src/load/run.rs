@@ -5,12 +5,11 @@
 //! Not here: what one stream does (`lane`, `reader`), what is counted when (`window`).
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use felix_runtime::Tick;
-use felix_runtime::quic::{CLIENT_ALPN, ConnKey, Dir, QuicEvent, StreamId, VarInt, client_tls};
+use felix_runtime::quic::{ConnKey, Dir, QuicEvent, StreamId};
 
 use super::ask::{self, Layout};
 use super::frames::{FrameSpec, Frames};
@@ -18,10 +17,9 @@ use super::idle::Idle;
 use super::lane::{Lane, LaneSpec, Pumped};
 use super::pace::Schedule;
 use super::reader::Reader;
-use super::window::Window;
+use super::window::{Sent, Window};
 use super::{LoadError, LoadPlan, auth_frame};
 use crate::endpoint::Endpoint;
-use crate::machine::Machine;
 use crate::measure::{LoadReport, ReadReport};
 use crate::proc;
 use crate::shape::{Acks, Keys, Landing, Shape};
@@ -133,14 +131,7 @@ impl<'p> Run<'p> {
             return Ok(());
         }
         self.idle.0 += 1;
-        let refused = |error: &dyn std::fmt::Display| LoadError::Connect(error.to_string());
-        let tls = Arc::new(client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| refused(&error))?);
-        let now = self.endpoint.now();
-        let key = self
-            .endpoint
-            .quic
-            .connect(now, tls, target.address, &target.server_name, None)
-            .map_err(|error| refused(&error))?;
+        let key = self.endpoint.connect(target, target.address, None)?;
         self.conns.insert(key, Conn::Idle(Idle::new(key)));
         Ok(())
     }
@@ -156,7 +147,9 @@ impl<'p> Run<'p> {
             self.pump()?;
             self.endpoint.transmit();
             if matches!(self.phase, Phase::Done) {
-                return self.end();
+                let report = self.report();
+                self.endpoint.close();
+                return report;
             }
             if self.ready.is_empty() {
                 let until = self.next_deadline();
@@ -168,20 +161,15 @@ impl<'p> Run<'p> {
     fn connect(&mut self, layout: &Layout) -> Result<(), LoadError> {
         let target = &self.plan.target;
         let shape = &self.plan.shape;
-        let refused = |error: &dyn std::fmt::Display| LoadError::Connect(error.to_string());
-        let tls = Arc::new(client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| refused(&error))?);
-        let now = self.endpoint.now();
         let start = |endpoint: &mut Endpoint, core, route, shard, turn| {
             let address = if target.routing.brokers.is_empty() {
                 target.address
             } else {
-                let unlisted = || refused(&format!("the leader of shard {shard} is not in the ready file"));
+                let unlisted =
+                    || LoadError::Connect(format!("the leader of shard {shard} is not in the ready file"));
                 layout.broker_for(&target.routing, route, shard, turn).ok_or_else(unlisted)?
             };
-            endpoint
-                .quic
-                .connect(now, Arc::clone(&tls), address, &target.server_name, core)
-                .map_err(|error| refused(&error))
+            endpoint.connect(target, address, core)
         };
         for index in 0..shape.subscribers {
             let shard = index % shape.shards;
@@ -210,7 +198,7 @@ impl<'p> Run<'p> {
                     batch_records: shape.batch_records,
                     stamp_lane: (shape.subscribers > 0).then_some(number),
                 })
-                .map_err(|error| LoadError::Protocol(error.to_string()))?;
+                .map_err(LoadError::protocol)?;
                 self.lanes.push(Lane::new(lane_spec(shape, key, frames)));
             }
             let unopened = (first..self.lanes.len()).collect();
@@ -385,48 +373,27 @@ impl<'p> Run<'p> {
         self.lanes.iter().map(Lane::records).sum::<u64>() * subscriptions
     }
 
-    fn end(mut self) -> Result<LoadReport, LoadError> {
-        let report = self.report()?;
-        let now = self.endpoint.now();
-        self.endpoint.quic.close_all(now, VarInt::from_u32(0), &Bytes::new());
-        self.endpoint.transmit();
-        Ok(report)
-    }
-
     fn report(&self) -> Result<LoadReport, LoadError> {
-        let Some(measured) = self.window.measured() else {
-            return Err(LoadError::TimedOut { what: "the steady window", waited_s: 0 });
-        };
         let paths: Vec<_> = self
             .conns
             .iter()
             .filter(|(_, conn)| matches!(conn, Conn::Publisher { .. }))
             .filter_map(|(key, _)| self.endpoint.quic.stats(*key))
             .collect();
-        let refused = |lane: &Lane| lane.counts.refused + lane.counts.forgotten;
+        let sum = |of: fn(&Lane) -> u64| self.lanes.iter().map(of).sum();
+        let sent = Sent {
+            batches: sum(|lane| lane.counts.sent),
+            refused: sum(|lane| lane.counts.refused + lane.counts.forgotten),
+            unanswered: sum(Lane::unanswered),
+        };
         Ok(LoadReport {
-            target: self.plan.name.clone(),
-            shape: self.plan.shape.clone(),
-            machine: Machine::look(),
-            seconds: measured.length.as_secs_f64(),
-            batches: self.window.batches,
-            payload_bytes: self.window.payload_bytes,
-            window_unix_s: measured.unix_s(),
-            ack_latency: self.window.latencies.ack.summary(),
-            service_latency: self.window.latencies.service.summary(),
-            queueing_latency: self.window.latencies.queueing.summary(),
-            server: measured.server.clone(),
-            client_seconds: measured.client.seconds,
             mtu: paths.iter().map(|path| path.mtu).min().unwrap_or(0),
             packets: paths
                 .iter()
                 .fold((0, 0), |sum, path| (sum.0 + path.sent_packets, sum.1 + path.lost_packets)),
-            sent_batches: self.lanes.iter().map(|lane| lane.counts.sent).sum(),
-            refused_batches: self.lanes.iter().map(refused).sum(),
-            unanswered_batches: self.lanes.iter().map(Lane::unanswered).sum(),
             read: (!self.readers.is_empty()).then(|| self.read_report()),
-            histograms: self.window.latencies.clone(),
             idle_connection_bytes: self.idle_connection_bytes(),
+            ..self.window.report(&self.plan.name, &self.plan.shape, sent)?
         })
     }
 

@@ -18,17 +18,16 @@ use super::frames::Stamp;
 use super::pace::Schedule;
 use super::reader::ReaderCounts;
 use super::run::{READ_PATIENCE, SETTLE_DEADLINE, shard_of};
-use super::window::Window;
+use super::window::{Sent, Window};
 use super::{LoadError, LoadPlan, STAMP_BYTES};
 use crate::measure::{LoadReport, ReadReport};
-use crate::peers::report::{Sent, count, of_window};
 use crate::shape::{Acks, Keys, Landing, Shape, ShapeError};
 use crate::target::Target;
 
 /// What the tasks of a run share.
-struct Run {
-    shape: Shape,
-    clock: Clock,
+pub struct Run {
+    pub shape: Shape,
+    pub clock: Clock,
     tally: RefCell<Tally>,
 }
 
@@ -58,8 +57,7 @@ pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
             .to_owned();
         return Err(ShapeError::Rule { shape: shape.name.clone(), rule }.into());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    LocalSet::new().block_on(&runtime, async {
+    block_on(async {
         let mut clients = Vec::new();
         for _ in 0..shape.connections + shape.subscribers {
             clients.push(connect(&plan.target).await?);
@@ -77,16 +75,29 @@ pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
     })
 }
 
+/// Runs a load and its local tasks on the calling thread.
+pub fn block_on<T>(load: impl Future<Output = Result<T, LoadError>>) -> Result<T, LoadError> {
+    LocalSet::new().block_on(&tokio::runtime::Builder::new_current_thread().enable_all().build()?, load)
+}
+
 fn refused(error: impl std::fmt::Display) -> LoadError {
     LoadError::Refused { what: "the stream", message: error.to_string() }
 }
 
-async fn connect(target: &Target) -> Result<Client, LoadError> {
+/// Connects to the target and knows the rest of its cluster, so that it survives a failover.
+pub async fn connect(target: &Target) -> Result<Client, LoadError> {
     let pem = |der| {
         format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", BASE64_STANDARD.encode(der))
     };
-    Client::builder()
-        .broker(target.address.to_string())
+    let others = target
+        .routing
+        .brokers
+        .iter()
+        .map(|(_, address)| address)
+        .filter(|address| **address != target.address);
+    let builder = Client::builder().broker(target.address.to_string());
+    others
+        .fold(builder, |builder, address| builder.broker(address.to_string()))
         .ca_pem(target.roots.iter().map(pem).collect::<String>())
         .server_name(&target.server_name)
         .token(&target.token)
@@ -94,7 +105,7 @@ async fn connect(target: &Target) -> Result<Client, LoadError> {
         .namespace(&target.namespace)
         .connect()
         .await
-        .map_err(|error| LoadError::Connect(error.to_string()))
+        .map_err(LoadError::connect)
 }
 
 async fn open_lanes(plan: &LoadPlan, clients: &[Client]) -> Result<Vec<Lane>, LoadError> {
@@ -136,10 +147,8 @@ async fn measure(
     lanes: Vec<Lane>,
     subscriptions: Vec<Subscription>,
 ) -> Result<LoadReport, LoadError> {
-    let (shape, clock) = (&plan.shape, Clock::start());
-    let window = Window::new(clock.now(), shape.warmup(), shape.duration(), plan.target.server_pid);
-    let tally = RefCell::new(Tally { window, sent: Sent::default(), read: ReaderCounts::default() });
-    let run = Rc::new(Run { shape: shape.clone(), clock, tally });
+    let run = Run::start(plan);
+    let (shape, clock) = (&run.shape, &run.clock);
     let (mut publishing, mut reading) = (JoinSet::new(), JoinSet::new());
     for lane in lanes {
         publishing.spawn_local(Rc::clone(&run).publish(lane));
@@ -147,12 +156,8 @@ async fn measure(
     for subscription in subscriptions {
         reading.spawn_local(Rc::clone(&run).read(subscription));
     }
-    while let Some(change) = run.advance() {
-        sleep_until(clock.instant(change).into()).await;
-    }
-    // Batches that are still in flight at the deadline stay counted as unanswered.
-    let _ = timeout(SETTLE_DEADLINE, publishing.join_all()).await;
-    let records = run.tally.borrow().sent.batches * u64::from(shape.batch_records);
+    let report = run.finish(&plan.name, publishing, SETTLE_DEADLINE).await?;
+    let records = report.sent_batches * u64::from(shape.batch_records);
     let expected_records = records * reading.len() as u64;
     let (mut seen, mut since) = (0, clock.now());
     while seen < expected_records && clock.now() < since + READ_PATIENCE {
@@ -162,9 +167,7 @@ async fn measure(
             (seen, since) = (delivered + missing, clock.now());
         }
     }
-    let Tally { window, sent, read } = &*run.tally.borrow();
-    let report = of_window(&plan.name, shape, window, *sent)
-        .ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })?;
+    let Tally { window, read, .. } = &*run.tally.borrow();
     let read = (shape.subscribers > 0).then(|| ReadReport {
         expected_records,
         delivered_records: read.delivered,
@@ -173,10 +176,45 @@ async fn measure(
         ended: read.ended,
         delivery_latency: window.latencies.delivery.summary(),
     });
-    Ok(LoadReport { read, ..report })
+    Ok(LoadReport { read, histograms: window.latencies.clone(), ..report })
 }
 
 impl Run {
+    /// Starts the warm-up.
+    pub fn start(LoadPlan { shape, target, .. }: &LoadPlan) -> Rc<Run> {
+        let clock = Clock::start();
+        let window = Window::new(clock.now(), shape.warmup(), shape.duration(), target.server_pid);
+        let tally = RefCell::new(Tally { window, sent: Sent::default(), read: ReaderCounts::default() });
+        Rc::new(Run { shape: shape.clone(), clock, tally })
+    }
+
+    /// Waits for the window, then for `tasks`. Operations still in flight after `patience` count as unanswered.
+    pub async fn finish(
+        &self,
+        name: &str,
+        tasks: JoinSet<()>,
+        patience: Duration,
+    ) -> Result<LoadReport, LoadError> {
+        while let Some(change) = self.advance() {
+            sleep_until(self.clock.instant(change).into()).await;
+        }
+        let _ = timeout(patience, tasks.join_all()).await;
+        let Tally { window, sent, .. } = &*self.tally.borrow();
+        window.report(name, &self.shape, *sent)
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.tally.borrow().window.measured().is_some()
+    }
+
+    /// Counts an operation as in flight, and returns its number.
+    pub fn begin(&self) -> u64 {
+        let sent = &mut self.tally.borrow_mut().sent;
+        sent.unanswered += 1;
+        sent.batches += 1;
+        sent.batches - 1
+    }
+
     /// Opens or closes the window if that is due, and returns the time of its next change.
     fn advance(&self) -> Option<Tick> {
         let window = &mut self.tally.borrow_mut().window;
@@ -190,25 +228,27 @@ impl Run {
             shape.rate.map(|rate| Schedule::new(self.clock.now(), rate / f64::from(shape.lanes())));
         let (mut in_flight, mut batches): (VecDeque<(Receipt, Tick)>, u64) = (VecDeque::new(), 0);
         loop {
-            let over = self.tally.borrow().window.measured().is_some();
+            let over = self.is_over();
             let has_room = !over && in_flight.len() < shape.inflight as usize;
             let now = self.clock.now();
             let due = schedule.as_ref().map_or(now, Schedule::next_due);
             if has_room && due <= now {
                 schedule.as_mut().map(|schedule| schedule.take(now));
-                let sent = lane.send(shape, batches, due).await;
+                self.begin();
+                let Ok(receipt) = lane.send(shape, batches, due).await else {
+                    self.settle(None);
+                    return;
+                };
                 batches += 1;
-                let tally = &mut self.tally.borrow_mut().sent;
-                tally.batches += 1;
-                let Ok(receipt) = sent else { return tally.refused += 1 };
-                tally.unanswered += 1;
                 in_flight.push_back((receipt, due));
                 continue;
             }
             let answer = async { Some(in_flight.front_mut().map(|(receipt, _)| receipt)?.await) };
             tokio::select! {
                 biased;
-                Some(answer) = answer => self.settle(answer.is_ok(), in_flight.pop_front().map(|(_, due)| due)),
+                Some(answer) = answer => {
+                    self.settle(in_flight.pop_front().map(|(_, due)| due).filter(|_| answer.is_ok()));
+                }
                 () = async { sleep_until(self.clock.instant(due).into()).await }, if has_room => {}
                 else => break,
             }
@@ -219,13 +259,14 @@ impl Run {
         }
     }
 
-    fn settle(&self, accepted: bool, due: Option<Tick>) {
+    /// Counts an operation that was due at `acked`, or a refusal for `None`. Returns whether the window is open.
+    pub fn settle(&self, acked: Option<Tick>) -> bool {
         let Tally { window, sent, .. } = &mut *self.tally.borrow_mut();
         sent.unanswered -= 1;
-        match due.filter(|_| accepted) {
+        match acked {
             None => sent.refused += 1,
             Some(due) if self.shape.acks == Acks::Batch => {
-                count(window, self.shape.batch_bytes(), self.clock.now().saturating_since(due));
+                window.count(self.shape.batch_bytes(), self.clock.now().saturating_since(due));
             }
             Some(_) if window.is_open() => {
                 window.batches += 1;
@@ -233,6 +274,7 @@ impl Run {
             }
             Some(_) => {}
         }
+        window.is_open()
     }
 
     async fn read(self: Rc<Self>, mut subscription: Subscription) {

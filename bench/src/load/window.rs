@@ -7,7 +7,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_runtime::Tick;
 
-use crate::measure::{CpuSample, CpuUse, Histograms};
+use super::LoadError;
+use crate::machine::Machine;
+use crate::measure::{CpuSample, CpuUse, Histograms, LoadReport};
+use crate::shape::Shape;
+
+/// Batches of the whole run, including the warm-up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Sent {
+    pub batches: u64,
+    pub refused: u64,
+    pub unanswered: u64,
+}
 
 /// How far the window is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,17 +68,8 @@ pub struct Measured {
     pub client: CpuUse,
 }
 
-impl Measured {
-    /// When it began and ended, seconds since 1970.
-    #[must_use]
-    pub fn unix_s(&self) -> (f64, f64) {
-        let began = self.ended_unix.saturating_sub(self.length);
-        (began.as_secs_f64(), self.ended_unix.as_secs_f64())
-    }
-}
-
 /// Time since 1970 by this machine's clock.
-fn unix_now() -> Duration {
+pub fn unix_now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
@@ -131,6 +133,44 @@ impl Window {
     #[must_use]
     pub fn measured(&self) -> Option<&Measured> {
         self.result.as_ref()
+    }
+
+    /// Counts an acknowledged batch of a closed loop, if the window is open.
+    pub fn count(&mut self, batch_bytes: u64, latency: Duration) {
+        if self.is_open() {
+            self.batches += 1;
+            self.payload_bytes += batch_bytes;
+            self.latencies.ack.record(latency);
+            self.latencies.service.record(latency);
+        }
+    }
+
+    /// The run's report, without datagram and subscriber figures. Fails unless the window is over.
+    pub fn report(&self, name: &str, shape: &Shape, sent: Sent) -> Result<LoadReport, LoadError> {
+        let measured = self.measured().ok_or(LoadError::NO_WINDOW)?;
+        let began = measured.ended_unix.saturating_sub(measured.length);
+        Ok(LoadReport {
+            target: name.to_owned(),
+            shape: shape.clone(),
+            machine: Machine::look(),
+            seconds: measured.length.as_secs_f64(),
+            batches: self.batches,
+            payload_bytes: self.payload_bytes,
+            window_unix_s: (began.as_secs_f64(), measured.ended_unix.as_secs_f64()),
+            ack_latency: self.latencies.ack.summary(),
+            service_latency: self.latencies.service.summary(),
+            queueing_latency: self.latencies.queueing.summary(),
+            server: measured.server.clone(),
+            client_seconds: measured.client.seconds,
+            mtu: 0,
+            packets: (0, 0),
+            sent_batches: sent.batches,
+            refused_batches: sent.refused,
+            unanswered_batches: sent.unanswered,
+            read: None,
+            idle_connection_bytes: None,
+            histograms: self.latencies.clone(),
+        })
     }
 }
 

@@ -311,9 +311,7 @@ mod tests {
             window.advance(felix_runtime::Tick::ZERO + shape.duration());
             window
         };
-        let mut report =
-            super::super::report::of_window("x", &shape, &window, super::super::report::Sent::default())
-                .unwrap();
+        let mut report = window.report("x", &shape, crate::load::window::Sent::default()).unwrap();
         report.batches = 1;
         report.ack_latency = LatencySummary { p50_us, p99_us, ..LatencySummary::default() };
         report

@@ -13,7 +13,6 @@ pub mod programs;
 #[cfg(feature = "peers")]
 pub mod quinn_sink;
 pub mod redis;
-pub(crate) mod report;
 pub mod runs;
 pub mod system;
 pub mod table;

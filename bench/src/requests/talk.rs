@@ -5,14 +5,11 @@
 //! Not here: what is asked and what an answer means (`keyed`, `groups`).
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use felix_runtime::Tick;
-use felix_runtime::quic::{
-    CLIENT_ALPN, ConnKey, QuicEvent, ReadOutcome, StreamId, VarInt, WriteState, client_tls,
-};
+use felix_runtime::quic::{ConnKey, QuicEvent, ReadOutcome, StreamId, WriteState};
 use felix_wire::client::{Auth, AuthOk, Form, Message};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -23,9 +20,8 @@ use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use super::{RequestKind, RequestPlan};
 use crate::endpoint::Endpoint;
 use crate::load::LoadError;
-use crate::load::window::Window;
+use crate::load::window::{Sent, Window};
 use crate::measure::LoadReport;
-use crate::peers::report::{Sent, count, of_window};
 use crate::shape::{Shape, ShapeError};
 
 /// Without an answer for this long a run has failed.
@@ -69,13 +65,7 @@ pub fn check(shape: &Shape) -> Result<(), ShapeError> {
 pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError> {
     let RequestPlan { target, shape, .. } = plan;
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
-    let refused = |error: &dyn std::fmt::Display| LoadError::Connect(error.to_string());
-    let tls = client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| refused(&error))?;
-    let now = endpoint.now();
-    let key = endpoint
-        .quic
-        .connect(now, Arc::new(tls), target.address, &target.server_name, None)
-        .map_err(|error| refused(&error))?;
+    let (now, key) = (endpoint.now(), endpoint.connect(target, target.address, None)?);
     let mut talk = Talk {
         plan,
         work,
@@ -94,12 +84,9 @@ pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError>
         heard: now,
     };
     talk.finish()?;
-    let now = talk.endpoint.now();
-    talk.endpoint.quic.close(now, key, VarInt::from_u32(0), Bytes::new());
-    talk.endpoint.transmit();
+    talk.endpoint.close();
     let sent = Sent { batches: talk.last, refused: talk.refused, unanswered: talk.unanswered.len() as u64 };
-    let report = talk.window.as_ref().and_then(|window| of_window(&plan.name, shape, window, sent));
-    report.ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })
+    talk.window.ok_or(LoadError::NO_WINDOW)?.report(&plan.name, shape, sent)
 }
 
 /// See the module.
@@ -206,9 +193,7 @@ impl<W: Work> Talk<'_, W> {
     fn read(&mut self, now: Tick) -> Result<(), LoadError> {
         let Some(stream) = self.stream else { return Ok(()) };
         loop {
-            while let Some(frame) =
-                self.reader.next().map_err(|error| LoadError::Protocol(error.to_string()))?
-            {
+            while let Some(frame) = self.reader.next().map_err(LoadError::protocol)? {
                 self.take(&frame, now)?;
             }
             match self.endpoint.quic.read(self.key, stream, READ_BYTES) {
@@ -222,7 +207,7 @@ impl<W: Work> Talk<'_, W> {
     }
 
     fn take(&mut self, frame: &Frame, now: Tick) -> Result<(), LoadError> {
-        let message = Message::decode_frame(frame).map_err(|error| LoadError::Protocol(error.to_string()))?;
+        let message = Message::decode_frame(frame).map_err(LoadError::protocol)?;
         self.heard = now;
         if !self.authenticated {
             return match message {
@@ -249,7 +234,7 @@ impl<W: Work> Talk<'_, W> {
             Some((named, done)) if named == asked => {
                 if let (Done::Counted { times, bytes }, Some(window)) = (done, &mut self.window) {
                     let took = now.saturating_since(at);
-                    (0..times).for_each(|_| count(window, bytes, took));
+                    (0..times).for_each(|_| window.count(bytes, took));
                 }
                 Ok(())
             }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::SoakError;
-use super::rude::{Rude, Until};
+use super::rude::{self, Until};
 use super::site::{self, Site};
 use super::steady::record;
 use super::tally::{Ledger, Part};
@@ -108,7 +108,7 @@ async fn come(site: &Site, kind: Kind, number: u64) -> Result<u64, String> {
         },
         Kind::BreaksOff(until) => {
             let target = site.target(site::SLOW_DURABLE).map_err(|error| words(&error))?;
-            let gone = tokio::task::spawn_blocking(move || Rude::start(&target, until).map(drop));
+            let gone = tokio::task::spawn_blocking(move || rude::start(&target, until).map(drop));
             gone.await.map_err(|error| words(&error))?.map(|()| 0).map_err(|error| words(&error))
         }
     }

@@ -3,23 +3,19 @@
 //! Invariants: every wait has a deadline; nothing is said to the broker at the end.
 //! Not here: how many there are, and when (`churn`, `slow`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_runtime::quic::{CLIENT_ALPN, ConnKey, QuicEvent, ReadOutcome, StreamId, WriteState, client_tls};
 use felix_wire::client::{Message, StartPosition, Subscribe};
-use felix_wire::frame::FrameReader;
-use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use crate::endpoint::Endpoint;
-use crate::load::{LoadError, auth_frame};
+use crate::load::LoadError;
+use crate::load::dialog::Dialog;
 use crate::target::Target;
 
 /// For each step.
 const DEADLINE: Duration = Duration::from_secs(20);
 const MTU: u16 = 1_452;
-const READ_BYTES: usize = 16 << 10;
 
 /// How far it goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,128 +30,30 @@ pub enum Until {
     Subscribed,
 }
 
-/// See the module.
-pub struct Rude {
-    endpoint: Endpoint,
-    key: ConnKey,
-    stream: Option<StreamId>,
-    reader: FrameReader,
-}
-
-impl Rude {
-    /// Goes as far as `until` with the stream of `target`.
-    ///
-    /// # Errors
-    /// It did not get there in time, or was refused.
-    pub fn start(target: &Target, until: Until) -> Result<Rude, LoadError> {
-        let mut endpoint = Endpoint::open(target.address, MTU)?;
-        let failed = |error: &dyn std::fmt::Display| LoadError::Connect(error.to_string());
-        let tls = client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| failed(&error))?;
-        let now = endpoint.now();
-        let key = endpoint
-            .quic
-            .connect(now, Arc::new(tls), target.address, &target.server_name, None)
-            .map_err(|error| failed(&error))?;
-        let mut rude = Rude { endpoint, key, stream: None, reader: FrameReader::new(FRAME_PAYLOAD_MAX) };
-        rude.endpoint.transmit();
-        if until == Until::Hello {
-            return Ok(rude);
+/// Goes as far as `until` with the stream of `target`. The socket stays open until the endpoint is dropped.
+///
+/// # Errors
+/// A step timed out or was refused.
+pub fn start(target: &Target, until: Until) -> Result<Endpoint, LoadError> {
+    let mut endpoint = Endpoint::open(target.address, MTU)?;
+    let mut dialog = Dialog::start(&mut endpoint, target, target.address, DEADLINE)?;
+    let subscribe = subscribe_frame(target);
+    match until {
+        Until::Hello => {}
+        Until::Connected => dialog.stream().map(drop)?,
+        Until::HalfFrame => {
+            dialog.authenticate(target)?;
+            dialog.write(subscribe.slice(..subscribe.len() / 2))?;
         }
-        rude.connect()?;
-        if until == Until::Connected {
-            return Ok(rude);
-        }
-        rude.say(auth_frame(target))?;
-        rude.listen("the token", |message| matches!(message, Message::AuthOk(_) | Message::Ok))?;
-        let subscribe = subscribe_frame(target);
-        if until == Until::HalfFrame {
-            rude.say(subscribe.slice(..subscribe.len() / 2))?;
-            return Ok(rude);
-        }
-        rude.say(subscribe)?;
-        rude.listen("the subscription", |message| matches!(message, Message::Subscribed(_)))?;
-        Ok(rude)
-    }
-
-    fn connect(&mut self) -> Result<(), LoadError> {
-        let deadline = self.endpoint.now() + DEADLINE;
-        loop {
-            self.endpoint.receive()?;
-            while let Some((_, event)) = self.endpoint.quic.poll_event() {
-                match event {
-                    QuicEvent::Connected => {
-                        self.stream = self.endpoint.quic.open_bi(self.key);
-                        self.endpoint.transmit();
-                        return Ok(());
-                    }
-                    QuicEvent::Closed { reason } => return Err(LoadError::Closed(format!("{reason:?}"))),
-                    _ => {}
-                }
-            }
-            self.step(deadline, "a handshake")?;
+        Until::Subscribed => {
+            dialog.authenticate(target)?;
+            dialog.write(subscribe)?;
+            dialog.receive("the subscription", |message| {
+                matches!(message, Message::Subscribed(_)).then_some(())
+            })?;
         }
     }
-
-    fn say(&mut self, mut bytes: Bytes) -> Result<(), LoadError> {
-        let deadline = self.endpoint.now() + DEADLINE;
-        loop {
-            self.endpoint.receive()?;
-            while self.endpoint.quic.poll_event().is_some() {}
-            if self.stream.is_none() {
-                self.stream = self.endpoint.quic.open_bi(self.key);
-            }
-            if let Some(stream) = self.stream {
-                match self.endpoint.quic.write(self.key, stream, &mut bytes).state {
-                    WriteState::All => {
-                        self.endpoint.transmit();
-                        return Ok(());
-                    }
-                    WriteState::Blocked => {}
-                    state => return Err(LoadError::Closed(format!("a stream: {state:?}"))),
-                }
-            }
-            self.step(deadline, "room on a stream")?;
-        }
-    }
-
-    /// Reads until an answer that is `wanted`.
-    fn listen(&mut self, what: &'static str, wanted: impl Fn(&Message<'_>) -> bool) -> Result<(), LoadError> {
-        let deadline = self.endpoint.now() + DEADLINE;
-        loop {
-            self.endpoint.receive()?;
-            while self.endpoint.quic.poll_event().is_some() {}
-            if let Some(stream) = self.stream {
-                match self.endpoint.quic.read(self.key, stream, READ_BYTES) {
-                    ReadOutcome::Data(chunk) => {
-                        self.reader.push(chunk);
-                        continue;
-                    }
-                    ReadOutcome::Blocked => {}
-                    end => return Err(LoadError::Closed(format!("{what}: {end:?}"))),
-                }
-            }
-            let protocol = |error: &dyn std::fmt::Display| LoadError::Protocol(error.to_string());
-            while let Some(frame) = self.reader.next().map_err(|error| protocol(&error))? {
-                let message = Message::decode_frame(&frame).map_err(|error| protocol(&error))?;
-                if wanted(&message) {
-                    return Ok(());
-                }
-                if let Message::Error(error) = message {
-                    return Err(LoadError::Refused { what, message: error.message.to_string() });
-                }
-            }
-            self.step(deadline, what)?;
-        }
-    }
-
-    fn step(&mut self, deadline: felix_runtime::Tick, what: &'static str) -> Result<(), LoadError> {
-        self.endpoint.transmit();
-        if self.endpoint.now() >= deadline {
-            return Err(LoadError::TimedOut { what, waited_s: DEADLINE.as_secs() });
-        }
-        self.endpoint.wait(Some(deadline))?;
-        Ok(())
-    }
+    Ok(endpoint)
 }
 
 fn subscribe_frame(target: &Target) -> Bytes {

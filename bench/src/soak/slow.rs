@@ -11,7 +11,7 @@ use felix_sdk::{Bytes, Client, Poll, SeekTo, Start, Subscription, Watch, WatchIt
 use tokio::time::Instant;
 
 use super::SoakError;
-use super::rude::{Rude, Until};
+use super::rude::{self, Until};
 use super::site::{self, Site};
 use super::steady::{Checked, PATIENCE, count, mixed_len, published, record};
 use super::tally::{Ledger, Part};
@@ -197,7 +197,7 @@ async fn cut_off(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
         let watch = client.cache(site::SLOW_CACHE)?.watch_prefix("").buffer_bytes(BUFFER_BYTES);
         held.push((reading, watch.open().await?, client));
         let target = site.target(site::SLOW_DURABLE)?;
-        silent.push(tokio::task::spawn_blocking(move || Rude::start(&target, Until::Subscribed)));
+        silent.push(tokio::task::spawn_blocking(move || rude::start(&target, Until::Subscribed)));
     }
     let mut ledger = Ledger::default();
     let mut gone = Vec::new();

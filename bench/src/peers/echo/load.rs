@@ -4,21 +4,17 @@
 //! request, or the run fails; every wait has a deadline.
 //! Not here: answering (`serve`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use felix_runtime::Tick;
-use felix_runtime::quic::{
-    CLIENT_ALPN, ConnKey, QuicEvent, ReadOutcome, StreamId, VarInt, WriteState, client_tls,
-};
+use felix_runtime::quic::{ConnKey, QuicEvent, ReadOutcome, StreamId, WriteState};
 
 use super::requests::{Answers, HEAD_BYTES, REQUEST_BYTES_MAX};
 use crate::endpoint::Endpoint;
-use crate::load::window::Window;
+use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;
-use crate::peers::report::{Sent, count, of_window};
 use crate::shape::{Shape, ShapeError};
 use crate::target::Target;
 
@@ -42,13 +38,7 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
         return Err(rule("an echo request must be at most 1 MiB").into());
     }
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
-    let tls =
-        client_tls(&target.roots, &[CLIENT_ALPN]).map_err(|error| LoadError::Connect(error.to_string()))?;
-    let now = endpoint.now();
-    let key = endpoint
-        .quic
-        .connect(now, Arc::new(tls), target.address, &target.server_name, None)
-        .map_err(|error| LoadError::Connect(error.to_string()))?;
+    let (now, key) = (endpoint.now(), endpoint.connect(target, target.address, None)?);
     let mut run = Run {
         endpoint,
         key,
@@ -62,11 +52,8 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
         window: Window::new(now, shape.warmup(), shape.duration(), target.server_pid),
     };
     run.finish(target, shape)?;
-    let now = run.endpoint.now();
-    run.endpoint.quic.close(now, key, VarInt::from_u32(0), Bytes::new());
-    run.endpoint.transmit();
-    of_window(name, shape, &run.window, Sent { batches: run.asked, ..Sent::default() })
-        .ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })
+    run.endpoint.close();
+    run.window.report(name, shape, Sent { batches: run.asked, ..Sent::default() })
 }
 
 /// A length and as many bytes without a pattern.
@@ -154,7 +141,7 @@ impl Run {
                         }
                         answered = true;
                         let latency = now.saturating_since(self.begun);
-                        count(&mut self.window, (self.request.len() - HEAD_BYTES) as u64, latency);
+                        self.window.count((self.request.len() - HEAD_BYTES) as u64, latency);
                     }
                 }
                 ReadOutcome::Blocked => return Ok(answered),

@@ -13,6 +13,7 @@ use super::Keeps;
 use super::load::{run, stream_config};
 use crate::cluster::end_by_id;
 use crate::load::LoadError;
+use crate::load::sdk::block_on;
 use crate::measure::LoadReport;
 use crate::peers::programs::{Listener, PeerServer, free_port};
 use crate::peers::{PeerError, folder, on_cpu};
@@ -109,9 +110,9 @@ impl NatsCluster {
         work: impl AsyncFnOnce(Context) -> Result<T, LoadError> + Send + 'static,
     ) -> Result<T, PeerError> {
         on_cpu(self.client_cpu, NAME, move || {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            block_on(async {
                 let client = async_nats::connect(address.to_string()).await;
-                let client = client.map_err(|error| LoadError::Connect(error.to_string()))?;
+                let client = client.map_err(LoadError::connect)?;
                 work(ContextBuilder::new().timeout(timeout).build(client)).await
             })
         })

@@ -13,15 +13,15 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType};
 use async_nats::{Client, ConnectOptions, Subject};
 use bytes::Bytes;
 use felix_runtime::Clock;
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Keeps;
-use crate::load::window::Window;
+use crate::load::sdk::block_on;
+use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;
 use crate::peers::programs::Listener;
-use crate::peers::report::{Sent, count, of_window};
 use crate::shape::Shape;
 
 /// For connecting, making the stream, and each answer.
@@ -44,8 +44,7 @@ pub fn run(
     replicas: usize,
 ) -> Result<LoadReport, LoadError> {
     shape.check()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    LocalSet::new().block_on(&runtime, async {
+    block_on(async {
         let clients = connect(server, shape, keeps, replicas).await?;
         let clock = Clock::start();
         let shared = Rc::new(Shared {
@@ -82,8 +81,7 @@ pub fn run(
         while let Some(ended) = tasks.join_next().await {
             joined(ended)?;
         }
-        let report = of_window(name, shape, &shared.window.borrow(), shared.sent.get());
-        report.ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })
+        shared.window.borrow().report(name, shape, shared.sent.get())
     })
 }
 
@@ -168,7 +166,7 @@ async fn publish(context: Context, subject: Subject, shared: Rc<Shared>) -> Resu
             stored &= ack.await.is_ok();
         }
         if stored {
-            count(&mut shared.window.borrow_mut(), shared.shape.batch_bytes(), begun.elapsed());
+            shared.window.borrow_mut().count(shared.shape.batch_bytes(), begun.elapsed());
         } else {
             shared.add(|sent| sent.refused += 1);
         }

@@ -17,10 +17,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use self::replies::{Replies, Reply};
 use self::socket::Socket;
 use super::programs::Listener;
-use crate::load::window::Window;
+use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;
-use crate::peers::report::{Sent, count, of_window};
 use crate::shape::Shape;
 
 /// For connecting, for filling a key, and until everything sent is answered.
@@ -106,8 +105,7 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Resul
         Run { shape, what, lanes: lanes?, clock, window, sent: Sent::default(), buffer: vec![0; IO_BYTES] };
     run.finish()?;
     run.sent.unanswered = run.lanes.iter().map(|lane| lane.waiting.len() as u64).sum();
-    of_window(name, shape, &run.window, run.sent)
-        .ok_or(LoadError::TimedOut { what: "the steady window", waited_s: 0 })
+    run.window.report(name, shape, run.sent)
 }
 
 /// A batch without its answers.
@@ -204,7 +202,7 @@ fn request(socket: &mut Socket, request: &[u8], status: &str) -> Result<(), Load
     let (mut replies, mut byte) = (Replies::default(), [0]);
     loop {
         socket.read_exact(&mut byte)?;
-        match replies.next(&mut &byte[..]).map_err(|error| LoadError::Protocol(error.to_string()))? {
+        match replies.next(&mut &byte[..]).map_err(LoadError::protocol)? {
             None => {}
             Some(Reply::Status(found)) if found == status => return Ok(()),
             Some(other) => {
@@ -299,8 +297,7 @@ impl Run<'_> {
         let now = self.clock.now();
         let mut bytes = &self.buffer[..read];
         loop {
-            let reply =
-                lane.replies.next(&mut bytes).map_err(|error| LoadError::Protocol(error.to_string()))?;
+            let reply = lane.replies.next(&mut bytes).map_err(LoadError::protocol)?;
             let Some(reply) = reply else { return Ok(()) };
             let Some(batch) = lane.waiting.front_mut() else {
                 return Err(LoadError::Protocol(format!("unsolicited reply {reply:?}")));
@@ -313,7 +310,7 @@ impl Run<'_> {
             if batch.refused {
                 self.sent.refused += 1;
             } else {
-                count(&mut self.window, self.shape.batch_bytes(), now.saturating_since(batch.begun));
+                self.window.count(self.shape.batch_bytes(), now.saturating_since(batch.begun));
             }
             lane.waiting.pop_front();
         }
