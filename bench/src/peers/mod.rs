@@ -8,11 +8,11 @@ pub mod compare_echo;
 pub mod compare_sinks;
 pub mod echo;
 pub mod nats;
+pub mod pipeline;
 pub mod programs;
 #[cfg(feature = "peers")]
 pub mod quinn_sink;
 pub mod redis;
-pub(crate) mod report;
 pub mod runs;
 pub mod system;
 pub mod table;
@@ -50,6 +50,8 @@ pub enum PeerError {
     NoProgram { name: &'static str, looked: String, how: &'static str },
     #[error("{name}: this felix-bench was built without the feature `peers`")]
     NoFeature { name: &'static str },
+    #[error("this redis-server was built without TLS")]
+    NoTls,
     #[error("{name}: {why}")]
     Program { name: String, why: String },
     #[error("no free port on loopback: {0}")]
@@ -77,15 +79,16 @@ pub(crate) fn on_a_disk(dir: &Path) -> Result<(), PeerError> {
 }
 
 /// Runs a load on a thread that stays on `cpu`.
-pub(crate) fn on_cpu<T: Send + 'static>(
+pub(crate) fn on_cpu<T: Send>(
     cpu: usize,
     what: &str,
-    work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
+    work: impl FnOnce() -> Result<T, LoadError> + Send,
 ) -> Result<T, PeerError> {
-    let thread = std::thread::spawn(move || {
+    let pinned = || {
         pin_thread(cpu);
         work()
-    });
-    let outcome = thread.join().map_err(|_| PeerError::LoadThread)?;
+    };
+    let outcome =
+        std::thread::scope(|scope| scope.spawn(pinned).join()).map_err(|_| PeerError::LoadThread)?;
     outcome.map_err(|error| PeerError::Load { what: what.to_owned(), error })
 }
