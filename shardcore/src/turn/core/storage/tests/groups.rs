@@ -133,7 +133,10 @@ fn records_are_handed_out_from_the_log_and_what_was_acked_does_not_come_again_af
 
 #[test]
 fn polls_at_once_share_what_was_read_ahead_and_each_record_is_handed_out_once() {
-    let mut world = restart(world(Fsync::OnCommit, 600), Fsync::OnCommit);
+    let mut world = world(Fsync::OnCommit, 0);
+    // One at a time, so that each record has its own batch.
+    (0..600).for_each(|token| assert_eq!(world.stored(token, None), token));
+    let mut world = restart(world, Fsync::OnCommit);
     assert_eq!(polled(&mut world, 1), [(0, 0, 1)]);
     let reads = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&reads);
