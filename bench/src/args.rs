@@ -9,12 +9,13 @@ pub mod values;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use felix_bench::compare_disk::{Bounds, Cases, DiskComparison};
 use felix_bench::requests::{RequestKind, usual_shape};
 use felix_bench::shape::{Acks, Shape, ShapeError};
-use felix_bench::sink::Framing;
+use felix_bench::sink::{Framing, SinkOptions};
 use felix_bench::target::{Target, TargetError, read, read_roots};
 
 use crate::request_commands::{FormArg, RequestArgs};
@@ -53,6 +54,8 @@ pub enum Command {
     /// Measure how long a broker takes to serve stored data after a stop and after a kill; exits with 4 if it is too
     /// slow.
     Restart(crate::request_commands::RestartArgs),
+    /// Run a baseline server that responds to each request immediately.
+    Echo(EchoArgs),
     #[command(flatten)]
     Peer(crate::peer_commands::PeerCommand),
     /// Check every performance target; exits with 1 if any fails.
@@ -381,7 +384,7 @@ impl LoadArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct SinkArgs {
+pub struct ServerArgs {
     /// Address to listen on.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
     pub bind: SocketAddr,
@@ -394,6 +397,31 @@ pub struct SinkArgs {
     /// Microseconds to busy-poll before sleeping.
     #[arg(long, default_value_t = 50, value_parser = values::microseconds)]
     pub spin_us: u64,
+    /// File to write once serving; the certificate and token go in the same directory.
+    #[arg(long, value_name = "FILE")]
+    pub ready_file: Option<PathBuf>,
+}
+
+impl ServerArgs {
+    pub fn options(&self) -> SinkOptions {
+        let spin = Duration::from_micros(self.spin_us);
+        SinkOptions { cpu: self.cpu, address: self.bind, mtu: self.mtu, spin, ..SinkOptions::default() }
+    }
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct EchoArgs {
+    #[command(flatten)]
+    pub server: ServerArgs,
+    /// Write and sync one block in this directory before each response.
+    #[arg(long, value_name = "FOLDER")]
+    pub commit_dir: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct SinkArgs {
+    #[command(flatten)]
+    pub server: ServerArgs,
     /// How the sink reads frames.
     #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
     pub framing: FramingArg,
@@ -406,9 +434,6 @@ pub struct SinkArgs {
     /// QUIC implementation.
     #[arg(long, value_enum, default_value_t = DriverArg::Felix)]
     pub driver: DriverArg,
-    /// File to write once serving; the certificate and token go in the same directory.
-    #[arg(long, value_name = "FILE")]
-    pub ready_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, clap::Args)]

@@ -19,15 +19,16 @@ use felix_bench::compare::{self, Comparison};
 use felix_bench::load::{self, LoadPlan};
 use felix_bench::machine::{pin_thread, raise_priority};
 use felix_bench::measure::LoadReport;
+use felix_bench::peers::echo;
 use felix_bench::requests::{self, RequestKind, RequestPlan};
 use felix_bench::scratch::Scratch;
 use felix_bench::shape::Shape;
-use felix_bench::sink::{Sink, SinkOptions};
+use felix_bench::sink::{Sink, SinkError, SinkOptions};
 use felix_bench::target::{Ready, Target};
 use felix_bench::{compare_cluster, compare_disk};
 
 use args::cluster::CompareClusterArgs;
-use args::{ClientArg, Command, CompareArgs, CompareDiskArgs, DriverArg, LoadArgs, SinkArgs, To};
+use args::{ClientArg, Command, CompareArgs, CompareDiskArgs, DriverArg, LoadArgs, ServerArgs, SinkArgs, To};
 
 /// The broker's allocator, so that the sink has the same.
 #[global_allocator]
@@ -44,6 +45,9 @@ fn main() -> ExitCode {
         None => two_numbers(),
         Some(Command::Load(args)) => run_load(&args),
         Some(Command::Sink(args)) => run_sink(&args),
+        Some(Command::Echo(args)) => {
+            serve(echo::start(&args.server.options(), args.commit_dir), &args.server)
+        }
         Some(Command::CompareSink(args)) => run_compare(&args),
         Some(Command::CompareDisk(args)) => run_compare_disk(&args),
         Some(Command::CompareCluster(args)) => run_compare_cluster(&args),
@@ -166,61 +170,32 @@ fn start_broker(folder: &Path, args: &LoadArgs, shape: &Shape) -> anyhow::Result
 }
 
 fn run_sink(args: &SinkArgs) -> anyhow::Result<ExitCode> {
-    let options = SinkOptions {
-        cpu: args.cpu,
-        address: args.bind,
-        mtu: args.mtu,
-        spin: Duration::from_micros(args.spin_us),
-        framing: args.framing.into(),
-        relay: args.relay,
-        value_bytes: args.value_bytes,
-    };
-    if args.driver == DriverArg::Quinn {
-        return run_quinn_sink(args, &options);
+    let (framing, relay, value_bytes) = (args.framing.into(), args.relay, args.value_bytes);
+    let options = SinkOptions { framing, relay, value_bytes, ..args.server.options() };
+    match args.driver {
+        DriverArg::Felix => serve(Sink::start(&options), &args.server),
+        #[cfg(feature = "peers")]
+        DriverArg::Quinn => serve(felix_bench::peers::quinn_sink::start(&options), &args.server),
+        #[cfg(not(feature = "peers"))]
+        DriverArg::Quinn => anyhow::bail!(NO_PEERS),
     }
-    let sink = Sink::start(&options)?;
-    follow_parent();
-    match &args.ready_file {
-        Some(file) => write_ready(file, |folder| sink.describe(folder).map_err(anyhow::Error::from))?,
-        None => println!("{}", sink.address()),
-    }
-    sink.run()?;
-    Ok(ExitCode::SUCCESS)
 }
 
-#[cfg(feature = "peers")]
-fn run_quinn_sink(args: &SinkArgs, options: &SinkOptions) -> anyhow::Result<ExitCode> {
-    let sink = felix_bench::peers::quinn_sink::QuinnSink::start(options)?;
-    follow_parent();
-    match &args.ready_file {
-        Some(file) => write_ready(file, |folder| sink.describe(folder).map_err(anyhow::Error::from))?,
-        None => println!("{}", sink.address()),
-    }
-    sink.run()?;
-    Ok(ExitCode::SUCCESS)
-}
-
-#[cfg(not(feature = "peers"))]
-fn run_quinn_sink(_: &SinkArgs, _: &SinkOptions) -> anyhow::Result<ExitCode> {
-    anyhow::bail!(NO_PEERS)
-}
-
-/// Whoever started a server reads its ready file; nobody is left to end it when they go.
-fn follow_parent() {
+/// Announces a sink or an echo, and serves until this process or its parent is killed.
+fn serve(started: Result<Sink, SinkError>, args: &ServerArgs) -> anyhow::Result<ExitCode> {
+    let server = started?;
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-}
-
-/// Writes a ready file, complete or not at all; what it names goes beside it.
-fn write_ready<E: From<std::io::Error>>(
-    file: &Path,
-    describe: impl FnOnce(&Path) -> Result<Ready, E>,
-) -> Result<(), E> {
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let text = serde_json::to_string_pretty(&describe(folder)?).map_err(std::io::Error::from)?;
-    let beside = file.with_extension("tmp");
-    std::fs::write(&beside, text)?;
-    std::fs::rename(&beside, file)?;
-    Ok(())
+    if let Some(file) = &args.ready_file {
+        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        // The rename keeps readers from seeing half a file.
+        let partial = file.with_extension("tmp");
+        std::fs::write(&partial, serde_json::to_string_pretty(&server.describe(folder)?)?)?;
+        std::fs::rename(&partial, file)?;
+    } else {
+        println!("{}", server.address());
+    }
+    server.run()?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn run_compare(args: &CompareArgs) -> anyhow::Result<ExitCode> {

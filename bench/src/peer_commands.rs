@@ -3,17 +3,14 @@
 //! JSON to standard output.
 //! Not here: what is compared (`felix_bench::peers`).
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use felix_bench::machine::raise_priority;
 use felix_bench::peers::PeerError;
 use felix_bench::peers::compare_echo::{self, EchoComparison, EchoMode};
 use felix_bench::peers::compare_sinks::{self, SinksComparison};
-use felix_bench::peers::echo::{Echo, EchoError, EchoOptions};
 use felix_bench::peers::runs::{self, PeersComparison};
 use felix_bench::peers::system::{UnknownSystem, select};
 use felix_bench::shape::ShapeError;
@@ -23,8 +20,6 @@ use crate::args::{ShapeArgs, seconds, values};
 
 #[derive(Debug, Subcommand)]
 pub enum PeerCommand {
-    /// Run a baseline server that responds to each request immediately.
-    Echo(EchoArgs),
     /// Compare a broker's latency with an echo server's, in alternating rounds.
     CompareEcho(CompareEchoArgs),
     /// Compare our sink with one on tokio and quinn, in alternating rounds (feature `peers`).
@@ -43,8 +38,6 @@ pub enum CommandError {
     #[error(transparent)]
     Peer(#[from] PeerError),
     #[error(transparent)]
-    Echo(#[from] EchoError),
-    #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("the result cannot be written: {0}")]
     Json(#[from] serde_json::Error),
@@ -55,54 +48,10 @@ pub enum CommandError {
 impl PeerCommand {
     pub fn run(&self) -> Result<ExitCode, CommandError> {
         match self {
-            PeerCommand::Echo(args) => args.run(),
             PeerCommand::CompareEcho(args) => args.run(),
             PeerCommand::CompareSinks(args) => args.run(),
             PeerCommand::Peers(args) => args.run(),
         }
-    }
-}
-
-#[derive(Debug, Clone, clap::Args)]
-pub struct EchoArgs {
-    /// Address to listen on.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
-    bind: SocketAddr,
-    /// CPU to pin the server to.
-    #[arg(long)]
-    cpu: Option<usize>,
-    /// Largest UDP payload that path MTU discovery tries.
-    #[arg(long, default_value_t = 8_900, value_parser = values::size::<u16>)]
-    mtu: u16,
-    /// Microseconds to busy-poll before sleeping.
-    #[arg(long, default_value_t = 50, value_parser = values::microseconds)]
-    spin_us: u64,
-    /// Write and sync one block in this directory before each response.
-    #[arg(long, value_name = "FOLDER")]
-    commit_dir: Option<PathBuf>,
-    /// File to write once serving; the certificate goes in the same directory.
-    #[arg(long, value_name = "FILE")]
-    ready_file: Option<PathBuf>,
-}
-
-impl EchoArgs {
-    fn run(&self) -> Result<ExitCode, CommandError> {
-        let echo = Echo::start(&EchoOptions {
-            cpu: self.cpu,
-            address: self.bind,
-            mtu: self.mtu,
-            spin: Duration::from_micros(self.spin_us),
-            commit_dir: self.commit_dir.clone(),
-        })?;
-        crate::follow_parent();
-        match &self.ready_file {
-            Some(file) => {
-                crate::write_ready(file, |folder| echo.describe(folder).map_err(CommandError::from))?
-            }
-            None => println!("{}", echo.address()),
-        }
-        echo.run()?;
-        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -5,7 +5,7 @@
 //! Not here: when a stream is read (`serve`).
 
 use bytes::{Bytes, BytesMut};
-use felix_runtime::quic::{ConnKey, Quic, StreamId, VarInt, WriteState};
+use felix_runtime::quic::{ConnKey, Quic, StreamId, VarInt};
 use felix_wire::client::{AuthOk, BinaryPublish, CacheOk, CacheValue, Form, Message, encode_ok};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -14,6 +14,7 @@ use felix_wire::id::RequestId;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use super::Framing;
+use super::outbox::Outbox;
 use super::serve::SinkCounts;
 use super::split::{Discard, Ended, Splitter};
 
@@ -44,9 +45,7 @@ pub struct SinkStream {
     /// Requests that were answered.
     requests: u64,
     authenticated: bool,
-    out: BytesMut,
-    front: Bytes,
-    gone: bool,
+    outbox: Outbox,
 }
 
 impl SinkStream {
@@ -60,23 +59,13 @@ impl SinkStream {
                 Frames::Whole(reader)
             }
         };
-        SinkStream {
-            key,
-            id,
-            frames,
-            answer,
-            requests: 0,
-            authenticated: false,
-            out: BytesMut::new(),
-            front: Bytes::new(),
-            gone: false,
-        }
+        SinkStream { key, id, frames, answer, requests: 0, authenticated: false, outbox: Outbox::default() }
     }
 
     /// Too many answers wait to be read.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.out.len() + self.front.len() >= OUT_BYTES_MAX
+        self.outbox.waiting_bytes() >= OUT_BYTES_MAX
     }
 
     /// Takes the next bytes. True when the stream has just authenticated.
@@ -89,7 +78,7 @@ impl SinkStream {
         discard: &mut Discard,
         counts: &mut SinkCounts,
     ) -> Result<bool, DecodeError> {
-        let SinkStream { frames, authenticated, out, answer, requests, .. } = self;
+        let SinkStream { frames, authenticated, outbox: Outbox { out, .. }, answer, requests, .. } = self;
         let before = *authenticated;
         let mut outcome = Ok(());
         let features = if answer.is_some() { FEATURES.union(WITH_REQUESTS) } else { FEATURES };
@@ -133,22 +122,7 @@ impl SinkStream {
 
     /// Writes answers as far as QUIC takes them.
     pub fn flush(&mut self, quic: &mut Quic) {
-        loop {
-            if self.front.is_empty() {
-                if self.out.is_empty() || self.gone {
-                    return;
-                }
-                self.front = self.out.split().freeze();
-            }
-            match quic.write(self.key, self.id, &mut self.front).state {
-                WriteState::All => {}
-                WriteState::Blocked => return,
-                WriteState::Stopped(_) | WriteState::Gone => {
-                    self.gone = true;
-                    self.front = Bytes::new();
-                }
-            }
-        }
+        self.outbox.flush(quic, (self.key, self.id));
     }
 
     /// The client sent what it must not: it is told so by resets.

@@ -6,6 +6,7 @@
 //! Not here: checking anything a broker must check: any token, any stream name is accepted.
 
 pub(crate) mod connection;
+pub(crate) mod outbox;
 mod relay;
 pub(crate) mod serve;
 pub(crate) mod split;
@@ -17,7 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use felix_runtime::executor::{CoreJoin, CoreSpec, ExecutorError, spawn_core};
+use felix_runtime::executor::{CoreIo, CoreSpec, ExecutorError, spawn_core};
+use felix_runtime::file::DiskError;
 use felix_runtime::quic::{KEY_BYTES, Quic, QuicError, QuicSettings, server_tls};
 use felix_runtime::udp::{BindError, BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
@@ -25,6 +27,7 @@ use felix_runtime::{Clock, Tick};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
+use crate::raw_disk::RawError;
 use crate::target::{Pids, Ready};
 
 pub use serve::SinkCounts;
@@ -78,7 +81,7 @@ impl Default for SinkOptions {
     }
 }
 
-/// Why there is no sink.
+/// Why a sink or an echo failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SinkError {
     #[error("cannot create a certificate: {0}")]
@@ -93,44 +96,75 @@ pub enum SinkError {
     Core(#[from] ExecutorError),
     #[error("{path}: {error}")]
     Write { path: PathBuf, error: io::Error },
+    #[error("{what}: {error}")]
+    Io { what: &'static str, error: io::Error },
+    /// An echo's commit file could not be created.
+    #[error(transparent)]
+    File(#[from] RawError),
+    #[error("{what}: {error}")]
+    Disk { what: &'static str, error: DiskError },
+    #[error("{0}")]
+    Other(&'static str),
 }
 
-/// A running sink. Ends when dropped.
-#[derive(Debug)]
+/// A running sink, echo or quinn sink. It stops when dropped.
 pub struct Sink {
-    address: SocketAddr,
-    certificate_pem: String,
-    ending: Arc<AtomicBool>,
-    waker: CoreWaker,
-    core: Option<CoreJoin<SinkCounts>>,
+    pub(crate) address: SocketAddr,
+    pub(crate) certificate_pem: String,
+    pub(crate) signal_stop: Box<dyn Fn()>,
+    /// Waits for the server's thread.
+    pub(crate) join: Option<Box<dyn FnOnce() -> Result<SinkCounts, SinkError>>>,
 }
 
 impl Sink {
-    /// Serves from here on, on a thread of its own.
+    /// Starts a sink on its own thread.
     ///
     /// # Errors
-    /// No socket, no thread, or no certificate to be had.
+    /// The socket, thread or certificate cannot be created.
     pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
-        let (certificate_pem, tls) = certificate()?;
-        let group = ReusePortGroup::bind(options.address, 1, BufferSizes::default())?;
-        let address = group.local_addr;
-        let clock = Clock::start();
-        let waker = CoreWaker::new();
-        let quic = Quic::new(settings(options.mtu), Some(tls), clock.instant(Tick::ZERO))?;
-        let spec = core_spec("felix-sink", options.cpu, options.spin, (clock, waker.clone()));
-        let ending = Arc::new(AtomicBool::new(false));
-        let seen = Arc::clone(&ending);
         let (framing, relays) = (options.framing, options.relay);
         let answer = options.value_bytes.map(connection::Answer::new);
-        let socket = group.sockets.into_iter().next().ok_or(BindError::NoCores)?;
-        let core = spawn_core(spec, socket, move |io| async move {
+        Sink::on_core("felix-sink", options, move |io, quic, ending| {
             if relays {
-                serve::run(io, relay::Relay::new(quic), seen).await
+                serve::run(io, &mut relay::Relay::new(quic), ending)
             } else {
-                serve::serve(io, quic, (framing, answer), seen).await
+                serve::run(io, &mut serve::Server::new(quic, framing, answer), ending)
             }
-        })?;
-        Ok(Sink { address, certificate_pem, ending, waker, core: Some(core) })
+        })
+    }
+
+    /// Runs `serve` on a core with the broker's driver and transport settings. It must return once its flag is set.
+    pub(crate) fn on_core(
+        name: &str,
+        options: &SinkOptions,
+        serve: impl FnOnce(&mut CoreIo, Quic, &AtomicBool) -> Result<SinkCounts, SinkError> + Send + 'static,
+    ) -> Result<Sink, SinkError> {
+        let (certificate_pem, tls) = certificate()?;
+        let group = ReusePortGroup::bind(options.address, 1, BufferSizes::default())?;
+        let (clock, waker, ending) = (Clock::start(), CoreWaker::new(), Arc::new(AtomicBool::new(false)));
+        let quic = Quic::new(settings(options.mtu), Some(tls), clock.instant(Tick::ZERO))?;
+        let spec = CoreSpec {
+            index: 0,
+            cpu: options.cpu,
+            spin: options.spin,
+            name: name.to_owned(),
+            pinned_bytes: DEFAULT_PINNED_BYTES,
+            clock,
+            waker: waker.clone(),
+        };
+        let (socket, seen) =
+            (group.sockets.into_iter().next().ok_or(BindError::NoCores)?, Arc::clone(&ending));
+        let core = spawn_core(spec, socket, move |mut io| async move { serve(&mut io, quic, &seen) })?;
+        let signal_stop = Box::new(move || {
+            ending.store(true, Ordering::Release);
+            waker.wake();
+        });
+        Ok(Sink {
+            address: group.local_addr,
+            certificate_pem,
+            signal_stop,
+            join: Some(Box::new(|| core.join()?)),
+        })
     }
 
     #[must_use]
@@ -138,55 +172,60 @@ impl Sink {
         self.address
     }
 
-    /// Writes certificate and token into `folder` and describes the sink as a ready file does.
+    /// Writes the certificate and a token into `folder`, and returns the contents of a ready file.
     ///
     /// # Errors
-    /// The folder cannot be written.
+    /// The directory is not writable.
     pub fn describe(&self, folder: &Path) -> Result<Ready, SinkError> {
-        describe(self.address, &self.certificate_pem, folder)
+        let write = |name: &str, text: &str| {
+            let path = folder.join(name);
+            match std::fs::write(&path, text) {
+                Ok(()) => Ok(path),
+                Err(error) => Err(SinkError::Write { path, error }),
+            }
+        };
+        Ok(Ready {
+            nodes: Vec::new(),
+            broker_addr: self.address,
+            ca_file: write("sink-ca.pem", &self.certificate_pem)?,
+            token_file: write("sink-token", "any")?,
+            tenant: "bench".to_owned(),
+            namespace: "default".to_owned(),
+            pids: Pids { broker: std::process::id(), ctrl: None },
+            metrics_url: None,
+            controlplane_url: None,
+            controlplane_token_file: None,
+        })
     }
 
-    /// Ends the sink and says what it took.
+    /// Stops the server and returns its counters.
     ///
     /// # Errors
-    /// Its core panicked.
-    pub fn stop(mut self) -> Result<SinkCounts, SinkError> {
-        self.tell_to_end();
-        match self.core.take() {
-            Some(core) => Ok(core.join()?),
-            None => Ok(SinkCounts::default()),
-        }
+    /// Its thread panicked, or its disk failed.
+    pub fn stop(self) -> Result<SinkCounts, SinkError> {
+        (self.signal_stop)();
+        self.run()
     }
 
-    /// Serves until the process is ended from outside.
+    /// Serves until the process is killed.
     ///
     /// # Errors
-    /// Its core panicked.
-    pub fn run(mut self) -> Result<(), SinkError> {
-        match self.core.take() {
-            Some(core) => core.join().map(|_| ()).map_err(SinkError::from),
-            None => Ok(()),
-        }
-    }
-
-    fn tell_to_end(&self) {
-        self.ending.store(true, Ordering::Release);
-        self.waker.wake();
+    /// As `stop`.
+    pub fn run(mut self) -> Result<SinkCounts, SinkError> {
+        self.join.take().map_or(Ok(SinkCounts::default()), |join| join())
     }
 }
 
 impl Drop for Sink {
     fn drop(&mut self) {
-        self.tell_to_end();
-        if let Some(core) = self.core.take() {
-            // Whoever wants to know how it ended calls `stop`.
-            let _ = core.join();
-        }
+        (self.signal_stop)();
+        // Only `stop` reports errors.
+        let _ = self.join.take().map(|join| join());
     }
 }
 
 /// The broker's transport settings for datagrams of up to `mtu` bytes.
-pub(crate) fn settings(mtu: u16) -> QuicSettings {
+fn settings(mtu: u16) -> QuicSettings {
     QuicSettings {
         mtu_upper_bound: mtu,
         stream_window: serve::STREAM_WINDOW,
@@ -197,43 +236,6 @@ pub(crate) fn settings(mtu: u16) -> QuicSettings {
         // Nobody is told that an earlier server is gone, and the port is on loopback.
         ..QuicSettings::new([0; KEY_BYTES], [0; KEY_BYTES])
     }
-}
-
-/// The one core of a server that does no disk work.
-pub(crate) fn core_spec(
-    name: &str,
-    cpu: Option<usize>,
-    spin: Duration,
-    (clock, waker): (Clock, CoreWaker),
-) -> CoreSpec {
-    CoreSpec { index: 0, cpu, spin, name: name.to_owned(), pinned_bytes: DEFAULT_PINNED_BYTES, clock, waker }
-}
-
-/// Writes certificate and token into `folder` and describes a server of this process as a ready file does.
-pub(crate) fn describe(
-    address: SocketAddr,
-    certificate_pem: &str,
-    folder: &Path,
-) -> Result<Ready, SinkError> {
-    let write = |name: &str, text: &str| {
-        let path = folder.join(name);
-        match std::fs::write(&path, text) {
-            Ok(()) => Ok(path),
-            Err(error) => Err(SinkError::Write { path, error }),
-        }
-    };
-    Ok(Ready {
-        nodes: Vec::new(),
-        broker_addr: address,
-        ca_file: write("sink-ca.pem", certificate_pem)?,
-        token_file: write("sink-token", "any")?,
-        tenant: "bench".to_owned(),
-        namespace: "default".to_owned(),
-        pids: Pids { broker: std::process::id(), ctrl: None },
-        metrics_url: None,
-        controlplane_url: None,
-        controlplane_token_file: None,
-    })
 }
 
 /// A self-signed leaf that cannot sign others, as PEM, and a server configuration with it.

@@ -17,7 +17,9 @@ use felix_wire::frame::{DecodeError, Frame, FrameReader};
 use felix_wire::id::SubscriptionId;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
+use super::SinkError;
 use super::connection::{FEATURES, OUT_BYTES_MAX, hello};
+use super::outbox::Outbox;
 use super::serve::{CONN_WINDOW, READ_BYTES, Serves, SinkCounts, StreamKey, TURN_BYTES};
 
 /// Pieces that wait for one subscription before no publish is read: a head and a run for each batch.
@@ -30,9 +32,7 @@ const SUBSCRIPTIONS_MAX: usize = 16_384;
 struct Asking {
     frames: FrameReader,
     authenticated: bool,
-    /// Answers, and those under way.
-    out: BytesMut,
-    front: Bytes,
+    outbox: Outbox,
 }
 
 #[derive(Debug)]
@@ -77,8 +77,7 @@ impl Relay {
             QuicEvent::Connected => self.counts.connections += 1,
             QuicEvent::StreamOpened { stream, dir: Dir::Bi } => {
                 let frames = FrameReader::new(FRAME_PAYLOAD_MAX);
-                let asking =
-                    Asking { frames, authenticated: false, out: BytesMut::new(), front: Bytes::new() };
+                let asking = Asking { frames, authenticated: false, outbox: Outbox::default() };
                 self.streams.insert((key, stream), asking);
             }
             QuicEvent::StreamOpened { stream, dir: Dir::Uni } => {
@@ -89,7 +88,7 @@ impl Relay {
                 if let Some(index) = self.by_stream.get(&(key, stream)).copied() {
                     self.flush(index);
                 } else if let Some(asking) = self.streams.get_mut(&(key, stream)) {
-                    asking.flush(&mut self.quic, (key, stream));
+                    asking.outbox.flush(&mut self.quic, (key, stream));
                 }
             }
             QuicEvent::Stopped { stream, .. } => {
@@ -157,7 +156,7 @@ impl Relay {
             self.answer(at, &frame)?;
         }
         if let Some(asking) = self.streams.get_mut(&at) {
-            asking.flush(&mut self.quic, at);
+            asking.outbox.flush(&mut self.quic, at);
         }
         Ok(())
     }
@@ -170,13 +169,13 @@ impl Relay {
             }
             let publish =
                 BinaryPublish::decode(frame.flags, &frame.payload).map_err(|broken| broken.error)?;
-            if asking.out.len() + asking.front.len() >= OUT_BYTES_MAX {
+            if asking.outbox.waiting_bytes() >= OUT_BYTES_MAX {
                 return Err(DecodeError::Malformed("the client is not reading its acks"));
             }
             self.counts.publishes += 1;
             if let Some((request, _)) = publish.acked {
                 self.counts.answered += 1;
-                encode_ok(request, None, &mut asking.out);
+                encode_ok(request, None, &mut asking.outbox.out);
             }
             self.hand_on(publish.records);
             return Ok(());
@@ -184,7 +183,7 @@ impl Relay {
         match Message::decode(&frame.payload)? {
             Message::Auth(_) if !asking.authenticated => {
                 asking.authenticated = true;
-                hello(&mut asking.out, FEATURES);
+                hello(&mut asking.outbox.out, FEATURES);
                 self.quic.set_receive_window(at.0, CONN_WINDOW);
                 Ok(())
             }
@@ -199,7 +198,7 @@ impl Relay {
                     queue_capacity: None,
                     boot: None,
                 };
-                Message::Subscribed(subscribed).encode_frame(&mut asking.out);
+                Message::Subscribed(subscribed).encode_frame(&mut asking.outbox.out);
                 let waiting = VecDeque::from([hello.freeze()]);
                 self.subscriptions.push(Subscription { key: at.0, stream: None, waiting });
                 self.open(self.subscriptions.len() - 1);
@@ -270,35 +269,12 @@ impl Relay {
     }
 }
 
-impl Asking {
-    /// Writes answers as far as QUIC takes them. Few are under way: a client asks one thing after the other, or has a window
-    /// of publishes.
-    fn flush(&mut self, quic: &mut Quic, (key, stream): StreamKey) {
-        loop {
-            if self.front.is_empty() {
-                if self.out.is_empty() {
-                    return;
-                }
-                self.front = self.out.split().freeze();
-            }
-            match quic.write(key, stream, &mut self.front).state {
-                WriteState::All => {}
-                WriteState::Blocked => return,
-                WriteState::Stopped(_) | WriteState::Gone => {
-                    self.front = Bytes::new();
-                    self.out.clear();
-                }
-            }
-        }
-    }
-}
-
 impl Serves for Relay {
     fn quic(&mut self) -> &mut Quic {
         &mut self.quic
     }
 
-    fn turn(&mut self, now: Tick) -> bool {
+    fn turn(&mut self, now: Tick) -> Result<bool, SinkError> {
         self.quic.handle_timeouts(now);
         while let Some((key, event)) = self.quic.poll_event() {
             self.handle(key, event);
@@ -308,7 +284,7 @@ impl Serves for Relay {
             let Some(at) = self.ready.pop_front() else { break };
             bytes += self.read(at).max(1_024);
         }
-        !self.ready.is_empty()
+        Ok(!self.ready.is_empty())
     }
 
     fn counts(&self) -> SinkCounts {

@@ -4,7 +4,6 @@
 //! Not here: what a stream answers (`connection`).
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -12,9 +11,9 @@ use felix_runtime::Tick;
 use felix_runtime::executor::CoreIo;
 use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, ReadOutcome, StreamId, Transmits, VarInt};
 
-use super::Framing;
 use super::connection::{Answer, SinkStream};
 use super::split::Discard;
+use super::{Framing, SinkError};
 
 /// The broker's windows (architecture 7).
 pub const STREAM_WINDOW: u64 = 4 << 20;
@@ -30,13 +29,15 @@ const STREAM_BYTES: usize = 1 << 20;
 /// Trains in one send batch.
 pub const TRANSMITS: usize = 64;
 
-/// What a sink took.
+/// What a sink or an echo received.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SinkCounts {
     pub connections: u64,
     pub publishes: u64,
     /// Of those, acked ones, which were all answered.
     pub answered: u64,
+    /// Responses that an echo sent after writing a block.
+    pub committed: u64,
     /// Requests in the binary form, which were all answered.
     pub requests: u64,
     /// Bytes copied into the buffer.
@@ -47,7 +48,7 @@ pub struct SinkCounts {
 
 pub type StreamKey = (ConnKey, StreamId);
 
-struct Server {
+pub struct Server {
     quic: Quic,
     framing: Framing,
     answer: Option<Answer>,
@@ -64,32 +65,14 @@ struct Server {
 pub trait Serves {
     fn quic(&mut self) -> &mut Quic;
     /// True when there is more to do at once.
-    fn turn(&mut self, now: Tick) -> bool;
+    fn turn(&mut self, now: Tick) -> Result<bool, SinkError>;
+    /// Called after sending, before the core may wait.
+    fn after_send(&mut self) {}
     fn counts(&self) -> SinkCounts;
 }
 
-/// Takes publishes until `ending` is set and the core is woken.
-pub async fn serve(
-    io: CoreIo,
-    quic: Quic,
-    (framing, answer): (Framing, Option<Answer>),
-    ending: Arc<AtomicBool>,
-) -> SinkCounts {
-    let server = Server {
-        quic,
-        framing,
-        answer,
-        streams: HashMap::default(),
-        ready: VecDeque::new(),
-        held: VecDeque::new(),
-        discard: Discard::default(),
-        counts: SinkCounts::default(),
-    };
-    run(io, server, ending).await
-}
-
 /// Serves until `ending` is set and the core is woken.
-pub async fn run(mut io: CoreIo, mut server: impl Serves, ending: Arc<AtomicBool>) -> SinkCounts {
+pub fn run(io: &mut CoreIo, server: &mut impl Serves, ending: &AtomicBool) -> Result<SinkCounts, SinkError> {
     let mut batch = Transmits::new(TRANSMITS);
     loop {
         let now = io.now();
@@ -99,14 +82,15 @@ pub async fn run(mut io: CoreIo, mut server: impl Serves, ending: Arc<AtomicBool
         });
         let drained = received.map_or(true, |received| received.drained);
         let ends = ending.load(Ordering::Acquire);
-        let more = server.turn(now);
+        let more = server.turn(now)?;
         if ends {
             server.quic().close_all(now, VarInt::from_u32(0), &Bytes::new());
         }
-        transmit(server.quic(), &mut io, &mut batch);
+        transmit(server.quic(), io, &mut batch);
         if ends {
-            return server.counts();
+            return Ok(server.counts());
         }
+        server.after_send();
         if more || !drained {
             continue;
         }
@@ -121,7 +105,7 @@ impl Serves for Server {
         &mut self.quic
     }
 
-    fn turn(&mut self, now: Tick) -> bool {
+    fn turn(&mut self, now: Tick) -> Result<bool, SinkError> {
         self.quic.handle_timeouts(now);
         while let Some((key, event)) = self.quic.poll_event() {
             self.handle(key, event);
@@ -131,7 +115,7 @@ impl Serves for Server {
             let Some(stream) = self.ready.pop_front() else { break };
             bytes += self.read(stream).max(1_024);
         }
-        !self.ready.is_empty()
+        Ok(!self.ready.is_empty())
     }
 
     fn counts(&self) -> SinkCounts {
@@ -140,6 +124,19 @@ impl Serves for Server {
 }
 
 impl Server {
+    pub fn new(quic: Quic, framing: Framing, answer: Option<Answer>) -> Server {
+        Server {
+            quic,
+            framing,
+            answer,
+            streams: HashMap::default(),
+            ready: VecDeque::new(),
+            held: VecDeque::new(),
+            discard: Discard::default(),
+            counts: SinkCounts::default(),
+        }
+    }
+
     fn handle(&mut self, key: ConnKey, event: QuicEvent) {
         match event {
             QuicEvent::Connected => self.counts.connections += 1,
@@ -217,7 +214,7 @@ impl Server {
 }
 
 /// Sends until nothing is left or the socket is full.
-pub fn transmit(quic: &mut Quic, io: &mut CoreIo, batch: &mut Transmits) {
+fn transmit(quic: &mut Quic, io: &mut CoreIo, batch: &mut Transmits) {
     loop {
         if batch.is_empty() {
             quic.poll_transmit(io.now(), batch);

@@ -13,7 +13,8 @@ use felix_runtime::file::{
     SharedBuf, Token,
 };
 
-use super::{COMMIT_FILE_BYTES, EchoError};
+use super::COMMIT_FILE_BYTES;
+use crate::sink::SinkError;
 use crate::sink::serve::StreamKey;
 
 /// Name of the file in its folder.
@@ -37,17 +38,18 @@ impl Commits {
     ///
     /// # Errors
     /// It is not there, or the folder is not good for direct I/O.
-    pub fn open(io: &mut CoreIo, dir: &Path) -> Result<Commits, EchoError> {
+    pub fn open(io: &mut CoreIo, dir: &Path) -> Result<Commits, SinkError> {
         // One more than the writes, for opening.
         let settings = FilesSettings { ops_max: WRITES_MAX + 1, pool_bytes: POOL_BYTES };
         let files = Files::new(io, settings);
-        let mut files = files.map_err(|_| EchoError::Memory("cannot create an io_uring"))?;
-        let volume = files
-            .open_volume(dir)
-            .map_err(|error| EchoError::Volume { dir: dir.to_owned(), why: error.to_string() })?;
-        let path = DiskPath::new(volume, FILE).map_err(|_| EchoError::Memory("not a file name"))?;
+        let mut files = files.map_err(|_| SinkError::Other("cannot create an io_uring"))?;
+        let volume = files.open_volume(dir).map_err(|error| SinkError::Write {
+            path: dir.to_owned(),
+            error: std::io::Error::other(error.to_string()),
+        })?;
+        let path = DiskPath::new(volume, FILE).map_err(|_| SinkError::Other("not a file name"))?;
         let mut block =
-            files.pool().take(BLOCK_BYTES).map_err(|_| EchoError::Memory("no memory for a block"))?;
+            files.pool().take(BLOCK_BYTES).map_err(|_| SinkError::Other("no memory for a block"))?;
         block.push_zeros(BLOCK_BYTES).fill(0x5a);
         let block = block.freeze();
         submit(&mut files, 0, Op::Open { path, flags: OpenFlags::dsync(OpenMode::Write) })?;
@@ -58,11 +60,11 @@ impl Commits {
             files.hand_over();
             io.wait(None);
         };
-        match done.result.map_err(|error| EchoError::Disk { what: "opening", error })? {
+        match done.result.map_err(|error| SinkError::Disk { what: "opening", error })? {
             Outcome::Opened { file, .. } => {
                 Ok(Commits { files, file, block, next: 0, waiting: HashMap::default() })
             }
-            _ => Err(EchoError::Memory("opening the file returned no handle")),
+            _ => Err(SinkError::Other("opening the file returned no handle")),
         }
     }
 
@@ -75,7 +77,7 @@ impl Commits {
     ///
     /// # Errors
     /// There was no room.
-    pub fn ask(&mut self, who: StreamKey) -> Result<(), EchoError> {
+    pub fn ask(&mut self, who: StreamKey) -> Result<(), SinkError> {
         self.next += 1;
         let at = (self.next * BLOCK_BYTES as u64) % COMMIT_FILE_BYTES;
         submit(&mut self.files, self.next, Op::Write { file: self.file, at, data: self.block.clone() })?;
@@ -87,9 +89,9 @@ impl Commits {
     ///
     /// # Errors
     /// The disk failed.
-    pub fn poll(&mut self) -> Result<Option<StreamKey>, EchoError> {
+    pub fn poll(&mut self) -> Result<Option<StreamKey>, SinkError> {
         while let Some(Done { token, result }) = self.files.poll_done() {
-            result.map_err(|error| EchoError::Disk { what: "a commit", error })?;
+            result.map_err(|error| SinkError::Disk { what: "a commit", error })?;
             if let Some(who) = self.waiting.remove(&token.0) {
                 return Ok(Some(who));
             }
@@ -108,6 +110,6 @@ impl Commits {
     }
 }
 
-fn submit(files: &mut Files, token: u64, op: Op) -> Result<(), EchoError> {
-    files.submit(Token(token), op).map_err(|_| EchoError::Memory("too many disk operations in flight"))
+fn submit(files: &mut Files, token: u64, op: Op) -> Result<(), SinkError> {
+    files.submit(Token(token), op).map_err(|_| SinkError::Other("too many disk operations in flight"))
 }

@@ -6,34 +6,23 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BufMut;
 use felix_runtime::Tick;
 use felix_runtime::executor::CoreIo;
-use felix_runtime::quic::{Dir, Quic, QuicEvent, ReadOutcome, Transmits, VarInt, WriteState};
+use felix_runtime::quic::{Dir, Quic, QuicEvent, ReadOutcome, VarInt};
 
-use super::EchoError;
 use super::commits::Commits;
 use super::requests::Requests;
-use crate::sink::serve::{READ_BYTES, RECV_BYTES, StreamKey, TRANSMITS, transmit};
+use crate::sink::outbox::Outbox;
+use crate::sink::serve::{READ_BYTES, Serves, StreamKey, run};
+use crate::sink::{SinkCounts, SinkError};
 
 /// Bytes of answers of a stream that may wait to be read.
 const OUT_BYTES_MAX: usize = 64 << 10;
 /// Requests of a stream that may wait for their write before more are read.
 const OWED_MAX: u64 = 64;
-
-/// What an echo answered.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct EchoCounts {
-    pub connections: u64,
-    pub answered: u64,
-    /// Of those, after a block was written.
-    pub committed: u64,
-    /// Streams given up because of what came on them.
-    pub broken_streams: u64,
-}
 
 #[derive(Default)]
 struct EchoStream {
@@ -41,41 +30,24 @@ struct EchoStream {
     /// Requests that wait for their write.
     owed: u64,
     answered: u64,
-    out: BytesMut,
-    front: Bytes,
+    outbox: Outbox,
     /// The client sends nothing more.
     finished: bool,
 }
 
 impl EchoStream {
     fn is_full(&self) -> bool {
-        self.out.len() + self.front.len() >= OUT_BYTES_MAX || self.owed >= OWED_MAX
+        self.outbox.waiting_bytes() >= OUT_BYTES_MAX || self.owed >= OWED_MAX
     }
 
     fn is_over(&self) -> bool {
-        self.finished && self.owed == 0 && self.out.is_empty() && self.front.is_empty()
+        self.finished && self.owed == 0 && self.outbox.waiting_bytes() == 0
     }
 
-    fn answer(&mut self, counts: &mut EchoCounts) {
+    fn answer(&mut self, counts: &mut SinkCounts) {
         self.answered += 1;
         counts.answered += 1;
-        self.out.put_u64(self.answered);
-    }
-
-    fn flush(&mut self, quic: &mut Quic, (key, id): StreamKey) {
-        loop {
-            if self.front.is_empty() {
-                if self.out.is_empty() {
-                    return;
-                }
-                self.front = self.out.split().freeze();
-            }
-            match quic.write(key, id, &mut self.front).state {
-                WriteState::All => {}
-                WriteState::Blocked => return,
-                WriteState::Stopped(_) | WriteState::Gone => self.front = Bytes::new(),
-            }
-        }
+        self.outbox.out.put_u64(self.answered);
     }
 }
 
@@ -86,64 +58,51 @@ struct Server {
     commits: Option<Commits>,
     /// Whose requests wait until there is room for a write, in the order they came.
     unasked: VecDeque<StreamKey>,
-    counts: EchoCounts,
+    counts: SinkCounts,
 }
 
 /// Serves until `ending` is set and the core is woken.
 ///
 /// # Errors
 /// The disk failed.
-pub async fn serve(
-    mut io: CoreIo,
+pub fn serve(
+    io: &mut CoreIo,
     quic: Quic,
     dir: Option<PathBuf>,
-    ending: Arc<AtomicBool>,
-) -> Result<EchoCounts, EchoError> {
-    let commits = match dir {
-        Some(dir) => Some(Commits::open(&mut io, &dir)?),
-        None => None,
-    };
+    ending: &AtomicBool,
+) -> Result<SinkCounts, SinkError> {
+    let commits = dir.map(|dir| Commits::open(io, &dir)).transpose()?;
     let mut server = Server {
         quic,
         streams: HashMap::default(),
         ready: VecDeque::new(),
         commits,
         unasked: VecDeque::new(),
-        counts: EchoCounts::default(),
+        counts: SinkCounts::default(),
     };
-    let mut batch = Transmits::new(TRANSMITS);
-    loop {
-        let now = io.now();
-        let quic = &mut server.quic;
-        let received = io.udp.recv(RECV_BYTES, |datagram| {
-            quic.handle_datagram(now, datagram.remote, datagram.local_ip, datagram.ecn, datagram.data);
-        });
-        let drained = received.map_or(true, |received| received.drained);
-        let ends = ending.load(Ordering::Acquire);
-        server.turn(now)?;
-        if ends {
-            server.quic.close_all(now, VarInt::from_u32(0), &Bytes::new());
-        }
-        transmit(&mut server.quic, &mut io, &mut batch);
-        if ends {
-            if let Some(commits) = server.commits {
-                commits.close();
-            }
-            return Ok(server.counts);
-        }
-        if let Some(commits) = &mut server.commits {
-            commits.hand_over();
-        }
-        if !drained {
-            continue;
-        }
-        let until = server.quic.next_timeout();
-        io.wait(until);
+    let counts = run(io, &mut server, ending)?;
+    if let Some(commits) = server.commits {
+        commits.close();
     }
+    Ok(counts)
 }
 
-impl Server {
-    fn turn(&mut self, now: Tick) -> Result<(), EchoError> {
+impl Serves for Server {
+    fn quic(&mut self) -> &mut Quic {
+        &mut self.quic
+    }
+
+    fn counts(&self) -> SinkCounts {
+        self.counts
+    }
+
+    fn after_send(&mut self) {
+        if let Some(commits) = &mut self.commits {
+            commits.hand_over();
+        }
+    }
+
+    fn turn(&mut self, now: Tick) -> Result<bool, SinkError> {
         self.quic.handle_timeouts(now);
         while let Some((key, event)) = self.quic.poll_event() {
             match event {
@@ -172,11 +131,14 @@ impl Server {
         while let Some(stream) = self.ready.pop_front() {
             self.read(stream);
         }
-        self.ask_commits()
+        self.ask_commits()?;
+        Ok(false)
     }
+}
 
+impl Server {
     /// Answers what is written.
-    fn take_committed(&mut self) -> Result<(), EchoError> {
+    fn take_committed(&mut self) -> Result<(), SinkError> {
         let Some(commits) = &mut self.commits else { return Ok(()) };
         while let Some(stream_key) = commits.poll()? {
             self.counts.committed += 1;
@@ -190,7 +152,7 @@ impl Server {
     }
 
     /// Asks for the writes that there is room for.
-    fn ask_commits(&mut self) -> Result<(), EchoError> {
+    fn ask_commits(&mut self) -> Result<(), SinkError> {
         let Some(commits) = &mut self.commits else { return Ok(()) };
         while commits.has_room() {
             let Some(stream_key) = self.unasked.pop_front() else { break };
@@ -204,7 +166,7 @@ impl Server {
         let (key, id) = stream_key;
         let Some(stream) = self.streams.get_mut(&stream_key) else { return };
         loop {
-            stream.flush(&mut self.quic, stream_key);
+            stream.outbox.flush(&mut self.quic, stream_key);
             if stream.is_full() || stream.finished {
                 break;
             }

@@ -1,9 +1,13 @@
 //! The echo and its load in one process: what one says it asked is what the other says it answered.
 
+use std::time::Duration;
+
 use super::*;
 use crate::load::LoadError;
 use crate::measure::LoadReport;
+use crate::raw_disk::RawError;
 use crate::shape::Shape;
+use crate::sink::SinkCounts;
 use crate::target::Target;
 
 fn shape(record_bytes: u32) -> Shape {
@@ -18,9 +22,13 @@ fn shape(record_bytes: u32) -> Shape {
     }
 }
 
-fn asked(options: EchoOptions, shape: &Shape) -> (Result<LoadReport, LoadError>, EchoCounts) {
+fn asked(
+    spin: Duration,
+    commit_dir: Option<PathBuf>,
+    shape: &Shape,
+) -> (Result<LoadReport, LoadError>, SinkCounts) {
     let folder = tempfile::tempdir().unwrap();
-    let echo = Echo::start(&options).unwrap();
+    let echo = start(&SinkOptions { spin, ..SinkOptions::default() }, commit_dir).unwrap();
     let target = Target::from_ready(&echo.describe(folder.path()).unwrap(), "").unwrap();
     let outcome = run("echo", &target, shape);
     (outcome, echo.stop().unwrap())
@@ -29,7 +37,7 @@ fn asked(options: EchoOptions, shape: &Shape) -> (Result<LoadReport, LoadError>,
 #[test]
 fn every_request_is_answered_once_by_its_number() {
     for (bytes, spin) in [(1, Duration::ZERO), (256, Duration::from_micros(50)), (200_000, Duration::ZERO)] {
-        let (report, echo) = asked(EchoOptions { spin, ..EchoOptions::default() }, &shape(bytes));
+        let (report, echo) = asked(spin, None, &shape(bytes));
         let report = report.unwrap();
         assert!(report.is_clean(), "{report}");
         assert_eq!((echo.answered, echo.committed, echo.broken_streams), (report.sent_batches, 0, 0));
@@ -42,8 +50,7 @@ fn every_request_is_answered_once_by_its_number() {
 #[test]
 fn with_a_folder_each_answer_follows_a_write() {
     let folder = tempfile::tempdir().unwrap();
-    let options = EchoOptions { commit_dir: Some(folder.path().to_owned()), ..EchoOptions::default() };
-    let (report, echo) = asked(options, &shape(256));
+    let (report, echo) = asked(Duration::ZERO, Some(folder.path().to_owned()), &shape(256));
     let report = report.unwrap();
     assert!(report.is_clean(), "{report}");
     assert_eq!((echo.answered, echo.committed), (report.sent_batches, report.sent_batches));
@@ -54,15 +61,14 @@ fn with_a_folder_each_answer_follows_a_write() {
 
 #[test]
 fn a_folder_that_is_not_there_is_an_error() {
-    let options =
-        EchoOptions { commit_dir: Some(PathBuf::from("/nowhere/at/all")), ..EchoOptions::default() };
-    assert!(matches!(Echo::start(&options).unwrap_err(), EchoError::File(RawError::Volume { .. })));
+    let outcome = start(&SinkOptions::default(), Some(PathBuf::from("/nowhere/at/all")));
+    assert!(matches!(outcome, Err(SinkError::File(RawError::Volume { .. }))));
 }
 
 #[test]
 fn more_than_one_request_at_a_time_is_refused() {
     let two = Shape { inflight: 2, ..shape(16) };
-    let (outcome, echo) = asked(EchoOptions::default(), &two);
+    let (outcome, echo) = asked(Duration::ZERO, None, &two);
     assert!(matches!(outcome.unwrap_err(), LoadError::Shape(_)));
     assert_eq!(echo.connections, 0);
 }
@@ -70,7 +76,7 @@ fn more_than_one_request_at_a_time_is_refused() {
 #[test]
 fn a_publishing_load_is_no_client_of_an_echo() {
     let folder = tempfile::tempdir().unwrap();
-    let echo = Echo::start(&EchoOptions::default()).unwrap();
+    let echo = start(&SinkOptions::default(), None).unwrap();
     let target = Target::from_ready(&echo.describe(folder.path()).unwrap(), "").unwrap();
     let plan = crate::load::LoadPlan { name: "echo".to_owned(), target, shape: shape(16) };
     // The magic of a frame is a length beyond the bound.

@@ -8,11 +8,9 @@
 mod tests;
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::os::fd::AsFd;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
 
 use bytes::BytesMut;
 use felix_runtime::udp::{BindError, BufferSizes, ReusePortGroup};
@@ -27,28 +25,12 @@ use crate::machine::pin_thread;
 use crate::sink::connection::{FEATURES, handle};
 use crate::sink::serve::{CONN_WINDOW, CONN_WINDOW_BEFORE_AUTH, READ_BYTES, SEND_WINDOW, STREAM_WINDOW};
 use crate::sink::split::{Discard, Splitter};
-use crate::sink::{self, SinkCounts, SinkError, SinkOptions};
-use crate::target::Ready;
+use crate::sink::{self, Sink, SinkCounts, SinkError, SinkOptions};
 
 /// Streams a client may have open; the broker's.
 const STREAMS_MAX: u32 = 1_024;
 /// The code of a stream that was given up.
 const GIVEN_UP: VarInt = VarInt::from_u32(1);
-
-/// Why there is no such sink.
-#[derive(Debug, thiserror::Error)]
-pub enum QuinnSinkError {
-    #[error(transparent)]
-    Server(#[from] SinkError),
-    #[error(transparent)]
-    Bind(#[from] BindError),
-    #[error("the certificate cannot be used: {0}")]
-    Tls(String),
-    #[error("{what}: {error}")]
-    Io { what: &'static str, error: io::Error },
-    #[error("the thread of the sink panicked")]
-    Thread,
-}
 
 /// What all streams share.
 #[derive(Default)]
@@ -57,98 +39,44 @@ struct Shared {
     counts: SinkCounts,
 }
 
-/// A running sink. Ends when dropped.
-#[derive(Debug)]
-pub struct QuinnSink {
-    address: SocketAddr,
-    certificate_pem: String,
-    ending: Arc<Notify>,
-    thread: Option<JoinHandle<Result<SinkCounts, QuinnSinkError>>>,
-}
-
-impl QuinnSink {
-    /// Serves from here on, on a thread of its own. Spinning and the way of framing of the options are not used: tokio
-    /// parks, and frames are taken as they come.
-    ///
-    /// # Errors
-    /// No socket, no runtime, or no certificate to be had.
-    pub fn start(options: &SinkOptions) -> Result<QuinnSink, QuinnSinkError> {
-        let (certificate_pem, tls) = sink::certificate()?;
-        let config = server_config(tls, options.mtu)?;
-        let group = ReusePortGroup::bind(options.address, 1, BufferSizes::default())?;
-        let address = group.local_addr;
-        let socket = group.sockets.into_iter().next().ok_or(BindError::NoCores)?;
-        let failed = |what| move |error| QuinnSinkError::Io { what, error };
-        let socket = UdpSocket::from(socket.as_fd().try_clone_to_owned().map_err(failed("the socket"))?);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(failed("a runtime"))?;
-        let ending = Arc::new(Notify::new());
-        let seen = Arc::clone(&ending);
-        let (cpu, mtu) = (options.cpu, options.mtu);
-        let work = move || {
-            if let Some(cpu) = cpu {
-                pin_thread(cpu);
-            }
-            runtime.block_on(serve(socket, config, mtu, seen))
-        };
-        let thread = std::thread::Builder::new()
-            .name("quinn-sink".to_owned())
-            .spawn(work)
-            .map_err(failed("a thread"))?;
-        Ok(QuinnSink { address, certificate_pem, ending, thread: Some(thread) })
-    }
-
-    #[must_use]
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Writes certificate and token into `folder` and describes the sink as a ready file does.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
-    pub fn describe(&self, folder: &Path) -> Result<Ready, SinkError> {
-        sink::describe(self.address, &self.certificate_pem, folder)
-    }
-
-    /// Ends the sink and says what it took.
-    ///
-    /// # Errors
-    /// Its thread panicked or could not serve.
-    pub fn stop(mut self) -> Result<SinkCounts, QuinnSinkError> {
-        self.ending.notify_one();
-        self.join()
-    }
-
-    /// Serves until the process is ended from outside.
-    ///
-    /// # Errors
-    /// Its thread panicked or could not serve.
-    pub fn run(mut self) -> Result<(), QuinnSinkError> {
-        self.join().map(|_| ())
-    }
-
-    fn join(&mut self) -> Result<SinkCounts, QuinnSinkError> {
-        match self.thread.take() {
-            Some(thread) => thread.join().map_err(|_| QuinnSinkError::Thread)?,
-            None => Ok(SinkCounts::default()),
+/// Starts the sink on its own thread. It ignores the spin time and framing in `options`: tokio parks, and frames are
+/// parsed as they arrive.
+///
+/// # Errors
+/// The socket, runtime or certificate cannot be created.
+pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
+    let (certificate_pem, tls) = sink::certificate()?;
+    let config = server_config(tls, options.mtu)?;
+    let group = ReusePortGroup::bind(options.address, 1, BufferSizes::default())?;
+    let address = group.local_addr;
+    let socket = group.sockets.into_iter().next().ok_or(BindError::NoCores)?;
+    let failed = |what| move |error| SinkError::Io { what, error };
+    let socket = UdpSocket::from(socket.as_fd().try_clone_to_owned().map_err(failed("the socket"))?);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed("a runtime"))?;
+    let ending = Arc::new(Notify::new());
+    let seen = Arc::clone(&ending);
+    let (cpu, mtu) = (options.cpu, options.mtu);
+    let work = move || {
+        if let Some(cpu) = cpu {
+            pin_thread(cpu);
         }
-    }
-}
-
-impl Drop for QuinnSink {
-    fn drop(&mut self) {
-        self.ending.notify_one();
-        // Whoever wants to know how it ended calls `stop`.
-        let _ = self.join();
-    }
+        runtime.block_on(serve(socket, config, mtu, seen))
+    };
+    let thread =
+        std::thread::Builder::new().name("quinn-sink".to_owned()).spawn(work).map_err(failed("a thread"))?;
+    let join = || thread.join().map_err(|_| SinkError::Other("the sink's thread panicked"))?;
+    Ok(Sink {
+        address,
+        certificate_pem,
+        signal_stop: Box::new(move || ending.notify_one()),
+        join: Some(Box::new(join)),
+    })
 }
 
 /// The settings of our driver in the words of quinn.
-fn server_config(tls: Arc<rustls::ServerConfig>, mtu: u16) -> Result<ServerConfig, QuinnSinkError> {
-    let crypto = QuicServerConfig::try_from(tls).map_err(|error| QuinnSinkError::Tls(error.to_string()))?;
+fn server_config(tls: Arc<rustls::ServerConfig>, mtu: u16) -> Result<ServerConfig, SinkError> {
+    let crypto = QuicServerConfig::try_from(tls).map_err(|error| SinkError::Tls(error.to_string()))?;
     let window = |bytes| VarInt::from_u64(bytes).unwrap_or(VarInt::MAX);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu);
@@ -173,8 +101,8 @@ async fn serve(
     config: ServerConfig,
     mtu: u16,
     ending: Arc<Notify>,
-) -> Result<SinkCounts, QuinnSinkError> {
-    let failed = |error| QuinnSinkError::Io { what: "the endpoint", error };
+) -> Result<SinkCounts, SinkError> {
+    let failed = |error| SinkError::Io { what: "the endpoint", error };
     let mut endpoint_config = EndpointConfig::default();
     // What quinn sizes its receive buffer by: more than a datagram can have costs it half as much again.
     endpoint_config.max_udp_payload_size(mtu).map_err(|error| failed(io::Error::other(error.to_string())))?;

@@ -8,7 +8,7 @@ use crate::target::Target;
 
 fn loaded(shape: Shape) -> (Result<LoadReport, LoadError>, SinkCounts) {
     let folder = tempfile::tempdir().unwrap();
-    let sink = QuinnSink::start(&SinkOptions::default()).unwrap();
+    let sink = start(&SinkOptions::default()).unwrap();
     let target = Target::from_ready(&sink.describe(folder.path()).unwrap(), "discard").unwrap();
     let outcome = load::run(&LoadPlan { name: "quinn".to_owned(), target, shape });
     (outcome, sink.stop().unwrap())
