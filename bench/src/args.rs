@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use felix_bench::compare_disk::{Bounds, Cases, DiskComparison};
+use felix_bench::compare::disk::{Bounds, Cases, DiskComparison};
 use felix_bench::requests::{RequestKind, usual_shape};
 use felix_bench::shape::{Acks, Shape, ShapeError};
 use felix_bench::sink::{Framing, SinkOptions};

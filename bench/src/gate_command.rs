@@ -1,13 +1,13 @@
 //! The commands that measure and judge the table: their flags, and running them. Scope: read once at start.
 //! Invariants: the scheduling weight is raised before anything is measured.
-//! Not here: the rows and their judgement (`felix_bench::gate`, `felix_bench::drift`).
+//! Not here: the rows and their judgement (`felix_bench::gate`, `felix_bench::compare::drift`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use felix_bench::drift::{self, DriftError, DriftPlan};
+use felix_bench::compare::drift::{self, DriftError, DriftPlan};
 use felix_bench::gate::{self, GateError, GatePlan};
 use felix_bench::machine::raise_priority;
 

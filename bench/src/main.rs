@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use felix_bench::cluster::{DevBroker, SinkProcess};
-use felix_bench::compare::{self, Comparison};
+use felix_bench::compare::sink::{self as compare, Comparison};
+use felix_bench::compare::{cluster as compare_cluster, disk as compare_disk};
 use felix_bench::load::{self, LoadPlan};
 use felix_bench::machine::{pin_thread, raise_priority};
 use felix_bench::measure::LoadReport;
@@ -25,7 +26,6 @@ use felix_bench::scratch::Scratch;
 use felix_bench::shape::Shape;
 use felix_bench::sink::{Sink, SinkError, SinkOptions};
 use felix_bench::target::{Ready, Target};
-use felix_bench::{compare_cluster, compare_disk};
 
 use args::cluster::CompareClusterArgs;
 use args::{ClientArg, Command, CompareArgs, CompareDiskArgs, DriverArg, LoadArgs, ServerArgs, SinkArgs, To};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use felix_bench::compare_cluster::{Case, ClusterPlan};
+use felix_bench::compare::cluster::{Case, ClusterPlan};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CompareClusterArgs {

@@ -17,7 +17,7 @@ pub mod verdict;
 use std::path::PathBuf;
 
 use crate::cluster::ClusterError;
-use crate::compare_disk::DiskCompareError;
+use crate::compare::disk::DiskCompareError;
 use crate::load::LoadError;
 use crate::peers::PeerError;
 use crate::raw_disk::RawError;

@@ -13,7 +13,7 @@ use super::memory::PeakMemory;
 use super::rows::bulk;
 use super::run::GatePlan;
 use crate::cluster::{DevBroker, SinkProcess};
-use crate::compare_disk::brokers;
+use crate::compare::disk::brokers;
 use crate::peers::compare_echo::EchoMode;
 use crate::raw_disk::RawFile;
 use crate::scrape::{self, Page};

@@ -12,7 +12,7 @@ use super::rows::{bulk, small};
 use super::run::GatePlan;
 use super::servers::Servers;
 use crate::cluster::binary;
-use crate::compare_disk::write::logged_bytes;
+use crate::compare::disk::write::logged_bytes;
 use crate::load::{self, LoadError, LoadPlan};
 use crate::machine::pin_thread;
 use crate::measure::{LoadReport, MB};

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::{PeerError, echo, on_cpu};
 use crate::cluster::{DevBroker, SinkProcess};
-use crate::compare_disk::Series;
+use crate::compare::disk::Series;
 use crate::load::{self, LoadPlan};
 use crate::machine::{Machine, load_average};
 use crate::measure::LoadReport;

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::{PeerError, on_cpu};
 use crate::cluster::SinkProcess;
-use crate::compare::{Costs, costs, write_costs};
+use crate::compare::sink::{Costs, costs, write_costs};
 use crate::load::{self, LoadPlan};
 use crate::machine::{Machine, load_average};
 use crate::measure::LoadReport;

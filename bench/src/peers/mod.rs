@@ -20,7 +20,7 @@ pub mod table;
 use std::path::Path;
 
 use crate::cluster::ClusterError;
-use crate::compare::CompareError;
+use crate::compare::sink::CompareError;
 use crate::load::LoadError;
 use crate::machine::pin_thread;
 use crate::scratch::Scratch;

@@ -141,8 +141,8 @@ pub fn one(comparison: &PeersComparison, system: System) -> Result<LoadReport, P
     match system.about.kind {
         Kind::Felix(storage) => {
             let shape = Shape { storage, ..shape.clone() };
-            let broker = crate::compare::start_broker(folder, server_cpu, &shape)?;
-            crate::compare::create_stream(&broker, STREAM, &shape)?;
+            let broker = crate::compare::sink::start_broker(folder, server_cpu, &shape)?;
+            crate::compare::sink::create_stream(&broker, STREAM, &shape)?;
             publish(broker.ready())
         }
         Kind::Sink => {

@@ -8,7 +8,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::system::{Promise, System};
-use crate::compare_disk::Series;
+use crate::compare::disk::Series;
 use crate::machine::Machine;
 use crate::measure::LoadReport;
 use crate::shape::Shape;

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::{KEYS, RequestKind, RequestPlan, usual_shape};
 use crate::cluster::{DevBroker, SinkProcess};
-use crate::compare_disk::Series;
+use crate::compare::disk::Series;
 use crate::load::{self, HistoryPlan, LoadPlan};
 use crate::machine::{Machine, load_average};
 use crate::measure::LoadReport;

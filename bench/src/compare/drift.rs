@@ -11,8 +11,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::cluster::{ClusterError, DevBroker};
-use crate::compare;
-use crate::compare_disk::brokers;
+use crate::compare::disk::brokers;
+use crate::compare::sink as compare;
 use crate::load::{self, LoadError, LoadPlan};
 use crate::machine::{Machine, load_average, pin_thread};
 use crate::scrape;

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use super::{CaseError, ClusterPlan, clean, wait_for};
 use crate::cluster::{DevBroker, end_by_id, noun_command, signal};
-use crate::compare_disk::brokers::settings;
+use crate::compare::disk::brokers::settings;
 use crate::load::{self, LoadPlan};
 use crate::machine::pin_thread;
 use crate::measure::{CpuSample, GB, LoadReport};
