@@ -1,10 +1,7 @@
 //! The command line. Scope: read once at start.
-//! Invariants: a flag that was not given leaves the shape as it is.
-//! Not here: what the commands do (`main`).
+//! Not here: what the commands do (`main`), the flags of comparisons (their presets).
 
-pub mod cluster;
 pub mod runs;
-pub mod values;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -12,13 +9,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use felix_bench::compare::disk::{Bounds, Cases, DiskComparison};
-use felix_bench::requests::{RequestKind, usual_shape};
-use felix_bench::shape::{Acks, Shape, ShapeError};
+use felix_bench::compare::{cluster, disk, drift, echo, peers, requests, sink};
+use felix_bench::engine::Cpus;
+use felix_bench::gate::Gate;
+use felix_bench::requests::restart::Restart;
+use felix_bench::requests::{FormArg, KEYS, RequestKind, usual_shape};
+use felix_bench::shape::{Shape, ShapeArgs, ShapeError};
 use felix_bench::sink::{Framing, SinkOptions};
 use felix_bench::target::{Target, TargetError, read, read_roots};
-
-use crate::request_commands::{FormArg, RequestArgs};
+use felix_bench::values;
 
 /// Benchmark Felix. With no command, prints throughput and server CPU cost for the canonical shape.
 #[derive(Debug, Parser)]
@@ -43,25 +42,29 @@ pub enum Command {
     /// Run a baseline server that accepts publishes and discards them.
     Sink(SinkArgs),
     /// Compare the CPU cost of a broker with that of a sink, in alternating rounds.
-    CompareSink(CompareArgs),
+    CompareSink(sink::CompareSink),
     /// Compare a broker's durable throughput with the raw disk's, in alternating rounds.
-    CompareDisk(CompareDiskArgs),
+    CompareDisk(disk::CompareDisk),
     /// Measure replication, forwarding and failover on three brokers; exits with 4 if a target is missed.
-    CompareCluster(cluster::CompareClusterArgs),
+    CompareCluster(cluster::CompareCluster),
     /// Compare cache, counter and group requests with a sink, an echo and a subscription; exits with 4 if a target is
     /// missed.
-    CompareRequests(crate::request_commands::CompareRequestsArgs),
+    CompareRequests(requests::CompareRequests),
     /// Measure how long a broker takes to serve stored data after a stop and after a kill; exits with 4 if it is too
     /// slow.
-    Restart(crate::request_commands::RestartArgs),
+    Restart(Restart),
     /// Run a baseline server that responds to each request immediately.
     Echo(EchoArgs),
-    #[command(flatten)]
-    Peer(crate::peer_commands::PeerCommand),
+    /// Compare a broker's latency with an echo server's, in alternating rounds.
+    CompareEcho(echo::CompareEcho),
+    /// Compare our sink with one on tokio and quinn, in alternating rounds (feature `peers`).
+    CompareSinks(sink::CompareSinks),
+    /// Compare the broker with NATS, Redis and the sink, in alternating rounds.
+    Peers(peers::Peers),
     /// Check every performance target; exits with 1 if any fails.
-    Gate(crate::gate_command::GateArgs),
+    Gate(Gate),
     /// Load a broker for 20 minutes and compare the last minute's throughput and memory with the third's.
-    Drift(crate::gate_command::DriftArgs),
+    Drift(drift::Drift),
     /// Stress a broker in identical cycles and check for lost records and leaks; exits with 4 if a rule fails.
     Soak(crate::soak_command::SoakArgs),
     /// Run one shape several times and save the results with a report.
@@ -98,33 +101,6 @@ pub enum To {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum FramingArg {
-    /// Parse bytes as they arrive (one copy).
-    #[default]
-    Stream,
-    /// Assemble and validate whole frames (two copies).
-    Whole,
-}
-
-impl FramingArg {
-    pub fn name(self) -> &'static str {
-        match self {
-            FramingArg::Stream => "stream",
-            FramingArg::Whole => "whole",
-        }
-    }
-}
-
-impl From<FramingArg> for Framing {
-    fn from(framing: FramingArg) -> Framing {
-        match framing {
-            FramingArg::Stream => Framing::Stream,
-            FramingArg::Whole => Framing::Whole,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum DriverArg {
     /// The broker's driver.
     #[default]
@@ -134,110 +110,52 @@ pub enum DriverArg {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum AcksArg {
-    /// Acknowledge every batch.
-    Batch,
-    /// Fire and forget.
-    None,
+pub enum CacheArg {
+    Get,
+    Put,
 }
 
-/// The shape without a name.
-const CANONICAL: &str = "canonical";
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum CounterArg {
+    Add,
+}
 
-/// The workload: a named shape, changed by what is given.
+/// Single requests instead of publishes.
 #[derive(Debug, Clone, clap::Args)]
-pub struct ShapeArgs {
-    /// Built-in shape (canonical, unacked, small, fanout, connections) or path to a shape file.
-    #[arg(long, default_value = CANONICAL)]
-    shape: String,
-    /// Record size.
-    #[arg(long, value_name = "SIZE", value_parser = values::size::<u32>)]
-    size: Option<u32>,
-    /// Records per batch.
-    #[arg(long, value_name = "RECORDS")]
-    batch: Option<u32>,
-    /// Whether publishes are acknowledged.
-    #[arg(long, value_enum)]
-    acks: Option<AcksArg>,
-    /// Batches in flight per stream.
-    #[arg(long, value_name = "BATCHES")]
-    inflight: Option<u32>,
-    /// Publishing connections.
-    #[arg(long, value_name = "COUNT")]
-    connections: Option<u32>,
-    /// Publishing streams per connection.
-    #[arg(long, value_name = "COUNT")]
-    streams: Option<u32>,
-    /// Number of shards to write to.
-    #[arg(long, value_name = "COUNT")]
-    shards: Option<u32>,
-    /// Number of subscribers; each verifies every record.
-    #[arg(long, value_name = "COUNT")]
-    subscribers: Option<u32>,
-    /// Send this many batches per second (open loop) instead of as fast as acks arrive.
-    #[arg(long, value_name = "BATCHES_PER_S")]
-    rate: Option<f64>,
-    /// Warm-up time before measuring.
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    warmup: Option<f64>,
-    /// Time to measure.
-    #[arg(long, value_name = "TIME", value_parser = values::duration)]
-    duration: Option<f64>,
-    /// Largest UDP payload that path MTU discovery tries.
-    #[arg(long, value_name = "SIZE", value_parser = values::size::<u16>)]
-    mtu: Option<u16>,
+#[group(multiple = false)]
+pub struct RequestArgs {
+    /// Read or write keys of a cache (--stream names it) instead of publishing; values have --size bytes.
+    #[arg(long, value_enum, value_name = "WHAT")]
+    cache: Option<CacheArg>,
+    /// Add to a cache's counters (--stream names the cache) instead of publishing.
+    #[arg(long, value_enum, value_name = "WHAT")]
+    counter: Option<CounterArg>,
+    /// Poll and acknowledge records instead of publishing; needs a running broker with a durable stream of --size
+    /// records.
+    #[arg(long)]
+    group: bool,
+    /// Number of keys to cycle through; a get workload writes them first.
+    #[arg(long, value_name = "COUNT", default_value_t = KEYS, value_parser = keys)]
+    pub keys: usize,
 }
 
-impl Default for ShapeArgs {
-    fn default() -> ShapeArgs {
-        ShapeArgs {
-            shape: CANONICAL.to_owned(),
-            size: None,
-            batch: None,
-            acks: None,
-            inflight: None,
-            connections: None,
-            streams: None,
-            shards: None,
-            subscribers: None,
-            rate: None,
-            warmup: None,
-            duration: None,
-            mtu: None,
-        }
-    }
+/// From one key to a hundred million.
+fn keys(text: &str) -> Result<usize, String> {
+    let count: usize = text.parse().map_err(|_| "not a number".to_owned())?;
+    let fits = (1..=100_000_000).contains(&count);
+    if fits { Ok(count) } else { Err("must be 1 to 100000000 keys".to_owned()) }
 }
 
-impl ShapeArgs {
-    pub fn shape(&self) -> Result<Shape, ShapeError> {
-        self.changed(Shape::named(&self.shape)?)
-    }
-
-    /// That shape with what was given.
-    fn changed(&self, named: Shape) -> Result<Shape, ShapeError> {
-        let mut shape = Shape {
-            record_bytes: self.size.unwrap_or(named.record_bytes),
-            batch_records: self.batch.unwrap_or(named.batch_records),
-            acks: match self.acks {
-                Some(AcksArg::Batch) => Acks::Batch,
-                Some(AcksArg::None) => Acks::None,
-                None => named.acks,
-            },
-            inflight: self.inflight.unwrap_or(named.inflight),
-            connections: self.connections.unwrap_or(named.connections),
-            streams: self.streams.unwrap_or(named.streams),
-            shards: self.shards.unwrap_or(named.shards),
-            subscribers: self.subscribers.unwrap_or(named.subscribers),
-            rate: self.rate.or(named.rate),
-            warmup_s: self.warmup.unwrap_or(named.warmup_s),
-            duration_s: self.duration.unwrap_or(named.duration_s),
-            mtu: self.mtu.unwrap_or(named.mtu),
-            ..named.clone()
-        };
-        if shape != named {
-            shape.name.push_str(" (changed)");
+impl RequestArgs {
+    /// What is asked, when it is not to publish.
+    pub fn kind(&self) -> Option<RequestKind> {
+        match (self.cache, self.counter, self.group) {
+            (Some(CacheArg::Get), ..) => Some(RequestKind::CacheGet),
+            (Some(CacheArg::Put), ..) => Some(RequestKind::CachePut),
+            (_, Some(CounterArg::Add), _) => Some(RequestKind::CounterAdd),
+            (.., true) => Some(RequestKind::GroupPage),
+            _ => None,
         }
-        Ok(shape)
     }
 }
 
@@ -283,15 +201,11 @@ pub struct LoadArgs {
     /// Stream to publish to.
     #[arg(long, default_value = "bench")]
     pub stream: String,
-    /// CPU for the load generator.
-    #[arg(long, default_value_t = 1)]
-    pub cpu: usize,
-    /// CPU of a server that is started for the run.
-    #[arg(long, default_value_t = 0)]
-    pub server_cpu: usize,
+    #[command(flatten)]
+    pub cpus: Cpus,
     /// Framing of a sink that is started for the run.
-    #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
-    framing: FramingArg,
+    #[arg(long, value_enum, default_value_t = Framing::Stream)]
+    pub framing: Framing,
     /// Run in a new session with the highest scheduling weight.
     #[arg(long)]
     pub setsid: bool,
@@ -300,57 +214,10 @@ pub struct LoadArgs {
     pub json: bool,
 }
 
-impl Default for LoadArgs {
-    /// What no argument at all means.
-    fn default() -> LoadArgs {
-        LoadArgs {
-            workload: ShapeArgs::default(),
-            requests: RequestArgs::default(),
-            form: FormArg::Binary,
-            to: To::Broker,
-            client: ClientArg::Generator,
-            dev: None,
-            addr: None,
-            ca: None,
-            token_file: None,
-            server_name: None,
-            server_pid: None,
-            tenant: None,
-            namespace: None,
-            stream: "bench".to_owned(),
-            cpu: 1,
-            server_cpu: 0,
-            framing: FramingArg::Stream,
-            setsid: false,
-            json: false,
-        }
-    }
-}
-
 impl LoadArgs {
-    /// Single requests have a usual shape of their own, which the same flags change.
+    /// Requests have their own default shape, which the same flags change.
     pub fn shape(&self) -> Result<Shape, ShapeError> {
-        let usual = self.requests.kind().map(|_| usual_shape());
-        self.workload.changed(match usual.filter(|_| self.workload.shape == CANONICAL) {
-            Some(usual) => usual,
-            None => Shape::named(&self.workload.shape)?,
-        })
-    }
-
-    /// Arguments of a sink for this load.
-    pub fn sink_args(&self, shape: &Shape) -> Vec<String> {
-        let mut args = vec![
-            ("--cpu", self.server_cpu.to_string()),
-            ("--mtu", shape.mtu.to_string()),
-            ("--spin-us", "0".to_owned()),
-            ("--framing", self.framing.name().to_owned()),
-        ];
-        match self.requests.kind() {
-            Some(RequestKind::CacheGet) => args.push(("--value-bytes", shape.record_bytes.to_string())),
-            Some(_) => args.push(("--value-bytes", "0".to_owned())),
-            None => {}
-        }
-        args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+        self.workload.shape_or(self.requests.kind().map(|_| usual_shape()))
     }
 
     /// The target of --addr, if it was given.
@@ -423,8 +290,8 @@ pub struct SinkArgs {
     #[command(flatten)]
     pub server: ServerArgs,
     /// How the sink reads frames.
-    #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
-    pub framing: FramingArg,
+    #[arg(long, value_enum, default_value_t = Framing::Stream)]
+    pub framing: Framing,
     /// Forward publishes to subscribers instead of discarding them.
     #[arg(long, conflicts_with_all = ["framing", "driver"])]
     pub relay: bool,
@@ -436,140 +303,38 @@ pub struct SinkArgs {
     pub driver: DriverArg,
 }
 
-#[derive(Debug, Clone, clap::Args)]
-pub struct CompareArgs {
-    #[command(flatten)]
-    workload: ShapeArgs,
-    /// Number of alternating rounds.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub rounds: u32,
-    /// Ready file of a running broker; without one, `felix dev` is started for each round.
-    #[arg(long, value_name = "FILE")]
-    pub dev: Option<PathBuf>,
-    /// Stream to publish to.
-    #[arg(long, default_value = "bench")]
-    pub stream: String,
-    /// CPU for the load generator.
-    #[arg(long, default_value_t = 1)]
-    pub cpu: usize,
-    /// CPU of both servers.
-    #[arg(long, default_value_t = 0)]
-    pub server_cpu: usize,
-    /// Framing of the sink.
-    #[arg(long, value_enum, default_value_t = FramingArg::Stream)]
-    pub framing: FramingArg,
-    /// Exit with 4 if the broker's CPU cost exceeds this multiple of the sink's.
-    #[arg(long, value_name = "RATIO")]
-    pub max_ratio: Option<f64>,
-}
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
 
-impl CompareArgs {
-    pub fn shape(&self) -> Result<Shape, ShapeError> {
-        self.workload.shape()
+    use super::*;
+
+    #[test]
+    fn every_argument_has_help() {
+        assert_eq!(felix_wire::input::command::lint(&Args::command()), [""; 0]);
     }
-}
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum CaseArg {
-    /// Bulk writes to one shard against the raw disk.
-    Write,
-    /// Small batches over 48 shards against one.
-    Shards,
-    /// Replaying a shard during live publishing, against raw reads.
-    History,
-    All,
-}
-
-#[derive(Debug, Clone, clap::Args)]
-pub struct CompareDiskArgs {
-    /// Which comparison to run.
-    #[arg(long, value_enum, default_value_t = CaseArg::All)]
-    case: CaseArg,
-    /// Number of alternating rounds.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    rounds: u32,
-    /// Time to measure in each run.
-    #[arg(long, default_value_t = 4.0, value_parser = seconds)]
-    seconds: f64,
-    /// Directory on the disk under test; temporary files are removed afterwards.
-    #[arg(long, default_value = ".")]
-    dir: PathBuf,
-    /// Batches in flight per publishing stream, and operations in flight on the raw disk.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
-    inflight: u32,
-    /// Size of the replayed shard and of the raw file, in MiB.
-    #[arg(long, default_value_t = 2_048, value_parser = values::mebibytes)]
-    history_mib: u64,
-    /// Retention per shard in the write cases, and size of the raw file, in MiB.
-    #[arg(long, default_value_t = 512, value_parser = values::mebibytes)]
-    keep_mib: u64,
-    /// Batches per second published during the replay.
-    #[arg(long, default_value_t = 400.0, value_parser = rate)]
-    live_rate: f64,
-    /// Largest UDP payload that path MTU discovery tries.
-    #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
-    mtu: u16,
-    /// CPU for the load generator.
-    #[arg(long, default_value_t = 1)]
-    cpu: usize,
-    /// CPU for the broker and the raw disk test.
-    #[arg(long, default_value_t = 0)]
-    server_cpu: usize,
-    /// Minimum ratio of durable to raw throughput [default: 0.85]; a core over 95% busy also passes.
-    #[arg(long, value_name = "RATIO")]
-    min_write_ratio: Option<f64>,
-    /// Minimum ratio of throughput on 48 shards to one shard [default: 0.80].
-    #[arg(long, value_name = "RATIO")]
-    min_shards_ratio: Option<f64>,
-    /// Minimum ratio of replay to raw read throughput [default: 0.70]; 1000 MB/s also passes.
-    #[arg(long, value_name = "RATIO")]
-    min_history_ratio: Option<f64>,
-    /// Minimum share of its rate that the publisher keeps during the replay [default: 0.90].
-    #[arg(long, value_name = "RATIO")]
-    min_live_ratio: Option<f64>,
-    /// Print one line of JSON.
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// A length that CPU time can be read for, and that ends.
-pub fn seconds(text: &str) -> Result<f64, String> {
-    let value = values::duration(text)?;
-    if (0.1..=3_600.0).contains(&value) { Ok(value) } else { Err("must be 0.1 to 3600 seconds".to_owned()) }
-}
-
-fn rate(text: &str) -> Result<f64, String> {
-    let value: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
-    if value.is_finite() && value > 0.0 { Ok(value) } else { Err("it must be above 0".to_owned()) }
-}
-
-impl CompareDiskArgs {
-    pub fn comparison(&self) -> DiskComparison {
-        let is = |case| self.case == CaseArg::All || self.case == case;
-        let usual = Bounds::default();
-        DiskComparison {
-            cases: Cases {
-                write: is(CaseArg::Write),
-                shards: is(CaseArg::Shards),
-                history: is(CaseArg::History),
-            },
-            rounds: self.rounds,
-            seconds: self.seconds,
-            dir: self.dir.clone(),
-            server_cpu: self.server_cpu,
-            client_cpu: self.cpu,
-            depth: self.inflight,
-            history_bytes: self.history_mib << 20,
-            kept_bytes: self.keep_mib << 20,
-            live_rate: self.live_rate,
-            mtu: self.mtu,
-            bounds: Bounds {
-                write_ratio_min: self.min_write_ratio.unwrap_or(usual.write_ratio_min),
-                shards_ratio_min: self.min_shards_ratio.unwrap_or(usual.shards_ratio_min),
-                history_ratio_min: self.min_history_ratio.unwrap_or(usual.history_ratio_min),
-                live_ratio_min: self.min_live_ratio.unwrap_or(usual.live_ratio_min),
-                ..usual
-            },
+    #[test]
+    fn flags_accept_units_and_host_names() {
+        let parse =
+            |line: &str| Args::read(format!("felix-bench {line}").split(' ')).map(|args| args.command);
+        let Ok(Some(Command::Load(load))) = parse("load --size 4KiB --duration 5s --warmup 0") else {
+            panic!("not a load")
+        };
+        let shape = load.shape().unwrap();
+        assert_eq!((shape.record_bytes, shape.duration_s, shape.warmup_s), (4_096, 5.0, 0.0));
+        for (typed, plain) in [
+            (
+                "sink --bind localhost:1 --spin-us 1ms --mtu 8k",
+                "sink --bind 127.0.0.1:1 --spin-us 1000 --mtu 8192",
+            ),
+            (
+                "compare-disk --seconds 1m --keep-mib 1GiB --case ALL",
+                "compare-disk --seconds 60 --keep-mib 1024",
+            ),
+        ] {
+            assert_eq!(format!("{:?}", parse(typed).unwrap()), format!("{:?}", parse(plain).unwrap()));
         }
+        assert!(parse("load --size 4GiB").is_err() && parse("restart --size 2MiB").is_err());
     }
 }

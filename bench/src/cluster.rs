@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use crate::scratch::Scratch;
+use crate::shape::Shape;
 use crate::target::{Ready, TargetError};
 pub(crate) use process::signal;
 pub use process::{Process, end_by_id};
@@ -67,6 +69,7 @@ pub struct DevBroker {
     process: Process,
     ready_file: PathBuf,
     ready: Ready,
+    folder: Option<Scratch>,
 }
 
 /// How `felix dev` is started; see [`DevBroker::start`].
@@ -113,7 +116,18 @@ impl DevBroker {
         let launch = DevLaunch { dir: dir.to_owned(), args, environment: Vec::new() };
         let ready_file = dir.join("ready.json");
         let (process, ready) = launch.start(0, &ready_file)?;
-        Ok(DevBroker { launch, process, ready_file, ready })
+        Ok(DevBroker { launch, process, ready_file, ready, folder: None })
+    }
+
+    /// Like `start`, in a directory that is removed with the broker.
+    pub(crate) fn start_in(
+        folder: Scratch,
+        cores: &str,
+        extra_args: &[&str],
+    ) -> Result<DevBroker, ClusterError> {
+        let mut broker = DevBroker::start(folder.path(), cores, extra_args)?;
+        broker.folder = Some(folder);
+        Ok(broker)
     }
 
     /// Sets an environment variable from the next [`DevBroker::restart`] on.
@@ -201,6 +215,11 @@ impl DevBroker {
         self.create(name, shards, &["--durable"])
     }
 
+    /// Creates a stream with the shards and storage of `shape`.
+    pub fn create_stream_for(&self, name: &str, shape: &Shape) -> Result<(), ClusterError> {
+        self.create(name, shape.shards, if shape.storage.is_durable() { &["--durable"] } else { &[] })
+    }
+
     /// Makes a cache of `shards` shards. It has logs.
     ///
     /// # Errors
@@ -212,7 +231,7 @@ impl DevBroker {
 
     fn create(&self, name: &str, shards: u32, extra: &[&str]) -> Result<(), ClusterError> {
         let shards = shards.to_string();
-        stream_command(&self.ready_file, &[&["create", name, "--shards", &shards], extra].concat())
+        catalog_command("stream", &self.ready_file, &[&["create", name, "--shards", &shards], extra].concat())
     }
 
     /// Ends it in order and says with which status `felix dev` left; `None` when it had to be killed.
@@ -235,14 +254,6 @@ impl DevBroker {
         }
         status
     }
-}
-
-/// [`catalog_command`] for `felix stream`.
-///
-/// # Errors
-/// As [`catalog_command`].
-pub fn stream_command(ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
-    catalog_command("stream", ready_file, args)
 }
 
 /// Runs `felix NOUN ARGS` against the cluster in `ready_file`. The file may be handwritten, without the fields
@@ -299,40 +310,25 @@ impl Drop for DevBroker {
 pub struct SinkProcess {
     process: Process,
     ready: Ready,
+    _folder: Scratch,
 }
 
 impl SinkProcess {
-    /// Starts `program` (a `felix-bench`) as a sink with `args` and waits until it serves. `dir` takes its files.
-    ///
-    /// # Errors
-    /// It cannot be started or did not become ready; nothing is left running then.
-    pub fn start(program: &Path, dir: &Path, args: &[String]) -> Result<SinkProcess, ClusterError> {
-        SinkProcess::start_as("sink", program, dir, args)
-    }
-
-    /// The same for another server of the program, such as `echo`.
-    ///
-    /// # Errors
-    /// As `start`.
-    pub fn start_as(
-        server: &str,
+    /// Runs the `server` command of `program`, a `felix-bench`, and waits until it serves.
+    pub(crate) fn start(
         program: &Path,
-        dir: &Path,
-        args: &[String],
+        server: &str,
+        folder: Scratch,
+        args: &[&str],
     ) -> Result<SinkProcess, ClusterError> {
+        let dir = folder.path();
         let ready_file = dir.join(format!("{server}.json"));
-        // One that ended before it in the same folder has left its own.
-        if let Err(error) = std::fs::remove_file(&ready_file)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(ClusterError::Io { what: ready_file.display().to_string(), error });
-        }
         let mut command = Command::new(program);
         command.arg(server).arg("--ready-file").arg(&ready_file).args(args);
         let name = format!("felix-bench {server}");
         let mut process = Process::start(&name, command, &dir.join(format!("felix-{server}.log")))?;
         let ready = process.wait_ready(&ready_file, READY_DEADLINE)?;
-        Ok(SinkProcess { process, ready })
+        Ok(SinkProcess { process, ready, _folder: folder })
     }
 
     #[must_use]

@@ -1,5 +1,6 @@
 //! Measuring Felix, and starting it for whole-system tests. Scope: one process that is no part of a deployment.
-//! Owns: the load generators (`load`, `requests`), what it is compared with (`sink`, `raw_disk`, `peers`), the table it is judged by (`gate`), hard use in equal cycles (`soak`), what is measured and how
+//! Owns: the load generators (`load`, `requests`), what it is compared with (`sink`, `raw_disk`, `peers`), the comparison engine and its presets
+//! (`engine`, `compare`, `gate`), hard use in equal cycles (`soak`), what is measured and how
 //! (`measure`, `watch`), whole matrices of runs with their folders (`campaign`, `report`, `judge`, `sweep`), generators on
 //! other machines (`agent`), what the machine gives (`preflight`), the processes of a cluster on loopback (`cluster`).
 //! Invariants: load and sink speak the client protocol through `felix-wire` over the QUIC driver of `felix-runtime`, so
@@ -12,6 +13,7 @@ pub mod campaign;
 pub mod cluster;
 pub mod compare;
 pub mod endpoint;
+pub mod engine;
 pub mod gate;
 pub mod judge;
 pub mod load;
@@ -31,5 +33,6 @@ pub mod soak;
 pub mod sweep;
 pub mod target;
 mod toml_file;
+pub mod values;
 pub mod volume;
 pub mod watch;

@@ -35,6 +35,12 @@ impl Machine {
         }
     }
 
+    /// The CPU, kernel, commit and build, for a heading.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        format!("{}, kernel {}, commit {}, {} build", self.cpu, self.kernel, self.commit, self.build)
+    }
+
     /// The commit, or the version for a binary that is not in a repository.
     #[must_use]
     pub fn code(&self) -> String {

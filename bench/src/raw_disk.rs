@@ -2,7 +2,7 @@
 //! Scope: one file in one folder, one core that asks. Owns: that file's contents.
 //! Invariants: operations go past the page cache, like the broker's; places are used again in a circle, so no write
 //! changes the file's length or extents; what is counted was answered within the window, durable if it was written.
-//! Not here: what it is compared with (`compare_disk`).
+//! Not here: what it is compared with (`compare::disk`).
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

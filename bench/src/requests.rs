@@ -4,7 +4,6 @@
 //! preparation are answered before its window begins; a run ends, since every wait in it has a deadline.
 //! Not here: the server that takes them and keeps nothing (`sink`), publishing (`load`).
 
-pub mod compare;
 mod groups;
 mod keyed;
 pub mod restart;
@@ -44,6 +43,25 @@ impl RequestKind {
             RequestKind::CachePut => "cache put",
             RequestKind::CounterAdd => "counter add",
             RequestKind::GroupPage => "group poll and ack",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum FormArg {
+    /// Binary, as the Rust SDK sends them.
+    #[default]
+    Binary,
+    /// JSON, as the Python client sends them.
+    Json,
+}
+
+impl From<FormArg> for Form {
+    fn from(form: FormArg) -> Form {
+        match form {
+            FormArg::Binary => Form::Binary,
+            FormArg::Json => Form::Json,
         }
     }
 }

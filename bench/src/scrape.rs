@@ -1,6 +1,6 @@
 //! Reads a broker's metrics and settings over HTTP. Scope: one request at a time.
 //! Invariants: a request has a deadline and a size limit. Metric lines that cannot be parsed are skipped.
-//! Not here: what the numbers mean (`watch`, `compare_disk`).
+//! Not here: what the numbers mean (`watch`, `compare::disk`).
 
 use std::collections::BTreeMap;
 use std::io;

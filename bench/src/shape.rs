@@ -4,6 +4,8 @@
 //! fit one frame.
 //! Not here: where it is run (`target`), running it (`load`).
 
+mod args;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use felix_wire::limits::{BATCH_RECORDS_MAX, FRAME_PAYLOAD_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::load::STAMP_BYTES;
+pub use args::ShapeArgs;
 
 /// Largest number of connections, streams of a connection, shards and subscribers of a shape. One thread drives
 /// them all, and a run must end.
@@ -32,12 +35,13 @@ const BUILT_IN: &[(&str, &str)] = &[
 ];
 
 /// Whether publishes are answered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Acks {
-    /// Every batch is answered.
+    /// Acknowledge every batch.
     Batch,
-    /// Nothing is answered; a last acked batch of each stream shows that everything before it was read.
+    /// Fire and forget.
+    // A final acked batch on each stream shows that everything before it was read.
     None,
 }
 
@@ -203,10 +207,15 @@ impl Shape {
         Duration::from_secs_f64(self.duration_s)
     }
 
+    /// The error for breaking `rule`.
+    pub(crate) fn breaks(&self, rule: impl Into<String>) -> ShapeError {
+        ShapeError::Rule { shape: self.name.clone(), rule: rule.into() }
+    }
+
     /// # Errors
     /// The first rule that is broken, in words.
     pub fn check(&self) -> Result<(), ShapeError> {
-        let broken = |rule: String| Err(ShapeError::Rule { shape: self.name.clone(), rule });
+        let broken = |rule: String| Err(self.breaks(rule));
         for (what, value, max) in [
             ("connections", self.connections, COUNT_MAX),
             ("streams", self.streams, COUNT_MAX),

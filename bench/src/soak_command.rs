@@ -6,9 +6,7 @@ use std::process::ExitCode;
 
 use felix_bench::soak::judge::{CYCLES_MIN, Cycle};
 use felix_bench::soak::{self, SoakError, SoakPlan};
-
-use crate::EXCEEDED;
-use crate::args::seconds;
+use felix_bench::values::seconds;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct SoakArgs {
@@ -35,23 +33,8 @@ pub struct SoakArgs {
     json: bool,
 }
 
-/// Why the command came to nothing.
-#[derive(Debug, thiserror::Error)]
-pub enum CommandError {
-    #[error(transparent)]
-    Soak(Box<SoakError>),
-    #[error("the result cannot be written: {0}")]
-    Json(#[from] serde_json::Error),
-}
-
-impl From<SoakError> for CommandError {
-    fn from(error: SoakError) -> CommandError {
-        CommandError::Soak(Box::new(error))
-    }
-}
-
 /// Status 4 when a rule is not kept.
-pub fn run(args: &SoakArgs) -> Result<ExitCode, CommandError> {
+pub fn run(args: &SoakArgs) -> Result<ExitCode, Box<SoakError>> {
     let plan = SoakPlan {
         cycles: args.cycles,
         restarts: args.restarts,
@@ -62,13 +45,13 @@ pub fn run(args: &SoakArgs) -> Result<ExitCode, CommandError> {
     };
     let report = soak::run(&plan, &mut |number, cycle| eprintln!("felix-bench: {}", line(number, cycle)))?;
     if args.json {
-        let mut line = serde_json::to_value(&report)?;
+        let mut line = serde_json::json!(report);
         line["passed"] = report.passed().into();
         println!("{line}");
     } else {
         print!("{report}");
     }
-    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::from(EXCEEDED) })
+    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::from(4) })
 }
 
 fn line(number: u32, cycle: &Cycle) -> String {

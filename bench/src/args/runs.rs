@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use felix_bench::sweep::Knob;
 
-use super::values;
+use felix_bench::values;
 
 /// Where a run happens and where its folder goes.
 #[derive(Debug, Clone, clap::Args)]

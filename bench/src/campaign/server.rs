@@ -25,10 +25,10 @@ pub struct Server {
     held: Held,
 }
 
-/// What ends with the trial. The server goes before its folder.
+/// What ends with the trial.
 enum Held {
-    Broker { broker: Box<DevBroker>, _folder: Scratch },
-    Sink { _sink: Box<SinkProcess>, _folder: Scratch },
+    Broker(Box<DevBroker>),
+    Sink { _sink: Box<SinkProcess> },
     Running { ready_file: PathBuf, noun: &'static str },
 }
 
@@ -55,7 +55,7 @@ impl Server {
         for number in 0..generators {
             let name = format!("bench-{}-{number}", now.as_millis());
             match &server.held {
-                Held::Broker { broker, .. } => create(broker.ready_file(), cell, &name)?,
+                Held::Broker(broker) => create(broker.ready_file(), cell, &name)?,
                 Held::Running { ready_file, .. } => create(ready_file, cell, &name)?,
                 Held::Sink { .. } => {}
             }
@@ -91,7 +91,7 @@ impl Server {
     /// How to take one broker down.
     pub fn outage<'c>(&self, campaign: &'c Campaign) -> Option<Outage<'c>> {
         match &self.held {
-            Held::Broker { broker, .. } => {
+            Held::Broker(broker) => {
                 Some(Outage::Dev { supervisor: broker.pid(), broker: self.ready.nodes.last()?.pid })
             }
             Held::Sink { .. } | Held::Running { .. } => outage_commands(campaign),
@@ -140,16 +140,16 @@ fn start_brokers(campaign: &Campaign, cell: &Cell) -> Result<(Ready, Held), Camp
     if cell.topology.nodes > 1 {
         args.extend(["--nodes", &nodes]);
     }
-    let broker = Box::new(DevBroker::start(folder.path(), &cell.server_cores, &args)?);
-    Ok((broker.ready().clone(), Held::Broker { broker, _folder: folder }))
+    let broker = Box::new(DevBroker::start_in(folder, &cell.server_cores, &args)?);
+    Ok((broker.ready().clone(), Held::Broker(broker)))
 }
 
 fn start_sink(cell: &Cell, program: &Path) -> Result<(Ready, Held), CampaignError> {
     let folder = in_folder(&std::env::temp_dir())?;
     let (cpu, mtu) = (cell.cores().first().copied().unwrap_or(0).to_string(), cell.shape.mtu.to_string());
-    let args = ["--cpu", &cpu, "--mtu", &mtu, "--spin-us", cell.spin_us()].map(str::to_owned);
-    let sink = Box::new(SinkProcess::start(program, folder.path(), &args)?);
-    Ok((sink.ready().clone(), Held::Sink { _sink: sink, _folder: folder }))
+    let args = ["--cpu", &cpu, "--mtu", &mtu, "--spin-us", cell.spin_us()];
+    let sink = Box::new(SinkProcess::start(program, "sink", folder, &args)?);
+    Ok((sink.ready().clone(), Held::Sink { _sink: sink }))
 }
 
 fn create(ready_file: &Path, cell: &Cell, name: &str) -> Result<(), ClusterError> {

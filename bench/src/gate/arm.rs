@@ -1,21 +1,22 @@
 //! What a row is measured on: one server with one load, or what stands in for a server. Scope: plain values.
-//! Owns: the arms and what a trial of one shows.
+//! Owns: the arms, and the figures that rows compare.
 //! Invariants: two rows that name the same arm share its trials.
 //! Not here: running one (`trial`).
 
+use std::fmt;
+
 use serde::Serialize;
 
-use crate::measure::LoadReport;
-use crate::peers::compare_echo::EchoMode;
+use crate::engine::{EchoMode, Figures};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape};
 
 /// A server of the run. Those of our own are started once and idle while others are measured.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
     /// Our sink, parked.
     Sink,
+    Echo(EchoMode),
     /// The sink on tokio and quinn.
     QuinnSink,
     /// Our sink, which hands every publish on to every subscription.
@@ -41,6 +42,7 @@ impl Server {
     pub fn name(self) -> &'static str {
         match self {
             Server::Sink => "sink",
+            Server::Echo(_) => "echo",
             Server::QuinnSink => "quinn sink",
             Server::Relay => "relay",
             Server::Memory => "broker",
@@ -78,18 +80,16 @@ pub enum Arm {
     Beside(Server),
 }
 
-impl Arm {
-    /// In words.
-    #[must_use]
-    pub fn name(&self) -> String {
+impl fmt::Display for Arm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Arm::Load { server, shape } => format!("{}: {}", server.name(), words(shape)),
-            Arm::Sdk(shape) => format!("SDK: {}", words(shape)),
-            Arm::Pub(shape) => format!("felix pub: lines of {} B", shape.record_bytes),
-            Arm::Echo(mode) => format!("echo, {}", mode.name()),
-            Arm::Raw(shape) => format!("raw disk, {} writes of {} and a sync", shape.inflight, shape.name),
-            Arm::Peer { system, shape } => format!("{system}: {}", words(shape)),
-            Arm::Beside(server) => format!("{}: one in flight beside a load", server.name()),
+            Arm::Load { server, shape } => write!(f, "{}: {}", server.name(), words(shape)),
+            Arm::Sdk(shape) => write!(f, "SDK: {}", words(shape)),
+            Arm::Pub(shape) => write!(f, "felix pub: lines of {} B", shape.record_bytes),
+            Arm::Echo(mode) => write!(f, "echo, {}", mode.name()),
+            Arm::Raw(shape) => write!(f, "raw disk, {} writes of {} and a sync", shape.inflight, shape.name),
+            Arm::Peer { system, shape } => write!(f, "{system}: {}", words(shape)),
+            Arm::Beside(server) => write!(f, "{}: one in flight beside a load", server.name()),
         }
     }
 }
@@ -114,62 +114,6 @@ fn words(shape: &Shape) -> String {
     add(shape.mtu != Shape::canonical().mtu, format!("MTU {}", shape.mtu));
     add(shape.rate.is_some(), format!("{} batches/s", shape.rate.unwrap_or_default()));
     out
-}
-
-/// What one trial of an arm showed. What an arm does not have is 0 or absent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Figures {
-    pub records_per_s: f64,
-    /// Payload, 10^6 bytes a second; of the raw disk, all it wrote.
-    pub mb_per_s: f64,
-    /// CPU seconds of the server for 10^9 bytes of payload, 10^6 records, 10^9 bytes delivered.
-    pub s_per_gb: Option<f64>,
-    pub s_per_million: Option<f64>,
-    pub s_per_delivered_gb: Option<f64>,
-    /// The server's busiest thread, percent of a CPU, and how long it waited for one that others had.
-    pub core_busy_percent: f64,
-    pub core_waited_percent: f64,
-    /// The load's CPU time, percent of a CPU.
-    pub load_busy_percent: f64,
-    /// Time of the machine's CPUs that its host gave to others during the trial, percent.
-    pub stolen_percent: f64,
-    /// From writing a batch to its answer, microseconds.
-    pub p50_us: f64,
-    pub p99_us: f64,
-    pub p999_us: f64,
-    /// Resident memory of the server for an idle connection, bytes.
-    pub idle_connection_bytes: Option<f64>,
-    /// Nothing was refused, lost, repeated or left unanswered.
-    pub clean: bool,
-}
-
-impl Figures {
-    #[must_use]
-    pub fn of(report: &LoadReport) -> Figures {
-        let shape = &report.shape;
-        let records = report.batches as f64 * f64::from(shape.batch_records);
-        let server = report.server.as_ref();
-        let readers = f64::from(shape.subscribers) * f64::from(shape.subscriptions);
-        let s_per_gb = report.server_s_per_gb().filter(|cost| *cost > 0.0);
-        Figures {
-            records_per_s: records / report.seconds,
-            mb_per_s: report.mb_per_s(),
-            s_per_gb,
-            s_per_million: server
-                .filter(|used| used.seconds > 0.0 && records > 0.0)
-                .map(|used| used.seconds / (records / 1e6)),
-            s_per_delivered_gb: s_per_gb.filter(|_| readers > 0.0).map(|cost| cost / readers),
-            core_busy_percent: server.map_or(0.0, |used| used.core_busy_percent),
-            core_waited_percent: server.map_or(0.0, |used| used.core_waited_percent),
-            load_busy_percent: 100.0 * report.client_seconds / report.seconds,
-            stolen_percent: 0.0,
-            p50_us: report.ack_latency.p50_us,
-            p99_us: report.ack_latency.p99_us,
-            p999_us: report.ack_latency.p999_us,
-            idle_connection_bytes: report.idle_connection_bytes,
-            clean: report.is_clean(),
-        }
-    }
 }
 
 /// The figure of a row.
@@ -244,11 +188,11 @@ mod tests {
     fn an_arm_says_what_makes_it_different() {
         let shape = Shape { name: "4 KiB x 64".to_owned(), ..Shape::canonical() };
         let plain = Arm::Load { server: Server::Memory, shape: shape.clone() };
-        assert_eq!(plain.name(), "broker: 4 KiB x 64, 8 in flight");
+        assert_eq!(plain.to_string(), "broker: 4 KiB x 64, 8 in flight");
         let many = Shape { connections: 16, landing: Landing::Wrong, shards: 2, rate: Some(9.0), ..shape };
         let many = Arm::Load { server: Server::Sink, shape: many };
         assert_eq!(
-            many.name(),
+            many.to_string(),
             "sink: 4 KiB x 64, 8 in flight, 16 connections, 2 shards, on the wrong core, 9 batches/s"
         );
     }

@@ -3,54 +3,14 @@
 //! Not here: judging (`verdict`).
 
 use std::fmt;
-use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::arm::Figures;
+use super::arm::Arm;
 use super::memory::PeakMemory;
-use super::run::GatePlan;
-use super::verdict::{Judged, Outcome};
-use crate::machine::Machine;
-use crate::volume::FileSystem;
-
-/// How everything was set.
-#[derive(Debug, Clone, Serialize)]
-pub struct Settings {
-    pub quick: bool,
-    pub limit_s: u64,
-    pub rounds_max: u32,
-    pub confidence: f64,
-    pub warmup_s: f64,
-    pub duration_s: f64,
-    pub kept_bytes: u64,
-    pub dir: PathBuf,
-    pub server_cpu: usize,
-    pub client_cpu: usize,
-    pub mtu: u16,
-    /// Feature `peers` is part of the build.
-    pub peers: bool,
-}
-
-impl Settings {
-    #[must_use]
-    pub fn of(plan: &GatePlan) -> Settings {
-        Settings {
-            quick: plan.quick,
-            limit_s: plan.limit.as_secs(),
-            rounds_max: plan.rounds_max,
-            confidence: plan.confidence(),
-            warmup_s: plan.warmup_s,
-            duration_s: plan.duration_s,
-            kept_bytes: plan.kept_bytes,
-            dir: plan.dir.clone(),
-            server_cpu: plan.server_cpu,
-            client_cpu: plan.client_cpu,
-            mtu: plan.mtu(),
-            peers: cfg!(feature = "peers"),
-        }
-    }
-}
+use super::rows::Row;
+use super::verdict::{BUSY_COST_RATIO, Judged, Round};
+use crate::engine::{Bound, Figures, Outcome, Report};
 
 /// An arm with its figures, one for each round that counts.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -75,32 +35,42 @@ pub struct RowReport {
     pub judged: Judged,
 }
 
-/// The outcome.
-#[derive(Debug, Clone, Serialize)]
-pub struct GateReport {
-    pub kind: &'static str,
-    pub machine: Machine,
-    pub file_system: FileSystem,
-    pub settings: Settings,
-    /// Of the last minute, before and after.
-    pub load_average: (f64, f64),
-    pub seconds: f64,
-    pub rows: Vec<RowReport>,
-    pub memory: Vec<PeakMemory>,
-}
-
-impl GateReport {
-    fn count(&self, outcome: Outcome) -> usize {
-        self.rows.iter().filter(|row| row.judged.outcome == outcome).count()
+impl RowReport {
+    pub fn new(row: &Row, rounds: &[Round], judged: Judged) -> RowReport {
+        let bound = |bound: Option<Bound>| bound.map_or("-".to_owned(), |bound| bound.to_string());
+        let mut must = bound(row.asked.must);
+        if row.in_memory.is_some() {
+            must += &format!(" or core > 95 % at {BUSY_COST_RATIO} x in-memory CPU");
+        }
+        let side = |arm: Option<&Arm>, of: fn(&Round) -> Option<Figures>| {
+            arm.map(|arm| Side { arm: arm.to_string(), trials: rounds.iter().filter_map(of).collect() })
+        };
+        RowReport {
+            name: row.name,
+            about: row.about,
+            figure: row.asked.figure.name(),
+            must,
+            aim: bound(row.asked.aim),
+            of: side(Some(&row.of), |round| Some(round.of)),
+            against: side(row.against.as_ref(), |round| round.against),
+            in_memory: side(row.in_memory.as_ref(), |round| round.in_memory),
+            judged,
+        }
     }
 
-    /// Whether no row missed its bound or failed, and every broker stayed within its memory budget. Inconclusive rows
-    /// do not count against a run.
-    #[must_use]
-    pub fn passed(&self) -> bool {
-        self.count(Outcome::FallsShort) == 0
-            && self.count(Outcome::Failed) == 0
-            && self.memory.iter().all(PeakMemory::is_within_budget)
+    /// The one target that takes too long for the gate.
+    pub fn drift() -> RowReport {
+        RowReport {
+            name: "drift",
+            about: "last of 20 equal one-minute windows against the third, rate and memory",
+            figure: "-",
+            must: "1 +- 0.03".to_owned(),
+            aim: "-".to_owned(),
+            of: None,
+            against: None,
+            in_memory: None,
+            judged: Judged::without(Outcome::NotRun, "run it separately with felix-bench drift".to_owned()),
+        }
     }
 }
 
@@ -139,49 +109,24 @@ impl fmt::Display for RowReport {
     }
 }
 
-impl fmt::Display for GateReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (machine, settings) = (&self.machine, &self.settings);
-        writeln!(
-            f,
-            "gate{}: {} CPUs of {}, kernel {}, commit {}, {} build, files on {} ({}), windows of {} s, {:.0} % intervals, parked unless a row \
-             says otherwise, load average {:.1} to {:.1}, {:.0} s",
-            if settings.quick { ", quick" } else { "" },
-            machine.cpus,
-            machine.cpu,
-            machine.kernel,
-            machine.commit,
-            machine.build,
-            self.file_system.kind,
-            self.file_system.source,
-            settings.duration_s,
-            100.0 * settings.confidence,
-            self.load_average.0,
-            self.load_average.1,
-            self.seconds,
-        )?;
-        for row in &self.rows {
-            writeln!(f, "{row}")?;
-        }
-        for peak in &self.memory {
-            writeln!(f, "{peak}")?;
-        }
-        writeln!(
-            f,
-            "{} hold, {} fall short, {} failed, {} not judged, {} stated, {} not run",
-            self.count(Outcome::Holds),
-            self.count(Outcome::FallsShort),
-            self.count(Outcome::Failed),
-            self.count(Outcome::NotJudged),
-            self.count(Outcome::Stated),
-            self.count(Outcome::NotRun),
-        )
-    }
+/// A run passes if no row missed its bound or failed, and every broker stayed within its memory budget. Inconclusive rows
+/// do not count against it. Any other run exits with 1.
+pub fn write(report: &mut Report, rows: &[RowReport], memory: &[PeakMemory]) {
+    use Outcome::{Failed, FallsShort, Holds, NotJudged, NotRun, Stated};
+    rows.iter().for_each(|row| report.line(row));
+    memory.iter().for_each(|peak| report.line(peak));
+    let [hold, short, failed, open, stated, skipped] = [Holds, FallsShort, Failed, NotJudged, Stated, NotRun]
+        .map(|outcome| rows.iter().filter(|row| row.judged.outcome == outcome).count());
+    report.line(format!("{hold} hold, {short} fall short, {failed} failed, {open} not judged, {stated} stated, {skipped} not run"));
+    report.add(serde_json::json!({ "rows": rows, "memory": memory }));
+    (report.clean, report.missed_status) = (failed == 0, 1);
+    report.passed = short + failed == 0 && memory.iter().all(PeakMemory::is_within_budget);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::{Cpus, Output};
 
     fn row(outcome: Outcome) -> RowReport {
         let judged = Judged {
@@ -195,45 +140,13 @@ mod tests {
             cpu_ratio: Some(2.2),
             why: None,
         };
-        let (must, aim) = ("<= 1.20".to_owned(), "<= 1.08".to_owned());
-        RowReport {
-            name: "bulk",
-            about: "",
-            figure: "CPU per byte",
-            must,
-            aim,
-            of: None,
-            against: None,
-            in_memory: None,
-            judged,
-        }
+        RowReport::new(&crate::gate::rows::table()[0], &[], judged)
     }
 
-    fn report(rows: Vec<RowReport>) -> GateReport {
-        let kind = "ext4".to_owned();
-        GateReport {
-            kind: "gate",
-            machine: Machine::look(),
-            file_system: FileSystem { kind, source: "/dev/x".to_owned(), mount: "/".into() },
-            settings: Settings {
-                quick: true,
-                limit_s: 180,
-                rounds_max: 40,
-                confidence: 0.9,
-                warmup_s: 0.1,
-                duration_s: 0.5,
-                kept_bytes: 1,
-                dir: ".".into(),
-                server_cpu: 0,
-                client_cpu: 1,
-                mtu: 3_872,
-                peers: false,
-            },
-            load_average: (0.0, 0.0),
-            seconds: 1.0,
-            rows,
-            memory: Vec::new(),
-        }
+    fn report(outcomes: &[Outcome], memory: &[PeakMemory]) -> Report {
+        let mut report = Report::new("gate", Cpus { client: 1, server: 0 }, Output::Text);
+        write(&mut report, &outcomes.iter().map(|outcome| row(*outcome)).collect::<Vec<_>>(), memory);
+        report
     }
 
     #[test]
@@ -259,19 +172,19 @@ mod tests {
 
     #[test]
     fn what_falls_short_or_failed_does_not_pass_and_what_was_not_judged_does() {
-        let of = |outcomes: &[Outcome]| report(outcomes.iter().map(|outcome| row(*outcome)).collect());
-        assert!(of(&[Outcome::Holds, Outcome::NotJudged, Outcome::NotRun, Outcome::Stated]).passed());
-        assert!(!of(&[Outcome::Holds, Outcome::FallsShort]).passed());
-        assert!(!of(&[Outcome::Failed]).passed());
-        let text = of(&[Outcome::Holds, Outcome::FallsShort, Outcome::NotJudged]).to_string();
+        let of = |outcomes: &[Outcome]| report(outcomes, &[]);
+        assert!(of(&[Outcome::Holds, Outcome::NotJudged, Outcome::NotRun, Outcome::Stated]).passed);
+        assert!(!of(&[Outcome::Holds, Outcome::FallsShort]).passed);
+        assert!(!of(&[Outcome::Failed]).passed);
+        let text = of(&[Outcome::Holds, Outcome::FallsShort, Outcome::NotJudged]).text;
         assert!(
             text.ends_with("1 hold, 1 fall short, 0 failed, 1 not judged, 0 stated, 0 not run\n"),
             "{text}"
         );
         let peak = PeakMemory { broker: "broker", peak_bytes: 3, budget_bytes: 2, log_buffer_bytes: 1 };
-        let over = GateReport { memory: vec![peak], ..of(&[Outcome::Holds]) };
-        assert!(!over.passed() && over.to_string().contains("OVER BUDGET"));
-        let line = serde_json::to_value(of(&[Outcome::FallsShort])).unwrap();
+        let over = report(&[Outcome::Holds], &[peak]);
+        assert!(!over.passed && over.text.contains("OVER BUDGET"));
+        let line = of(&[Outcome::FallsShort]).json;
         assert_eq!(
             (&line["rows"][0]["outcome"], &line["rows"][0]["name"]),
             (&"falls_short".into(), &"bulk".into())

@@ -1,6 +1,6 @@
 //! The table: what the data path must reach, as data. Scope: plain values.
 //! Owns: every row with its bounds and the two arms it is the ratio of.
-//! Invariants: names are unique; a row of the table that cannot be measured is in the list with its reason; shapes of both
+//! Invariants: names are unique; shapes of both
 //! arms of a row have the same depth and ack traffic.
 //! Not here: measuring (`run`), judging (`verdict`).
 //!
@@ -9,8 +9,8 @@
 //! at half the broker's measured rate. `idle-memory` is a fresh broker's growth over 1,000 authenticated connections.
 
 use super::arm::{Arm, Figure, Server};
-use super::verdict::{Asked, Bound};
-use crate::peers::compare_echo::EchoMode;
+use super::verdict::Asked;
+use crate::engine::{Bound, EchoMode};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
 
@@ -43,30 +43,6 @@ pub struct Row {
     pub in_memory: Option<Arm>,
     /// Also part of a quick run.
     pub quick: bool,
-}
-
-/// A row of the table.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Entry {
-    Measured(Box<Row>),
-    /// It cannot be measured: its bounds in words, and why.
-    NotRun {
-        name: &'static str,
-        about: &'static str,
-        must: &'static str,
-        aim: &'static str,
-        why: &'static str,
-    },
-}
-
-impl Entry {
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            Entry::Measured(row) => row.name,
-            Entry::NotRun { name, .. } => name,
-        }
-    }
 }
 
 impl Row {
@@ -145,7 +121,7 @@ fn over(connections: u32, shape: Shape) -> Shape {
 
 /// Every row, in the order of the table.
 #[must_use]
-pub fn table() -> Vec<Entry> {
+pub fn table() -> Vec<Row> {
     let mut rows = memory();
     rows.extend(memory_over_many([
         ["bulk-c16", "unacked-c16", "unacked-c16-sink", "small-batched-c16", "small-c16", "small-c16-rate"],
@@ -162,15 +138,7 @@ pub fn table() -> Vec<Entry> {
     rows.extend([keys(), cores(), landing()]);
     rows.extend(idle());
     rows.push(beside());
-    let mut entries: Vec<Entry> = rows.into_iter().map(|row| Entry::Measured(Box::new(row))).collect();
-    entries.push(Entry::NotRun {
-        name: "drift",
-        about: "last of 20 equal one-minute windows against the third, rate and memory",
-        must: "1 +- 0.03",
-        aim: "-",
-        why: "run it separately with felix-bench drift",
-    });
-    entries
+    rows
 }
 
 fn memory() -> Vec<Row> {
@@ -507,10 +475,9 @@ mod tests {
     #[test]
     fn every_row_has_a_name_of_its_own_and_can_run() {
         let table = table();
-        let names: BTreeSet<&str> = table.iter().map(Entry::name).collect();
+        let names: BTreeSet<&str> = table.iter().map(|row| row.name).collect();
         assert_eq!(names.len(), table.len());
-        for entry in &table {
-            let Entry::Measured(row) = entry else { continue };
+        for row in &table {
             assert!(
                 row.asked.must.is_some()
                     || row.asked.aim.is_some()
@@ -533,8 +500,7 @@ mod tests {
         let campaign = Campaign::read(&path).unwrap();
         let plain = |shape: &Shape| Shape { name: String::new(), warmup_s: 0.0, ..shape.clone() };
         let same = |a: &Shape, b: &Shape| plain(a) == Shape { duration_s: a.duration_s, ..plain(b) };
-        for entry in table() {
-            let Entry::Measured(row) = entry else { continue };
+        for row in table() {
             for arm in row.arms() {
                 let Arm::Load { server, shape } = arm else { continue };
                 let system = match server {
@@ -544,7 +510,7 @@ mod tests {
                 };
                 let found =
                     campaign.cells.iter().any(|cell| cell.system == system && same(&cell.shape, shape));
-                assert!(found, "{}: no cell has {}", row.name, arm.name());
+                assert!(found, "{}: no cell has {}", row.name, arm);
             }
         }
         let trials = f64::from(campaign.trials) * campaign.cells.len() as f64;
@@ -555,8 +521,7 @@ mod tests {
 
     #[test]
     fn a_row_against_the_sink_has_its_shape() {
-        for entry in table() {
-            let Entry::Measured(row) = entry else { continue };
+        for row in table() {
             if let (Arm::Load { shape: of, .. }, Some(Arm::Load { server: Server::Sink, shape })) =
                 (&row.of, &row.against)
             {
@@ -567,7 +532,7 @@ mod tests {
 
     #[test]
     fn no_row_of_the_table_is_left_out() {
-        let names: Vec<&str> = table().iter().map(Entry::name).collect();
+        let names: Vec<&str> = table().iter().map(|row| row.name).collect();
         for row in [
             "bulk",
             "unacked",
@@ -599,7 +564,6 @@ mod tests {
             "latency-beside",
             "sink",
             "sink-c16",
-            "drift",
         ] {
             assert!(names.contains(&row), "{row}");
         }

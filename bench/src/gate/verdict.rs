@@ -4,11 +4,10 @@
 //! bound. A row that measured the load generator or the hypervisor is inconclusive. An unclean run fails.
 //! Not here: where the figures come from (`run`).
 
-use std::fmt;
-
 use serde::Serialize;
 
-use super::arm::{Figure, Figures};
+use super::arm::{Arm, Figure};
+use crate::engine::{Bound, Error, Figures, Outcome};
 use crate::measure::{Spread, median, median_interval};
 
 /// A core that is busier is the limit, percent.
@@ -20,48 +19,6 @@ pub const BUSY_COST_RATIO: f64 = 1.4;
 /// When the host takes so much more of the machine's CPUs from one side than from the other, rates and latencies are the
 /// host's, percent.
 const STOLEN_PERCENT: f64 = 3.0;
-
-/// What a ratio, or a figure alone, has to be.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Bound {
-    AtMost(f64),
-    AtLeast(f64),
-    /// No further from 1 than this.
-    Within(f64),
-}
-
-impl Bound {
-    #[must_use]
-    pub fn holds(self, value: f64) -> bool {
-        match self {
-            Bound::AtMost(most) => value <= most,
-            Bound::AtLeast(least) => value >= least,
-            Bound::Within(distance) => (value - 1.0).abs() <= distance,
-        }
-    }
-
-    /// Whether the whole interval meets the bound or the whole interval misses it; `None` if it is on both sides.
-    fn decide(self, (low, high): (f64, f64)) -> Option<bool> {
-        let surrounds = matches!(self, Bound::Within(_)) && low < 1.0 && 1.0 < high;
-        match (self.holds(low), self.holds(high)) {
-            (true, true) => Some(true),
-            (false, false) if !surrounds => Some(false),
-            _ => None,
-        }
-    }
-}
-
-impl fmt::Display for Bound {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Bound::AtMost(most) if *most >= 1_000.0 => write!(f, "<= {most:.0}"),
-            Bound::AtMost(most) => write!(f, "<= {most:.2}"),
-            Bound::AtLeast(least) => write!(f, ">= {least:.2}"),
-            Bound::Within(distance) => write!(f, "1 +- {distance:.2}"),
-        }
-    }
-}
 
 /// What a row asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
@@ -82,45 +39,6 @@ pub struct Round {
     pub against: Option<Figures>,
     /// The same shape in memory, if the row may pass on a saturated core.
     pub in_memory: Option<Figures>,
-}
-
-/// Why an arm has no rounds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Lacking {
-    /// It is not on this machine, or not in this build.
-    Missing(String),
-    /// It failed.
-    Failed(String),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    Holds,
-    FallsShort,
-    /// The figures do not tell.
-    NotJudged,
-    /// The row has an aim and no must.
-    Stated,
-    /// It is not part of this run, or what it needs is not built.
-    NotRun,
-    /// A load failed, or was refused, lost or left unanswered.
-    Failed,
-}
-
-impl Outcome {
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Outcome::Holds => "holds",
-            Outcome::FallsShort => "FALLS SHORT",
-            Outcome::NotJudged => "not judged",
-            Outcome::Stated => "stated",
-            Outcome::NotRun => "not run",
-            Outcome::Failed => "FAILED",
-        }
-    }
 }
 
 /// The judgement of a row.
@@ -175,11 +93,10 @@ pub fn ratios(asked: &Asked, rounds: &[Round]) -> Vec<f64> {
 
 /// Judges a row.
 #[must_use]
-pub fn judge(asked: &Asked, rounds: &[Round], lacking: Option<&Lacking>) -> Judged {
-    match lacking {
-        Some(Lacking::Missing(why)) => return Judged::without(Outcome::NotJudged, why.clone()),
-        Some(Lacking::Failed(why)) => return Judged::without(Outcome::Failed, why.clone()),
-        None => {}
+pub fn judge(asked: &Asked, rounds: &[Round], failure: Option<(&Arm, &Error)>) -> Judged {
+    if let Some((arm, error)) = failure {
+        let outcome = if error.is_missing() { Outcome::NotJudged } else { Outcome::Failed };
+        return Judged::without(outcome, format!("{arm}: {error}"));
     }
     let found = ratios(asked, rounds);
     let Some(spread) = Spread::of(found.iter().copied()) else {
@@ -390,9 +307,10 @@ mod tests {
         let mut rounds = pairs(&[0.1, 0.1, 0.1], 0.3);
         rounds[1].against.as_mut().unwrap().clean = false;
         assert_eq!(judge(&asked(Bound::AtMost(1.2)), &rounds, None).outcome, Outcome::Failed);
-        let lacking = |lacking| judge(&asked(Bound::AtMost(1.2)), &[], Some(&lacking)).outcome;
-        assert_eq!(lacking(Lacking::Missing("no redis".to_owned())), Outcome::NotJudged);
-        assert_eq!(lacking(Lacking::Failed("it ended".to_owned())), Outcome::Failed);
+        let arm = Arm::Echo(crate::engine::EchoMode::Parked);
+        let failed = |error| judge(&asked(Bound::AtMost(1.2)), &[], Some((&arm, &error))).outcome;
+        assert_eq!(failed(Error::NoTls), Outcome::NotJudged);
+        assert_eq!(failed(Error::TimedOut("a leader")), Outcome::Failed);
     }
 
     #[test]

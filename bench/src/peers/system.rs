@@ -3,16 +3,18 @@
 
 use std::fmt;
 
-use serde::Serialize;
+use super::nats::{self, Keeps};
+use super::pipeline::{self, Command};
+use super::programs::{NATS_SERVER, PeerServer, REDIS_BENCHMARK, REDIS_SERVER};
+use super::redis::{self, Aof};
+use crate::engine::{Error, Rig};
+use crate::measure::LoadReport;
+use crate::shape::{Shape, Storage};
 
-use super::nats::Keeps;
-use super::pipeline::Command;
-use super::redis::Aof;
-use crate::shape::Storage;
+const STREAM: &str = "peers";
 
 /// What is known when an answer has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Promise {
     /// The server read it and passed it on; nothing is kept.
     Read,
@@ -216,6 +218,45 @@ impl System {
         };
         Some(System::named(name))
     }
+
+    /// Checks that the system's binaries and client are available.
+    pub(crate) fn find(self) -> Result<(), Error> {
+        match self.about.kind {
+            Kind::Felix(_) | Kind::Sink => Ok(()),
+            Kind::Nats(Keeps::Nothing) => NATS_SERVER.find().map(drop),
+            Kind::Nats(_) => super::require_feature("JetStream").and(NATS_SERVER.find()).map(drop),
+            Kind::Redis(..) => REDIS_SERVER.find().map(drop),
+            Kind::RedisBenchmark => REDIS_SERVER.find().and(REDIS_BENCHMARK.find()).map(drop),
+        }
+    }
+
+    /// Starts a server in an empty directory, loads it and stops it.
+    pub(crate) fn run(self, rig: &Rig, shape: &Shape) -> Result<LoadReport, Error> {
+        self.find()?;
+        let name = self.to_string();
+        let pipeline = |server: PeerServer, command| {
+            rig.on_client(&name, || pipeline::run(&name, &server.listener, shape, command))
+        };
+        match self.about.kind {
+            Kind::Felix(storage) => rig.publish_fresh(STREAM, &Shape { storage, ..shape.clone() }),
+            Kind::Sink => rig.load(rig.sink(shape.mtu, &[])?.ready(), STREAM, shape),
+            Kind::Nats(Keeps::Nothing) => {
+                pipeline(nats::start(rig, Keeps::Nothing, self.tls, "")?, Command::NatsPublish)
+            }
+            #[cfg(feature = "peers")]
+            Kind::Nats(keeps) => {
+                let server = nats::start(rig, keeps, self.tls, "")?;
+                rig.on_client(&name, || nats::run(&name, &server.listener, shape, keeps, 1))
+            }
+            #[cfg(not(feature = "peers"))]
+            Kind::Nats(_) => Err(Error::NoFeature("JetStream")),
+            Kind::Redis(aof, command) => pipeline(redis::start(rig, aof, self.tls)?, command),
+            Kind::RedisBenchmark => {
+                let server = redis::start(rig, Aof::Always, self.tls)?;
+                redis::benchmark::run(&name, &server.listener, shape, rig.cpus.client)
+            }
+        }
+    }
 }
 
 impl fmt::Display for System {
@@ -224,20 +265,18 @@ impl fmt::Display for System {
     }
 }
 
-/// A name that is none.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown system {0}; choose from {known}, or the families nats, redis and felix; add -tls for a peer with TLS", known = SYSTEMS.iter().map(|about| about.name).collect::<Vec<_>>().join(", "))]
-pub struct UnknownSystem(pub String);
-
 /// The systems that have one of `names`, or begin with one and a dash, plus the brokers they are compared with. Without
 /// names, every system.
 ///
 /// # Errors
 /// A name matches nothing.
-pub fn select(names: &[String]) -> Result<Vec<System>, UnknownSystem> {
+pub fn select(names: &[String]) -> Result<Vec<System>, Error> {
     let matches = |name: &str, system: System| format!("{system}-").starts_with(&format!("{name}-"));
     if let Some(name) = names.iter().find(|name| !System::all().any(|system| matches(name, system))) {
-        return Err(UnknownSystem(name.clone()));
+        let names: Vec<&str> = SYSTEMS.iter().map(|about| about.name).collect();
+        let known =
+            names.join(", ") + ", or the families nats, redis and felix; add -tls for a peer with TLS";
+        return Err(Error::Unknown { what: "system", name: name.clone(), known });
     }
     let named = |system: &System| names.is_empty() || names.iter().any(|name| matches(name, *system));
     let brokers: Vec<System> = System::all().filter(named).filter_map(System::counterpart).collect();
@@ -273,7 +312,6 @@ mod tests {
         assert_eq!(names("redis-get"), "redis-get redis-get-tls");
         assert_eq!(names("redis-set-always-tls"), "felix-on-commit redis-set-always-tls");
         assert_eq!(select(&[]).unwrap().len(), 26);
-        assert_eq!(select(&["nat".to_owned()]), Err(UnknownSystem("nat".to_owned())));
-        assert!(UnknownSystem("nat".to_owned()).to_string().contains("nats-core, nats-memory"));
+        assert!(select(&["nat".to_owned()]).unwrap_err().to_string().contains("nats-core, nats-memory"));
     }
 }

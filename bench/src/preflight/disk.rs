@@ -1,7 +1,7 @@
 //! What the disk below a folder takes: sequential writes that are synced, small and large, at several depths, over fresh
 //! blocks and over blocks that were written before. Scope: a folder of its own, removed at the end.
 //! Invariants: nothing goes through the page cache; each row is durable when it is counted.
-//! Not here: asking one file (`raw_disk`), comparing with a broker (`compare_disk`).
+//! Not here: asking one file (`raw_disk`), comparing with a broker (`compare::disk`).
 
 use std::fmt;
 use std::path::Path;

@@ -4,24 +4,22 @@
 //! afterwards have their length.
 //! Not here: one load (`super`), recovery itself (the broker).
 
-pub mod stream;
+mod stream;
 
-use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use felix_wire::client::Form;
-use serde::Serialize;
+use serde_json::json;
 
 use super::{RequestKind, RequestPlan, usual_shape};
 use crate::cluster::{DevBroker, end_by_id, noun_command};
-use crate::machine::{Machine, load_average};
+use crate::engine::{Error, Output, Report, Rig, Settings};
 use crate::measure::LoadReport;
-use crate::peers::{PeerError, on_cpu};
 use crate::proc::resident_bytes;
-use crate::scratch::Scratch;
-use crate::shape::Shape;
+use crate::shape::{Shape, Storage};
 use crate::target::Target;
+use crate::values;
 
 const CACHE: &str = "bench-keys";
 /// Seconds from the start to the first answer, at most: after an orderly stop, and after a kill.
@@ -30,65 +28,42 @@ pub const AFTER_KILL_S_MAX: f64 = 30.0;
 /// A broker that serves nothing by then never will.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// What is measured, and where.
-#[derive(Debug, Clone)]
-pub struct RestartPlan {
-    pub keys: u32,
-    pub value_bytes: u32,
-    /// Where the broker keeps its files.
-    pub dir: PathBuf,
-    pub mtu: u16,
-    pub server_cpu: usize,
-    pub client_cpu: usize,
+#[derive(Debug, Clone, clap::Args)]
+pub struct Restart {
+    /// Instead of a cache, time the first publish to a stream of this size, such as 200MB, and of ten times this size.
+    #[arg(long, value_name = "SIZE", conflicts_with = "keys", value_parser = felix_wire::input::size)]
+    stream_bytes: Option<u64>,
+    /// Number of keys.
+    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
+    keys: u32,
+    /// Value size.
+    #[arg(long, default_value_t = 256, value_parser = values::size_in(1..=1_048_576))]
+    size: u32,
+    /// Largest UDP payload that path MTU discovery tries.
+    #[arg(long, default_value_t = 3_872, value_parser = values::size::<u16>)]
+    mtu: u16,
+    #[command(flatten)]
+    rig: Rig,
+    /// Print one line of JSON as well.
+    #[arg(long)]
+    json: bool,
 }
 
-/// The outcome.
-#[derive(Debug, Clone, Serialize)]
-pub struct RestartReport {
-    pub kind: &'static str,
-    pub machine: Machine,
-    pub keys: u32,
-    pub value_bytes: u32,
-    /// Of the last minute, before and after.
-    pub load_average: (f64, f64),
-    /// Seconds of writing all keys.
-    pub load_s: f64,
-    /// Resident memory of the broker without a key, and when it has read its logs after the stop and after the kill.
-    pub resident_empty: u64,
-    pub resident_after_stop: u64,
-    pub resident_after_kill: u64,
-    /// Bytes of the files of the broker.
-    pub file_bytes: u64,
-    pub after_stop_s: f64,
-    pub after_kill_s: f64,
-    /// Gets of values after each start that were answered, and whether all of them were right.
-    pub gets_per_s: (f64, f64),
-    pub clean: bool,
-}
-
-impl RestartReport {
-    /// Bytes of memory that a key takes: of what the broker has more than without keys after it was stopped, values that it
-    /// has read meanwhile included.
-    #[must_use]
-    pub fn bytes_per_key(&self) -> f64 {
-        self.resident_after_stop.saturating_sub(self.resident_empty) as f64 / f64::from(self.keys.max(1))
-    }
-
-    #[must_use]
-    pub fn passed(&self) -> bool {
-        self.after_stop_s <= AFTER_STOP_S_MAX && self.after_kill_s <= AFTER_KILL_S_MAX
+impl Restart {
+    pub fn run(&self) -> Result<Report, Error> {
+        let kind = if self.stream_bytes.is_some() { "restart_stream" } else { "restart" };
+        let mut report =
+            Report::new(kind, self.rig.cpus, if self.json { Output::Both } else { Output::Text });
+        match self.stream_bytes {
+            Some(bytes) => stream::run(self, bytes, &mut report)?,
+            None => cache(self, &mut report)?,
+        }
+        Ok(report)
     }
 }
 
-/// Measures.
-///
-/// # Errors
-/// The broker could not be started, or not within five minutes again, or a load could not be run. Everything started is
-/// ended.
-pub fn run(plan: &RestartPlan) -> Result<RestartReport, PeerError> {
-    let before = load_average();
-    let folder = Scratch::new(&plan.dir, "felix-restart-")
-        .map_err(|error| PeerError::Folder { dir: plan.dir.clone(), error })?;
+fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
+    let (folder, keys) = (plan.rig.scratch()?, plan.keys);
     let broker = start(plan, folder.path())?;
     broker.create_cache(CACHE, 1)?;
     noun_command("cache", broker.ready_file(), &["put", CACHE, "first", "v"])?;
@@ -113,37 +88,59 @@ pub fn run(plan: &RestartPlan) -> Result<RestartReport, PeerError> {
     eprintln!("ready {after_kill_s:.2} s after a kill");
     let killed = gets(plan, &broker, Fill::Nothing)?;
     stop(broker)?;
-    Ok(RestartReport {
-        kind: "restart",
-        machine: Machine::look(),
-        keys: plan.keys,
-        value_bytes: plan.value_bytes,
-        load_average: (before, load_average()),
-        load_s,
-        resident_empty,
-        resident_after_stop,
-        resident_after_kill,
-        file_bytes,
-        after_stop_s,
-        after_kill_s,
-        gets_per_s: (stopped.batches_per_s(), killed.batches_per_s()),
-        clean: [loaded, stopped, killed].iter().all(LoadReport::is_clean),
-    })
+    let gets_per_s = (stopped.batches_per_s(), killed.batches_per_s());
+    // This includes the values that the broker has read since it started.
+    let bytes_per_key = resident_after_stop.saturating_sub(resident_empty) as f64 / f64::from(keys);
+    let met = [after_stop_s <= AFTER_STOP_S_MAX, after_kill_s <= AFTER_KILL_S_MAX];
+    (report.clean, report.passed) =
+        ([loaded, stopped, killed].iter().all(LoadReport::is_clean), met == [true; 2]);
+    let [stop_word, kill_word] = met.map(|met| if met { "kept" } else { "NOT REACHED" });
+    let [files, empty, after_stop, after_kill] =
+        [file_bytes, resident_empty, resident_after_stop, resident_after_kill]
+            .map(|bytes| bytes as f64 / f64::from(1 << 20));
+    report.line(format!(
+        "{keys} keys with values of {} B, written in {load_s:.1} s; {files:.0} MiB of files\n\
+         ready after a stop in {after_stop_s:.2} s (at most {AFTER_STOP_S_MAX} s: {stop_word}), \
+         after kill -9 in {after_kill_s:.2} s (at most {AFTER_KILL_S_MAX} s: {kill_word})\n\
+         {bytes_per_key:.0} B of memory per key ({empty:.0} MiB without keys, {after_stop:.0} MiB after the stop, \
+         {after_kill:.0} MiB after the kill)\n\
+         gets per second afterwards, over {keys} and {keys} keys: {:.0} and {:.0}{}",
+        plan.size,
+        gets_per_s.0,
+        gets_per_s.1,
+        if report.clean { "" } else { " (NOT CLEAN)" }
+    ));
+    report.add(json!({
+        "keys": keys,
+        "value_bytes": plan.size,
+        "load_s": load_s,
+        "resident_empty": resident_empty,
+        "resident_after_stop": resident_after_stop,
+        "resident_after_kill": resident_after_kill,
+        "bytes_per_key": bytes_per_key,
+        "file_bytes": file_bytes,
+        "after_stop_s": after_stop_s,
+        "after_kill_s": after_kill_s,
+        "gets_per_s": gets_per_s,
+    }));
+    Ok(())
 }
 
-fn start(plan: &RestartPlan, folder: &Path) -> Result<DevBroker, PeerError> {
-    let mtu = format!("mtu_upper_bound={}", plan.mtu);
-    let args = ["--set", "spin_us=0", "--set", &mtu];
-    Ok(DevBroker::start(folder, &plan.server_cpu.to_string(), &args)?)
+/// Without an `fsync` setting, logs use the broker's default.
+fn start(plan: &Restart, folder: &Path) -> Result<DevBroker, Error> {
+    Ok(DevBroker::start(
+        folder,
+        &plan.rig.cpus.server.to_string(),
+        &Settings::new(Storage::Memory, plan.mtu).args(),
+    )?)
 }
 
-fn stop(broker: DevBroker) -> Result<(), PeerError> {
+fn stop(broker: DevBroker) -> Result<(), Error> {
     match broker.stop() {
         Some(0) => Ok(()),
-        status => Err(PeerError::Program {
-            name: "felix dev".to_owned(),
-            why: format!("it exited with {status:?}"),
-        }),
+        status => {
+            Err(Error::Program { name: "felix dev".to_owned(), why: format!("it exited with {status:?}") })
+        }
     }
 }
 
@@ -159,9 +156,9 @@ enum Fill {
 }
 
 /// Reads values for some seconds.
-fn gets(plan: &RestartPlan, broker: &DevBroker, fill: Fill) -> Result<LoadReport, PeerError> {
+fn gets(plan: &Restart, broker: &DevBroker, fill: Fill) -> Result<LoadReport, Error> {
     let name = format!("gets of {} keys", plan.keys);
-    let shape = Shape { record_bytes: plan.value_bytes, mtu: plan.mtu, name, ..usual_shape() };
+    let shape = Shape { record_bytes: plan.size, mtu: plan.mtu, name, ..usual_shape() };
     let requests = RequestPlan {
         name: "broker".to_owned(),
         target: Target::from_ready(broker.ready(), CACHE)?,
@@ -170,14 +167,14 @@ fn gets(plan: &RestartPlan, broker: &DevBroker, fill: Fill) -> Result<LoadReport
         form: Form::Binary,
         shape,
     };
-    on_cpu(plan.client_cpu, "gets", move || match fill {
+    plan.rig.on_client("gets", move || match fill {
         Fill::All => super::run(&requests),
         Fill::Nothing => super::run_unprepared(&requests),
     })
 }
 
 /// Waits until the last key is answered, as a person would ask for it. Gives the seconds since `began`.
-fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, PeerError> {
+fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
     let key = super::keyed::key_of(keys.saturating_sub(1) as usize);
     loop {
         let asked = noun_command("cache", broker.ready_file(), &["get", CACHE, &key]);
@@ -197,45 +194,4 @@ fn bytes_below(folder: &Path) -> u64 {
         _ => entry.metadata().map_or(0, |found| found.len()),
     };
     entries.flatten().map(of).sum()
-}
-
-impl fmt::Display for RestartReport {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-        let verdict = |holds: bool| if holds { "kept" } else { "NOT REACHED" };
-        writeln!(
-            out,
-            "{} keys with values of {} B, written in {:.1} s; {:.0} MiB of files",
-            self.keys,
-            self.value_bytes,
-            self.load_s,
-            mib(self.file_bytes)
-        )?;
-        writeln!(
-            out,
-            "ready after a stop in {:.2} s (at most {AFTER_STOP_S_MAX} s: {}), after kill -9 in {:.2} s (at most \
-             {AFTER_KILL_S_MAX} s: {})",
-            self.after_stop_s,
-            verdict(self.after_stop_s <= AFTER_STOP_S_MAX),
-            self.after_kill_s,
-            verdict(self.after_kill_s <= AFTER_KILL_S_MAX),
-        )?;
-        writeln!(
-            out,
-            "{:.0} B of memory per key ({:.0} MiB without keys, {:.0} MiB after the stop, {:.0} MiB after the kill)",
-            self.bytes_per_key(),
-            mib(self.resident_empty),
-            mib(self.resident_after_stop),
-            mib(self.resident_after_kill)
-        )?;
-        writeln!(
-            out,
-            "gets per second afterwards, over {} and {} keys: {:.0} and {:.0}{}",
-            self.keys,
-            self.keys,
-            self.gets_per_s.0,
-            self.gets_per_s.1,
-            if self.clean { "" } else { " (NOT CLEAN)" }
-        )
-    }
 }

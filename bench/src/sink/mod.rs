@@ -39,14 +39,24 @@ pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// How publish frames are taken off their streams.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Framing {
-    /// As bytes arrive, straight into the reused buffer: one copy and nothing else. The least any server can do.
+    /// Parse bytes as they arrive (one copy).
+    // The least that any server can do.
     #[default]
     Stream,
-    /// Whole frames put together by the protocol's frame reader and validated as a broker does, then copied into the
-    /// reused buffer: two copies.
+    /// Assemble and validate whole frames (two copies).
+    // The broker does the same.
     Whole,
+}
+
+impl Framing {
+    pub fn name(self) -> &'static str {
+        match self {
+            Framing::Stream => "stream",
+            Framing::Whole => "whole",
+        }
+    }
 }
 
 /// How the sink is run.

@@ -15,7 +15,7 @@ use super::SoakError;
 use super::site::{self, Site};
 use super::steady::{Checked, PATIENCE, count, mixed_len, published, read, record};
 use super::tally::{Ledger, Part};
-use crate::cluster::{DevBroker, stream_command};
+use crate::cluster::{DevBroker, catalog_command};
 
 const STREAM: &str = "soak-restarts";
 const IDLE_STREAM: &str = "soak-idle";
@@ -52,7 +52,8 @@ pub async fn run(broker: &mut DevBroker, site: &Site, restarts: u32) -> Result<L
     for (name, limit, value) in
         [(STREAM, "--retention-bytes", "128MiB"), (IDLE_STREAM, "--retention-age", "1s")]
     {
-        stream_command(
+        catalog_command(
+            "stream",
             broker.ready_file(),
             &["create", name, "--durable", "--shards", &shards, limit, value],
         )?;

@@ -7,16 +7,14 @@ use felix_sdk::{Client, ShardOwner};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
-use super::{CaseError, ClusterPlan, clean, wait_for};
+use super::{CompareCluster, Error, wait_for};
 use crate::cluster::{DevBroker, end_by_id, noun_command, signal};
-use crate::compare::disk::brokers::settings;
+use crate::engine::{Rig, Settings};
 use crate::load::{self, LoadPlan};
 use crate::machine::pin_thread;
 use crate::measure::{CpuSample, GB, LoadReport};
-use crate::peers;
 use crate::scrape::{self, Page};
-use crate::scratch::Scratch;
-use crate::shape::Shape;
+use crate::shape::{Shape, Storage};
 use crate::target::{Node, Ready, Target};
 
 pub const STREAM: &str = "bench";
@@ -69,38 +67,35 @@ pub struct Brokers {
     pub client: Client,
     pub runtime: Runtime,
     layout: Layout,
-    client_cpu: usize,
+    rig: Rig,
     dev: DevBroker,
-    _dir: Scratch,
 }
 
 impl Brokers {
-    pub fn start(plan: &ClusterPlan, layout: Layout) -> Result<Brokers, CaseError> {
+    pub fn start(plan: &CompareCluster, layout: Layout) -> Result<Brokers, Error> {
         let brokers = Brokers::without_stream(plan, layout)?;
         brokers.create_stream()?;
         Ok(brokers)
     }
 
-    pub fn without_stream(plan: &ClusterPlan, layout: Layout) -> Result<Brokers, CaseError> {
-        let dir = Scratch::new(&plan.dir, "felix-cluster-")?;
-        let nodes = layout.nodes.to_string();
-        let settings = settings(plan.bulk().mtu, layout.kept_bytes);
+    pub fn without_stream(plan: &CompareCluster, layout: Layout) -> Result<Brokers, Error> {
         // `felix dev` polls the catalog ten times as often as a broker does by default, which would count as idle CPU.
-        let mut args = vec!["--nodes", &nodes, "--set", "controlplane_sync_interval_ms=2000"];
-        args.extend(settings.iter().flat_map(|setting| ["--set", setting]));
-        let dev = DevBroker::start(dir.path(), &plan.server_cpu.to_string(), &args)?;
-        let client_cpu = plan.client_cpu;
+        let settings = Settings::new(Storage::FsyncOnCommit, plan.bulk().mtu)
+            .set("controlplane_sync_interval_ms", 2_000);
+        let dev =
+            plan.rig.broker(&settings.keeping(layout.kept_bytes), &["--nodes", &layout.nodes.to_string()])?;
+        let client_cpu = plan.rig.cpus.client;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .on_thread_start(move || pin_thread(client_cpu))
             .enable_all()
             .build()?;
         let client = runtime.block_on(connect(dev.ready()))?;
-        Ok(Brokers { client, runtime, layout, client_cpu, dev, _dir: dir })
+        Ok(Brokers { client, runtime, layout, rig: plan.rig.clone(), dev })
     }
 
     /// Creates the stream and waits until every shard is served.
-    pub fn create_stream(&self) -> Result<(), CaseError> {
+    pub fn create_stream(&self) -> Result<(), Error> {
         let Layout { shards, replicated, .. } = self.layout;
         let count = shards.to_string();
         let mut args = vec!["create", STREAM, "--durable", "--shards", &count];
@@ -118,28 +113,28 @@ impl Brokers {
         &self.dev.ready().nodes
     }
 
-    pub fn owners(&self) -> Result<Vec<ShardOwner>, CaseError> {
+    pub fn owners(&self) -> Result<Vec<ShardOwner>, Error> {
         Ok(self.runtime.block_on(self.client.shard_owners(STREAM))?)
     }
 
     /// The broker that leads shard 0.
-    pub fn leader(&self) -> Result<usize, CaseError> {
+    pub fn leader(&self) -> Result<usize, Error> {
         if self.layout.nodes == 1 {
             return Ok(0);
         }
         let id = self.owners()?.into_iter().next().and_then(|owner| owner.node_id);
         let leader = self.nodes().iter().position(|node| Some(&node.node_id) == id.as_ref());
-        leader.ok_or_else(|| CaseError::Unclean("shard 0 has no leader".to_owned()))
+        leader.ok_or_else(|| Error::Unclean("shard 0 has no leader".to_owned()))
     }
 
-    pub fn metric(&self, node: usize, name: &str) -> Result<f64, CaseError> {
+    pub fn metric(&self, node: usize, name: &str) -> Result<f64, Error> {
         let page = Page::read(scrape::parse_url(&self.nodes()[node].metrics_url)?)?;
         let value = page.totals.get(name).copied();
-        value.ok_or_else(|| CaseError::Unclean(format!("the broker has no metric felix_{name}")))
+        value.ok_or_else(|| Error::Unclean(format!("the broker has no metric felix_{name}")))
     }
 
     /// A metric's sum over all brokers.
-    pub fn total(&self, name: &str) -> Result<f64, CaseError> {
+    pub fn total(&self, name: &str) -> Result<f64, Error> {
         (0..self.layout.nodes).map(|node| self.metric(node, name)).sum()
     }
 
@@ -153,15 +148,15 @@ impl Brokers {
     }
 
     /// Runs the load generator against one broker. It never switches to the leader.
-    pub fn load(&self, node: usize, shape: Shape) -> Result<LoadReport, CaseError> {
+    pub fn load(&self, node: usize, shape: Shape) -> Result<LoadReport, Error> {
         let node = &self.nodes()[node];
         let target = Target::from_ready(self.dev.ready(), STREAM)?;
         let target = Target { address: node.broker_addr, server_pid: Some(node.pid), ..target };
         let plan = LoadPlan { name: node.node_id.clone(), target, shape };
-        clean(peers::on_cpu(self.client_cpu, &node.node_id, move || load::run(&plan))?)
+        self.rig.on_client(&node.node_id, || load::run(&plan))?.require_clean()
     }
 
-    pub fn cost(&self, node: usize, shape: Shape) -> Result<Cost, CaseError> {
+    pub fn cost(&self, node: usize, shape: Shape) -> Result<Cost, Error> {
         // The warm-up is a separate load, so that its CPU time is not counted.
         self.load(node, Shape { warmup_s: 0.0, duration_s: shape.warmup_s, ..shape.clone() })?;
         let (before, started) = (self.cpu()?, Instant::now());
@@ -178,7 +173,7 @@ impl Brokers {
     }
 
     /// Lets `felix dev` restart the broker, and waits until it is ready.
-    pub fn restart(&mut self, Outage { node, supervisor }: Outage) -> Result<(), CaseError> {
+    pub fn restart(&mut self, Outage { node, supervisor }: Outage) -> Result<(), Error> {
         let killed = self.nodes()[node].pid;
         drop(supervisor);
         wait_for("the broker to restart", || {

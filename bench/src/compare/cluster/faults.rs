@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::brokers::{Brokers, Layout, NODES, Suspended};
 use super::writers::{Writers, is_idle};
-use super::{CaseError, ClusterPlan, Sample};
+use super::{CompareCluster, Error, Sample};
 use crate::measure::{MB, median};
 use crate::shape::Shape;
 
@@ -14,11 +14,11 @@ const SHARDS: u32 = 1_000;
 /// A slowed broker alternately stops and runs for this long, as under a cgroup quota of half a CPU.
 const THROTTLE: Duration = Duration::from_millis(50);
 
-fn start_wide(plan: &ClusterPlan) -> Result<Brokers, CaseError> {
+fn start_wide(plan: &CompareCluster) -> Result<Brokers, Error> {
     Brokers::start(plan, Layout { shards: plan.shards.unwrap_or(SHARDS), ..Layout::QUORUM })
 }
 
-pub fn failover(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+pub fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let step = plan.step();
     let mut brokers = start_wide(plan)?;
     let mut writers = Writers::start(&brokers)?;
@@ -61,11 +61,11 @@ pub fn failover(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
     ])
 }
 
-pub fn stall(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+pub fn stall(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let brokers = start_wide(plan)?;
     let writers = Writers::start(&brokers)?;
     let pid = brokers.nodes()[brokers.leader()?].pid;
-    let promotions = |stop: Duration, times: u128| -> Result<f64, CaseError> {
+    let promotions = |stop: Duration, times: u128| -> Result<f64, Error> {
         let before = brokers.owners()?;
         for _ in 0..times {
             sleep(THROTTLE);
@@ -86,7 +86,7 @@ pub fn stall(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
 }
 
 /// A follower misses a warm-up and a window of bulk load, then returns for the next window.
-pub fn catch_up(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+pub fn catch_up(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let mut brokers = Brokers::start(plan, Layout::QUORUM)?;
     let leader = brokers.leader()?;
     let follower = (leader + 1) % NODES;

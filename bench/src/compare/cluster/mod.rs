@@ -10,20 +10,19 @@ mod report;
 mod steady;
 mod writers;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::measure::LoadReport;
-use crate::peers::{self, PeerError};
+use crate::engine::{Error, Output, Report, Rig};
 use crate::shape::Shape;
-pub use report::ClusterReport;
-use report::Sample;
+use report::{Sample, Table};
 
 /// Limits every wait. It is far above any target, so a slow cluster gets a figure instead of an error.
 const DEADLINE: Duration = Duration::from_secs(60);
+const DIR_HELP: &str =
+    "Directory on the disk under test; up to 10 GiB of temporary files are removed afterwards";
 
 /// A group of rows that are measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
@@ -48,69 +47,59 @@ pub enum Case {
     Nats,
 }
 
-/// What to measure, and where.
-#[derive(Debug, Clone, Serialize)]
-pub struct ClusterPlan {
-    pub cases: Vec<Case>,
-    pub rounds: u32,
-    /// Length of one measuring window.
-    pub seconds: f64,
-    /// Overrides the shard count of `failover`, `stall` and `idle`.
-    pub shards: Option<u32>,
-    pub dir: PathBuf,
-    pub server_cpu: usize,
-    pub client_cpu: usize,
+#[derive(Debug, Clone, Serialize, clap::Args)]
+#[command(mut_arg("dir", |dir| dir.help(DIR_HELP)))]
+pub struct CompareCluster {
+    /// Run only these cases; may be repeated or comma-separated.
+    #[arg(long = "case", value_name = "CASE", value_enum, value_delimiter = ',')]
+    cases: Vec<Case>,
+    /// Number of rounds, each with fresh servers. A failover round kills one broker.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    rounds: u32,
+    /// Seconds in each measuring window. Below 1, warm-ups and the waits around a fault shrink too.
+    #[arg(long, default_value_t = 2.0, value_parser = crate::values::seconds)]
+    seconds: f64,
+    /// Shards for failover, stall and idle [default: 1000, idle: 4096].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16_384))]
+    shards: Option<u32>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    rig: Rig,
+    /// Print the result as one line of JSON.
+    #[arg(long)]
+    #[serde(skip)]
+    json: bool,
 }
 
-/// Why a round produced no figures.
-#[derive(Debug, thiserror::Error)]
-enum CaseError {
-    #[error(transparent)]
-    Peer(#[from] PeerError),
-    #[error(transparent)]
-    Cluster(#[from] crate::cluster::ClusterError),
-    #[error(transparent)]
-    Target(#[from] crate::target::TargetError),
-    #[error(transparent)]
-    Io(#[from] std::io::Error),
-    #[error(transparent)]
-    Client(#[from] felix_sdk::Error),
-    #[error("cannot publish: {0}")]
-    Publish(#[from] felix_sdk::PublishError),
-    #[error("cannot read the records back: {0}")]
-    Subscribe(#[from] felix_sdk::SubscribeError),
-    #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
-    #[error("timed out waiting for {0}")]
-    TimedOut(&'static str),
-    #[error("{0}")]
-    Unclean(String),
-}
-
-/// Runs the plan, printing each round's figures to standard error.
-///
-/// # Errors
-/// The directory is missing or is not on a disk. Failed cases are part of the report.
-pub fn run(plan: &ClusterPlan) -> Result<ClusterReport, PeerError> {
-    peers::on_a_disk(&plan.dir)?;
-    let mut report = ClusterReport::new(plan);
-    for case in Case::value_variants().iter().filter(|case| plan.cases.contains(case)) {
-        let outcome = (1..=plan.rounds).try_for_each(|round| {
-            for sample in case.round(plan)? {
-                eprintln!("round {round}: {sample}");
-                report.add(sample);
+impl CompareCluster {
+    /// A case that fails is part of the report.
+    pub fn run(&self) -> Result<Report, Error> {
+        let rig = Rig { dir: std::path::absolute(&self.rig.dir)?, ..self.rig };
+        rig.disk()?;
+        let cases = if self.cases.is_empty() { Case::value_variants() } else { &self.cases }.to_vec();
+        let plan = CompareCluster { cases, rig, ..*self };
+        let mut report = Report::new("compare-cluster", plan.rig.cpus, Output::json_if(plan.json));
+        let mut table = Table::default();
+        for case in Case::value_variants().iter().filter(|case| plan.cases.contains(case)) {
+            let outcome = (1..=plan.rounds).try_for_each(|round| {
+                for sample in case.round(&plan)? {
+                    eprintln!("round {round}: {sample}");
+                    table.add(sample);
+                }
+                Ok(())
+            });
+            if let Err(error) = outcome {
+                table.abandon(*case, &error);
             }
-            Ok(())
-        });
-        if let Err(error) = outcome {
-            report.abandon(*case, &error);
         }
+        table.write(&mut report);
+        report.add(serde_json::json!({ "settings": plan }));
+        Ok(report)
     }
-    Ok(report)
 }
 
 impl Case {
-    fn round(self, plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+    fn round(self, plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
         match self {
             Case::Latency => steady::latency(plan),
             Case::Bulk => steady::bulk(plan),
@@ -122,12 +111,12 @@ impl Case {
             #[cfg(feature = "peers")]
             Case::Nats => nats::compare(plan),
             #[cfg(not(feature = "peers"))]
-            Case::Nats => Err(PeerError::NoFeature { name: "NATS" }.into()),
+            Case::Nats => Err(Error::NoFeature("JetStream")),
         }
     }
 }
 
-impl ClusterPlan {
+impl CompareCluster {
     fn window(&self) -> Duration {
         Duration::from_secs_f64(self.seconds)
     }
@@ -148,24 +137,13 @@ impl ClusterPlan {
 }
 
 /// Polls until `ready` returns true.
-fn wait_for(what: &'static str, mut ready: impl FnMut() -> Result<bool, CaseError>) -> Result<(), CaseError> {
+fn wait_for(what: &'static str, mut ready: impl FnMut() -> Result<bool, Error>) -> Result<(), Error> {
     let started = std::time::Instant::now();
     while !ready()? {
         if started.elapsed() > DEADLINE {
-            return Err(CaseError::TimedOut(what));
+            return Err(Error::TimedOut(what));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())
-}
-
-/// Rejects a load unless every batch was acknowledged.
-fn clean(load: LoadReport) -> Result<LoadReport, CaseError> {
-    if load.is_clean() {
-        return Ok(load);
-    }
-    Err(CaseError::Unclean(format!(
-        "{} refused {} of {} batches and left {} unanswered",
-        load.target, load.refused_batches, load.sent_batches, load.unanswered_batches
-    )))
 }

@@ -3,7 +3,7 @@
 
 use super::brokers::{Brokers, Layout};
 use super::writers::Writers;
-use super::{CaseError, ClusterPlan, Sample, clean};
+use super::{CompareCluster, Error, Sample};
 use crate::peers::nats::NatsCluster;
 
 const SMALL_IN_FLIGHT: u32 = 64;
@@ -14,7 +14,7 @@ struct Figures {
     pause_s: f64,
 }
 
-pub fn compare(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+pub fn compare(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let (nats, felix) = (nats(plan)?, felix(plan)?);
     Ok(vec![
         Sample::new("nats-small", "records/s", felix.small_per_s).over(nats.small_per_s).at_least(1.0),
@@ -23,18 +23,18 @@ pub fn compare(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
     ])
 }
 
-fn nats(plan: &ClusterPlan) -> Result<Figures, CaseError> {
-    let start = || NatsCluster::start(&plan.dir, plan.server_cpu, plan.client_cpu);
+fn nats(plan: &CompareCluster) -> Result<Figures, Error> {
+    let start = || NatsCluster::start(&plan.rig);
     let pause_s = start()?.failover_pause(plan.step())?.as_secs_f64();
     let cluster = start()?;
     Ok(Figures {
-        small_per_s: clean(cluster.load(plan.small(SMALL_IN_FLIGHT))?)?.batches_per_s(),
-        bulk_mb_per_s: clean(cluster.load(plan.bulk())?)?.mb_per_s(),
+        small_per_s: cluster.load(plan.small(SMALL_IN_FLIGHT))?.require_clean()?.batches_per_s(),
+        bulk_mb_per_s: cluster.load(plan.bulk())?.require_clean()?.mb_per_s(),
         pause_s,
     })
 }
 
-fn felix(plan: &ClusterPlan) -> Result<Figures, CaseError> {
+fn felix(plan: &CompareCluster) -> Result<Figures, Error> {
     let pause_s = felix_pause(plan)?;
     let brokers = Brokers::start(plan, Layout::QUORUM)?;
     let leader = brokers.leader()?;
@@ -45,7 +45,7 @@ fn felix(plan: &ClusterPlan) -> Result<Figures, CaseError> {
     })
 }
 
-fn felix_pause(plan: &ClusterPlan) -> Result<f64, CaseError> {
+fn felix_pause(plan: &CompareCluster) -> Result<f64, Error> {
     let brokers = Brokers::start(plan, Layout::QUORUM)?;
     let mut writers = Writers::start(&brokers)?;
     std::thread::sleep(plan.step());

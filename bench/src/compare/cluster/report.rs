@@ -6,11 +6,10 @@ use std::fmt;
 use clap::ValueEnum;
 use serde::Serialize;
 
-use super::{Case, CaseError, ClusterPlan};
-use crate::gate::verdict::{Bound, Outcome};
+use super::Case;
+use crate::engine::{Bound, Error, Outcome, Report};
 use crate::machine::Machine;
 use crate::measure::Spread;
-use crate::peers::PeerError;
 
 /// A ratio is inconclusive if its rounds spread further than this and fall on both sides of the target.
 const SPREAD_PERCENT_MAX: f64 = 10.0;
@@ -104,27 +103,14 @@ struct Abandoned {
     reason: String,
 }
 
-/// The result of a run.
-#[derive(Debug, Serialize)]
-pub struct ClusterReport {
-    kind: &'static str,
-    machine: Machine,
-    settings: ClusterPlan,
+/// The rows of a run.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Table {
     rows: Vec<Row>,
     abandoned: Vec<Abandoned>,
 }
 
-impl ClusterReport {
-    pub(super) fn new(plan: &ClusterPlan) -> ClusterReport {
-        ClusterReport {
-            kind: "compare-cluster",
-            machine: Machine::look(),
-            settings: plan.clone(),
-            rows: Vec::new(),
-            abandoned: Vec::new(),
-        }
-    }
-
+impl Table {
     pub(super) fn add(&mut self, sample: Sample) {
         match self.rows.iter_mut().find(|row| row.name == sample.row) {
             Some(row) => row.add(sample),
@@ -132,47 +118,35 @@ impl ClusterReport {
         }
     }
 
-    pub(super) fn abandon(&mut self, case: Case, error: &CaseError) {
-        let outcome = match error {
-            CaseError::Peer(PeerError::NoProgram { .. } | PeerError::NoFeature { .. }) => Outcome::NotRun,
-            _ => Outcome::Failed,
-        };
+    pub(super) fn abandon(&mut self, case: Case, error: &Error) {
+        let outcome = if error.is_missing() { Outcome::NotRun } else { Outcome::Failed };
         self.abandoned.push(Abandoned { case, outcome, reason: error.to_string() });
     }
 
-    /// Whether every case that could run finished without a refused, lost or repeated record.
-    #[must_use]
-    pub fn is_clean(&self) -> bool {
-        self.abandoned.iter().all(|case| case.outcome != Outcome::Failed)
-    }
-
-    /// Whether the run was clean and no row missed its target.
-    #[must_use]
-    pub fn passed(&self) -> bool {
-        self.is_clean() && self.rows.iter().all(|row| row.outcome != Outcome::FallsShort)
-    }
-}
-
-impl fmt::Display for ClusterReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Machine { cpu, commit, build, .. } = &self.machine;
-        writeln!(f, "{cpu}, commit {commit} ({build})")?;
-        writeln!(f, "{:<26} {:>9} {:<9} {:<12} rounds", "row", "result", "target", "outcome")?;
+    pub(super) fn write(&self, report: &mut Report) {
+        report.clean = self.abandoned.iter().all(|case| case.outcome != Outcome::Failed);
+        report.passed = report.clean && self.rows.iter().all(|row| row.outcome != Outcome::FallsShort);
+        report.add(serde_json::json!(self));
+        let Machine { cpu, commit, build, .. } = &report.machine;
+        report.line(format!("{cpu}, commit {commit} ({build})"));
+        report.line(format!("{:<26} {:>9} {:<9} {:<12} rounds", "row", "result", "target", "outcome"));
         for row in &self.rows {
             let result = row.result.map_or("-".to_owned(), |result| format!("{result:.2}"));
             let target = row.target.map(|bound| bound.to_string()).unwrap_or_default();
-            write!(f, "{:<26} {result:>9} {target:<9} {:<12}", row.name, row.outcome.name())?;
-            if let (Some(spread), Some(first)) = (row.spread(), row.rounds.first()) {
+            let range = row.spread().zip(row.rounds.first()).map_or(String::new(), |(spread, first)| {
                 let unit = if first.baseline.is_some() { "times" } else { first.unit };
-                write!(f, " {:.2} to {:.2} {unit}", spread.min, spread.max)?;
-            }
-            writeln!(f)?;
+                format!(" {:.2} to {:.2} {unit}", spread.min, spread.max)
+            });
+            report.line(format!(
+                "{:<26} {result:>9} {target:<9} {:<12}{range}",
+                row.name,
+                row.outcome.name()
+            ));
         }
         for Abandoned { case, outcome, reason } in &self.abandoned {
             let case = case.to_possible_value().unwrap_or_default();
-            writeln!(f, "{} {}: {reason}", case.get_name(), outcome.name())?;
+            report.line(format!("{} {}: {reason}", case.get_name(), outcome.name()));
         }
-        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::thread::sleep;
 
 use super::brokers::{Brokers, Cost, Layout, NODES};
-use super::{CaseError, ClusterPlan, Sample};
+use super::{CompareCluster, Error, Sample};
 use crate::measure::MB;
 use crate::proc::resident_bytes;
 use crate::shape::Shape;
@@ -12,15 +12,15 @@ use crate::shape::Shape;
 const KEPT_BYTES: Option<u64> = Some(64 << 20);
 const IDLE_SHARDS: u32 = 4_096;
 
-pub fn latency(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
-    let p50_us = |layout| -> Result<f64, CaseError> {
+pub fn latency(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+    let p50_us = |layout| -> Result<f64, Error> {
         let brokers = Brokers::start(plan, layout)?;
         Ok(brokers.load(brokers.leader()?, plan.small(1))?.ack_latency.p50_us)
     };
     Ok(vec![Sample::new("latency", "us", p50_us(Layout::QUORUM)?).over(p50_us(Layout::SINGLE)?).at_most(2.0)])
 }
 
-pub fn bulk(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+pub fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let start = |layout| Brokers::start(plan, Layout { kept_bytes: KEPT_BYTES, ..layout });
     let brokers = start(Layout::QUORUM)?;
     let leader = brokers.leader()?;
@@ -44,8 +44,8 @@ pub fn bulk(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
 }
 
 /// Replication hides much of the cost of forwarding, so this also measures a stream without it.
-pub fn forward(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
-    let compare = |replicated, rate_row, cpu_row| -> Result<[Sample; 2], CaseError> {
+pub fn forward(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+    let compare = |replicated, rate_row, cpu_row| -> Result<[Sample; 2], Error> {
         let brokers = Brokers::start(plan, Layout { replicated, kept_bytes: KEPT_BYTES, ..Layout::QUORUM })?;
         let leader = brokers.leader()?;
         let forwarded = brokers.cost((leader + 1) % NODES, plan.bulk())?;
@@ -61,7 +61,7 @@ pub fn forward(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
 }
 
 /// CPU and memory are those of the broker that uses the most.
-pub fn idle(plan: &ClusterPlan) -> Result<Vec<Sample>, CaseError> {
+pub fn idle(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let shards = plan.shards.unwrap_or(IDLE_SHARDS);
     let brokers = Brokers::without_stream(plan, Layout { shards, ..Layout::QUORUM })?;
     let memory =

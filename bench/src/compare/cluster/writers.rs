@@ -12,7 +12,7 @@ use felix_sdk::{Bytes, Client, PublishError, Publisher, Start, shard_for};
 use tokio::task::JoinSet;
 
 use super::brokers::{Brokers, STREAM};
-use super::{CaseError, DEADLINE, wait_for};
+use super::{DEADLINE, Error, wait_for};
 
 const RECORD_BYTES: usize = 256;
 
@@ -62,7 +62,7 @@ pub struct Writers {
 
 impl Writers {
     /// Returns once every shard has acknowledged a record.
-    pub fn start(brokers: &Brokers) -> Result<Writers, CaseError> {
+    pub fn start(brokers: &Brokers) -> Result<Writers, Error> {
         let layout = brokers.runtime.block_on(brokers.client.stream_shards(STREAM))?;
         let publisher = brokers.runtime.block_on(brokers.client.publisher(STREAM).open())?;
         let mut keys = BTreeMap::new();
@@ -101,13 +101,13 @@ impl Writers {
     }
 
     /// Waits for every shard to resume, and returns the pauses in seconds, by shard.
-    pub fn pauses(&mut self) -> Result<Vec<f64>, CaseError> {
+    pub fn pauses(&mut self) -> Result<Vec<f64>, Error> {
         self.wait_all("every shard to resume", |writer| writer.pause.get().is_some())?;
         Ok(self.by_shard.iter().filter_map(|writer| writer.pause.get()).map(Duration::as_secs_f64).collect())
     }
 
     /// Stops publishing and checks that every acknowledged record is stored once, in order and intact.
-    pub fn verify(mut self, brokers: &Brokers) -> Result<(), CaseError> {
+    pub fn verify(mut self, brokers: &Brokers) -> Result<(), Error> {
         self.by_shard.iter().for_each(|writer| writer.stop.store(true, Relaxed));
         brokers.runtime.block_on(async {
             self.join().await?;
@@ -124,14 +124,14 @@ impl Writers {
         }
     }
 
-    async fn join(&mut self) -> Result<(), CaseError> {
+    async fn join(&mut self) -> Result<(), Error> {
         while let Some(ended) = self.tasks.join_next().await {
             ended??;
         }
         Ok(())
     }
 
-    fn wait_all(&mut self, what: &'static str, ready: fn(&Writer) -> bool) -> Result<(), CaseError> {
+    fn wait_all(&mut self, what: &'static str, ready: fn(&Writer) -> bool) -> Result<(), Error> {
         wait_for(what, || {
             while let Some(ended) = self.tasks.try_join_next() {
                 ended??;
@@ -140,18 +140,18 @@ impl Writers {
         })
     }
 
-    async fn read_back(&self, client: &Client) -> Result<(), CaseError> {
+    async fn read_back(&self, client: &Client) -> Result<(), Error> {
         let mut unread: Vec<_> = self.by_shard.iter().map(|writer| 0..writer.acked.load(Relaxed)).collect();
         let mut events = client.subscribe(STREAM).from(Start::Earliest).open().await?;
         for missing in (1..=unread.iter().map(|numbers| numbers.end).sum::<u64>()).rev() {
             let Ok(Some(event)) = tokio::time::timeout(DEADLINE, events.next()).await else {
-                return Err(CaseError::Unclean(format!("{missing} acknowledged records are missing")));
+                return Err(Error::Unclean(format!("{missing} acknowledged records are missing")));
             };
             let event = event?;
             let number = unread.get_mut(event.shard as usize).and_then(Iterator::next);
             if number.is_none_or(|number| event.payload != record(event.shard, number)) {
                 let reason = format!("shard {} lost, repeated or changed a record", event.shard);
-                return Err(CaseError::Unclean(reason));
+                return Err(Error::Unclean(reason));
             }
         }
         Ok(())

@@ -3,17 +3,11 @@
 //! the client's CPU; raw reads have the disk to themselves.
 //! Not here: the bound (`verdict`), reading (`load::history`).
 
-use std::fmt;
-use std::time::Duration;
+use serde_json::json;
 
-use serde::Serialize;
-
-use super::report::{Series, ending};
-use super::verdict::{Verdict, ratio};
-use super::{DiskCompareError, Place, brokers};
-use crate::cluster::DevBroker;
-use crate::load::{self, HistoryPlan, HistoryReport};
-use crate::measure::{GB, LoadReport};
+use super::{CompareDisk, conclude};
+use crate::engine::{Error, Figures, Report, Trials, alternate, concurrently, ratio};
+use crate::measure::MB;
 use crate::raw_disk::{RawFile, RawKind, RawPlan};
 use crate::shape::Shape;
 
@@ -24,168 +18,92 @@ const RAW_DEPTH: usize = 4;
 /// The publisher begins this long before anything is counted, for the reader to get going.
 const WARMUP_S: f64 = 1.0;
 
-/// The outcome of the case. Rates are megabytes (10^6) per second, of payload for the broker.
-#[derive(Debug, Clone, Serialize)]
-pub struct HistoryCase {
-    /// Payload of the history when the last reader began; the live publisher adds to it.
-    pub history_bytes: u64,
-    /// What is published meanwhile.
-    pub live_shape: Shape,
-    pub raw_reads: Series,
-    pub history: Series,
-    /// Of the broker's core with both, percent.
-    pub core_busy_percent: Series,
-    /// How long it waited for its CPU because others had it, percent.
-    pub core_waited_percent: Series,
-    /// CPU seconds of the broker, for both, per gigabyte (10^9) of history.
-    pub broker_s_per_gb: Series,
-    /// Times the whole history was read.
-    pub laps: u64,
-    /// Acked batches per second of the live publisher.
-    pub live_alone: Series,
-    pub live_beside: Series,
-    pub live_ack_p99_us_alone: Series,
-    pub live_ack_p99_us_beside: Series,
-    pub ratio: f64,
-    pub live_ratio: f64,
-    pub verdict: Verdict,
-    pub clean: bool,
+/// What the replays measured, besides the reader's own figures.
+#[derive(Default)]
+struct Replays {
+    publisher: Trials,
+    /// Payload of the history when the last replay began; the live publisher adds to it.
+    history_bytes: u64,
+    laps: u64,
 }
 
-/// One round.
-struct Round {
-    raw: f64,
-    alone: LoadReport,
-    beside: LoadReport,
-    history: HistoryReport,
-}
-
-/// Runs the case.
-pub(super) fn run(place: &Place<'_>) -> Result<HistoryCase, DiskCompareError> {
-    let comparison = place.comparison;
-    let bytes = comparison.history_bytes;
+/// Returns the trials of raw reads, of the publisher alone and of the reader.
+fn measure(args: &CompareDisk, live: &Shape) -> Result<([Trials; 3], Replays), Error> {
+    let (rig, bytes, folder) = (&args.rig, args.history_mib << 20, args.rig.scratch()?);
     let file = RawFile::make(
-        place.folder,
+        folder.path(),
         "raw-reads",
         bytes.max((RAW_BYTES * RAW_DEPTH) as u64),
-        comparison.server_cpu,
+        rig.cpus.server,
     )?;
-    let broker = brokers::start(place, "history", None)?;
-    broker.create_durable_stream(STREAM, 1)?;
-    brokers::preload(comparison.client_cpu, &broker, STREAM, &comparison.bulk(), bytes)?;
-    let live = Shape {
-        name: "4 KiB x 64, live".to_owned(),
-        rate: Some(comparison.live_rate),
-        warmup_s: WARMUP_S,
-        ..comparison.bulk()
-    };
-    let mut rounds = Vec::new();
-    for round in 1..=comparison.rounds {
-        let plan = RawPlan {
-            kind: RawKind::Read,
-            depth: RAW_DEPTH,
-            op_bytes: RAW_BYTES,
-            duration: comparison.duration(),
-        };
-        let raw = file.run(&plan)?.mb_per_s();
-        let alone = brokers::load(comparison.client_cpu, &broker, STREAM, &live)?;
-        let (beside, history) = read_beside(place, &broker, &live)?;
-        eprintln!(
-            "history, round {round}: raw {raw:.0} MB/s, history {:.0} MB/s, live {:.0} then {:.0} batches/s",
-            history.mb_per_s(),
-            alone.batches_per_s(),
-            beside.batches_per_s()
-        );
-        rounds.push(Round { raw, alone, beside, history });
-    }
-    Ok(case(place, live, &rounds))
+    let server = rig.broker_for(&args.settings(None), STREAM, live)?;
+    rig.preload(server.ready(), STREAM, &args.bulk(), bytes)?;
+    let raw =
+        RawPlan { kind: RawKind::Read, depth: RAW_DEPTH, op_bytes: RAW_BYTES, duration: args.duration() };
+    let publish = || rig.publish(server.ready(), STREAM, live);
+    let (reader, mut replays) = (Shape { warmup_s: WARMUP_S / 2.0, ..args.bulk() }, Replays::default());
+    let trials = alternate(args.rounds, ["raw reads", "live publisher", "replay"], |arm| match arm {
+        0 => Ok(file.run(&raw)?.into()),
+        1 => publish(),
+        _ => {
+            let (published, replay) = concurrently(publish, || rig.replay(server.ready(), STREAM, &reader));
+            let (rounds, replay) = (&mut replays.publisher.rounds, replay?);
+            rounds.insert(rounds.len() as u32 + 1, published?);
+            replays.history_bytes = replay.records * u64::from(live.record_bytes);
+            replays.laps += replay.laps;
+            Ok(Figures::of_replay(&replay, live.record_bytes))
+        }
+    })?;
+    Ok((trials, replays))
 }
 
-/// The live publisher and the reader at the same time, each on a thread of the client's CPU.
-fn read_beside(
-    place: &Place<'_>,
-    broker: &DevBroker,
-    live: &Shape,
-) -> Result<(LoadReport, HistoryReport), DiskCompareError> {
-    let comparison = place.comparison;
-    let plan = HistoryPlan {
-        target: brokers::target(broker, STREAM)?,
-        shard: 0,
-        warmup: Duration::from_secs_f64(WARMUP_S / 2.0),
-        duration: comparison.duration(),
-        mtu: comparison.mtu,
-    };
-    std::thread::scope(|scope| {
-        let publisher = scope.spawn(|| brokers::load(comparison.client_cpu, broker, STREAM, live));
-        let reader = brokers::on_cpu(comparison.client_cpu, STREAM, move || load::read_history(&plan));
-        let beside = publisher.join().map_err(|_| DiskCompareError::Thread("the live publisher"))?;
-        Ok((beside?, reader?))
-    })
-}
-
-fn case(place: &Place<'_>, live_shape: Shape, rounds: &[Round]) -> HistoryCase {
-    let server = |round: &Round| round.history.server.clone().unwrap_or_default();
-    let raw_reads = Series::each(rounds, |round| round.raw);
-    let history = Series::each(rounds, |round| round.history.mb_per_s());
-    let live_alone = Series::each(rounds, |round| round.alone.batches_per_s());
-    let live_beside = Series::each(rounds, |round| round.beside.batches_per_s());
-    let of_raw = ratio(history.median, raw_reads.median);
-    let of_live = ratio(live_beside.median, live_alone.median);
-    let clean = |round: &Round| {
-        round.alone.is_clean() && round.beside.is_clean() && round.history.missing_records == 0
-    };
-    HistoryCase {
-        history_bytes: rounds.last().map_or(0, |round| round.history.records)
-            * u64::from(live_shape.record_bytes),
-        live_shape,
-        core_busy_percent: Series::each(rounds, |round| server(round).core_busy_percent),
-        core_waited_percent: Series::each(rounds, |round| server(round).core_waited_percent),
-        broker_s_per_gb: Series::each(rounds, |round| {
-            ratio(server(round).seconds, round.history.payload_bytes as f64 / GB)
-        }),
-        laps: rounds.iter().map(|round| round.history.laps).sum(),
-        live_ack_p99_us_alone: Series::each(rounds, |round| round.alone.ack_latency.p99_us),
-        live_ack_p99_us_beside: Series::each(rounds, |round| round.beside.ack_latency.p99_us),
-        verdict: place.comparison.bounds.of_history(history.median, of_raw, of_live),
-        ratio: of_raw,
-        live_ratio: of_live,
-        clean: rounds.iter().all(clean),
-        raw_reads,
-        history,
-        live_alone,
-        live_beside,
-    }
-}
-
-impl fmt::Display for HistoryCase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "history: {:.0} MB of one shard from the earliest record, while publishing {:.0} batches/s of {}, MB/s",
-            self.history_bytes as f64 / crate::measure::MB,
-            self.live_shape.rate.unwrap_or_default(),
-            self.live_shape.name
-        )?;
-        writeln!(f, "  raw, {RAW_DEPTH} reads of {RAW_BYTES} B in flight  {}", self.raw_reads)?;
-        writeln!(f, "  history, payload                  {}", self.history)?;
-        writeln!(
-            f,
-            "  core {:.0} % busy and {:.0} % waiting for its CPU, {:.3} s/GB, {} full replays",
-            self.core_busy_percent.median,
-            self.core_waited_percent.median,
-            self.broker_s_per_gb.median,
-            self.laps
-        )?;
-        writeln!(
-            f,
-            "  live publisher, batches/s         alone {}, during replay {}",
-            self.live_alone, self.live_beside
-        )?;
-        writeln!(
-            f,
-            "  its acks, p99                     alone {:.0} us, during replay {:.0} us",
-            self.live_ack_p99_us_alone.median, self.live_ack_p99_us_beside.median
-        )?;
-        writeln!(f, "{}", ending(&self.verdict, self.clean))
-    }
+pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> {
+    let name = "4 KiB x 64, live".to_owned();
+    let live = Shape { name, rate: Some(args.live_rate), warmup_s: WARMUP_S, ..args.bulk() };
+    let ([raw, alone, reader], Replays { publisher, history_bytes, laps }) = measure(args, &live)?;
+    let [raw_reads, history] = [&raw, &reader].map(|trials| trials.series(|f| f.mb_per_s));
+    let [live_alone, live_during] = [&alone, &publisher].map(|trials| trials.series(|f| f.batches_per_s));
+    let [p99_alone, p99_during] = [&alone, &publisher].map(|trials| trials.series(|f| f.p99_us));
+    let (busy, waited) = (reader.series(|f| f.core_busy_percent), reader.series(|f| f.core_waited_percent));
+    // The broker's CPU time for both clients, per GB replayed.
+    let cost = reader.series(|f| f.s_per_gb);
+    report.line(format!(
+        "history: {:.0} MB of one shard from the earliest record, while publishing {:.0} batches/s of {}, MB/s",
+        history_bytes as f64 / MB,
+        args.live_rate,
+        live.name
+    ));
+    report.line(format!("  raw, {RAW_DEPTH} reads of {RAW_BYTES} B in flight  {raw_reads}"));
+    report.line(format!("  history, payload                  {history}"));
+    report.line(format!(
+        "  core {:.0} % busy and {:.0} % waiting for its CPU, {:.3} s/GB, {laps} full replays",
+        busy.median, waited.median, cost.median
+    ));
+    report
+        .line(format!("  live publisher, batches/s         alone {live_alone}, during replay {live_during}"));
+    report.line(format!(
+        "  its acks, p99                     alone {:.0} us, during replay {:.0} us",
+        p99_alone.median, p99_during.median
+    ));
+    let (of_raw, of_live) =
+        (ratio(history.median, raw_reads.median), ratio(live_during.median, live_alone.median));
+    let figures = json!({
+        "history_bytes": history_bytes,
+        "live_shape": live,
+        "raw_reads": raw_reads,
+        "history": history,
+        "core_busy_percent": busy,
+        "core_waited_percent": waited,
+        "broker_s_per_gb": cost,
+        "laps": laps,
+        "live_alone": live_alone,
+        "live_beside": live_during,
+        "live_ack_p99_us_alone": p99_alone,
+        "live_ack_p99_us_beside": p99_during,
+        "ratio": of_raw,
+        "live_ratio": of_live,
+    });
+    let clean = [&alone, &publisher, &reader].into_iter().all(Trials::is_clean);
+    conclude(report, "history", figures, &args.bounds.of_history(history.median, of_raw, of_live), clean);
+    Ok(())
 }

@@ -1,18 +1,17 @@
-//! What the broker says of its syncs, from its metrics. Scope: two readings of one broker.
-//! Invariants: a broker that does not count them gives nothing instead of zeros.
-//! Not here: serving them (`felix-broker`).
+//! Counts a broker's syncs from its metrics. Scope: the loads of one arm.
+//! Invariants: a broker that lacks these metrics gives no figures instead of zeros.
 
 use std::fmt;
-use std::io;
 
 use serde::Serialize;
 
+use crate::engine::{Error, Figures, Rig, ratio};
 use crate::scrape::{self, Page};
+use crate::shape::Shape;
 use crate::target::Ready;
 
-/// The log counters of all cores.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct LogTotals(Page);
+const COUNTERS: [&str; 4] =
+    ["log_rounds_total", "log_direct_writes_total", "log_round_bytes_total", "log_direct_bytes_total"];
 
 /// Durable writes of one or several runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -24,27 +23,6 @@ pub struct Syncs {
     pub bytes_per_sync: f64,
     /// Publishes per sync.
     pub batches_per_sync: f64,
-}
-
-impl Syncs {
-    /// All of them together; `None` when one is not known.
-    #[must_use]
-    pub fn sum(parts: &[Option<Syncs>]) -> Option<Syncs> {
-        let mut sum = Syncs::default();
-        let (mut bytes, mut batches) = (0.0, 0.0);
-        for part in parts {
-            let part = part.as_ref()?;
-            sum.syncs += part.syncs;
-            sum.direct += part.direct;
-            bytes += part.bytes_per_sync * part.syncs;
-            batches += part.batches_per_sync * part.syncs;
-        }
-        if sum.syncs > 0.0 {
-            sum.bytes_per_sync = bytes / sum.syncs;
-            sum.batches_per_sync = batches / sum.syncs;
-        }
-        Some(sum)
-    }
 }
 
 impl fmt::Display for Syncs {
@@ -60,29 +38,43 @@ impl fmt::Display for Syncs {
     }
 }
 
-impl LogTotals {
-    /// Reads the metrics of the broker.
-    ///
-    /// # Errors
-    /// It has no metrics, or they cannot be read.
-    pub fn read(ready: &Ready) -> io::Result<LogTotals> {
-        Page::read(scrape::address(ready)?).map(LogTotals)
+/// Adds up the growth of `COUNTERS` over several loads.
+#[derive(Debug, Default)]
+pub struct SyncCounter {
+    grown: [f64; 4],
+    batches: u64,
+    incomplete: bool,
+}
+
+impl SyncCounter {
+    /// Runs a load and counts its syncs.
+    pub fn publish(
+        &mut self,
+        rig: &Rig,
+        ready: &Ready,
+        stream: &str,
+        shape: &Shape,
+    ) -> Result<Figures, Error> {
+        let read = || scrape::address(ready).and_then(Page::read).unwrap_or_default();
+        let (before, load) = (read(), rig.load(ready, stream, shape)?);
+        self.add(&before, &read(), load.sent_batches);
+        Ok(load.into())
     }
 
-    /// What happened since `earlier` while `batches` were published; `None` when the broker does not count it.
-    #[must_use]
-    pub fn since(&self, earlier: &LogTotals, batches: u64) -> Option<Syncs> {
-        let grown = |name: &str| Some(self.0.totals.get(name)? - earlier.0.total(name));
-        let (rounds, direct) = (grown("log_rounds_total")?, grown("log_direct_writes_total")?);
-        let bytes = grown("log_round_bytes_total")? + grown("log_direct_bytes_total")?;
+    fn add(&mut self, before: &Page, after: &Page, batches: u64) {
+        self.batches += batches;
+        for (grown, name) in self.grown.iter_mut().zip(COUNTERS) {
+            self.incomplete |= !(before.totals.contains_key(name) && after.totals.contains_key(name));
+            *grown += after.total(name) - before.total(name);
+        }
+    }
+
+    pub fn syncs(&self) -> Option<Syncs> {
+        let [rounds, direct, round_bytes, direct_bytes] = self.grown;
         let syncs = rounds + direct;
-        let per_sync = |amount: f64| if syncs > 0.0 { amount / syncs } else { 0.0 };
-        Some(Syncs {
-            syncs,
-            direct,
-            bytes_per_sync: per_sync(bytes),
-            batches_per_sync: per_sync(batches as f64),
-        })
+        let (bytes_per_sync, batches_per_sync) =
+            (ratio(round_bytes + direct_bytes, syncs), ratio(self.batches as f64, syncs));
+        (!self.incomplete).then_some(Syncs { syncs, direct, bytes_per_sync, batches_per_sync })
     }
 }
 
@@ -90,39 +82,21 @@ impl LogTotals {
 mod tests {
     use super::*;
 
-    const PAGE: &str = "# TYPE felix_log_rounds counter
-felix_log_rounds_total{core=\"0\"} 10
-felix_log_rounds_total{core=\"1\"} 5
-felix_log_round_bytes_total{core=\"0\"} 1000
-felix_log_direct_writes_total{core=\"0\"} 5
-felix_log_direct_bytes_total{core=\"0\"} 3000
-felix_turns_total{core=\"0\"} 99
-";
-
     #[test]
-    fn cores_are_added_up_and_divided_by_the_syncs() {
-        let totals = LogTotals(Page::parse(PAGE));
-        let syncs = totals.since(&LogTotals::default(), 60).unwrap();
-        assert_eq!(syncs, Syncs { syncs: 20.0, direct: 5.0, bytes_per_sync: 200.0, batches_per_sync: 3.0 });
-        let none = totals.since(&totals, 0).unwrap();
-        assert_eq!(none.bytes_per_sync, 0.0, "nothing over nothing");
-    }
-
-    #[test]
-    fn rounds_are_added_up_by_their_weight() {
-        let part = |syncs, batches_per_sync| {
-            Some(Syncs { syncs, direct: 1.0, bytes_per_sync: 100.0, batches_per_sync })
+    fn loads_are_added_up_and_a_missing_metric_gives_no_figures() {
+        let page = |values: [f64; 4]| Page {
+            totals: COUNTERS.map(str::to_owned).into_iter().zip(values).collect(),
+            ..Page::default()
         };
-        let sum = Syncs::sum(&[part(1.0, 1.0), part(3.0, 5.0)]).unwrap();
-        assert_eq!(sum, Syncs { syncs: 4.0, direct: 2.0, bytes_per_sync: 100.0, batches_per_sync: 4.0 });
-        assert_eq!(Syncs::sum(&[part(1.0, 1.0), None]), None);
-    }
-
-    #[test]
-    fn a_broker_without_these_numbers_gives_none() {
+        let mut counter = SyncCounter::default();
+        assert_eq!(counter.syncs(), Some(Syncs::default()), "no division by zero");
+        counter.add(&page([1.0; 4]), &page([11.0, 1.0, 1_001.0, 1.0]), 50);
+        counter.add(&page([0.0; 4]), &page([5.0, 5.0, 0.0, 3_000.0]), 10);
         assert_eq!(
-            LogTotals(Page::parse("felix_log_read_errors_total 1\n")).since(&LogTotals::default(), 1),
-            None
+            counter.syncs(),
+            Some(Syncs { syncs: 20.0, direct: 5.0, bytes_per_sync: 200.0, batches_per_sync: 3.0 })
         );
+        counter.add(&page([0.0; 4]), &Page::default(), 1);
+        assert_eq!(counter.syncs(), None);
     }
 }

@@ -3,34 +3,24 @@
 
 use serde::Serialize;
 
-/// What is asked for.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, Serialize, clap::Args)]
 pub struct Bounds {
-    /// Durable payload over raw disk, bytes per second.
-    pub write_ratio_min: f64,
-    /// Or the broker's core is busier than this, percent.
-    pub core_busy_percent_min: f64,
-    /// Rate over many shards over the rate over one.
-    pub shards_ratio_min: f64,
-    /// History over raw sequential reads, bytes per second.
-    pub history_ratio_min: f64,
-    /// Or this many megabytes (10^6) per second.
-    pub history_mb_per_s_min: f64,
-    /// Rate of the live publisher beside the history reader over its rate alone.
-    pub live_ratio_min: f64,
-}
-
-impl Default for Bounds {
-    fn default() -> Bounds {
-        Bounds {
-            write_ratio_min: 0.85,
-            core_busy_percent_min: 95.0,
-            shards_ratio_min: 0.80,
-            history_ratio_min: 0.70,
-            history_mb_per_s_min: 1_000.0,
-            live_ratio_min: 0.90,
-        }
-    }
+    /// Minimum ratio of durable to raw throughput; a core over 95% busy also passes.
+    #[arg(long = "min-write-ratio", value_name = "RATIO", default_value = "0.85")]
+    write_ratio_min: f64,
+    #[arg(skip = 95.0)]
+    core_busy_percent_min: f64,
+    /// Minimum ratio of throughput on 48 shards to one shard.
+    #[arg(long = "min-shards-ratio", value_name = "RATIO", default_value = "0.80")]
+    shards_ratio_min: f64,
+    /// Minimum ratio of replay to raw read throughput; 1000 MB/s also passes.
+    #[arg(long = "min-history-ratio", value_name = "RATIO", default_value = "0.70")]
+    history_ratio_min: f64,
+    #[arg(skip = 1_000.0)]
+    history_mb_per_s_min: f64,
+    /// Minimum share of its rate that the publisher keeps during the replay.
+    #[arg(long = "min-live-ratio", value_name = "RATIO", default_value = "0.90")]
+    live_ratio_min: f64,
 }
 
 /// Whether a case kept its bounds, and by which figure.
@@ -38,11 +28,6 @@ impl Default for Bounds {
 pub struct Verdict {
     pub passed: bool,
     pub because: String,
-}
-
-/// `part` of `whole`; nothing when the whole is nothing, which passes no bound above 0.
-pub fn ratio(part: f64, whole: f64) -> f64 {
-    if whole > 0.0 { part / whole } else { 0.0 }
 }
 
 impl Bounds {
@@ -90,11 +75,18 @@ impl Bounds {
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args, FromArgMatches};
+
     use super::*;
+
+    fn defaults() -> Bounds {
+        Bounds::from_arg_matches(&Bounds::augment_args(clap::Command::new("")).get_matches_from([""]))
+            .unwrap()
+    }
 
     #[test]
     fn a_write_passes_by_the_disk_or_by_the_core_alone() {
-        let bounds = Bounds::default();
+        let bounds = defaults();
         assert!(bounds.of_write(0.85, 10.0).passed);
         assert!(bounds.of_write(0.2, 95.1).passed);
         assert!(!bounds.of_write(0.849, 95.0).passed);
@@ -102,24 +94,17 @@ mod tests {
 
     #[test]
     fn many_shards_pass_at_four_fifths() {
-        let bounds = Bounds::default();
+        let bounds = defaults();
         assert!(bounds.of_shards(0.8).passed);
-        assert!(!bounds.of_shards(0.799).passed);
+        assert!(!bounds.of_shards(0.799).passed && !bounds.of_shards(crate::engine::ratio(0.0, 0.0)).passed);
     }
 
     #[test]
     fn a_history_passes_by_either_rate_but_never_at_the_cost_of_the_live_publisher() {
-        let bounds = Bounds::default();
+        let bounds = defaults();
         assert!(bounds.of_history(100.0, 0.7, 0.9).passed);
         assert!(bounds.of_history(1_000.0, 0.1, 0.9).passed);
         assert!(!bounds.of_history(999.0, 0.69, 1.0).passed);
         assert!(!bounds.of_history(5_000.0, 1.0, 0.89).passed);
-    }
-
-    #[test]
-    fn nothing_over_nothing_passes_no_bound() {
-        assert_eq!(ratio(1.0, 0.0), 0.0);
-        assert_eq!(ratio(3.0, 4.0), 0.75);
-        assert!(!Bounds::default().of_shards(ratio(0.0, 0.0)).passed);
     }
 }

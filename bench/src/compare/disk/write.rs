@@ -2,16 +2,13 @@
 //! Invariants: both use blocks that were written before, with the same number of operations or batches in flight.
 //! Not here: the bound (`verdict`).
 
-use std::fmt;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde_json::json;
 
-use super::report::{Busy, Series, ending};
-use super::syncs::{LogTotals, Syncs};
-use super::verdict::{Verdict, ratio};
-use super::{DiskCompareError, LAPS_BEFORE, Place, brokers};
-use crate::measure::LoadReport;
+use super::syncs::SyncCounter;
+use super::{CompareDisk, busy, conclude};
+use crate::engine::{Error, Report, alternate, ratio};
 use crate::raw_disk::{RawFile, RawKind, RawPlan};
 use crate::shape::Shape;
 
@@ -21,131 +18,69 @@ const HEAD_BYTES: u64 = 128;
 const RECORD_HEAD_BYTES: u64 = 16;
 const BLOCK_BYTES: u64 = felix_runtime::file::BLOCK_BYTES as u64;
 
-/// The outcome of the case. Rates are megabytes (10^6) per second: of payload for the broker, of everything written for
-/// the disk.
-#[derive(Debug, Clone, Serialize)]
-pub struct WriteCase {
-    pub shape: Shape,
-    /// Bytes of one write of the raw disk: what a batch takes in a log.
-    pub raw_bytes: u64,
-    /// As many writes as batches are in flight, then one sync.
-    pub raw_group: Series,
-    /// As many writes in flight, each synced.
-    pub raw_each: Series,
-    /// One such write at a time.
-    pub raw_single: Series,
-    pub broker: Series,
-    pub busy: Busy,
-    /// CPU seconds of the broker per gigabyte (10^9) of payload.
-    pub broker_s_per_gb: Series,
-    pub ack_p50_us: Series,
-    pub ack_p99_us: Series,
-    /// Of all rounds together.
-    pub syncs: Option<Syncs>,
-    pub ratio_to_group: f64,
-    pub ratio_to_each: f64,
-    /// Against the faster of the two.
-    pub ratio: f64,
-    pub verdict: Verdict,
-    pub clean: bool,
-}
-
 /// What a batch of the shape takes in a log, in whole blocks.
 pub(crate) fn logged_bytes(shape: &Shape) -> u64 {
     let records = u64::from(shape.batch_records) * RECORD_HEAD_BYTES;
     (shape.batch_bytes() + records + HEAD_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
-/// Runs the case.
-pub(super) fn run(place: &Place<'_>) -> Result<WriteCase, DiskCompareError> {
-    let comparison = place.comparison;
-    let shape = comparison.bulk();
-    let raw_bytes = logged_bytes(&shape);
-    let depth = comparison.depth as usize;
-    let file_bytes = comparison.kept_bytes.max(2 * raw_bytes * depth as u64);
-    let file = RawFile::make(place.folder, "raw-writes", file_bytes, comparison.server_cpu)?;
-    let broker = brokers::start(place, "write", Some(comparison.kept_bytes))?;
-    broker.create_durable_stream(STREAM, 1)?;
-    let laps = LAPS_BEFORE * comparison.kept_bytes;
-    brokers::preload(comparison.client_cpu, &broker, STREAM, &comparison.bulk(), laps)?;
-    let before = LogTotals::read(broker.ready()).ok();
-    let (mut group, mut each, mut single, mut loads) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for round in 1..=comparison.rounds {
-        let raw = |kind, depth, duration: Duration| {
-            let plan = RawPlan { kind, depth, op_bytes: raw_bytes as usize, duration };
-            Ok::<_, DiskCompareError>(file.run(&plan)?.mb_per_s())
-        };
-        let duration = comparison.duration();
-        group.push(raw(RawKind::GroupSynced, depth, duration)?);
-        each.push(raw(RawKind::EachSynced, depth, duration)?);
-        single.push(raw(RawKind::EachSynced, 1, duration.min(Duration::from_secs(1)))?);
-        let load = brokers::load(comparison.client_cpu, &broker, STREAM, &shape)?;
-        let last = |series: &[f64]| series.last().copied().unwrap_or_default();
-        eprintln!(
-            "write, round {round}: raw {:.0} MB/s with one sync per group, {:.0} each synced; broker {:.0} MB/s",
-            last(&group),
-            last(&each),
-            load.mb_per_s()
-        );
-        loads.push(load);
+/// Rates are MB/s of payload for the broker, and of everything written for the disk.
+pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> {
+    let (rig, shape, depth, kept) = (&args.rig, args.bulk(), args.inflight as usize, args.kept_bytes());
+    let (raw_bytes, folder) = (logged_bytes(&shape), rig.scratch()?);
+    let file =
+        RawFile::make(folder.path(), "raw-writes", kept.max(2 * raw_bytes * depth as u64), rig.cpus.server)?;
+    let server = rig.broker_for(&args.settings(Some(kept)), STREAM, &shape)?;
+    rig.recycle(server.ready(), STREAM, &shape, kept)?;
+    let raw = |kind, depth, duration| {
+        Ok(file.run(&RawPlan { kind, depth, op_bytes: raw_bytes as usize, duration })?.into())
+    };
+    let mut counter = SyncCounter::default();
+    let names = ["raw, one sync per group", "raw, each synced", "raw, one at a time", "broker"];
+    let trials = alternate(args.rounds, names, |arm| match arm {
+        0 => raw(RawKind::GroupSynced, depth, args.duration()),
+        1 => raw(RawKind::EachSynced, depth, args.duration()),
+        2 => raw(RawKind::EachSynced, 1, args.duration().min(Duration::from_secs(1))),
+        _ => counter.publish(rig, server.ready(), STREAM, &shape),
+    })?;
+    let [group, each, single, broker] = trials.each_ref().map(|trials| trials.series(|f| f.mb_per_s));
+    let (loads, syncs) = (&trials[3], counter.syncs());
+    let (cost, p50, p99) =
+        (loads.series(|f| f.s_per_gb), loads.series(|f| f.p50_us), loads.series(|f| f.p99_us));
+    let (busy_text, busy) = busy(loads);
+    report.line(format!("write: {} acked after the sync, {depth} in flight, MB/s", shape.name));
+    report.line(format!("  raw, {depth} writes of {raw_bytes} B and one sync  {group}"));
+    report.line(format!("  raw, {depth} in flight, each synced        {each}"));
+    report.line(format!("  raw, one synced write at a time     {single}"));
+    report.line(format!("  broker, payload                     {broker}"));
+    report.line(format!(
+        "  {busy_text}, {:.3} s/GB, ack p50 {:.0} us, p99 {:.0} us",
+        cost.median, p50.median, p99.median
+    ));
+    if let Some(syncs) = syncs {
+        report.line(format!("  {syncs}"));
     }
-    let after = LogTotals::read(broker.ready()).ok();
-    let batches = loads.iter().map(|load| load.sent_batches).sum();
-    let syncs = after.zip(before).and_then(|(after, before)| after.since(&before, batches));
-    let raw = [Series::of(group), Series::of(each), Series::of(single)];
-    Ok(case(place, shape, raw, &loads, syncs))
-}
-
-fn case(
-    place: &Place<'_>,
-    shape: Shape,
-    [raw_group, raw_each, raw_single]: [Series; 3],
-    loads: &[LoadReport],
-    syncs: Option<Syncs>,
-) -> WriteCase {
-    let broker = Series::each(loads, LoadReport::mb_per_s);
-    let busy = Busy::of(loads);
-    let against = |raw: &Series| ratio(broker.median, raw.median);
-    let (ratio_to_group, ratio_to_each) = (against(&raw_group), against(&raw_each));
-    let ratio = ratio_to_group.min(ratio_to_each);
-    WriteCase {
-        raw_bytes: logged_bytes(&shape),
-        verdict: place.comparison.bounds.of_write(ratio, busy.broker_core.median),
-        broker_s_per_gb: Series::each(loads, |load| load.server_s_per_gb().unwrap_or_default()),
-        ack_p50_us: Series::each(loads, |load| load.ack_latency.p50_us),
-        ack_p99_us: Series::each(loads, |load| load.ack_latency.p99_us),
-        clean: loads.iter().all(LoadReport::is_clean),
-        shape,
-        raw_group,
-        raw_each,
-        raw_single,
-        broker,
-        busy,
-        syncs,
-        ratio_to_group,
-        ratio_to_each,
-        ratio,
-    }
-}
-
-impl fmt::Display for WriteCase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let depth = self.shape.inflight;
-        writeln!(f, "write: {} acked after the sync, {depth} in flight, MB/s", self.shape.name)?;
-        writeln!(f, "  raw, {depth} writes of {} B and one sync  {}", self.raw_bytes, self.raw_group)?;
-        writeln!(f, "  raw, {depth} in flight, each synced        {}", self.raw_each)?;
-        writeln!(f, "  raw, one synced write at a time     {}", self.raw_single)?;
-        writeln!(f, "  broker, payload                     {}", self.broker)?;
-        writeln!(
-            f,
-            "  {}, {:.3} s/GB, ack p50 {:.0} us, p99 {:.0} us",
-            self.busy, self.broker_s_per_gb.median, self.ack_p50_us.median, self.ack_p99_us.median
-        )?;
-        if let Some(syncs) = &self.syncs {
-            writeln!(f, "  {syncs}")?;
-        }
-        writeln!(f, "{}", ending(&self.verdict, self.clean))
-    }
+    let (to_group, to_each) = (ratio(broker.median, group.median), ratio(broker.median, each.median));
+    let to_faster = to_group.min(to_each);
+    let figures = json!({
+        "shape": shape,
+        "raw_bytes": raw_bytes,
+        "raw_group": group,
+        "raw_each": each,
+        "raw_single": single,
+        "broker": broker,
+        "busy": busy,
+        "broker_s_per_gb": cost,
+        "ack_p50_us": p50,
+        "ack_p99_us": p99,
+        "syncs": syncs,
+        "ratio_to_group": to_group,
+        "ratio_to_each": to_each,
+        "ratio": to_faster,
+    });
+    let verdict = args.bounds.of_write(to_faster, loads.series(|f| f.core_busy_percent).median);
+    conclude(report, "write", figures, &verdict, loads.is_clean());
+    Ok(())
 }
 
 #[cfg(test)]

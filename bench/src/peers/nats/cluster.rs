@@ -2,7 +2,6 @@
 //! Invariants: a load connects to the stream's leader, so NATS pays for no extra hop.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
@@ -12,12 +11,11 @@ use bytes::Bytes;
 use super::Keeps;
 use super::load::{run, stream_config};
 use crate::cluster::end_by_id;
+use crate::engine::{Error, Rig};
 use crate::load::LoadError;
 use crate::load::sdk::block_on;
 use crate::measure::LoadReport;
 use crate::peers::programs::{Listener, PeerServer, free_port};
-use crate::peers::{PeerError, folder, on_cpu};
-use crate::scratch::Scratch;
 use crate::shape::Shape;
 
 const NAME: &str = "JetStream";
@@ -35,26 +33,23 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 pub struct NatsCluster {
     /// Each is named after its index.
     servers: Vec<PeerServer>,
-    dirs: Vec<Scratch>,
-    client_cpu: usize,
+    rig: Rig,
 }
 
 impl NatsCluster {
-    /// Starts the servers, all on `server_cpu`.
+    /// Starts the servers.
     ///
     /// # Errors
     /// `nats-server` is missing or did not start.
-    pub fn start(dir: &Path, server_cpu: usize, client_cpu: usize) -> Result<NatsCluster, PeerError> {
+    pub fn start(rig: &Rig) -> Result<NatsCluster, Error> {
         let listeners = (0..REPLICAS).map(|_| free_port()).collect::<Result<Vec<_>, _>>()?;
         let routes: Vec<String> = listeners.iter().map(|address| format!("nats://{address}")).collect();
-        let mut cluster = NatsCluster { servers: Vec::new(), dirs: Vec::new(), client_cpu };
+        let mut cluster = NatsCluster { servers: Vec::new(), rig: rig.clone() };
         for (index, listener) in listeners.iter().enumerate() {
-            let dir = folder(dir)?;
             let settings = format!(
                 "server_name: \"{index}\"\ncluster {{ name: bench, listen: \"{listener}\", routes: {routes:?} }}\n"
             );
-            cluster.servers.push(super::start(KEEPS, false, &settings, server_cpu, dir.path())?);
-            cluster.dirs.push(dir);
+            cluster.servers.push(super::start(rig, KEEPS, false, &settings)?);
         }
         Ok(cluster)
     }
@@ -63,16 +58,16 @@ impl NatsCluster {
     ///
     /// # Errors
     /// No leader was elected, or the load could not run.
-    pub fn load(&self, shape: Shape) -> Result<LoadReport, PeerError> {
+    pub fn load(&self, shape: Shape) -> Result<LoadReport, Error> {
         let leader = self.leader()?.clone();
-        on_cpu(self.client_cpu, NAME, move || run(NAME, &leader, &shape, KEEPS, REPLICAS))
+        self.rig.on_client(NAME, move || run(NAME, &leader, &shape, KEEPS, REPLICAS))
     }
 
     /// Publishes one record at a time for `warmup`, kills the leader and returns the time until the next ack.
     ///
     /// # Errors
     /// No publish was acknowledged within a minute.
-    pub fn failover_pause(self, warmup: Duration) -> Result<Duration, PeerError> {
+    pub fn failover_pause(self, warmup: Duration) -> Result<Duration, Error> {
         let leader = self.leader()?;
         let pid = leader.pid.unwrap_or_default();
         // The client learns the other servers from the leader, and reconnects without delay.
@@ -91,7 +86,7 @@ impl NatsCluster {
     }
 
     /// Creates the stream if necessary, and waits for it to have a leader.
-    fn leader(&self) -> Result<&Listener, PeerError> {
+    fn leader(&self) -> Result<&Listener, Error> {
         let index = self.with_client(self.servers[0].listener.address, API_TIMEOUT, async |context| {
             retry("electing a stream leader", async || {
                 let stream = context.get_or_create_stream(stream_config(KEEPS, REPLICAS)).await.ok()?;
@@ -108,8 +103,8 @@ impl NatsCluster {
         address: SocketAddr,
         timeout: Duration,
         work: impl AsyncFnOnce(Context) -> Result<T, LoadError> + Send + 'static,
-    ) -> Result<T, PeerError> {
-        on_cpu(self.client_cpu, NAME, move || {
+    ) -> Result<T, Error> {
+        self.rig.on_client(NAME, move || {
             block_on(async {
                 let client = async_nats::connect(address.to_string()).await;
                 let client = client.map_err(LoadError::connect)?;

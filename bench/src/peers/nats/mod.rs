@@ -1,5 +1,4 @@
 //! NATS as a peer: its server, and a JetStream load through its own client. Scope: one server or cluster and one load at a time.
-//! Not here: the table its figures go into (`runs`).
 
 #[cfg(feature = "peers")]
 mod cluster;

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::peers::PeerError;
+use crate::engine::{Error, Rig};
 use crate::peers::programs::{self, Listener, NATS_SERVER, PeerServer, READY_DEADLINE, TlsFiles};
 
 /// For one look at a server that is starting.
@@ -26,31 +26,28 @@ pub enum Keeps {
     FileAlways,
 }
 
-/// Starts a server on `cpu`, with `settings` appended to its configuration, and waits for its greeting.
+/// Starts a server with `settings` appended to its configuration, and waits for its greeting.
 ///
 /// # Errors
 /// `nats-server` is missing or did not start in time.
-pub fn start(
-    keeps: Keeps,
-    tls: bool,
-    settings: &str,
-    cpu: usize,
-    folder: &Path,
-) -> Result<PeerServer, PeerError> {
+pub fn start(rig: &Rig, keeps: Keeps, tls: bool, settings: &str) -> Result<PeerServer, Error> {
+    let scratch = rig.scratch()?;
+    let folder = scratch.path();
     let (file, mut text) = (folder.join("nats.conf"), configuration(keeps, folder) + settings);
     let tls = tls.then(|| TlsFiles::create(folder)).transpose()?;
     if let Some(TlsFiles { certificate, key }) = &tls {
         text += &format!("tls {{ cert_file: {}, key_file: {} }}\n", quoted(certificate), quoted(key));
     }
-    std::fs::write(&file, text).map_err(|error| PeerError::Folder { dir: folder.to_owned(), error })?;
-    let mut process = programs::start(NATS_SERVER, &[OsString::from("-c"), file.into()], cpu, folder)?;
+    std::fs::write(&file, text).map_err(Error::in_folder(folder))?;
+    let mut process =
+        programs::start(NATS_SERVER, &[OsString::from("-c"), file.into()], rig.cpus.server, folder)?;
     let ports = folder.join(format!("nats-server_{}.ports", process.id()));
     let address = process.wait_for("it did not write its ports file", READY_DEADLINE, || {
         let address = client_address(&std::fs::read_to_string(&ports).ok()?)?;
         speaks(address).then_some(address)
     })?;
     let listener = Listener { address, pid: Some(process.id()), ca_file: tls.map(|files| files.certificate) };
-    Ok(PeerServer { _process: process, listener })
+    Ok(PeerServer { _process: process, _folder: scratch, listener })
 }
 
 fn quoted(path: &Path) -> String {

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use crate::engine::Error;
 use crate::machine::Machine;
 use crate::measure::{CpuSample, Histograms, LatencySummary, LoadReport};
-use crate::peers::PeerError;
 use crate::peers::programs::{Listener, REDIS_BENCHMARK, TASKSET};
 use crate::shape::Shape;
 
@@ -62,14 +62,14 @@ pub fn parse(csv: &str) -> Result<BenchmarkLine, String> {
 ///
 /// # Errors
 /// There is no `redis-benchmark`, it left with an error, or what it printed is not known.
-pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, PeerError> {
+pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
     let program = REDIS_BENCHMARK.find()?;
     let first = ask(&program, server, shape, (FIRST_REQUESTS, cpu))?;
     let pipelines = (first.requests_per_s * shape.duration_s) as u64;
     let requests = pipelines.clamp(FIRST_REQUESTS, REQUESTS_MAX);
     let sample = || {
         CpuSample::of(server.pid.unwrap_or_default())
-            .map_err(|error| PeerError::Program { name: name.to_owned(), why: error.to_string() })
+            .map_err(|error| Error::Program { name: name.to_owned(), why: error.to_string() })
     };
     let (before, begun) = (sample()?, Instant::now());
     let line = ask(&program, server, shape, (requests, cpu))?;
@@ -123,8 +123,8 @@ fn ask(
     server: &Listener,
     shape: &Shape,
     (requests, cpu): (u64, usize),
-) -> Result<BenchmarkLine, PeerError> {
-    let failed = |why: String| PeerError::Program { name: REDIS_BENCHMARK.name.to_owned(), why };
+) -> Result<BenchmarkLine, Error> {
+    let failed = |why: String| Error::Program { name: REDIS_BENCHMARK.name.to_owned(), why };
     let args = [
         ("-h", server.address.ip().to_string()),
         ("-p", server.address.port().to_string()),

@@ -5,10 +5,10 @@
 pub mod benchmark;
 
 use std::ffi::OsString;
-use std::path::Path;
 
+use super::pipeline;
 use super::programs::{self, Listener, PeerServer, READY_DEADLINE, REDIS_SERVER, TlsFiles};
-use super::{PeerError, pipeline};
+use crate::engine::{Error, Rig};
 
 /// When a command reaches the append-only file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,13 +20,13 @@ pub enum Aof {
     Always,
 }
 
-/// Starts a server on `cpu` with its files in `folder`, and waits until it responds.
+/// Starts a server and waits until it responds.
 ///
 /// # Errors
 /// `redis-server` is missing, was built without TLS, or did not respond in time.
-pub fn start(aof: Aof, tls: bool, cpu: usize, folder: &Path) -> Result<PeerServer, PeerError> {
-    let address = programs::free_port()?;
-    let port = address.port().to_string();
+pub fn start(rig: &Rig, aof: Aof, tls: bool) -> Result<PeerServer, Error> {
+    let (scratch, address) = (rig.scratch()?, programs::free_port()?);
+    let (folder, port) = (scratch.path(), address.port().to_string());
     let args = [
         ["--bind", "127.0.0.1"],
         ["--port", if tls { "0" } else { &port }],
@@ -43,12 +43,12 @@ pub fn start(aof: Aof, tls: bool, cpu: usize, folder: &Path) -> Result<PeerServe
         args.extend(["--tls-port", &port, "--tls-auth-clients", "no"].map(OsString::from));
         args.extend(["--tls-cert-file".into(), certificate.into(), "--tls-key-file".into(), key.into()]);
     }
-    let mut process = programs::start(REDIS_SERVER, &args, cpu, folder)?;
+    let mut process = programs::start(REDIS_SERVER, &args, rig.cpus.server, folder)?;
     let listener = Listener { address, pid: Some(process.id()), ca_file: tls.map(|files| files.certificate) };
     match process.wait_for("no reply to PING", READY_DEADLINE, || pipeline::ping_redis(&listener).ok()) {
-        Ok(()) => Ok(PeerServer { _process: process, listener }),
+        Ok(()) => Ok(PeerServer { _process: process, _folder: scratch, listener }),
         // TLS is a build option of Redis, and is off by default.
-        Err(_) if process.log().contains(">>> 'tls-port") => Err(PeerError::NoTls),
+        Err(_) if process.log().contains(">>> 'tls-port") => Err(Error::NoTls),
         Err(error) => Err(error.into()),
     }
 }

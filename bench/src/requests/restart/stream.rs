@@ -2,17 +2,14 @@
 //! Invariants: a time runs from the start of `felix dev`, or from the kill, until `felix pub` has its ack.
 //! Not here: caches (`super`).
 
-use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::{DEADLINE, RestartPlan, start, stop};
+use super::{DEADLINE, Restart, start, stop};
 use crate::cluster::{DevBroker, end_by_id, noun_command};
-use crate::machine::Machine;
-use crate::peers::PeerError;
-use crate::scratch::Scratch;
+use crate::engine::{Error, Report};
 
 const STREAM: &str = "bench-restart";
 /// The long log is this many times the short one, and may take [`RATIO_MAX`] times as long.
@@ -31,44 +28,31 @@ pub struct FirstPublish {
     pub after_kill_s: f64,
 }
 
-/// The outcome.
-#[derive(Debug, Clone, Serialize)]
-pub struct StreamReport {
-    pub kind: &'static str,
-    pub machine: Machine,
-    pub short: FirstPublish,
-    pub long: FirstPublish,
-    pub stop_ratio: f64,
-    pub kill_ratio: f64,
-    pub passed: bool,
-}
-
 /// Measures with about `log_bytes` in the stream, and with ten times that.
-///
-/// # Errors
-/// The broker could not be started, or a publish failed.
-pub fn run(plan: &RestartPlan, log_bytes: u64) -> Result<StreamReport, PeerError> {
+pub fn run(plan: &Restart, log_bytes: u64, report: &mut Report) -> Result<(), Error> {
     let (short, long) =
         (measure(plan, log_bytes / COPIES, COPIES)?, measure(plan, log_bytes / COPIES, COPIES * GROWTH)?);
     let (stop_ratio, kill_ratio) =
         (long.after_stop_s / short.after_stop_s, long.after_kill_s / short.after_kill_s);
-    let passed = stop_ratio <= RATIO_MAX && kill_ratio <= RATIO_MAX;
-    Ok(StreamReport {
-        kind: "restart_stream",
-        machine: Machine::look(),
-        short,
-        long,
-        stop_ratio,
-        kill_ratio,
-        passed,
-    })
+    report.passed = stop_ratio <= RATIO_MAX && kill_ratio <= RATIO_MAX;
+    for FirstPublish { log_bytes, after_stop_s, after_kill_s } in [short, long] {
+        let mb = log_bytes / 1_000_000;
+        report.line(format!(
+            "{mb} MB: first publish {after_stop_s:.2} s after a stop, {after_kill_s:.2} s after a kill"
+        ));
+    }
+    let verdict = if report.passed { "passes" } else { "FAILS" };
+    report.line(format!(
+        "ratio {stop_ratio:.2} after a stop, {kill_ratio:.2} after a kill (at most {RATIO_MAX}: {verdict})"
+    ));
+    report.add(serde_json::json!({ "short": short, "long": long, "stop_ratio": stop_ratio, "kill_ratio": kill_ratio }));
+    Ok(())
 }
 
-fn measure(plan: &RestartPlan, file_bytes: u64, copies: u64) -> Result<FirstPublish, PeerError> {
-    let failed = |error| PeerError::Folder { dir: plan.dir.clone(), error };
-    let folder = Scratch::new(&plan.dir, "felix-restart-").map_err(failed)?;
+fn measure(plan: &Restart, file_bytes: u64, copies: u64) -> Result<FirstPublish, Error> {
+    let (folder, failed) = (plan.rig.scratch()?, Error::in_folder(&plan.rig.dir));
     let (one, many) = (folder.path().join("one"), folder.path().join("many"));
-    let line = "x".repeat(plan.value_bytes as usize) + "\n";
+    let line = "x".repeat(plan.size as usize) + "\n";
     std::fs::write(&one, &line).map_err(failed)?;
     std::fs::write(&many, line.repeat((file_bytes as usize).div_ceil(line.len()))).map_err(failed)?;
     let mut broker = start(plan, folder.path())?;
@@ -99,21 +83,6 @@ fn measure(plan: &RestartPlan, file_bytes: u64, copies: u64) -> Result<FirstPubl
     Ok(FirstPublish { log_bytes: file_bytes * copies, after_stop_s, after_kill_s })
 }
 
-fn publish(broker: &DevBroker, file: &Path) -> Result<(), PeerError> {
+fn publish(broker: &DevBroker, file: &Path) -> Result<(), Error> {
     Ok(noun_command("pub", broker.ready_file(), &[STREAM, &file.to_string_lossy()])?)
-}
-
-impl fmt::Display for StreamReport {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for FirstPublish { log_bytes, after_stop_s, after_kill_s } in [self.short, self.long] {
-            let mb = log_bytes / 1_000_000;
-            writeln!(
-                out,
-                "{mb} MB: first publish {after_stop_s:.2} s after a stop, {after_kill_s:.2} s after a kill"
-            )?;
-        }
-        let (stop, kill) = (self.stop_ratio, self.kill_ratio);
-        let verdict = if self.passed { "passes" } else { "FAILS" };
-        writeln!(out, "ratio {stop:.2} after a stop, {kill:.2} after a kill (at most {RATIO_MAX}: {verdict})")
-    }
 }
