@@ -1,8 +1,7 @@
 //! Measuring Felix, and starting it for whole-system tests. Scope: one process that is no part of a deployment.
-//! Owns: the load generators (`load`, `requests`), what it is compared with (`sink`, `raw_disk`, `peers`), the comparison engine and its presets
-//! (`engine`, `compare`, `gate`), hard use in equal cycles (`soak`), what is measured and how
-//! (`measure`, `watch`), whole matrices of runs with their folders (`campaign`, `report`, `judge`, `sweep`), generators on
-//! other machines (`agent`), what the machine gives (`preflight`), the processes of a cluster on loopback (`cluster`).
+//! Owns: load generators (`load`, `requests`, `agent`), baselines (`sink`, `raw_disk`, `peers`), the comparison engine and
+//! its presets (`engine`, `compare`, `gate`), soaks (`soak`), measurements (`measure`, `watch`), saved runs (`campaign`,
+//! `report`, `judge`, `sweep`), host checks (`preflight`) and local brokers (`cluster`).
 //! Invariants: load and sink speak the client protocol through `felix-wire` over the QUIC driver of `felix-runtime`, so
 //! broker and sink are measured with the same client and the same transport; a result names its shape, machine and
 //! commit.

@@ -108,7 +108,8 @@ impl CompareRequests {
         // Counters have no bound; they are measured for comparison with caches.
         report.passed &= kind == RequestKind::CounterAdd || ratio.median <= COST_RATIO_MAX;
         report.line(format!(
-            "{name}: sink {sink_us} us, broker {broker_us} us, ratio {ratio} (at most {COST_RATIO_MAX}); {:.0} and {:.0} requests/s",
+            "{name}: sink {sink_us} us, broker {broker_us} us, ratio {ratio} (at most {COST_RATIO_MAX}); \
+             {:.0} and {:.0} requests/s",
             sink_per_s.median, broker_per_s.median,
         ));
         Ok(json!({
@@ -134,7 +135,8 @@ impl CompareRequests {
         report.clean &= echo.is_clean() && broker.is_clean();
         report.passed &= ratio.median <= TIME_RATIO_MAX;
         report.line(format!(
-            "{name}, one at a time: echo p50 {echo_p50} us, broker p50 {p50} us, p99 {p99} us, ratio {ratio} (at most {TIME_RATIO_MAX})"
+            "{name}, one at a time: echo p50 {echo_p50} us, broker p50 {p50} us, p99 {p99} us, \
+             ratio {ratio} (at most {TIME_RATIO_MAX})"
         ));
         Ok(json!({
             "kind": kind,
@@ -158,7 +160,8 @@ impl CompareRequests {
         report.clean &= group.is_clean();
         report.passed &= ratio.median >= GROUP_RATIO_MIN;
         report.line(format!(
-            "group: subscription {plain} records/s, poll and ack {polled} records/s ({us} us each), ratio {ratio} (at least {GROUP_RATIO_MIN})"
+            "group: subscription {plain} records/s, poll and ack {polled} records/s ({us} us each), \
+             ratio {ratio} (at least {GROUP_RATIO_MIN})"
         ));
         Ok(json!({ "subscription_per_s": plain, "group_per_s": polled, "group_us": us, "ratio": ratio }))
     }

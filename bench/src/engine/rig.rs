@@ -31,11 +31,11 @@ const SEGMENT_BYTES: u64 = 256 << 20;
 #[derive(Debug, Clone, Copy, Serialize, clap::Args)]
 pub struct Cpus {
     /// CPU for the load generator.
-    #[arg(long = "cpu", value_name = "CPU", default_value_t = 1)]
+    #[arg(id = "cpu", long, value_name = "CPU", default_value_t = 1)]
     #[serde(rename = "client_cpu")]
     pub client: usize,
     /// CPU for all servers.
-    #[arg(long = "server-cpu", value_name = "SERVER_CPU", default_value_t = 0)]
+    #[arg(id = "server-cpu", long, value_name = "SERVER_CPU", default_value_t = 0)]
     #[serde(rename = "server_cpu")]
     pub server: usize,
 }
@@ -224,7 +224,7 @@ impl Rig {
     /// Runs the load generator against a broker or a sink.
     pub fn load(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<LoadReport, Error> {
         let plan = LoadPlan {
-            name: stream.to_owned(),
+            name: "the server".to_owned(),
             target: Target::from_ready(ready, stream)?,
             shape: shape.clone(),
         };

@@ -117,7 +117,10 @@ pub fn write(report: &mut Report, rows: &[RowReport], memory: &[PeakMemory]) {
     memory.iter().for_each(|peak| report.line(peak));
     let [hold, short, failed, open, stated, skipped] = [Holds, FallsShort, Failed, NotJudged, Stated, NotRun]
         .map(|outcome| rows.iter().filter(|row| row.judged.outcome == outcome).count());
-    report.line(format!("{hold} hold, {short} fall short, {failed} failed, {open} not judged, {stated} stated, {skipped} not run"));
+    report.line(format!(
+        "{hold} hold, {short} fall short, {failed} failed, {open} not judged, \
+         {stated} stated, {skipped} not run"
+    ));
     report.add(serde_json::json!({ "rows": rows, "memory": memory }));
     (report.clean, report.missed_status) = (failed == 0, 1);
     report.passed = short + failed == 0 && memory.iter().all(PeakMemory::is_within_budget);

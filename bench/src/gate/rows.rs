@@ -1,7 +1,6 @@
 //! The table: what the data path must reach, as data. Scope: plain values.
 //! Owns: every row with its bounds and the two arms it is the ratio of.
-//! Invariants: names are unique; shapes of both
-//! arms of a row have the same depth and ack traffic.
+//! Invariants: names are unique; shapes of both arms of a row have the same depth and ack traffic.
 //! Not here: measuring (`run`), judging (`verdict`).
 //!
 //! Reading the rows: `two-cores` and `wrong-core` share a CPU with the load, so only their CPU time is meaningful.

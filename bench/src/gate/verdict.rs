@@ -1,5 +1,5 @@
 //! Whether a row holds. Scope: plain values; no clock, no process.
-//! Owns: the bounds and the judgement.
+//! Owns: the judgement.
 //! Invariants: a row passes or fails only when the confidence interval of its median ratio is wholly on one side of its
 //! bound. A row that measured the load generator or the hypervisor is inconclusive. An unclean run fails.
 //! Not here: where the figures come from (`run`).

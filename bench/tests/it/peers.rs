@@ -80,6 +80,16 @@ fn a_server_that_was_asked_for_must_be_there() {
     assert!(errors(&output).contains("unknown system kafka"), "{}", errors(&output));
 }
 
+#[test]
+fn a_directory_that_is_missing_or_in_memory_is_rejected() {
+    for command in ["peers", "compare-echo"] {
+        for (dir, reason) in [("/nowhere/at/all", "/nowhere/at/all: "), ("/dev/shm", "in memory")] {
+            let output = bench(&[command, "--dir", dir], &[]);
+            assert!(output.status.code() == Some(1) && errors(&output).contains(reason), "{output:?}");
+        }
+    }
+}
+
 #[cfg(unix)]
 #[test]
 fn a_server_that_ends_at_once_is_an_error_with_its_words() {

@@ -319,6 +319,7 @@ impl Run<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::BufRead;
     use std::net::{SocketAddr, TcpListener};
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -383,6 +384,37 @@ mod tests {
         assert_eq!(answered, 3 * report.sent_batches);
         assert_eq!(report.payload_bytes, 300 * report.batches);
         assert_eq!(report.ack_latency.count, report.batches);
+    }
+
+    #[test]
+    fn a_nats_batch_over_tls_is_acknowledged_by_its_last_message() {
+        let (folder, (pem, config)) = (tempfile::tempdir().unwrap(), crate::sink::certificate().unwrap());
+        let (listener, ca_file) = (TcpListener::bind("127.0.0.1:0").unwrap(), folder.path().join("ca.pem"));
+        std::fs::write(&ca_file, pem).unwrap();
+        let server = Listener { address: listener.local_addr().unwrap(), pid: None, ca_file: Some(ca_file) };
+        let mock = std::thread::spawn(move || {
+            let (mut tcp, _) = listener.accept().unwrap();
+            tcp.write_all(b"INFO {}\r\n").unwrap();
+            let mut tls = rustls::StreamOwned::new(rustls::ServerConnection::new(config).unwrap(), tcp);
+            let (mut line, mut messages) = (Vec::new(), 0);
+            while tls.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
+                if line.starts_with(b"PUB ") {
+                    messages += 1;
+                    tls.read_exact(&mut [0; 40_002]).unwrap();
+                }
+                match &std::mem::take(&mut line)[..] {
+                    b"PING\r\n" => tls.write_all(b"PONG\r\nPING\r\n").unwrap(),
+                    b"PUB mark:0 40000\r\n" => write!(tls, "MSG mark:0 1 40000\r\n{:40000}\r\n", "").unwrap(),
+                    _ => {}
+                }
+            }
+            messages
+        });
+        // A batch is larger than the TLS library's buffer.
+        let report =
+            run("nats", &server, &Shape { record_bytes: 40_000, ..shape() }, Command::NatsPublish).unwrap();
+        assert!(report.is_clean() && report.sent_batches > 0, "{report}");
+        assert_eq!(mock.join().unwrap(), 3 * report.sent_batches);
     }
 
     #[test]
