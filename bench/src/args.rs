@@ -79,6 +79,8 @@ pub enum Command {
     Preflight(runs::PreflightArgs),
     /// Generate load for a driver on another machine.
     Agent(runs::AgentArgs),
+    /// Relay UDP to a broker with added delay and loss, until interrupted.
+    Link(felix_bench::link::Link),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]

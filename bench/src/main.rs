@@ -52,6 +52,7 @@ fn main() -> ExitCode {
         Some(Command::Compare(args)) => runs::compare(&args).map_err(Into::into),
         Some(Command::Sweep(args)) => runs::sweep(&args).map_err(Into::into),
         Some(Command::Preflight(args)) => runs::preflight(&args).map_err(Into::into),
+        Some(Command::Link(link)) => link.run().map(|never| match never {}).map_err(Into::into),
         Some(Command::Agent(args)) => runs::agent(&args).map_err(Into::into),
     };
     outcome.unwrap_or_else(|error| {
