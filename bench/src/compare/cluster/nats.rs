@@ -17,8 +17,8 @@ struct Figures {
 pub fn compare(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let (nats, felix) = (nats(plan)?, felix(plan)?);
     Ok(vec![
-        Sample::new("nats-small", "records/s", felix.small_per_s).over(nats.small_per_s).at_least(1.0),
-        Sample::new("nats-bulk", "MB/s", felix.bulk_mb_per_s).over(nats.bulk_mb_per_s).at_least(1.0),
+        Sample::new("nats-small", "records/s", felix.small_per_s).over(nats.small_per_s).at_least(3.0),
+        Sample::new("nats-bulk", "MB/s", felix.bulk_mb_per_s).over(nats.bulk_mb_per_s).at_least(3.0),
         Sample::new("nats-pause", "s", felix.pause_s).over(nats.pause_s).at_most(1.0),
     ])
 }
