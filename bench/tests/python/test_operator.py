@@ -138,3 +138,4 @@ def test_an_interrupted_pub_reports_the_records_in_doubt(cluster):
             cluster.signal(broker, signal.SIGCONT)
     summary = json.load(publisher.stdout)
     assert summary["unknown"] > 0 and summary["sent"] == summary["acknowledged"] + summary["unknown"]
+    assert 1 <= summary["first_unacknowledged"] <= summary["acknowledged"] + 1

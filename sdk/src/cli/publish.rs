@@ -81,7 +81,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "RECORDS", value_parser = pace::parse_rate)]
     rate: Option<f64>,
     /// Congestion controller: cubic, or bbr for a distant or lossy network
-    #[arg(long, value_name = "NAME", default_value = "cubic")]
+    #[arg(long, value_name = "NAME", default_value = "cubic", value_parser = congestion_control)]
     congestion_control: CongestionControl,
     #[command(flatten)]
     pub output: OutputArgs,
@@ -105,6 +105,9 @@ struct Summary {
     unknown: u64,
     /// Records that were certainly not written.
     failed: u64,
+    /// Position of the first record that was not acknowledged, from 1. Records queued after it may still have been.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_unacknowledged: Option<u64>,
     /// Records were numbered, so that one sent twice is stored once.
     idempotent: bool,
     bytes: u64,
@@ -279,6 +282,11 @@ impl PubArgs {
             summary.acknowledged as f64 / seconds,
             summary.bytes as f64 / seconds / f64::from(1 << 20),
         ));
+        if let Some(first) = summary.first_unacknowledged.filter(|first| *first <= summary.acknowledged) {
+            remark(&format!(
+                "record {first} is the first without an ack, but some later records were stored"
+            ));
+        }
         Ok(())
     }
 }
@@ -298,6 +306,7 @@ struct Settled {
     acknowledged: u64,
     unknown: u64,
     failed: u64,
+    first_unacknowledged: Option<u64>,
     /// What to report.
     worst: Option<Failure>,
 }
@@ -307,7 +316,9 @@ impl Summary {
     fn count(&mut self, settled: &Settled, unconfirmed: bool) {
         self.acknowledged = settled.acknowledged;
         self.unknown = settled.unknown;
+        self.first_unacknowledged = settled.first_unacknowledged;
         if unconfirmed {
+            self.first_unacknowledged = Some(1);
             self.unknown += std::mem::take(&mut self.acknowledged);
         }
         self.failed = settled.failed;
@@ -340,6 +351,7 @@ async fn settle(
             None => (&mut settled.unknown, abandoned()),
         };
         *count += 1;
+        settled.first_unacknowledged.get_or_insert(settled.acknowledged + 1);
         settled.worst = Some(worse(settled.worst, failure));
         failing.send_replace(true);
     }
@@ -356,4 +368,9 @@ fn worse(held: Option<Failure>, error: Failure) -> Failure {
         Some(held) if held.kind == Kind::OutcomeUnknown || error.kind != Kind::OutcomeUnknown => held,
         _ => error,
     }
+}
+
+/// Ignores case, as the broker's setting does.
+fn congestion_control(name: &str) -> Result<CongestionControl, &'static str> {
+    name.to_lowercase().parse()
 }
