@@ -105,8 +105,8 @@ pub fn raise_priority() {
     }
     // A session of its own has no terminal to be interrupted from: end when whoever started us ends.
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-    if let Err(error) = fs::write("/proc/self/autogroup", "-20") {
-        eprintln!("felix-bench: running at normal priority (raising it needs root): {error}");
+    if fs::write("/proc/self/autogroup", "-20").is_err() {
+        eprintln!("felix-bench: note: running at normal priority; raising it needs root");
     }
 }
 

@@ -45,7 +45,9 @@ pub enum Error {
     Subscribe(#[from] felix_sdk::SubscribeError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
-    #[error("{dir}: {error}")]
+    #[error("{0}")]
+    Usage(&'static str),
+    #[error("cannot use the directory {dir}: {error}")]
     Folder { dir: PathBuf, error: io::Error },
     #[error("{dir} is on {kind}, which is in memory; pass a directory on a disk with --dir")]
     InMemory { dir: PathBuf, kind: String },

@@ -23,7 +23,7 @@ pub enum Server {
     Relay,
     /// A broker in memory, parked.
     Memory,
-    /// The same, started anew for each trial: its memory is not that of an earlier one.
+    /// The same, restarted for each trial so that earlier ones do not affect its memory.
     FreshMemory,
     /// A broker in memory that spins before it parks.
     MemorySpinning,

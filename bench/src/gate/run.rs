@@ -66,6 +66,9 @@ pub struct Gate {
 impl Gate {
     /// An arm that fails affects only its own rows.
     pub fn run(&self) -> Result<Report, Error> {
+        if !self.quick && self.max_rounds < 6 {
+            return Err(Error::Usage("a verdict takes at least 6 rounds; raise --max-rounds or add --quick"));
+        }
         let (rows, disk, lengths) = (self.selected()?, self.rig.disk()?, self.lengths());
         let (mut report, begun) = (Report::new("gate", self.rig.cpus, self.output), Instant::now());
         let measured: Vec<&Row> = rows.iter().filter(|row| self.includes(row)).collect();

@@ -75,7 +75,7 @@ const SYSTEMS: &[About] = &[
         name: "felix-periodic",
         promise: Promise::Written,
         says: "a batch was written to the log; a sync follows every 250 ms",
-        differs: "bypasses the page cache; every record has a checksum",
+        differs: "writes of 64 KiB or more bypass the page cache; every record has a checksum",
     },
     About {
         kind: Kind::Felix(Storage::FsyncOnCommit),
