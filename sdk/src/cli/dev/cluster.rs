@@ -485,12 +485,21 @@ fn peer_listeners(plan: &Plan, folder: &Folder) -> Outcome<Vec<PeerListener>> {
     // The sockets stay open until the end, so that no two brokers get the same free port.
     let mut sockets = Vec::new();
     for node in Node::all(plan.nodes).filter(|_| plan.nodes > 1) {
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, plan.second_port(node))).map_err(no_port)?;
+        let socket = bind_peer_port(plan.second_port(node)).map_err(no_port)?;
         let port = socket.local_addr().map_err(no_port)?.port();
         sockets.push(socket);
         listeners.push(PeerListener { port, certificates: Certificates::prepare_peer(folder, node)? });
     }
     Ok(listeners)
+}
+
+/// Port 0 picks one below the kernel's ephemeral range. An ephemeral port could be given to any other socket, such as a
+/// broker's client port, before its broker starts or while it restarts.
+fn bind_peer_port(port: u16) -> std::io::Result<UdpSocket> {
+    let bind = |port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
+    let random = || 10_000 + (crate::backoff::jitter_seed() % 22_000) as u16;
+    let tries = if port == 0 { 100 } else { 0 };
+    (0..tries).find_map(|_| bind(random()).ok()).map_or_else(|| bind(port), Ok)
 }
 
 fn write(file: &DevFile, path: &Path) -> Outcome {
