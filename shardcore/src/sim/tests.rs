@@ -113,11 +113,11 @@ fn seeds_that_failed_once_do_not_fail_again() {
 }
 
 /// One of these seeds finds each planted defect. A range that begins later than 0 saves time: the first that finds a failed
-/// write that is ignored is 140.
+/// write that is ignored is 234.
 const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AckBeforeSync, Kind::Durable, 0..10),
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
-    (Defect::FailedWriteIgnored, Kind::Durable, 140..150),
+    (Defect::FailedWriteIgnored, Kind::Durable, 230..240),
     (Defect::LastRoundDropped, Kind::Durable, 10..20),
     (Defect::CeilingIgnored, Kind::Durable, 0..10),
     (Defect::ProducersForgotten, Kind::Durable, 0..10),
@@ -127,7 +127,7 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AnswerBeforeSettled, Kind::Asks, 0..20),
     (Defect::DeleteForgotten, Kind::Asks, 0..10),
     (Defect::LifeForgotten, Kind::Asks, 0..20),
-    (Defect::AddCountedTwice, Kind::Asks, 10..20),
+    (Defect::AddCountedTwice, Kind::Asks, 30..40),
     (Defect::AckForgotten, Kind::Asks, 0..10),
     (Defect::ClaimNotHeld, Kind::Asks, 0..10),
     (Defect::NamesakeLog, Kind::Asks, 30..40),

@@ -28,14 +28,14 @@ pub(crate) const FLOOR: f64 = 0.75;
 /// program the same processor, so that those of OpenSSL's and the C library's functions that are chosen by processor differ little;
 /// compilers differ more.
 const CEILINGS: [(u32, bool, f64, f64); 4] = [
-    // 3,542.
-    (1, false, 3_800.0, 3_800.0),
-    // 90,451 and 1,421.
+    // 3,084.
+    (1, false, 3_400.0, 3_400.0),
+    // 92,019 and 1,446.
     (128, false, 97_000.0, 1_530.0),
-    // 57,486, with what the simulated disk takes.
-    (1, true, 61_500.0, 61_500.0),
-    // 204,744 and 3,188.
-    (128, true, 219_000.0, 3_420.0),
+    // 74,955, of which four fifths are the simulated disk filling and copying pages.
+    (1, true, 80_000.0, 80_000.0),
+    // 189,411 and 2,950.
+    (128, true, 203_000.0, 3_160.0),
 ];
 
 /// Does `work`, of which callgrind collects the instructions: it finds this function by its name.
