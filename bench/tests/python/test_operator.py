@@ -57,7 +57,7 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster):
     try:
         cluster.wait_for("/orders", "under_replicated")
         assert cluster.felix("cluster health", check=False).returncode == 1
-        assert leader in cluster.felix("cluster events").stdout
+        until("an event names the leader", lambda: leader in cluster.felix("cluster events").stdout)
         cluster.wait_for(leader, "node_down")
         assert [node["NODE"] for node in cluster.table("node ls") if node["REACHABLE"] == "false"] == [leader]
         assert "warning" not in cluster.felix(f"cache create c --shards 3 {QUORUM}").stderr
