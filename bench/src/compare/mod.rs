@@ -1,5 +1,5 @@
 //! The comparison commands, as presets of the engine. Scope: one command.
-//! Invariants: each preset is the struct of its flags, and its `run` method returns the report or why there is none.
+//! Invariants: each preset is a struct of its flags, whose `run` method returns a report or an error.
 //! Not here: the gate (`gate`), comparing saved runs (`judge`).
 
 pub mod cluster;

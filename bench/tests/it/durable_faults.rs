@@ -469,8 +469,8 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
     assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
     assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
-    // Both cores together have left what is to stay free, and each change of state is logged once. Writes may have
-    // resumed in between, because a slow reading of the free space counts the newest files twice.
+    // Both cores together have left what is to stay free, and each change of state is logged once. Free space is an
+    // estimate between readings, so writes may have resumed in between.
     let free = volume.free_bytes();
     assert!(free >= 8 << 20, "{free} bytes are free");
     let log = stage.log();

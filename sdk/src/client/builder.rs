@@ -101,8 +101,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Selects the congestion controller for what this client sends. The broker's `congestion_control` setting applies to
-    /// what it receives.
+    /// Selects the congestion controller for what this client sends. Subscriptions follow the broker's
+    /// `congestion_control` setting instead.
     pub fn congestion_control(mut self, algorithm: CongestionControl) -> Self {
         self.congestion_control = algorithm;
         self

@@ -32,7 +32,7 @@ const CEILINGS: [(u32, bool, f64, f64); 4] = [
     (1, false, 3_400.0, 3_400.0),
     // 92,019 and 1,446.
     (128, false, 97_000.0, 1_530.0),
-    // 74,955, of which four fifths are the simulated disk filling and copying pages.
+    // 74,955, with what the simulated disk takes.
     (1, true, 80_000.0, 80_000.0),
     // 189,411 and 2,950.
     (128, true, 203_000.0, 3_160.0),
