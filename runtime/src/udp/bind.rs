@@ -219,10 +219,10 @@ fn open_and_bind(address: SocketAddr, share: Share, buffers: BufferSizes) -> Res
     Ok(PortSocket { socket, local, group: None })
 }
 
-/// Retries for half a second. A killed broker's port stays bound until the kernel has torn down the ring that polled it,
-/// some milliseconds after the process is gone.
+/// Retries for three seconds. A killed broker's port stays bound until the kernel has torn down the ring that polled it,
+/// which happens in the background after the process is gone.
 fn bind_when_released(socket: &Socket, address: SocketAddr) -> io::Result<()> {
-    for _ in 0..100 {
+    for _ in 0..600 {
         match socket.bind(&address.into()) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 std::thread::sleep(Duration::from_millis(5))
