@@ -497,7 +497,7 @@ fn peer_listeners(plan: &Plan, folder: &Folder) -> Outcome<Vec<PeerListener>> {
 /// broker's client port, before its broker starts or while it restarts.
 fn bind_peer_port(port: u16) -> std::io::Result<UdpSocket> {
     let bind = |port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
-    let random = || 10_000 + (crate::backoff::jitter_seed() % 22_000) as u16;
+    let random = || 10_000 + (crate::backoff::jitter_seed() % 10_000) as u16;
     let tries = if port == 0 { 100 } else { 0 };
     (0..tries).find_map(|_| bind(random()).ok()).map_or_else(|| bind(port), Ok)
 }
