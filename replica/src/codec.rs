@@ -30,7 +30,7 @@ peer_layout!(struct Position { term, end });
 peer_layout!(struct Status { round, time_ms, logs });
 peer_layout!(struct LogStatus { start, committed, barrier });
 peer_layout!(struct Ack { intact, round, logs });
-peer_layout!(struct LogAck { stored, synced });
+peer_layout!(struct LogAck { stored, synced, ceiling });
 peer_layout!(struct Batch { term, offsets, content } if has_offsets);
 peer_layout!(enum Content { 0 => Records(bytes), 1 => Start, 2 => Skip });
 

@@ -8,21 +8,6 @@ use crate::{Ballot, Batch, LOGS, Message, Position, Session};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaId(pub u64);
 
-/// A replica that counts towards a majority.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Voter {
-    pub node: NodeId,
-    pub replica: ReplicaId,
-}
-
-/// The control plane's choice of leader. The voters of a shard cannot change yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assignment {
-    pub ballot: Ballot,
-    pub leader: NodeId,
-    pub voters: Vec<Voter>,
-}
-
 /// What a replica stores besides its logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
@@ -57,6 +42,11 @@ pub enum Output {
     Read(Read),
     /// Everything below `end` is committed, and readable from the local log.
     Committed {
+        log: usize,
+        end: Offset,
+    },
+    /// The leader may acknowledge and deliver everything below `end` under its lease, although it is not committed.
+    Released {
         log: usize,
         end: Offset,
     },
@@ -117,6 +107,8 @@ pub enum Phase {
     /// It has the votes, and is fetching or committing what it inherited.
     Recovering,
     Serving,
+    /// It has paused its writes, and its successor holds all of them.
+    HandingOver,
     /// It is the appointed leader, and asks to be replaced.
     Resigned,
     Halted(Halt),
@@ -126,7 +118,9 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FollowerReport {
     pub node: NodeId,
-    /// It is an intact voter, and receives each batch as the leader appends it.
+    /// The replica that answered the fence, whether it is a voter or not.
+    pub replica: Option<ReplicaId>,
+    /// It is intact, and receives each batch as the leader appends it.
     pub in_sync: bool,
     /// Committed offsets that it has not acknowledged, in both logs. `None` while it is not attached.
     pub lag: Option<u64>,

@@ -8,78 +8,41 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::{NodeId, Offset};
 
 use crate::copy::{send_page, serve_fetch};
+use crate::handover::Handover;
+use crate::lease::{Lease, TAKEOVER_WAIT};
+use crate::peer::Peer;
 use crate::planted::Defect;
 use crate::promotion::Promotion;
 use crate::storage::{Storage, Ticket};
-use crate::{
-    Ack, Assignment, Batch, Body, FollowerReport, Halt, LOGS, Output, Phase, Read, Session, Status, Vote,
-    Voter,
-};
+use crate::{Ack, Assignment, Batch, Body, FollowerReport, Halt, LOGS, Output, Phase, Read, Session, Status};
 
-const FENCE_RETRY: Duration = Duration::from_secs(1);
 /// How long a write or read may go without progress before the leader stops serving.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a new commit offset waits for a batch to travel with.
 pub const COMMIT_DELAY: Duration = Duration::from_millis(20);
 
-/// The leader's side of a session.
-#[derive(Debug)]
-pub struct Peer {
-    voter: Voter,
-    session: Session,
-    fence_at: Tick,
-    vote: Option<Vote>,
-    /// What it was last sent. `None` until it is attached.
-    status: Option<Status>,
-    /// It has been sent the whole log, so new batches go straight to it.
-    live: [bool; LOGS],
-    ack: Ack,
-}
-
-impl Peer {
-    fn new(voter: Voter, session: Session) -> Peer {
-        Peer {
-            voter,
-            session,
-            fence_at: Tick::ZERO,
-            vote: None,
-            status: None,
-            live: [false; LOGS],
-            ack: Ack::default(),
-        }
-    }
-
-    /// Its vote, unless the node now has another replica than the one that is listed.
-    pub fn counted_vote(&self) -> Option<&Vote> {
-        self.vote
-            .as_ref()
-            .filter(|vote| vote.replica == self.voter.replica || Defect::LearnerCounted.planted())
-    }
-
-    pub fn send(&self, body: Body, storage: &mut Storage) {
-        storage.send(&self.voter.node, self.session, body);
-    }
-
-    fn restart(&mut self) {
-        *self = Peer::new(self.voter.clone(), Session { number: self.session.number + 1, ..self.session });
-    }
-}
-
-/// The size of a majority of the leader and its peers.
-pub fn majority(peers: &[Peer]) -> usize {
-    peers.len().div_ceil(2) + 1
-}
-
 #[derive(Debug)]
 enum Stage {
     Fencing,
+    /// It has the votes, but an earlier leader may hold a lease until then.
+    Outwaiting(Tick),
     Promoting(Promotion),
-    Leading { inherited: [Offset; LOGS] },
+    Leading {
+        inherited: [Offset; LOGS],
+    },
+}
+
+/// What a majority of each voter set must have synced and confirmed before either set is safe alone.
+#[derive(Clone, Copy, Debug)]
+struct Barrier {
+    ends: [Offset; LOGS],
+    round: u64,
 }
 
 #[derive(Debug)]
 pub struct Leader {
+    assignment: Assignment,
     stage: Stage,
     peers: Vec<Peer>,
     /// The sync that stores the leader's own ballot.
@@ -92,7 +55,16 @@ pub struct Leader {
     status: Status,
     /// When followers get a status that differs only in its commit offsets.
     status_at: Option<Tick>,
+    /// The latest round that the host waits for, and the latest that it was told of.
+    wanted: u64,
     confirmed: u64,
+    lease: Lease,
+    /// What it has acknowledged alone, under its lease.
+    pub released: [Offset; LOGS],
+    barrier: Option<Barrier>,
+    /// The latest `voters_generation` whose barrier is complete.
+    pub reconfigured: Option<u64>,
+    handover: Handover,
     /// Where each log will start once its barrier is complete.
     trims: [Option<Offset>; LOGS],
     /// When the commit of each log, and the confirmation, time out.
@@ -100,29 +72,57 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// `round` must exceed every confirmation round of this replica's earlier terms.
-    pub fn new(assignment: &Assignment, round: u64, storage: &mut Storage) -> Leader {
+    pub fn new(assignment: &Assignment, storage: &mut Storage) -> Leader {
         storage.state.ballot = assignment.ballot;
-        let session = Session { ballot: assignment.ballot, number: 0 };
-        let others = assignment.voters.iter().filter(|voter| voter.node != assignment.leader);
+        let others = assignment.members.iter().filter(|member| member.node != assignment.leader);
+        let mut peers: Vec<Peer> = others.map(|member| Peer::new(member.clone(), storage)).collect();
+        peers.iter_mut().for_each(|peer| peer.set_voters(assignment));
+        let round = storage.next_round();
         Leader {
+            assignment: assignment.clone(),
             stage: Stage::Fencing,
-            peers: others.map(|voter| Peer::new(voter.clone(), session)).collect(),
+            peers,
             ballot_sync: storage.sync(),
             serving: false,
             resigned: false,
             stalled_at: None,
             status_at: None,
             status: Status { round, ..Status::default() },
+            wanted: round,
             confirmed: 0,
+            lease: Lease::default(),
+            released: [Offset(0); LOGS],
+            barrier: None,
+            reconfigured: None,
+            handover: Handover::Idle,
             trims: [None; LOGS],
             deadlines: [None; LOGS + 1],
         }
     }
 
+    /// Takes a later assignment of its term.
+    pub fn reassign(&mut self, assignment: &Assignment, storage: &mut Storage) {
+        let reconfigures = assignment.voters_generation != self.assignment.voters_generation;
+        if reconfigures || assignment.members != self.assignment.members {
+            self.restart_promotion(storage);
+            self.peers.retain(|peer| assignment.members.contains(&peer.member));
+            for member in assignment.members.iter().filter(|member| member.node != assignment.leader) {
+                if self.peers.iter().all(|peer| peer.member != *member) {
+                    self.peers.push(Peer::joining(member.clone(), storage));
+                }
+            }
+            self.peers.iter_mut().for_each(|peer| peer.set_voters(assignment));
+        }
+        self.assignment = assignment.clone();
+        if reconfigures && matches!(self.stage, Stage::Leading { .. }) {
+            self.status.round = storage.next_round();
+            self.raise_barrier(storage.ends());
+        }
+    }
+
     /// The peer whose current session this is.
     pub fn peer(&self, node: &NodeId, session: Session) -> Option<usize> {
-        self.peers.iter().position(|peer| peer.session == session && peer.voter.node == *node)
+        self.peers.iter().position(|peer| peer.session == session && peer.member.node == *node)
     }
 
     pub fn receive(&mut self, index: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
@@ -138,26 +138,23 @@ impl Leader {
             (Body::Lagging { log }, _) => peer.live[log] = false,
             (Body::Fetch { log, terms }, Stage::Leading { .. }) => {
                 peer.live[log] = false;
-                serve_fetch(&peer.voter.node, peer.session, log, &terms, storage)
+                serve_fetch(&peer.member.node, peer.session, log, &terms, storage)
             }
             _ => {}
         }
         Ok(())
     }
 
-    pub fn link_failed(&mut self, node: &NodeId) {
-        let Some(index) = self.peers.iter().position(|peer| peer.voter.node == *node) else { return };
+    pub fn link_failed(&mut self, node: &NodeId, storage: &mut Storage) {
+        let Some(index) = self.peers.iter().position(|peer| peer.member.node == *node) else { return };
         if Defect::OldSessionConfirmed.planted() && self.serving {
             self.peers[index].ack.round = u64::MAX;
             return;
         }
-        self.peers[index].restart();
-        if let Stage::Promoting(promotion) = &self.stage
-            && promotion.sources().any(|source| source == index)
+        self.peers[index].restart(storage);
+        if matches!(&self.stage, Stage::Promoting(promotion) if promotion.sources().any(|source| source == index))
         {
-            // A page that another source still sends must not reach the next promotion.
-            promotion.sources().for_each(|source| self.peers[source].restart());
-            self.stage = Stage::Fencing;
+            self.restart_promotion(storage);
         }
     }
 
@@ -168,7 +165,7 @@ impl Leader {
     }
 
     pub fn stop_shipping(&mut self, node: &NodeId, log: usize, storage: &mut Storage) {
-        for peer in self.peers.iter_mut().filter(|peer| peer.live[log] && peer.voter.node == *node) {
+        for peer in self.peers.iter_mut().filter(|peer| peer.live[log] && peer.member.node == *node) {
             peer.live[log] = false;
             peer.send(Body::Lagging { log }, storage);
         }
@@ -182,11 +179,12 @@ impl Leader {
     }
 
     pub fn confirm(&mut self, round: u64, time_ms: u64) {
-        (self.status.round, self.status.time_ms) = (round, time_ms);
+        (self.wanted, self.status.time_ms) = (round, time_ms);
     }
 
     pub fn phase(&self) -> Phase {
         match self.stage {
+            _ if matches!(self.handover, Handover::Paused { drained: true, .. }) => Phase::HandingOver,
             _ if self.serving => Phase::Serving,
             _ if self.resigned => Phase::Resigned,
             Stage::Fencing => Phase::Fencing,
@@ -194,12 +192,30 @@ impl Leader {
         }
     }
 
+    pub fn is_paused(&self) -> bool {
+        matches!(self.handover, Handover::Paused { .. })
+    }
+
+    /// Whether that peer has voted with a replica that no voter set lists.
+    pub fn is_learner(&self, node: &NodeId) -> bool {
+        self.peers.iter().any(|peer| peer.member.node == *node && peer.counted_vote().is_none())
+    }
+
+    /// Whether the voters that are in sync form a majority, given `extra` more votes.
+    pub fn has_in_sync_majority(&self, extra: usize) -> bool {
+        self.assignment.sets().all(|(index, set)| {
+            let in_sync = self.peers.iter().filter(|peer| peer.vote_in(index).is_some() && peer.is_in_sync());
+            in_sync.count() + extra > set.len() / 2
+        })
+    }
+
     pub fn followers(&self) -> Vec<FollowerReport> {
         let report = |peer: &Peer| {
             let logs = self.status.logs.iter().zip(&peer.ack.logs);
             FollowerReport {
-                node: peer.voter.node.clone(),
-                in_sync: peer.counted_vote().is_some() && peer.ack.intact && peer.live == [true; LOGS],
+                node: peer.member.node.clone(),
+                replica: peer.vote.map(|vote| vote.replica),
+                in_sync: peer.is_in_sync(),
                 lag: peer
                     .status
                     .map(|_| logs.map(|(own, ack)| own.committed.0.saturating_sub(ack.stored.0)).sum()),
@@ -213,7 +229,7 @@ impl Leader {
             && (start <= storage.state.committed[log] || Defect::TrimAboveCommit.planted());
         if accepted {
             self.trims[log] = Some(start);
-            self.status.logs[log].barrier = storage.state.committed[log];
+            self.status.logs[log].barrier = self.status.logs[log].barrier.max(storage.state.committed[log]);
         }
         accepted
     }
@@ -224,11 +240,17 @@ impl Leader {
             .chain(self.deadlines.into_iter().flatten().filter(|_| self.serving))
             .chain(self.status_at)
             .chain(self.stalled_at)
+            .chain(self.handover.next_timeout())
+            .chain(if let Stage::Outwaiting(until) = self.stage { Some(until) } else { None })
             .min()
     }
 
     pub fn advance(&mut self, now: Tick, storage: &mut Storage) {
-        self.advance_term(now, storage);
+        self.peers.iter_mut().for_each(|peer| peer.fence(now, storage));
+        self.take_over(now, storage);
+        if let Stage::Leading { inherited } = self.stage {
+            self.lead(inherited, now, storage);
+        }
         self.stalled_at =
             (self.phase() == Phase::Recovering).then(|| self.stalled_at.unwrap_or(now + QUORUM_TIMEOUT));
         if self.stalled_at.take_if(|at| *at <= now).is_some() {
@@ -237,25 +259,44 @@ impl Leader {
         }
     }
 
-    fn advance_term(&mut self, now: Tick, storage: &mut Storage) {
-        for peer in self.peers.iter_mut().filter(|peer| peer.vote.is_none() && peer.fence_at <= now) {
-            peer.fence_at = now + FENCE_RETRY;
-            peer.send(Body::Fence, storage);
-        }
-        if matches!(self.stage, Stage::Fencing)
-            && storage.is_done(self.ballot_sync)
-            && let Some(promotion) = Promotion::decide(storage.vote(), &self.peers)
-        {
-            self.stage = Stage::Promoting(promotion);
+    fn take_over(&mut self, now: Tick, storage: &mut Storage) {
+        if matches!(self.stage, Stage::Fencing | Stage::Outwaiting(_)) && storage.is_done(self.ballot_sync) {
+            let until = if let Stage::Outwaiting(until) = self.stage { until } else { now + TAKEOVER_WAIT };
+            self.stage = match Promotion::decide(&self.assignment, storage.vote(), &self.peers) {
+                None => Stage::Fencing,
+                Some(promotion) if promotion.lease_in_doubt && now < until => Stage::Outwaiting(until),
+                Some(promotion) => Stage::Promoting(promotion),
+            };
         }
         if let Stage::Promoting(promotion) = &mut self.stage
             && let Some(inherited) = promotion.advance(&self.peers, storage)
         {
-            // The inherited start may rely on any inherited batch.
-            self.status.logs.iter_mut().zip(inherited).for_each(|(log, end)| log.barrier = end);
+            // The inherited start may rely on any inherited batch, so the first trim needs this barrier too.
+            self.raise_barrier(inherited);
             self.stage = Stage::Leading { inherited };
         }
-        let Stage::Leading { inherited } = self.stage else { return };
+    }
+
+    /// Collects the votes again. A page that a source still sends must not reach the next promotion.
+    fn restart_promotion(&mut self, storage: &mut Storage) {
+        if let Stage::Promoting(promotion) = &self.stage {
+            promotion.sources().for_each(|source| self.peers[source].restart(storage));
+            self.stage = Stage::Fencing;
+        }
+    }
+
+    fn raise_barrier(&mut self, ends: [Offset; LOGS]) {
+        self.status.logs.iter_mut().zip(ends).for_each(|(log, end)| log.barrier = end);
+        self.barrier = Some(Barrier { ends, round: self.status.round });
+    }
+
+    fn lead(&mut self, inherited: [Offset; LOGS], now: Tick, storage: &mut Storage) {
+        let leased = self.assignment.leased && self.serving;
+        let busy = self.confirmed < self.wanted
+            || (0..LOGS).any(|log| self.visible(log, storage) < storage.end(log));
+        if !leased {
+            self.status.round = self.status.round.max(self.wanted);
+        }
         let own = Ack {
             intact: storage.durable.intact,
             round: self.status.round,
@@ -264,14 +305,68 @@ impl Leader {
         for (log, inherited) in inherited.into_iter().enumerate() {
             self.advance_log(log, inherited, &own, storage);
         }
-        let round =
+        let mut round =
             self.quorum(&own, |ack| ack.round + u64::from(Defect::StaleConfirm.planted())).min(own.round);
+        if leased {
+            // With two voters, no other leader can win without this one's vote.
+            let exclusive = self.assignment.sets().all(|(_, set)| set.len() <= 2);
+            self.lease.confirmed(round, self.has_in_sync_majority(1), now);
+            let valid = exclusive || self.lease.is_valid(now);
+            round = if valid { round.max(self.wanted) } else { round };
+            if valid || Defect::LeaseOnlyAtAdmission.planted() {
+                self.release(inherited, &own, storage);
+            }
+            if busy && !exclusive && self.lease.needs_renewal(now) {
+                self.status.round = storage.next_round();
+                self.lease.renew(self.status.round, now);
+            }
+        }
         if round > self.confirmed {
             (self.confirmed, self.deadlines[LOGS]) = (round, None);
             storage.out.push(Output::Confirmed { round });
         }
         self.update_serving(now, storage);
+        self.check_barrier(&own, storage);
         self.send_status(now, storage);
+        let successor = self.assignment.successor.as_ref().filter(|_| self.serving).and_then(|node| {
+            self.peers
+                .iter()
+                .find(|peer| peer.member.node == *node && peer.vote_in(0).is_some() && peer.is_in_sync())
+        });
+        self.handover.advance(successor, self.confirmed >= self.wanted, now, storage);
+    }
+
+    fn visible(&self, log: usize, storage: &Storage) -> Offset {
+        self.released[log].max(storage.state.committed[log])
+    }
+
+    /// Acknowledges what the leader has stored. A majority must know the term and have a higher ceiling, so that no
+    /// successor reuses these offsets.
+    fn release(&mut self, inherited: [Offset; LOGS], own: &Ack, storage: &mut Storage) {
+        for (log, inherited) in inherited.into_iter().enumerate() {
+            let end = own.logs[log].stored;
+            if end > self.visible(log, storage)
+                && storage.state.committed[log] > inherited
+                && end <= self.quorum(own, |ack| ack.logs[log].ceiling)
+            {
+                (self.released[log], self.deadlines[log]) = (end, None);
+                storage.out.push(Output::Released { log, end });
+            }
+        }
+    }
+
+    fn check_barrier(&mut self, own: &Ack, storage: &mut Storage) {
+        let Some(barrier) = self.barrier.filter(|_| self.serving) else { return };
+        (0..LOGS).for_each(|log| storage.sync_to(log, barrier.ends[log]));
+        let passed = |log: usize| {
+            let synced = self.quorum(own, |ack| ack.logs[log].synced);
+            synced.min(storage.state.committed[log]) >= barrier.ends[log]
+        };
+        if self.quorum(own, |ack| ack.round) >= barrier.round && (0..LOGS).all(passed)
+            || Defect::ChangeWithoutBarrier.planted()
+        {
+            (self.barrier, self.reconfigured) = (None, Some(self.assignment.voters_generation));
+        }
     }
 
     fn send_status(&mut self, now: Tick, storage: &mut Storage) {
@@ -315,9 +410,11 @@ impl Leader {
 
     /// Starts serving when nothing waits for a majority, and stops when something has waited too long.
     fn update_serving(&mut self, now: Tick, storage: &mut Storage) {
-        let logs = (0..LOGS).map(|log| storage.state.committed[log] < storage.end(log));
+        let done =
+            |log: usize| if self.serving { self.visible(log, storage) } else { storage.state.committed[log] };
+        let logs: [bool; LOGS] = std::array::from_fn(|log| done(log) < storage.end(log));
         for (deadline, waits) in
-            self.deadlines.iter_mut().zip(logs.chain([self.confirmed < self.status.round]))
+            self.deadlines.iter_mut().zip(logs.into_iter().chain([self.confirmed < self.wanted]))
         {
             *deadline = waits.then(|| deadline.unwrap_or(now + QUORUM_TIMEOUT));
         }
@@ -335,15 +432,16 @@ impl Leader {
         }
     }
 
-    /// The greatest value that a majority has reached.
+    /// The greatest value that a majority of each voter set has reached.
     fn quorum<T: Ord + Default>(&self, own: &Ack, value: impl Fn(&Ack) -> T) -> T {
-        let acks = || {
-            self.peers.iter().filter(|peer| peer.counted_vote().is_some()).map(|peer| &peer.ack).chain([own])
-        };
-        let values = || acks().filter(|ack| ack.intact && own.intact).map(&value);
-        let reached = values()
-            .filter(|candidate| values().filter(|other| other >= candidate).count() >= majority(&self.peers));
-        let reached = reached.max().unwrap_or_default();
+        let reached = self.assignment.sets().map(|(index, set)| {
+            let voters = || self.peers.iter().filter(|peer| peer.vote_in(index).is_some());
+            let acks = || voters().map(|peer| &peer.ack).chain([own]);
+            let values = || acks().filter(|ack| ack.intact && own.intact).map(&value);
+            let agreed = |candidate: &T| values().filter(|other| other >= candidate).count() > set.len() / 2;
+            values().filter(agreed).max().unwrap_or_default()
+        });
+        let reached = reached.min().unwrap_or_default();
         if Defect::LeaderNotInMajority.planted() { reached } else { reached.min(value(own)) }
     }
 }

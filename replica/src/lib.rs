@@ -3,22 +3,27 @@
 //! A [`Replica`] takes assignments, peer messages and disk completions, and emits [`Output`]s for its host to carry out.
 //! `docs/replication.md` in the repository explains the protocol.
 
+mod assignment;
 mod codec;
 mod copy;
 mod follower;
+mod handover;
 mod history;
 mod host;
 mod leader;
+mod lease;
 mod message;
 #[cfg(test)]
 mod model;
+mod peer;
 mod planted;
 mod promotion;
 mod replica;
 mod storage;
 
+pub use assignment::{Assignment, Member, Takeover, Voter};
 pub use history::{History, Position};
-pub use host::{Assignment, DiskOp, FollowerReport, Halt, Output, Phase, Read, ReplicaId, State, Voter};
+pub use host::{DiskOp, FollowerReport, Halt, Output, Phase, Read, ReplicaId, State};
 pub use message::{Ack, Ballot, Batch, Body, Content, LogAck, LogStatus, Message, Session, Status, Vote};
 pub use replica::Replica;
 

@@ -139,6 +139,8 @@ pub struct Ack {
 pub struct LogAck {
     pub stored: Offset,
     pub synced: Offset,
+    /// Its durable ceiling.
+    pub ceiling: Offset,
 }
 
 impl Body {

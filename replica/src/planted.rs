@@ -3,6 +3,7 @@
 macro_rules! defects {
     ($($name:ident,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[cfg_attr(not(test), expect(dead_code, reason = "only the model plants some of them"))]
         pub enum Defect { $($name,)* }
 
         #[cfg(test)]
@@ -34,6 +35,17 @@ defects! {
     TermSharedWithClone,
     HaltedKeepsLeading,
     OldSessionConfirmed,
+    OldVotersIgnored,
+    ChangeWithoutBarrier,
+    LeaseFromReply,
+    LeaseWithoutMajority,
+    LeaseOnlyAtAdmission,
+    NoSkipAfterLease,
+    HandoverWithoutReply,
+    // These three are mistakes of the model's control plane.
+    ConcurrentChanges,
+    RollbackKeepsId,
+    RestoredVotersTrusted,
 }
 
 #[cfg(test)]

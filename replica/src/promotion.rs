@@ -1,21 +1,27 @@
 //! Brings a new leader's logs up to date before its term starts.
 //! Invariants: each log is copied from the best of an intact majority or, failing that, the best of all voters.
 
-use felix_wire::id::Offset;
+use felix_wire::id::{NodeId, Offset};
 
 use crate::copy::LogCopy;
-use crate::leader::{Peer, majority};
+use crate::peer::Peer;
 use crate::planted::Defect;
 use crate::storage::Storage;
-use crate::{Batch, Body, Content, Halt, LOGS, Output, Vote};
+use crate::{Assignment, Batch, Body, Content, Halt, LOGS, Output, Takeover, Vote};
+
+/// Offsets that are skipped when the true ceiling is unknown.
+const LOSSY_SKIP: u64 = 1 << 32;
 
 /// The outcome of a fence, while the leader fetches what it lacks.
 #[derive(Debug)]
 pub struct Promotion {
     /// `None` where the leader's own log is the best.
     sources: [Option<Source>; LOGS],
-    /// The highest ceilings, if committed records may be lost.
+    /// The highest ceilings, if acknowledged records may be lost.
     skip_to: Option<[Offset; LOGS]>,
+    power_lost: bool,
+    /// An earlier leader that has not replied may still hold a lease.
+    pub lease_in_doubt: bool,
 }
 
 #[derive(Debug)]
@@ -26,16 +32,23 @@ struct Source {
 
 impl Promotion {
     /// Chooses the best logs, once enough voters have replied.
-    pub fn decide(own: Vote, peers: &[Peer]) -> Option<Promotion> {
-        let votes = || peers.iter().filter_map(Peer::counted_vote).chain([&own]);
-        let power_lost = votes().filter(|vote| vote.intact || Defect::DamagedVoterCounted.planted()).count()
-            < majority(peers);
-        // No timeout is safe here: the missing voter may hold the only copy of a committed record.
-        let needed =
-            if Defect::RecoveryWithoutAllVoters.planted() { majority(peers) } else { peers.len() + 1 };
-        if power_lost && votes().count() < needed {
-            return None;
+    pub fn decide(assignment: &Assignment, own: Vote, peers: &[Peer]) -> Option<Promotion> {
+        let mut power_lost = false;
+        for (index, set) in assignment.sets() {
+            let votes = || peers.iter().filter_map(|peer| peer.vote_in(index)).chain([&own]);
+            let majority = set.len() / 2 + 1;
+            if votes().filter(|vote| vote.intact || Defect::DamagedVoterCounted.planted()).count() < majority
+            {
+                // No timeout is safe here: the missing voter may hold the only copy of a committed record.
+                if votes().count()
+                    < if Defect::RecoveryWithoutAllVoters.planted() { majority } else { set.len() }
+                {
+                    return None;
+                }
+                power_lost = true;
+            }
         }
+        let votes = || peers.iter().filter_map(Peer::counted_vote).chain([&own]);
         let sources = std::array::from_fn(|log| {
             let rank = |vote: &Vote| {
                 (Defect::LongestLogIsBest.planted().then_some(vote.ends[log].end), vote.ends[log])
@@ -47,8 +60,27 @@ impl Promotion {
                 .max()?;
             (best > rank(&own)).then(|| Source { peer, copy: LogCopy::default() })
         });
-        let ceiling = |log: usize| votes().map(|vote| vote.ceilings[log]).max().unwrap_or_default();
-        Some(Promotion { sources, skip_to: power_lost.then(|| std::array::from_fn(ceiling)) })
+        let vote_of = |node: &NodeId| match *node == assignment.leader {
+            true => Some(&own),
+            false => peers.iter().find(|peer| peer.member.node == *node)?.counted_vote(),
+        };
+        // A leader that has voted has stopped serving. If it is also intact, the best log has all that it acknowledged.
+        let heard_from_leaders = |counts: fn(&Vote) -> bool| {
+            let Takeover::Leased { previous } = &assignment.takeover else { return true };
+            let heard = |node: &NodeId| vote_of(node).is_some_and(counts);
+            previous.as_ref().is_some_and(|node| heard(node) || Defect::HandoverWithoutReply.planted())
+                || assignment.sets().flat_map(|(_, set)| set).all(|voter| heard(&voter.node))
+        };
+        let margin = if assignment.takeover == Takeover::Lossy { LOSSY_SKIP } else { 0 };
+        let skips = power_lost
+            || margin > 0
+            || !(heard_from_leaders(|vote| vote.intact) || Defect::NoSkipAfterLease.planted());
+        let ceiling = |log: usize| {
+            let highest = votes().map(|vote| vote.ceilings[log].max(vote.ends[log].end)).max();
+            Offset(highest.unwrap_or_default().0.saturating_add(margin))
+        };
+        let skip_to = skips.then(|| std::array::from_fn(ceiling));
+        Some(Promotion { sources, skip_to, power_lost, lease_in_doubt: !heard_from_leaders(|_| true) })
     }
 
     /// The peers that a log is still being fetched from.
@@ -77,7 +109,7 @@ impl Promotion {
             return None;
         }
         let (inherited, term) = (storage.ends(), storage.state.ballot.term);
-        storage.out.extend(self.skip_to.map(|_| Output::PowerLost));
+        storage.out.extend(self.power_lost.then_some(Output::PowerLost));
         for (log, ceiling) in self.skip_to.unwrap_or_default().into_iter().enumerate() {
             if ceiling > inherited[log] && !Defect::NoSkipAfterLoss.planted() {
                 storage.append(log, Batch { term, offsets: inherited[log]..ceiling, content: Content::Skip });

@@ -18,9 +18,18 @@ use crate::{
 #[derive(Debug)]
 enum Role {
     Idle,
-    Follower(Follower),
-    Leader(Leader),
+    Follower(Box<Follower>),
+    Leader(Box<Leader>),
     Halted(Halt),
+}
+
+impl Role {
+    fn serving(&mut self) -> Option<&mut Leader> {
+        match self {
+            Role::Leader(leader) if leader.serving => Some(leader),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -38,8 +47,6 @@ pub struct Replica {
     /// The newest fence that arrived before its assignment.
     deferred: Option<Fence>,
     role: Role,
-    /// The latest confirmation round.
-    round: u64,
     storage: Storage,
 }
 
@@ -47,7 +54,7 @@ impl Replica {
     /// A replica with the state and logs that recovery found. `process` must differ at every start.
     pub fn new(node: NodeId, process: u64, state: State, histories: [History; LOGS]) -> Replica {
         let storage = Storage::new(state, histories);
-        Replica { node, process, assignment: None, deferred: None, role: Role::Idle, round: 0, storage }
+        Replica { node, process, assignment: None, deferred: None, role: Role::Idle, storage }
     }
 
     /// Takes an assignment. Repeated and stale ones are ignored.
@@ -58,8 +65,19 @@ impl Replica {
             assignment.ballot.process = self.process;
         }
         let (ballot, stored) = (assignment.ballot, self.storage.state.ballot);
-        if self.assignment.as_ref().is_some_and(|known| known.ballot.term >= ballot.term) {
+        let order = |assignment: &Assignment| (assignment.ballot.term, assignment.revision);
+        let known = self.assignment.as_ref().map(order);
+        if known >= Some(order(&assignment)) {
             return;
+        }
+        let own = Voter { node: self.node.clone(), replica: self.storage.state.replica };
+        let votes = assignment.sets().all(|(_, set)| set.contains(&own));
+        if known.is_some_and(|(term, _)| term == ballot.term) {
+            match &mut self.role {
+                Role::Leader(leader) if votes => leader.reassign(&assignment, &mut self.storage),
+                _ => self.resign(),
+            }
+            return self.assignment = Some(assignment);
         }
         if matches!(self.role, Role::Leader(_)) {
             self.set_role(Role::Idle);
@@ -69,10 +87,8 @@ impl Replica {
         if assignment.leader == self.node
             && (fresh || clone || Defect::RestartInSameTerm.planted() && ballot == stored)
         {
-            let own = Voter { node: self.node.clone(), replica: self.storage.state.replica };
-            if assignment.voters.contains(&own) && !matches!(self.role, Role::Halted(_)) {
-                self.round += 1;
-                self.role = Role::Leader(Leader::new(&assignment, self.round, &mut self.storage));
+            if votes && !matches!(self.role, Role::Halted(_)) {
+                self.role = Role::Leader(Box::new(Leader::new(&assignment, &mut self.storage)));
             } else {
                 self.storage.out.push(Output::Resign);
             }
@@ -111,7 +127,7 @@ impl Replica {
     /// Reports that messages to or from `peer` may have been lost, for example because it restarted.
     pub fn link_failed(&mut self, peer: &NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.link_failed(peer);
+            leader.link_failed(peer, &mut self.storage);
         }
     }
 
@@ -123,6 +139,31 @@ impl Replica {
     /// One past the last offset that this replica knows to be committed.
     pub fn committed(&self, log: usize) -> Offset {
         self.storage.state.committed[log]
+    }
+
+    /// One past the last offset that clients may see. It exceeds the commit offset only under a lease.
+    pub fn visible(&self, log: usize) -> Offset {
+        self.committed(log).max(self.leader().map_or(Offset(0), |leader| leader.released[log]))
+    }
+
+    /// Whether the host must hold new requests back, because the leader is handing over.
+    pub fn is_paused(&self) -> bool {
+        self.leader().is_some_and(Leader::is_paused)
+    }
+
+    /// The latest `voters_generation` of its term whose voter sets each hold everything that clients have seen.
+    pub fn reconfigured(&self) -> Option<u64> {
+        self.leader()?.reconfigured
+    }
+
+    /// Whether it leads, and no commit waits for that member.
+    pub fn is_learner(&self, node: &NodeId) -> bool {
+        self.leader().is_some_and(|leader| leader.is_learner(node))
+    }
+
+    /// Whether it leads, and the other voters that are in sync could go on without it.
+    pub fn is_dispensable(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.has_in_sync_majority(0))
     }
 
     /// One past the last offset of each log, committed or not.
@@ -164,7 +205,7 @@ impl Replica {
 
     /// The progress of its followers, if it leads.
     pub fn followers(&self) -> Vec<FollowerReport> {
-        if let Role::Leader(leader) = &self.role { leader.followers() } else { Vec::new() }
+        self.leader().map(Leader::followers).unwrap_or_default()
     }
 
     /// Gives up its term, if it leads.
@@ -192,9 +233,7 @@ impl Replica {
     /// # Panics
     /// Unless the replica is serving, and the batch has its term and starts at the end of the log.
     pub fn appended(&mut self, log: usize, batch: &Batch) {
-        let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else {
-            panic!("only a serving leader appends")
-        };
+        let leader = self.role.serving().expect("only a serving leader appends");
         assert_eq!(
             (batch.term, batch.offsets.start),
             (self.storage.state.ballot.term, self.storage.end(log))
@@ -206,18 +245,17 @@ impl Replica {
     /// Starts confirming that this replica still leads. A value read before the call is current once the returned round is
     /// [`Output::Confirmed`]. All calls of one turn share a message. Returns `None` unless it is serving.
     pub fn confirm(&mut self, time_ms: u64) -> Option<u64> {
-        let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else { return None };
-        self.round += 1;
+        let leader = self.role.serving()?;
+        let round = self.storage.next_round();
         self.storage.time_ms = self.storage.time_ms.max(time_ms);
-        leader.confirm(self.round, time_ms);
-        Some(self.round)
+        leader.confirm(round, time_ms);
+        Some(round)
     }
 
     /// Moves the start of a log to the batch boundary `start`, once a majority has synced everything committed so far, such as
     /// the copies that compaction made. Returns false if it is not serving, `start` is uncommitted or a trim is in progress.
     pub fn trim(&mut self, log: usize, start: Offset) -> bool {
-        let Role::Leader(leader @ Leader { serving: true, .. }) = &mut self.role else { return false };
-        leader.trim(log, start, &self.storage)
+        self.role.serving().is_some_and(|leader| leader.trim(log, start, &self.storage))
     }
 
     /// Reports that everything below `end` is as durable as the `fsync` policy requires.
@@ -264,7 +302,11 @@ impl Replica {
 
     /// When `poll` is due if there is no input.
     pub fn next_timeout(&self) -> Option<Tick> {
-        if let Role::Leader(leader) = &self.role { leader.next_timeout() } else { None }
+        self.leader()?.next_timeout()
+    }
+
+    fn leader(&self) -> Option<&Leader> {
+        if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
     }
 
     fn fence(&mut self, fence: Fence) {
@@ -284,7 +326,7 @@ impl Replica {
                 self.storage.send(&old.leader, old.session, Body::Revoked);
             }
             let follower = Follower::new(fence.from, fence.session, &mut self.storage);
-            self.set_role(Role::Follower(follower));
+            self.set_role(Role::Follower(Box::new(follower)));
         } else {
             self.storage.send(&fence.from, fence.session, Body::Revoked);
         }

@@ -39,6 +39,9 @@ pub struct Storage {
     pub full: bool,
     /// The latest time of any leader.
     pub time_ms: u64,
+    /// The latest confirmation round and session number. Both keep rising across terms.
+    round: u64,
+    pub sessions: u64,
     pub out: Vec<Output>,
 }
 
@@ -62,8 +65,15 @@ impl Storage {
             done: none,
             full: false,
             time_ms: 0,
+            round: 0,
+            sessions: 0,
             out: Vec::new(),
         }
+    }
+
+    pub fn next_round(&mut self) -> u64 {
+        self.round += 1;
+        self.round
     }
 
     pub fn send(&mut self, to: &NodeId, session: Session, body: Body) {
@@ -103,6 +113,7 @@ impl Storage {
         LogAck {
             stored: if stored <= self.durable.ceilings[log] { stored } else { *synced },
             synced: *synced,
+            ceiling: self.durable.ceilings[log],
         }
     }
 

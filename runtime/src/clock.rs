@@ -64,24 +64,25 @@ fn saturating_nanos(by: Duration) -> u64 {
     u64::try_from(by.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Reads the monotonic clock of the machine, counted from one fixed moment.
+/// Reads the time since one fixed moment. It keeps running while the machine is suspended, so that leases expire.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     zero: Instant,
+    zero_uptime: Duration,
 }
 
 impl Clock {
     /// A clock whose `Tick::ZERO` is this moment. Make one per process and copy it.
     pub fn start() -> Clock {
-        Clock { zero: Instant::now() }
+        Clock { zero: Instant::now(), zero_uptime: uptime() }
     }
 
     /// Now. Never earlier than an answer given before, on any core.
     pub fn now(&self) -> Tick {
-        Tick(saturating_nanos(self.zero.elapsed()))
+        Tick(saturating_nanos(uptime().saturating_sub(self.zero_uptime)))
     }
 
-    /// The `Instant` that stands for `at`, for libraries that want one.
+    /// The `Instant` that stands for `at`, for libraries that want one. After a suspend it lies in the future.
     pub fn instant(&self, at: Tick) -> Instant {
         self.zero + Duration::from_nanos(at.0)
     }
@@ -126,10 +127,14 @@ impl Clock {
 }
 
 fn uptime_ms() -> u64 {
+    saturating_nanos(uptime()) / 1_000_000
+}
+
+fn uptime() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a timespec that outlives the call.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    time.tv_sec.unsigned_abs() * 1_000 + time.tv_nsec.unsigned_abs() / 1_000_000
+    Duration::from_secs(time.tv_sec.unsigned_abs()) + Duration::from_nanos(time.tv_nsec.unsigned_abs())
 }
 
 #[cfg(test)]

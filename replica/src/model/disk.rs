@@ -35,6 +35,7 @@ impl Log {
     }
 }
 
+#[derive(Clone)]
 pub struct Disk {
     /// The logs with and without the queued changes.
     pub current: [Log; LOGS],

@@ -1,6 +1,7 @@
 //! Runs real replicas over abstract logs and links. One seed determines the cluster, the schedule and the faults.
-//! This file is the replicas' host; `schedule` chooses what happens, and `oracle` checks the results.
+//! This file is the replicas' host; `schedule` chooses what happens, `control` assigns, and `oracle` checks the results.
 
+mod control;
 mod disk;
 mod oracle;
 mod schedule;
@@ -13,8 +14,7 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use crate::{
-    Assignment, Ballot, Batch, Body, Content, DiskOp, Halt, LOGS, Message, Output, Read, Replica, ReplicaId,
-    Voter,
+    Assignment, Batch, Body, Content, DiskOp, Halt, LOGS, Message, Output, Read, Replica, ReplicaId, Voter,
 };
 use disk::{Disk, Log};
 use oracle::{Oracle, Verdict, require};
@@ -31,6 +31,9 @@ struct Process {
     id: u64,
     /// The newest term that it was assigned.
     term: Generation,
+    /// The voters of the newest assignment that it knows, and that assignment's revision.
+    voters: (u64, Vec<Voter>),
+    released: [Offset; LOGS],
     applied: [Offset; LOGS],
     pages: VecDeque<Read>,
     /// Confirmation rounds of reads, and whether each read was current.
@@ -58,14 +61,28 @@ struct World {
     /// Settled writes survive a power loss, as with `on_commit`.
     durable: bool,
     power_lost: bool,
+    /// Every node, with its first replica.
     voters: Vec<Voter>,
     nodes: Vec<Node>,
     /// By sender and receiver.
     links: Vec<Vec<Link>>,
     assignments: Vec<Assignment>,
+    /// The newest assignment may be from before a voter change that has completed, so it cannot be reverted.
+    restored: bool,
+    /// An older image of each node's disk.
+    images: Vec<Option<Disk>>,
+    /// Nodes that did not vote when voters lost power, so they may hold committed records that are gone.
+    outlived: Vec<bool>,
+    /// Such a node has halted. Rebuilding it is the control plane's job.
+    needs_rebuild: bool,
+    /// The newest term that has served.
+    serving_term: Generation,
     oracles: [Oracle; LOGS],
     served: usize,
     confirmed: usize,
+    released: usize,
+    changes: usize,
+    handovers: usize,
     trace: bool,
 }
 
@@ -88,9 +105,17 @@ impl World {
             voters,
             links: vec![vec![Link::default(); count]; count],
             assignments: Vec::new(),
+            restored: false,
+            images: vec![None; count],
+            outlived: vec![false; count],
+            needs_rebuild: false,
+            serving_term: Generation(0),
             oracles: Default::default(),
             served: 0,
             confirmed: 0,
+            released: 0,
+            changes: 0,
+            handovers: 0,
             trace: std::env::var_os("SEED").is_some(),
         }
     }
@@ -99,27 +124,14 @@ impl World {
         self.voters.iter().position(|voter| voter.node == *node).unwrap()
     }
 
-    fn is_voter(&self, at: usize) -> bool {
-        self.nodes[at].disk.state.replica == self.voters[at].replica
-    }
-
-    fn appoint(&mut self, at: usize) {
-        let ballot = Ballot {
-            term: Generation(self.assignments.len() as u64 + 1),
-            process: self.nodes[at].process.id,
-        };
-        self.assignments.push(Assignment {
-            ballot,
-            leader: self.voters[at].node.clone(),
-            voters: self.voters.clone(),
-        });
-    }
-
-    /// Gives a node the assignment that is `age` terms old.
+    /// Gives a node the assignment that is `age` revisions old.
     fn assign(&mut self, at: usize, age: usize) {
         let Some(assignment) = self.assignments.iter().nth_back(age) else { return };
         let node = &mut self.nodes[at];
         node.process.term = node.process.term.max(assignment.ballot.term);
+        if assignment.revision >= node.process.voters.0 {
+            node.process.voters = (assignment.revision, assignment.voters.clone());
+        }
         node.replica.assign(assignment.clone());
     }
 
@@ -129,6 +141,13 @@ impl World {
         node.process = Process { id: self.rng.next_u64(), ..Process::default() };
         node.replica = recover(&self.voters[at], node.process.id, &node.disk);
         (0..self.nodes.len()).for_each(|other| self.fail_link(at, other));
+        self.excuse_power_losses();
+    }
+
+    fn excuse_power_losses(&mut self) {
+        for at in 0..self.nodes.len() {
+            self.outlived[at] |= self.power_lost && !self.is_voter(at);
+        }
         for log in (0..LOGS).filter(|_| self.power_lost) {
             let voters = (0..self.nodes.len()).filter(|at| self.is_voter(*at));
             let logs: Vec<&Log> = voters.map(|at| &self.nodes[at].disk.current[log]).collect();
@@ -195,7 +214,7 @@ impl World {
 
     fn read(&mut self, at: usize, log: usize) {
         let Node { replica, process, .. } = &mut self.nodes[at];
-        let current = replica.committed(log) >= self.oracles[log].end();
+        let current = replica.visible(log) >= self.oracles[log].end();
         process.reads.extend(replica.confirm(0).map(|round| (round, current)));
     }
 
@@ -242,6 +261,12 @@ impl World {
                 let from = std::mem::replace(&mut process.applied[log], end);
                 self.oracles[log].committed(&disk.written[log], from..end, disk.state.ballot.term)?;
             }
+            Output::Released { log, end } => {
+                require(process.term == self.serving_term, "a deposed leader acknowledged a write")?;
+                let from = std::mem::replace(&mut process.released[log], end).max(process.applied[log]);
+                self.oracles[log].released(&disk.written[log], from..end, process.term)?;
+                self.released += 1;
+            }
             Output::Confirmed { round } => {
                 for (_, current) in process.reads.extract_if(.., |(needed, _)| *needed <= round) {
                     require(current, "a stale read was confirmed")?;
@@ -250,15 +275,19 @@ impl World {
             }
             Output::Serving => {
                 self.served += 1;
+                self.serving_term = self.serving_term.max(process.term);
                 for (log, oracle) in self.oracles.iter().enumerate() {
                     oracle.serving(&disk.written[log], replica.committed(log), process.term)?;
                 }
             }
-            Output::NotServing => (process.reads, process.barriers) = Default::default(),
+            Output::NotServing => (process.reads, process.barriers, process.released) = Default::default(),
             Output::Resign => process.resigned = true,
             Output::PowerLost => require(self.power_lost, "a power loss was reported without one")?,
             Output::Halted(Halt::DiskFailed) => process.halted = true,
-            Output::Halted(Halt::Diverged) => return Err("a replica diverged"),
+            Output::Halted(Halt::Diverged) => {
+                require(self.outlived[at], "a replica diverged")?;
+                self.needs_rebuild = true;
+            }
         }
         Ok(())
     }
@@ -271,13 +300,12 @@ impl World {
             DiskOp::Trim { log, start } => {
                 require(start.end <= replica.committed(log), "a trim passed the commit offset")?;
                 let synced = |log: &Log| log.synced.max(log.start.end);
-                let holds = |at: &usize| {
-                    !self.is_voter(*at) || synced(&self.nodes[*at].disk.written[log]) >= process.barriers[log]
+                let holds = |voter: &&Voter| {
+                    let disk = &self.nodes[self.index(&voter.node)].disk;
+                    disk.state.replica != voter.replica || synced(&disk.written[log]) >= process.barriers[log]
                 };
-                require(
-                    2 * (0..self.nodes.len()).filter(holds).count() > self.nodes.len(),
-                    "a trim preceded its barrier",
-                )
+                let voters = &process.voters.1;
+                require(2 * voters.iter().filter(holds).count() > voters.len(), "a trim preceded its barrier")
             }
             _ => Ok(()),
         }

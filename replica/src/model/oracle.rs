@@ -22,6 +22,14 @@ struct Exposed {
     term: Generation,
     /// Power losses removed them from every voter.
     lost: bool,
+    /// No majority has committed them, so a failover may lose them.
+    leased: bool,
+}
+
+impl Exposed {
+    fn may_be_lost(&self) -> bool {
+        self.lost || self.leased
+    }
 }
 
 #[derive(Default)]
@@ -40,20 +48,31 @@ impl Oracle {
     }
 
     pub fn committed(&mut self, log: &Log, offsets: Range<Offset>, term: Generation) -> Verdict {
+        self.expose(log, offsets, term, false)
+    }
+
+    pub fn released(&mut self, log: &Log, offsets: Range<Offset>, term: Generation) -> Verdict {
+        self.expose(log, offsets, term, true)
+    }
+
+    fn expose(&mut self, log: &Log, offsets: Range<Offset>, term: Generation, leased: bool) -> Verdict {
         require(offsets.start < offsets.end, "a commit offset went back")?;
         require(offsets.end <= log.last().end, "committed records are not readable locally")?;
         for batch in log.since(offsets.start).iter().take_while(|batch| batch.offsets.start < offsets.end) {
             let records = matches!(batch.content, Content::Records(_));
             let earlier = self.exposed.range(..batch.offsets.end).rev().map(|(_, exposed)| exposed);
             for other in earlier.take_while(|other| other.batch.offsets.end > batch.offsets.start) {
-                require(other.batch == *batch || other.lost && !records, "a committed offset was reused")?;
+                require(
+                    other.batch == *batch || other.may_be_lost() && !records,
+                    "a committed offset was reused",
+                )?;
             }
             if records {
-                self.exposed.entry(batch.offsets.start).or_insert_with(|| Exposed {
-                    batch: batch.clone(),
-                    term,
-                    lost: false,
-                });
+                let new = || Exposed { batch: batch.clone(), term, lost: false, leased };
+                let exposed = self.exposed.entry(batch.offsets.start).or_insert_with(new);
+                if exposed.leased && !leased {
+                    (exposed.term, exposed.leased) = (term, false);
+                }
             }
         }
         Ok(())
@@ -62,7 +81,10 @@ impl Oracle {
     /// Checks a leader that starts serving.
     pub fn serving(&self, log: &Log, committed: Offset, term: Generation) -> Verdict {
         for exposed in self.exposed.values().filter(|exposed| exposed.term <= term) {
-            require(exposed.lost || log.covers(&exposed.batch), "a leader lacks a committed record")?;
+            require(
+                exposed.may_be_lost() || log.covers(&exposed.batch),
+                "a leader lacks a committed record",
+            )?;
             // This also keeps a group's position within the records, lost ones included.
             require(
                 exposed.batch.offsets.end <= committed,

@@ -8,7 +8,9 @@ use super::World;
 use super::disk::Disk;
 use super::oracle::{Verdict, require};
 use crate::leader::COMMIT_DELAY;
-use crate::{Halt, LOGS, ReplicaId};
+use crate::lease::TAKEOVER_WAIT;
+use crate::planted::Defect;
+use crate::{Halt, LOGS, ReplicaId, Takeover};
 
 const STEPS: usize = 6_000;
 
@@ -29,6 +31,13 @@ enum Fault {
     BlockLink,
     FillQueue,
     Congest,
+    ChangeVoters,
+    RevertChange,
+    HandOver,
+    SwitchConsistency,
+    /// Saves an image of a disk, or goes back to the saved one.
+    RollBack,
+    RestoreCatalog,
 }
 
 /// Runs one seed.
@@ -41,10 +50,25 @@ pub fn run(seed: u64) -> Result<World, &'static str> {
     let mut faults = vec![
         Kill, PowerLoss, Blackout, Wipe, FailDisk, StallDisk, Pause, FailLink, BlockLink, FillQueue, Congest,
     ];
+    let operated = seed.is_multiple_of(2);
+    if operated {
+        faults.extend([
+            ChangeVoters,
+            ChangeVoters,
+            RevertChange,
+            HandOver,
+            SwitchConsistency,
+            RollBack,
+            RestoreCatalog,
+        ]);
+    }
     faults.retain(|_| rng.below(5) < 2);
     faults.extend([Appoint, Failover, Failover, Heal]);
     let (calm, busy, trims) = (20 << rng.below(4), 2 << rng.below(4), rng.below(2) == 0);
     world.appoint(0);
+    if operated && rng.below(2) == 0 {
+        world.switch_consistency();
+    }
     for _ in 0..STEPS {
         world.now += rng.duration(Duration::from_millis(40));
         let (at, log) = (world.pick(), usize::from(rng.below(4) == 0));
@@ -62,18 +86,20 @@ pub fn run(seed: u64) -> Result<World, &'static str> {
             world.give_inputs(at);
         }
         world.poll(at)?;
+        if operated && rng.below(2) == 0 {
+            world.take_report(at);
+        }
     }
-    world.recover()?;
+    let recovered = world.recover();
+    if !world.needs_rebuild {
+        recovered?;
+    }
     Ok(world)
 }
 
 impl World {
-    fn pick(&mut self) -> usize {
+    pub(super) fn pick(&mut self) -> usize {
         self.rng.below(self.nodes.len() as u64) as usize
-    }
-
-    fn leader(&self) -> usize {
-        self.index(&self.assignments.last().unwrap().leader)
     }
 
     fn give_inputs(&mut self, at: usize) {
@@ -109,11 +135,17 @@ impl World {
                 self.appoint(at);
             }
             Fault::Wipe => {
-                if 2 * (all.filter(|node| *node != at && self.is_voter(*node)).count()) > self.nodes.len() {
+                if self.can_lose(at) {
                     self.nodes[at].disk = Disk::new(ReplicaId(self.rng.next_u64()));
                     self.restart(at);
                 }
             }
+            Fault::RollBack => self.roll_back(at),
+            Fault::ChangeVoters => self.change_voters(),
+            Fault::RevertChange => self.revert_change(),
+            Fault::HandOver => self.set_successor(at),
+            Fault::SwitchConsistency => self.switch_consistency(),
+            Fault::RestoreCatalog => self.restore_catalog(at),
             Fault::FailDisk => self.nodes[at].replica.halt(Halt::DiskFailed),
             Fault::StallDisk => self.nodes[at].process.disk_stalled = true,
             Fault::FillQueue => self.nodes[at].replica.set_full(self.rng.below(2) == 0),
@@ -124,6 +156,19 @@ impl World {
             Fault::Pause => self.nodes[at].process.paused = true,
             Fault::FailLink => self.fail_link(at, other),
             Fault::BlockLink => self.links[at][other].blocked = true,
+        }
+    }
+
+    fn roll_back(&mut self, at: usize) {
+        let Some(mut image) = self.images[at].take() else {
+            return self.images[at] = Some(self.nodes[at].disk.clone());
+        };
+        if self.can_lose(at) {
+            if !Defect::RollbackKeepsId.planted() {
+                image.state.replica = ReplicaId(self.rng.next_u64());
+            }
+            self.nodes[at].disk = image;
+            self.restart(at);
         }
     }
 
@@ -177,23 +222,30 @@ impl World {
     /// Any intact majority must serve, and after that all replicas must agree.
     fn recover(&mut self) -> Verdict {
         self.heal();
+        self.revert_change();
+        if self.restored {
+            return self.settle();
+        }
         let (count, mut leader, absent) = (self.nodes.len(), self.leader(), self.pick());
-        if !self.is_voter(leader)
-            || self.assignments.last().unwrap().ballot.process != self.nodes[leader].process.id
-        {
+        let voters = self.current().voters.len();
+        if !self.is_voter(leader) || self.current().ballot.process != self.nodes[leader].process.id {
             leader = (0..count).find(|at| self.is_voter(*at)).unwrap();
             self.appoint(leader);
         }
         let intact: Vec<usize> =
             (0..count).filter(|at| self.is_voter(*at) && self.nodes[*at].disk.state.intact).collect();
-        if absent != leader && 2 * intact.iter().filter(|at| **at != absent).count() > count {
+        if absent != leader && 2 * intact.iter().filter(|at| **at != absent).count() > voters {
             self.isolate(absent);
             self.nodes[leader].replica.link_failed(&self.voters[absent].node);
-        } else if 2 * intact.len() <= count && !(0..count).all(|at| self.is_voter(at)) {
+        } else if 2 * intact.len() <= voters && (0..count).filter(|at| self.is_voter(*at)).count() < voters {
             // A wiped voter and a power loss together need an operator.
             return self.settle();
         }
         self.settle()?;
+        if self.current().takeover != Takeover::Normal {
+            self.now += TAKEOVER_WAIT;
+            self.settle()?;
+        }
         require(self.nodes[leader].replica.is_serving(), "a majority does not serve")?;
         (0..LOGS).try_for_each(|log| self.write(leader, log))?;
         self.heal();

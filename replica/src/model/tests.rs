@@ -3,7 +3,7 @@ use std::time::Duration;
 use super::schedule::run;
 use super::*;
 use crate::planted::{DEFECTS, PLANTED};
-use crate::{Position, Session};
+use crate::{Ballot, Phase, Position, Session};
 
 fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect(name))
@@ -16,14 +16,23 @@ fn committed_records_survive_every_schedule() {
     }
     let seeds = setting("FELIX_MODEL_SEEDS").unwrap_or(2_000) as usize;
     let (mut served, mut confirmed, mut lost) = (0, 0, 0);
+    let (mut released, mut changes, mut handovers) = (0, 0, 0);
     for seed in 0..seeds as u64 {
         let world = run(seed).unwrap_or_else(|violation| panic!("{violation}; SEED={seed}"));
         served += world.served;
         confirmed += world.confirmed;
+        released += world.released;
+        changes += world.changes;
+        handovers += world.handovers;
         lost += world.oracles.iter().map(Oracle::lost).sum::<usize>();
     }
     println!(
         "{seeds} seeds: {served} leaders served, {confirmed} reads confirmed, {lost} unsynced batches lost"
+    );
+    println!("{released} acks under a lease, {changes} voter changes, {handovers} handovers");
+    assert!(
+        released > seeds && changes > seeds / 4 && handovers > seeds / 20,
+        "the schedules exercise too little"
     );
     assert!(served > 5 * seeds && confirmed > 5 * seeds && lost > 0, "the schedules exercise too little");
 }
@@ -33,7 +42,7 @@ fn every_planted_defect_is_found() {
     let mut defects = DEFECTS.to_vec();
     defects.retain(|defect| {
         PLANTED.set(Some(*defect));
-        let found = (0..2_000).find_map(|seed| Some((seed, run(seed).err()?)));
+        let found = (0..5_000).find_map(|seed| Some((seed, run(seed).err()?)));
         println!("{defect:?}: {found:?}");
         found.is_none()
     });
@@ -76,7 +85,8 @@ fn a_wiped_replica_resigns_when_appointed() {
     let mut world = serving();
     world.nodes[1].disk = Disk::new(ReplicaId(9));
     world.restart(1);
-    world.appoint(1);
+    world.publish(|assignment| (assignment.ballot.term.0, assignment.leader) = (2, "n1".parse().unwrap()));
+    world.assignments[1].ballot.process = world.nodes[1].process.id;
     world.settle().unwrap();
     assert!(world.nodes[1].process.resigned && !world.nodes[1].replica.is_serving());
 }
@@ -100,7 +110,7 @@ fn a_follower_halts_rather_than_drop_a_committed_record_or_leave_a_hole() {
         Body::Page { log: 0, batches: vec![batch], last: true },
     ] {
         let mut world = serving();
-        let session = Session { ballot: world.assignments[0].ballot, number: 1 };
+        let session = Session { ballot: world.assignments[0].ballot, number: 9 };
         for body in [Body::Fence, Body::Attach(Default::default())] {
             world.links[0][1].queue.push_back(Message { session, body });
             world.settle().unwrap();
@@ -109,4 +119,47 @@ fn a_follower_halts_rather_than_drop_a_committed_record_or_leave_a_hole() {
         follower.receive(&world.voters[0].node, Message { session, body });
         assert_eq!(follower.poll(world.now).collect::<Vec<_>>(), [Output::Halted(Halt::Diverged)]);
     }
+}
+
+#[test]
+fn a_leader_pauses_for_its_successor_and_resumes_if_nobody_is_appointed() {
+    let mut world = serving();
+    world.write(0, 0).unwrap();
+    world.set_successor(1);
+    world.assign(0, 0);
+    world.poll(0).unwrap();
+    let leader = |world: &World| (world.nodes[0].replica.phase(), world.nodes[0].replica.is_paused());
+    assert_eq!(leader(&world), (Phase::Serving, true), "a write is in flight");
+    world.settle().unwrap();
+    assert_eq!(leader(&world), (Phase::HandingOver, true));
+    world.now += Duration::from_secs(1);
+    world.settle().unwrap();
+    assert_eq!(leader(&world), (Phase::Serving, false));
+}
+
+#[test]
+fn a_leased_leader_acknowledges_alone_until_its_lease_ends() {
+    let mut world = serving();
+    world.switch_consistency();
+    let write = |world: &mut World| {
+        let before = world.nodes[0].replica.visible(0);
+        world.settle().and_then(|()| world.write(0, 0)).and_then(|()| world.settle()).unwrap();
+        world.nodes[0].replica.visible(0) > before
+    };
+    assert!(write(&mut world));
+    world.isolate(0);
+    assert!(write(&mut world));
+    world.now += crate::lease::LEASE;
+    assert!(!write(&mut world));
+}
+
+#[test]
+fn a_forced_takeover_skips_past_every_offset_that_may_have_been_used() {
+    let mut world = serving();
+    world.isolate(1);
+    let survivor = vec![world.voters[1].clone()];
+    world.appoint(1);
+    world.publish(|assignment| (assignment.voters, assignment.takeover) = (survivor, crate::Takeover::Lossy));
+    world.settle().unwrap();
+    assert!(world.nodes[1].replica.is_serving() && world.nodes[1].replica.committed(0) > Offset(1 << 32));
 }

@@ -1,0 +1,50 @@
+//! Lets a leader with `leader` consistency reuse a confirmation round for a short time.
+//! Invariants: a lease is counted from before its round was sent; a successor that has not heard from the holder waits
+//! longer than any lease after it has fenced a majority.
+
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+
+use crate::planted::Defect;
+
+pub const LEASE: Duration = Duration::from_secs(1);
+/// The extra quarter allows for clocks that run at different rates.
+pub const TAKEOVER_WAIT: Duration = Duration::from_millis(1_250);
+
+#[derive(Debug, Default)]
+pub struct Lease {
+    end: Tick,
+    renewal: Option<Renewal>,
+}
+
+#[derive(Debug)]
+struct Renewal {
+    round: u64,
+    sent_at: Tick,
+}
+
+impl Lease {
+    pub fn is_valid(&self, now: Tick) -> bool {
+        now < self.end
+    }
+
+    pub fn needs_renewal(&self, now: Tick) -> bool {
+        self.renewal.is_none() && self.end <= now + LEASE / 2
+    }
+
+    pub fn renew(&mut self, round: u64, now: Tick) {
+        self.renewal = Some(Renewal { round, sent_at: now });
+    }
+
+    /// Takes the latest round that a majority has confirmed. Followers that lag grant nothing, which bounds what a
+    /// failover can lose.
+    pub fn confirmed(&mut self, round: u64, in_sync: bool, now: Tick) {
+        let unconfirmed = Defect::LeaseWithoutMajority.planted();
+        if let Some(renewal) = self.renewal.take_if(|renewal| renewal.round <= round || unconfirmed)
+            && in_sync
+        {
+            self.end = if Defect::LeaseFromReply.planted() { now } else { renewal.sent_at } + LEASE;
+        }
+    }
+}
