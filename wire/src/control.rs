@@ -12,11 +12,14 @@ mod catalog;
 mod grants;
 mod health;
 mod identity;
+mod moves;
 mod name;
 mod node;
 mod orphan;
 mod page;
 mod permission;
+mod quorum;
+mod region;
 mod replication;
 mod retention;
 mod token;
@@ -34,10 +37,11 @@ pub use health::{
     ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, ReplicaView, ShardStatus, ShardView,
 };
 pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
+pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
 pub use node::{
     Capacity, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement, NodeProcess,
-    NodeSpec, NodeStatus, NodeView, RegisterAnswer, RegisterNode,
+    NodeSpec, NodeStatus, NodeStorage, NodeView, RegisterAnswer, RegisterNode,
 };
 pub use orphan::{
     Definition, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport, OrphanRequest, OrphanView, incarnation_id,
@@ -46,12 +50,18 @@ pub use page::{Changes, ErrorBody, Page, Snapshot, SystemFeatures, SystemHealth,
 pub use permission::{
     Action, ActionSet, Object, ObjectKind, ObjectPattern, Permission, PermissionError, expand_implied,
 };
+pub use quorum::{Quorum, Salted, Takeover, Voter};
+pub use region::RegionBridges;
 pub use replication::{
-    BrokerReport, FollowerStatus, Quorum, REPLICATION_FEATURE, REPORT_REPLICAS_MAX, RandomId, ReplicaPhase,
-    ReplicaStatus, ReportAck, ShardRef, Suspect, Voter,
+    BrokerReport, FollowerStatus, Membership, REPLICATION_FEATURE, REPORT_REPLICAS_MAX, RandomId,
+    ReplicaPhase, ReplicaStatus, ReportAck, ShardRef, Suspect,
 };
 pub use retention::StreamView;
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,
     DevTokenRequest, GroupingRule, IdpIssuer, Jwk, Jwks, PolicyRule, TOKEN_ISSUER,
 };
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

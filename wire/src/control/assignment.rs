@@ -32,13 +32,25 @@ pub enum AssignmentState {
     Draining,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveReason {
     Drain,
     Balance,
     Operator,
     Replace,
+}
+
+impl MoveReason {
+    /// The spelling in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            MoveReason::Drain => "drain",
+            MoveReason::Balance => "balance",
+            MoveReason::Operator => "operator",
+            MoveReason::Replace => "replace",
+        }
+    }
 }
 
 /// The owner of one shard at one generation.
@@ -53,10 +65,10 @@ pub struct Assignment {
     /// Rises with every write of this key, also across a deletion and a new creation of the same name.
     pub generation: u64,
     pub state: AssignmentState,
-    /// Destination of a move in progress; one of `replicas`.
+    /// The member that should lead next; one of `replicas`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<String>,
-    /// Follower being copied in; one of `replicas`.
+    /// The member that the move in progress has added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joining: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

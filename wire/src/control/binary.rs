@@ -6,7 +6,7 @@ use flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, VerifierOptions, W
 
 use super::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, AssignmentState, Changes, KeyRouting,
-    MoveReason, Quorum, RandomId, ResourceKind, Snapshot, Voter,
+    MoveReason, Quorum, RandomId, ResourceKind, Salted, Snapshot, Takeover, Voter,
 };
 use crate::generated::assignment::felix::assignment as fb;
 
@@ -136,16 +136,43 @@ fn put_assignment<'a>(b: &mut Fbb<'a>, a: &Assignment) -> WIPOffset<fb::Assignme
 }
 
 fn put_quorum<'a>(b: &mut Fbb<'a>, quorum: &Quorum) -> WIPOffset<fb::Quorum<'a>> {
-    let put_voter = |voter: &Voter| {
-        let node_id = Some(b.create_string(&voter.node_id));
-        fb::Voter::create(b, &fb::VoterArgs { node_id, replica: voter.replica.map(|id| id.0) })
-    };
-    let voters: Vec<_> = quorum.voters.iter().map(put_voter).collect();
+    let [voters, next_voters] = [&quorum.voters, &quorum.next_voters].map(|voters| {
+        let put = |voter: &Voter| {
+            let node_id = Some(b.create_string(&voter.node_id));
+            fb::Voter::create(b, &fb::VoterArgs { node_id, replica: voter.replica.map(|id| id.0) })
+        };
+        let voters: Vec<_> = voters.iter().map(put).collect();
+        Some(b.create_vector(&voters))
+    });
+    let [salts, set_aside, deletions] = [&quorum.salts, &quorum.set_aside, &quorum.deletions].map(|list| {
+        let put = |salted: &Salted| {
+            let node_id = Some(b.create_string(&salted.node_id));
+            fb::Salted::create(b, &fb::SaltedArgs { node_id, salt: salted.salt })
+        };
+        let list: Vec<_> = list.iter().map(put).collect();
+        (!list.is_empty()).then(|| b.create_vector(&list))
+    });
     let args = fb::QuorumArgs {
         term: quorum.term,
         leader_process: quorum.leader_process.0,
-        voters: Some(b.create_vector(&voters)),
+        voters,
         frozen: quorum.frozen,
+        next_voters,
+        voters_generation: quorum.voters_generation,
+        irreversible: quorum.irreversible,
+        leaving: quorum.leaving.as_ref().map(|id| b.create_string(id)),
+        salts,
+        set_aside,
+        deletions,
+        first_term: quorum.first_term,
+        leased: quorum.leased,
+        takeover: match quorum.takeover {
+            Takeover::Normal => fb::Takeover::Normal,
+            Takeover::Leased => fb::Takeover::Leased,
+            Takeover::Lossy => fb::Takeover::Lossy,
+        },
+        previous_leader: quorum.previous_leader.as_ref().map(|id| b.create_string(id)),
+        pinned: quorum.pinned,
     };
     fb::Quorum::create(b, &args)
 }
@@ -209,21 +236,42 @@ fn take_assignment(a: fb::Assignment<'_>) -> Result<Assignment, BinaryError> {
             _ => return Err(BinaryError::UnknownValue("routing")),
         },
         incarnation: a.incarnation(),
-        quorum: a.quorum().map(take_quorum),
+        quorum: a.quorum().map(take_quorum).transpose()?,
     })
 }
 
-fn take_quorum(quorum: fb::Quorum<'_>) -> Quorum {
+fn take_quorum(quorum: fb::Quorum<'_>) -> Result<Quorum, BinaryError> {
     let take_voter = |voter: fb::Voter<'_>| Voter {
         node_id: voter.node_id().to_owned(),
         replica: voter.replica().map(RandomId),
     };
-    Quorum {
+    let take_salted =
+        |salted: fb::Salted<'_>| Salted { node_id: salted.node_id().to_owned(), salt: salted.salt() };
+    let [salts, set_aside, deletions] = [quorum.salts(), quorum.set_aside(), quorum.deletions()]
+        .map(|list| list.into_iter().flatten().map(take_salted).collect());
+    Ok(Quorum {
         term: quorum.term(),
         leader_process: RandomId(quorum.leader_process()),
         voters: quorum.voters().iter().map(take_voter).collect(),
         frozen: quorum.frozen(),
-    }
+        next_voters: quorum.next_voters().into_iter().flatten().map(take_voter).collect(),
+        voters_generation: quorum.voters_generation(),
+        irreversible: quorum.irreversible(),
+        leaving: quorum.leaving().map(str::to_owned),
+        salts,
+        set_aside,
+        deletions,
+        first_term: quorum.first_term(),
+        leased: quorum.leased(),
+        takeover: match quorum.takeover() {
+            fb::Takeover::Normal => Takeover::Normal,
+            fb::Takeover::Leased => Takeover::Leased,
+            fb::Takeover::Lossy => Takeover::Lossy,
+            _ => return Err(BinaryError::UnknownValue("takeover")),
+        },
+        previous_leader: quorum.previous_leader().map(str::to_owned),
+        pinned: quorum.pinned(),
+    })
 }
 
 fn take_strings(list: Vector<'_, ForwardsUOffset<&str>>) -> Vec<String> {

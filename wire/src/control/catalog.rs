@@ -120,6 +120,8 @@ pub struct StreamPatch {
     pub delivery: Option<Delivery>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub durable: Option<bool>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication_factor: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -135,6 +137,8 @@ pub struct Cache {
     pub replication_factor: u32,
     #[serde(default)]
     pub consistency: Consistency,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
     /// As for a stream.
     #[serde(default)]
     pub incarnation: u64,
@@ -162,6 +166,8 @@ pub struct CacheCreate {
     pub replication_factor: u32,
     #[serde(default)]
     pub consistency: Consistency,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
 }
 
 /// Body of `PATCH .../caches/{c}`.
@@ -169,6 +175,10 @@ pub struct CacheCreate {
 pub struct CachePatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display_name: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication_factor: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consistency: Option<Consistency>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ pub struct ShardStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaView {
     pub node_id: String,
-    /// `in_sync`, `catching_up`, `starting`, `down`, `lost`, `failed` or `diverged`.
+    /// `in_sync`, `catching_up`, `starting`, `rebuilding`, `down`, `lost`, `damaged`, `failed` or `diverged`.
     pub state: String,
     /// Committed offsets that it lacks, if known.
     pub lag: Option<u64>,

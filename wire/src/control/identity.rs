@@ -61,6 +61,9 @@ pub struct NodeVolume {
     /// It was in use before it got its id.
     #[serde(default)]
     pub inherited: bool,
+    /// The last `Heartbeat::volume_counter` that was stored on it.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub counter: u64,
 }
 
 /// Why the control plane rejects a registration, with status 409.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::RandomId;
+use super::{RandomId, RegionBridges, is_default};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -79,6 +79,22 @@ pub struct NodeStatus {
     /// Absent for brokers of older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<NodeProcess>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage: NodeStorage,
+}
+
+/// What has happened to a broker's volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStorage {
+    /// Mixed into all its replica ids. It changes when a volume was rolled back, which takes their votes away.
+    pub id_mask: RandomId,
+    /// Volumes that it runs without, and that the operator has not given up.
+    pub missing_volumes: Vec<String>,
+    /// Streams and caches with a lower incarnation may have had logs on those volumes.
+    pub missing_below: u64,
+    /// It has none of the volumes that it had then.
+    pub all_missing: bool,
 }
 
 /// The running process of a broker.
@@ -150,6 +166,8 @@ pub struct NodePage {
     /// Returned to requests with `since`. Pass it as the next `since`, with `wait_ms`, to wait for a change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub region_bridges: RegionBridges,
 }
 
 /// Body of `POST /v1/nodes`.
@@ -180,6 +198,9 @@ pub struct Heartbeat {
     /// Nodes this broker cannot reach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<String>,
+    /// A rising number that the broker has stored on every volume. A later start with a lower one is a rollback.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volume_counter: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -44,6 +44,9 @@ pub struct SystemInfo {
     pub region_id: String,
     pub api_version: String,
     pub features: SystemFeatures,
+    /// The replicas that a new durable stream or cache should have, if more than one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suggested_replication_factor: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,12 +1,12 @@
-//! The voters of a replicated shard, and what brokers report about their replicas and peers.
+//! What brokers report about their replicas and peers.
 
 use serde::{Deserialize, Serialize};
 
-use super::Assignment;
+use super::{Quorum, is_default};
 
 /// The fleet feature of brokers that understand [`Quorum`].
 pub const REPLICATION_FEATURE: &str = "replication";
-/// Most replicas in one [`BrokerReport`].
+/// Most replicas, and most memberships, in one [`BrokerReport`].
 pub const REPORT_REPLICAS_MAX: usize = 2_048;
 
 /// The random id of a process or replica. JSON carries it as hex text, because many parsers round numbers above 2^53.
@@ -25,46 +25,6 @@ impl TryFrom<String> for RandomId {
 impl From<RandomId> for String {
     fn from(id: RandomId) -> String {
         format!("{:016x}", id.0)
-    }
-}
-
-/// The replication state in an assignment.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Quorum {
-    /// The generation at which the leader was appointed; 0 while there are no voters.
-    pub term: u64,
-    pub leader_process: RandomId,
-    /// Empty until the brokers have created their replicas.
-    pub voters: Vec<Voter>,
-    /// The catalog was restored or rebuilt, so the voters may be wrong. No broker serves the shard.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub frozen: bool,
-}
-
-/// One vote in a shard's majority.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Voter {
-    pub node_id: String,
-    /// Set once. Until then the vote is vacant: it counts towards the size of a majority, but nobody casts it.
-    pub replica: Option<RandomId>,
-}
-
-impl Quorum {
-    /// The id of the replica that votes for `node_id`.
-    pub fn replica_of(&self, node_id: &str) -> Option<RandomId> {
-        self.voters.iter().find(|voter| voter.node_id == node_id)?.replica
-    }
-}
-
-impl Assignment {
-    /// The brokers that hold the shard, leader first. Without a quorum, `replicas` hold nothing.
-    pub fn members(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.leader).chain(self.replicas.iter().filter(|_| self.quorum.is_some()))
-    }
-
-    /// The shard's name in reports.
-    pub fn shard_ref(&self) -> ShardRef {
-        ShardRef { incarnation: self.incarnation, index: self.key.shard }
     }
 }
 
@@ -87,6 +47,26 @@ pub struct BrokerReport {
     pub suspects: Vec<Suspect>,
     /// Only the replicas that changed since the last acknowledged report.
     pub replicas: Vec<ReplicaStatus>,
+    /// The broker is about to shut down, and asks to hand its leaderships over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub leaving: bool,
+    /// What its fullest volume can still take, if known.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub free_bytes: Option<u64>,
+    /// The shards for which the control plane is waiting for this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub memberships: Vec<Membership>,
+}
+
+/// What a broker has stored about a shard's members, and which deletion orders it has carried out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    pub shard: ShardRef,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stored: Option<Quorum>,
+    /// The salts of the deleted replicas.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub deleted: Vec<u64>,
 }
 
 /// Response to a [`BrokerReport`].
@@ -94,6 +74,9 @@ pub struct BrokerReport {
 pub struct ReportAck {
     /// Changes when the control plane restarts. The broker must then report all its replicas again.
     pub epoch: RandomId,
+    /// The broker is leaving, and still leads a shard that can be handed over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub handing_over: bool,
 }
 
 /// A broker process that does not answer pings.
@@ -119,6 +102,21 @@ pub struct ReplicaStatus {
     /// Empty unless it leads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub followers: Vec<FollowerStatus>,
+    /// The salt of its logs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub salt: u64,
+    /// The size of its logs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub bytes: u64,
+    /// Its files have lost records, so it should be rebuilt.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub damaged: bool,
+    /// It is still replaying its logs, so it would be slow to take over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub loading: bool,
+    /// As a leader, the latest `voters_generation` whose voter sets each hold everything that clients have seen.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reconfigured: Option<u64>,
 }
 
 /// What a replica is doing.
@@ -131,6 +129,8 @@ pub enum ReplicaPhase {
     /// It has the votes, and is fetching or committing what it inherited.
     Recovering,
     Serving,
+    /// It has paused its writes, and its successor holds all of them.
+    HandingOver,
     /// It was appointed leader, and asks to be replaced.
     Resigned,
     /// Halted, because its logs cannot be opened or written.
@@ -143,6 +143,9 @@ pub enum ReplicaPhase {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowerStatus {
     pub node_id: String,
+    /// The replica that it is connected to.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replica: Option<RandomId>,
     pub in_sync: bool,
     /// Committed offsets that it has not acknowledged. Absent while it is not connected.
     pub lag: Option<u64>,

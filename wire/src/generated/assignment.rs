@@ -363,6 +363,94 @@ impl<'a> ::flatbuffers::Verifiable for Routing {
 
 impl ::flatbuffers::SimpleToVerifyInSlice for Routing {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_TAKEOVER: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_TAKEOVER: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_TAKEOVER: [Takeover; 3] = [
+  Takeover::Normal,
+  Takeover::Leased,
+  Takeover::Lossy,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Takeover(pub u8);
+#[allow(non_upper_case_globals)]
+impl Takeover {
+  pub const Normal: Self = Self(0);
+  pub const Leased: Self = Self(1);
+  pub const Lossy: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Normal,
+    Self::Leased,
+    Self::Lossy,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Normal => Some("Normal"),
+      Self::Leased => Some("Leased"),
+      Self::Lossy => Some("Lossy"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Takeover {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Takeover {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Takeover {
+    type Output = Takeover;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Takeover {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Takeover {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Takeover {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_OP: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MAX_OP: u8 = 2;
@@ -821,6 +909,120 @@ impl ::core::fmt::Debug for Voter<'_> {
       ds.finish()
   }
 }
+pub enum SaltedOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct Salted<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Salted<'a> {
+  type Inner = Salted<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Salted<'a> {
+  pub const VT_NODE_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_SALT: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Salted { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SaltedArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Salted<'bldr>> {
+    let mut builder = SaltedBuilder::new(_fbb);
+    builder.add_salt(args.salt);
+    if let Some(x) = args.node_id { builder.add_node_id(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn node_id(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Salted::VT_NODE_ID, None).unwrap()}
+  }
+  #[inline]
+  pub fn salt(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Salted::VT_SALT, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Salted<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("node_id", Self::VT_NODE_ID, true)?
+     .visit_field::<u64>("salt", Self::VT_SALT, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SaltedArgs<'a> {
+    pub node_id: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub salt: u64,
+}
+impl<'a> Default for SaltedArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    SaltedArgs {
+      node_id: None, // required field
+      salt: 0,
+    }
+  }
+}
+
+pub struct SaltedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SaltedBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_node_id(&mut self, node_id: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Salted::VT_NODE_ID, node_id);
+  }
+  #[inline]
+  pub fn add_salt(&mut self, salt: u64) {
+    self.fbb_.push_slot::<u64>(Salted::VT_SALT, salt, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SaltedBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SaltedBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Salted<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, Salted::VT_NODE_ID,"node_id");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Salted<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Salted");
+      ds.field("node_id", &self.node_id());
+      ds.field("salt", &self.salt());
+      ds.finish()
+  }
+}
 pub enum QuorumOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -841,6 +1043,18 @@ impl<'a> Quorum<'a> {
   pub const VT_LEADER_PROCESS: ::flatbuffers::VOffsetT = 6;
   pub const VT_VOTERS: ::flatbuffers::VOffsetT = 8;
   pub const VT_FROZEN: ::flatbuffers::VOffsetT = 10;
+  pub const VT_NEXT_VOTERS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_VOTERS_GENERATION: ::flatbuffers::VOffsetT = 14;
+  pub const VT_IRREVERSIBLE: ::flatbuffers::VOffsetT = 16;
+  pub const VT_LEAVING: ::flatbuffers::VOffsetT = 18;
+  pub const VT_SALTS: ::flatbuffers::VOffsetT = 20;
+  pub const VT_SET_ASIDE: ::flatbuffers::VOffsetT = 22;
+  pub const VT_DELETIONS: ::flatbuffers::VOffsetT = 24;
+  pub const VT_FIRST_TERM: ::flatbuffers::VOffsetT = 26;
+  pub const VT_LEASED: ::flatbuffers::VOffsetT = 28;
+  pub const VT_TAKEOVER: ::flatbuffers::VOffsetT = 30;
+  pub const VT_PREVIOUS_LEADER: ::flatbuffers::VOffsetT = 32;
+  pub const VT_PINNED: ::flatbuffers::VOffsetT = 34;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -852,9 +1066,21 @@ impl<'a> Quorum<'a> {
     args: &'args QuorumArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Quorum<'bldr>> {
     let mut builder = QuorumBuilder::new(_fbb);
+    if let Some(x) = args.first_term { builder.add_first_term(x); }
+    builder.add_voters_generation(args.voters_generation);
     builder.add_leader_process(args.leader_process);
     builder.add_term(args.term);
+    if let Some(x) = args.previous_leader { builder.add_previous_leader(x); }
+    if let Some(x) = args.deletions { builder.add_deletions(x); }
+    if let Some(x) = args.set_aside { builder.add_set_aside(x); }
+    if let Some(x) = args.salts { builder.add_salts(x); }
+    if let Some(x) = args.leaving { builder.add_leaving(x); }
+    if let Some(x) = args.next_voters { builder.add_next_voters(x); }
     if let Some(x) = args.voters { builder.add_voters(x); }
+    builder.add_pinned(args.pinned);
+    builder.add_takeover(args.takeover);
+    builder.add_leased(args.leased);
+    builder.add_irreversible(args.irreversible);
     builder.add_frozen(args.frozen);
     builder.finish()
   }
@@ -888,6 +1114,90 @@ impl<'a> Quorum<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Quorum::VT_FROZEN, Some(false)).unwrap()}
   }
+  #[inline]
+  pub fn next_voters(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter>>>>(Quorum::VT_NEXT_VOTERS, None)}
+  }
+  #[inline]
+  pub fn voters_generation(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Quorum::VT_VOTERS_GENERATION, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn irreversible(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Quorum::VT_IRREVERSIBLE, Some(false)).unwrap()}
+  }
+  #[inline]
+  pub fn leaving(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Quorum::VT_LEAVING, None)}
+  }
+  #[inline]
+  pub fn salts(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted>>>>(Quorum::VT_SALTS, None)}
+  }
+  #[inline]
+  pub fn set_aside(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted>>>>(Quorum::VT_SET_ASIDE, None)}
+  }
+  #[inline]
+  pub fn deletions(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted>>>>(Quorum::VT_DELETIONS, None)}
+  }
+  #[inline]
+  pub fn first_term(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Quorum::VT_FIRST_TERM, None)}
+  }
+  #[inline]
+  pub fn leased(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Quorum::VT_LEASED, Some(false)).unwrap()}
+  }
+  #[inline]
+  pub fn takeover(&self) -> Takeover {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<Takeover>(Quorum::VT_TAKEOVER, Some(Takeover::Normal)).unwrap()}
+  }
+  #[inline]
+  pub fn previous_leader(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Quorum::VT_PREVIOUS_LEADER, None)}
+  }
+  #[inline]
+  pub fn pinned(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Quorum::VT_PINNED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Quorum<'_> {
@@ -900,6 +1210,18 @@ impl ::flatbuffers::Verifiable for Quorum<'_> {
      .visit_field::<u64>("leader_process", Self::VT_LEADER_PROCESS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Voter>>>>("voters", Self::VT_VOTERS, true)?
      .visit_field::<bool>("frozen", Self::VT_FROZEN, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Voter>>>>("next_voters", Self::VT_NEXT_VOTERS, false)?
+     .visit_field::<u64>("voters_generation", Self::VT_VOTERS_GENERATION, false)?
+     .visit_field::<bool>("irreversible", Self::VT_IRREVERSIBLE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("leaving", Self::VT_LEAVING, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Salted>>>>("salts", Self::VT_SALTS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Salted>>>>("set_aside", Self::VT_SET_ASIDE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Salted>>>>("deletions", Self::VT_DELETIONS, false)?
+     .visit_field::<u64>("first_term", Self::VT_FIRST_TERM, false)?
+     .visit_field::<bool>("leased", Self::VT_LEASED, false)?
+     .visit_field::<Takeover>("takeover", Self::VT_TAKEOVER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("previous_leader", Self::VT_PREVIOUS_LEADER, false)?
+     .visit_field::<bool>("pinned", Self::VT_PINNED, false)?
      .finish();
     Ok(())
   }
@@ -909,6 +1231,18 @@ pub struct QuorumArgs<'a> {
     pub leader_process: u64,
     pub voters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter<'a>>>>>,
     pub frozen: bool,
+    pub next_voters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter<'a>>>>>,
+    pub voters_generation: u64,
+    pub irreversible: bool,
+    pub leaving: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub salts: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted<'a>>>>>,
+    pub set_aside: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted<'a>>>>>,
+    pub deletions: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Salted<'a>>>>>,
+    pub first_term: Option<u64>,
+    pub leased: bool,
+    pub takeover: Takeover,
+    pub previous_leader: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub pinned: bool,
 }
 impl<'a> Default for QuorumArgs<'a> {
   #[inline]
@@ -918,6 +1252,18 @@ impl<'a> Default for QuorumArgs<'a> {
       leader_process: 0,
       voters: None, // required field
       frozen: false,
+      next_voters: None,
+      voters_generation: 0,
+      irreversible: false,
+      leaving: None,
+      salts: None,
+      set_aside: None,
+      deletions: None,
+      first_term: None,
+      leased: false,
+      takeover: Takeover::Normal,
+      previous_leader: None,
+      pinned: false,
     }
   }
 }
@@ -944,6 +1290,54 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QuorumBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Quorum::VT_FROZEN, frozen, false);
   }
   #[inline]
+  pub fn add_next_voters(&mut self, next_voters: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Voter<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_NEXT_VOTERS, next_voters);
+  }
+  #[inline]
+  pub fn add_voters_generation(&mut self, voters_generation: u64) {
+    self.fbb_.push_slot::<u64>(Quorum::VT_VOTERS_GENERATION, voters_generation, 0);
+  }
+  #[inline]
+  pub fn add_irreversible(&mut self, irreversible: bool) {
+    self.fbb_.push_slot::<bool>(Quorum::VT_IRREVERSIBLE, irreversible, false);
+  }
+  #[inline]
+  pub fn add_leaving(&mut self, leaving: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_LEAVING, leaving);
+  }
+  #[inline]
+  pub fn add_salts(&mut self, salts: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Salted<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_SALTS, salts);
+  }
+  #[inline]
+  pub fn add_set_aside(&mut self, set_aside: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Salted<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_SET_ASIDE, set_aside);
+  }
+  #[inline]
+  pub fn add_deletions(&mut self, deletions: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Salted<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_DELETIONS, deletions);
+  }
+  #[inline]
+  pub fn add_first_term(&mut self, first_term: u64) {
+    self.fbb_.push_slot_always::<u64>(Quorum::VT_FIRST_TERM, first_term);
+  }
+  #[inline]
+  pub fn add_leased(&mut self, leased: bool) {
+    self.fbb_.push_slot::<bool>(Quorum::VT_LEASED, leased, false);
+  }
+  #[inline]
+  pub fn add_takeover(&mut self, takeover: Takeover) {
+    self.fbb_.push_slot::<Takeover>(Quorum::VT_TAKEOVER, takeover, Takeover::Normal);
+  }
+  #[inline]
+  pub fn add_previous_leader(&mut self, previous_leader: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Quorum::VT_PREVIOUS_LEADER, previous_leader);
+  }
+  #[inline]
+  pub fn add_pinned(&mut self, pinned: bool) {
+    self.fbb_.push_slot::<bool>(Quorum::VT_PINNED, pinned, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QuorumBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QuorumBuilder {
@@ -966,6 +1360,18 @@ impl ::core::fmt::Debug for Quorum<'_> {
       ds.field("leader_process", &self.leader_process());
       ds.field("voters", &self.voters());
       ds.field("frozen", &self.frozen());
+      ds.field("next_voters", &self.next_voters());
+      ds.field("voters_generation", &self.voters_generation());
+      ds.field("irreversible", &self.irreversible());
+      ds.field("leaving", &self.leaving());
+      ds.field("salts", &self.salts());
+      ds.field("set_aside", &self.set_aside());
+      ds.field("deletions", &self.deletions());
+      ds.field("first_term", &self.first_term());
+      ds.field("leased", &self.leased());
+      ds.field("takeover", &self.takeover());
+      ds.field("previous_leader", &self.previous_leader());
+      ds.field("pinned", &self.pinned());
       ds.finish()
   }
 }

@@ -22,12 +22,37 @@ fn key() -> impl Strategy<Value = AssignmentKey> {
 fn quorum() -> impl Strategy<Value = Quorum> {
     let voter =
         (node(), any::<Option<u64>>()).prop_map(|(node_id, id)| Voter { node_id, replica: id.map(RandomId) });
-    (any::<(u64, u64, bool)>(), prop::collection::vec(voter, 0..4)).prop_map(
-        |((term, process, frozen), voters)| Quorum {
-            term,
-            leader_process: RandomId(process),
-            voters,
-            frozen,
+    let salted = (node(), any::<u64>()).prop_map(|(node_id, salt)| Salted { node_id, salt });
+    let lists = (
+        prop::array::uniform2(prop::collection::vec(voter, 0..4)),
+        prop::array::uniform3(prop::collection::vec(salted, 0..3)),
+        prop::array::uniform2(prop::option::of(node())),
+    );
+    let takeover = prop_oneof![Just(Takeover::Normal), Just(Takeover::Leased), Just(Takeover::Lossy)];
+    (any::<([u64; 3], [bool; 4], Option<u64>)>(), lists, takeover).prop_map(
+        |((numbers, flags, first_term), (sets, salted, names), takeover)| {
+            let ([term, process, voters_generation], [frozen, irreversible, leased, pinned]) =
+                (numbers, flags);
+            let ([voters, next_voters], [salts, set_aside, deletions], [leaving, previous_leader]) =
+                (sets, salted, names);
+            Quorum {
+                term,
+                leader_process: RandomId(process),
+                voters,
+                frozen,
+                next_voters,
+                voters_generation,
+                irreversible,
+                leaving,
+                salts,
+                set_aside,
+                deletions,
+                first_term,
+                leased,
+                takeover,
+                previous_leader,
+                pinned,
+            }
         },
     )
 }

@@ -1,0 +1,109 @@
+//! Shard moves, drains and the placement plan. Steps and reasons are plain strings, as in `health`.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Assignment, AssignmentKey, MoveReason, is_default};
+
+/// Body of `POST /v1/shard-moves`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveRequest {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    /// The broker that should lead the shard.
+    pub destination: String,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Response to starting or cancelling a move, and to promoting or abandoning a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveAnswer {
+    /// `stage`, `fence`, `cancel`, `promote` or `discard`.
+    pub step: String,
+    pub assignment: Assignment,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dry_run: bool,
+    /// The leader before the step.
+    #[serde(default)]
+    pub from: String,
+    /// Zones with a replica, now and after the move. Present if any broker has a zone.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub zones_before: Option<usize>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub zones_after: Option<usize>,
+    /// The data that the step loses or may lose.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub loss: Option<String>,
+}
+
+/// Response of `GET /v1/shard-moves` and `GET /v1/placement/plan`, and without items of pause and resume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacementList<T> {
+    pub paused: bool,
+    pub items: Vec<T>,
+}
+
+/// A move in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveView {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    pub leader: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub destination: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replacing: Option<String>,
+    /// `staged` or `restoring` while it copies, `replacing` while the voters change, `fenced` during the handover.
+    pub step: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reason: Option<MoveReason>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub started_at_millis: Option<u64>,
+    pub generation: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lag_records: Option<u64>,
+    pub caught_up: bool,
+    /// The leader has paused its writes.
+    pub drained: bool,
+}
+
+/// What placement does, or cannot do, about one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanItem {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    /// `place`, `stage`, `fence`, `restore`, `remove`, `waiting` or `unplaceable`.
+    pub action: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub from: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub to: Vec<String>,
+    pub reason: String,
+}
+
+/// Response of `GET /v1/nodes/{id}/drain`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainStatus {
+    pub draining: bool,
+    /// Shards that still name the broker.
+    pub remaining: usize,
+    /// Those that cannot be moved first, and at most 1,000.
+    pub items: Vec<PlanItem>,
+}
+
+impl PlanItem {
+    /// The action of an item that needs an operator.
+    pub const UNPLACEABLE: &str = "unplaceable";
+
+    /// Whether it needs an operator.
+    pub fn is_stuck(&self) -> bool {
+        self.action == PlanItem::UNPLACEABLE
+    }
+}
+
+impl std::fmt::Display for AssignmentKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kind = if self.kind == super::ResourceKind::Cache { "cache" } else { "stream" };
+        write!(f, "{kind}:{}/{}/{}/{}", self.tenant_id, self.namespace, self.stream, self.shard)
+    }
+}
