@@ -143,6 +143,27 @@ pub struct LogState {
     pub replica: Option<ReplicaState>,
 }
 
+impl LogState {
+    /// Stands in for a log that recovery refused, so that an engine can delete its files.
+    #[must_use]
+    pub fn empty(key: ShardKey) -> LogState {
+        let zero = Offset(0);
+        LogState {
+            key,
+            lineage: Lineage(0),
+            start: zero,
+            end: zero,
+            next: zero,
+            ceiling: zero,
+            policy: Fsync::OnCommit,
+            segments: Vec::new(),
+            sidecars: Sidecars::new(),
+            next_seq: SegmentSeq(1),
+            replica: None,
+        }
+    }
+}
+
 /// A segment that nothing is appended to any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SealedState {

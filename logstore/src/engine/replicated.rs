@@ -16,7 +16,7 @@ use crate::log::{ClaimError, Log};
 use crate::record::{Batch, BatchKind};
 
 impl Engine {
-    /// Makes an unused log replicated, permanently. Returns false if the log is unknown, or has unreplicated records.
+    /// Makes a log replicated, permanently. Returns false if it is unknown, or has records and is not [`Log::is_at_rest`].
     pub fn replicate(&mut self, log: LogId) -> bool {
         let replicated = self.with(log, Log::replicate).unwrap_or(false);
         self.slots.replicated |= replicated;

@@ -49,11 +49,18 @@ impl Log {
         self.config.policy != Fsync::OnCommit && !self.is_replicated()
     }
 
-    /// Makes an unused log replicated. Returns whether the log is replicated now.
+    /// Whether everything in it is durable, and no offsets are waiting to be skipped. Only then can a used log become
+    /// replicated.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        self.claimed == self.durable_end() && self.skip_to.is_none()
+    }
+
+    /// Makes the log replicated, if it is unused or at rest. Returns whether it is replicated now.
     pub(crate) fn replicate(&mut self) -> bool {
-        if !self.is_replicated() && self.claimed == Offset(0) {
+        if !self.is_replicated() && (self.claimed == Offset(0) || self.is_at_rest()) {
             (self.skip_to, self.skip_floor, self.ceiling) = (None, Offset(0), Offset(0));
-            self.replication = Some(Replication::new(ReplicaState::default(), Offset(0)));
+            self.replication = Some(Replication::new(ReplicaState::default(), self.claimed));
         }
         self.is_replicated()
     }
