@@ -4,7 +4,7 @@
 //! Not here: decisions (`catalog`, `registry`, `assignment`), sockets (`service`).
 //!
 //! Not served yet, and answered 404: token exchange, refresh and delegation, signing-key rotation, RBAC rules,
-//! shard moves, regions, the OpenAPI document.
+//! the region list, the OpenAPI document.
 
 mod assignments;
 mod auth;
@@ -20,6 +20,7 @@ mod namespaces;
 mod nodes;
 mod orphans;
 mod page;
+mod placement;
 mod request;
 mod resources;
 mod retention;
@@ -60,7 +61,7 @@ pub fn public(plane: Arc<Plane>) -> Router {
         .route("/v1/nodes", get(nodes::list).post(nodes::register))
         .route("/v1/nodes/{node_id}", get(nodes::get).patch(nodes::patch).delete(nodes::delete))
         .route("/v1/nodes/{node_id}/heartbeat", post(nodes::heartbeat))
-        .route("/v1/nodes/{node_id}/drain", post(nodes::drain))
+        .route("/v1/nodes/{node_id}/drain", get(nodes::drain_status).post(nodes::drain))
         .route("/v1/nodes/{node_id}/deregister", post(nodes::deregister))
         .route("/v1/shard-assignments", get(assignments::list))
         .route("/v1/shard-assignments/snapshot", get(assignments::snapshot))
@@ -74,6 +75,7 @@ pub fn public(plane: Arc<Plane>) -> Router {
         .route("/v1/fleet/features", get(fleet::list))
         .route("/v1/fleet/features/{feature}/finalize", post(fleet::finalize))
         .merge(cluster::routes())
+        .merge(placement::routes())
         .merge(orphans::routes())
         .merge(feeds::routes());
     finished(router, plane)

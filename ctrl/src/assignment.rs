@@ -92,11 +92,15 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
     Ok(applied)
 }
 
-/// Gives a row its next generation, above `floor`. If it has voters, that generation is also a new term.
+/// Gives a row its next generation, above `floor`. That generation also becomes its term and first term, where those are 0.
 pub fn advance(mut row: Assignment, floor: u64) -> Assignment {
     row.generation = row.generation.max(floor) + 1;
-    if let Some(quorum) = row.quorum.as_mut().filter(|quorum| !quorum.voters.is_empty()) {
-        quorum.term = row.generation;
+    if let Some(quorum) = &mut row.quorum {
+        row.generation = row.generation.max(quorum.voters_generation + 1);
+        if quorum.term == 0 && !quorum.voters.is_empty() {
+            quorum.term = row.generation;
+        }
+        quorum.first_term = quorum.first_term.map(|first| if first == 0 { row.generation } else { first });
     }
     row
 }

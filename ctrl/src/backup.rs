@@ -1,7 +1,7 @@
 //! Backup and restore of the whole catalog, signing keys included.
 //! Invariants: a restore never overwrites a store, keeps the cluster id, and is atomic. It moves sequences, incarnations
 //! and generations past any value issued since the backup, because brokers ignore numbers that go backwards.
-//! It freezes replicated shards, because an outdated voter list could lose acknowledged records.
+//! It freezes replicated shards until brokers confirm their voters, because an outdated list could lose records.
 //! Not here: the file's encoding (`store::dump`).
 
 use std::fs::File;

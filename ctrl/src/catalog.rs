@@ -210,6 +210,13 @@ fn check_text(text: &str) -> Result<(), CatalogError> {
     }
 }
 
+fn check_region(region: Option<&str>) -> Result<(), CatalogError> {
+    match region {
+        Some("") => Err(CatalogError::Invalid("region must not be empty")),
+        region => check_text(region.unwrap_or_default()),
+    }
+}
+
 fn check_shape(shards: u32, replication_factor: u32) -> Result<(), CatalogError> {
     if shards == 0 || shards > SHARDS_MAX {
         return Err(CatalogError::Invalid("shards must be 1 to 16384"));

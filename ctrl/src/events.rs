@@ -1,4 +1,4 @@
-//! A bounded history of leader changes for operators. Invariants: an event is written in the batch of its change.
+//! A bounded history of leader changes, moves and repairs for operators. Invariants: an event is written in the batch of its change.
 
 use felix_wire::control::ClusterEvent;
 

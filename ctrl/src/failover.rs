@@ -4,35 +4,51 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, AssignmentChange, ShardRef};
+use felix_wire::control::{Assignment, AssignmentChange, Cache, ShardRef, Stream};
 
 use crate::assignment::{self, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
+use crate::features::{self, Replication};
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
 use crate::metrics::ReasonLabel;
 use crate::plane::Plane;
+use crate::redundancy::Redundancy;
 use crate::store::StoreError;
-use crate::supervisor::{Cause, Decision, Supervisor};
+use crate::supervisor::{Cause, Decision, Policy, Supervisor};
 use crate::{clock, events, row};
 
 /// The resolution of the supervisor's timeouts. Reports and node changes wake it at once.
 const TICK: Duration = Duration::from_millis(250);
+/// Planning visits every shard, so it waits at least this long between runs, and takes at most a tenth of the time.
+const PLAN_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// A supervisor, and how much of the store it has seen.
-#[derive(Default)]
 pub(crate) struct Tracker {
     supervisor: Supervisor,
     nodes_version: Option<u64>,
+    /// The positions of the stream and cache feeds.
+    specs_version: Option<[u64; 2]>,
     next_seq: Option<u64>,
 }
 
 impl Tracker {
+    pub(crate) fn new(policy: Policy, now: Duration) -> Tracker {
+        let mut supervisor = Supervisor::default();
+        (supervisor.policy, supervisor.started_at) = (policy, now);
+        Tracker { supervisor, nodes_version: None, specs_version: None, next_seq: None }
+    }
+
     pub(crate) fn catch_up(&mut self, ledger: &Ledger, now: Duration) -> Result<&mut Supervisor, StoreError> {
         let nodes_version = Some(*ledger.watch_nodes().borrow());
         if self.nodes_version != nodes_version {
-            self.supervisor.set_nodes(ledger.list(&row::nodes())?);
+            self.supervisor.set_nodes(ledger.list(&row::nodes())?, now);
+            self.supervisor.policy.replication = ledger.view(Replication::read)?.is_usable();
             self.nodes_version = nodes_version;
         }
+        let policy = &mut self.supervisor.policy;
+        policy.replication = policy.replication || ledger.view(features::is_enabled)?;
+        policy.paused = ledger.get(row::placement_paused())?.unwrap_or(false);
+        self.load_specs(ledger)?;
         if !self.apply_changes(ledger, now)? {
             let snapshot = feed::snapshot::<Assignment>(ledger, Feed::Assignments)?;
             let mut deleted: BTreeSet<ShardRef> = self.supervisor.rows().map(Assignment::shard_ref).collect();
@@ -44,6 +60,24 @@ impl Tracker {
             self.next_seq = Some(snapshot.next_seq);
         }
         Ok(&mut self.supervisor)
+    }
+
+    fn load_specs(&mut self, ledger: &Ledger) -> Result<(), StoreError> {
+        let version = Some([Feed::Streams, Feed::Caches].map(|feed| *ledger.watch(feed).borrow()));
+        if self.specs_version == version {
+            return Ok(());
+        }
+        let caches = ledger.list::<Cache>(&row::caches())?;
+        let mut specs: BTreeMap<_, _> =
+            caches.iter().map(|cache| (cache.incarnation, Redundancy::from(cache).spec())).collect();
+        for stream in ledger.list::<Stream>(&row::streams())? {
+            let mut spec = Redundancy::from(&stream).spec();
+            spec.has_log =
+                spec.has_log || ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
+            specs.insert(stream.incarnation, spec);
+        }
+        (self.supervisor.specs, self.specs_version) = (specs, version);
+        Ok(())
     }
 
     /// Returns false if the feed does not reach back far enough.
@@ -64,16 +98,17 @@ impl Tracker {
     }
 }
 
-/// Appoints leaders until the process drains or another one takes over.
+/// Appoints leaders and runs moves until the process drains or another one takes over.
 pub(crate) async fn run(plane: &Plane, token: PlacementToken) {
     let (mut drain, mut nodes) = (plane.drain_signal(), plane.ledger.watch_nodes());
+    let mut next_plan = Duration::ZERO;
     loop {
         tokio::select! {
             _ = tokio::time::timeout(TICK, plane.reported.notified()) => {}
             _ = nodes.changed() => {}
             _ = drain.wait_for(|draining| *draining) => return,
         }
-        match pass(plane, token).await {
+        match pass(plane, token, &mut next_plan).await {
             Ok(()) | Err(ApplyError::Write(WriteError::Busy)) => {}
             Err(ApplyError::Fenced) => return,
             Err(ApplyError::Write(WriteError::Store(error))) => plane.note_store_failure(&error),
@@ -89,19 +124,57 @@ struct Transfer {
     to: String,
 }
 
-async fn pass(plane: &Plane, token: PlacementToken) -> Result<(), ApplyError> {
+async fn pass(plane: &Plane, token: PlacementToken, next_plan: &mut Duration) -> Result<(), ApplyError> {
+    let decisions = plane.supervise(Supervisor::decide)?;
     let began = clock::since_boot();
-    for decisions in plane.supervise(Supervisor::decide)?.chunks(SEATS_PER_WRITE_MAX) {
+    if write(plane, Some(token), decisions).await? > 0 {
+        // The next step of a move may need no further report.
+        plane.reported.notify_one();
+    } else if began >= *next_plan {
+        let moves = plane.supervise(|supervisor, now| supervisor.start_moves(now))?;
+        *next_plan = began + PLAN_PAUSE_MIN.max(clock::since_boot().saturating_sub(began) * 10);
+        write(plane, Some(token), moves).await?;
+    }
+    Ok(())
+}
+
+/// Writes the decisions whose rows have not changed, and returns how many. An operator's order needs no `token`.
+pub(crate) async fn write(
+    plane: &Plane,
+    token: Option<PlacementToken>,
+    decisions: Vec<Decision>,
+) -> Result<usize, ApplyError> {
+    let (began, mut count) = (clock::since_boot(), 0);
+    for decisions in decisions.chunks(SEATS_PER_WRITE_MAX) {
         let decisions = decisions.to_vec();
         let written = plane.ledger.write(move |tx| apply(tx, token, &decisions)).await?;
         let took_ms = clock::since_boot().saturating_sub(began).as_millis();
-        for (Transfer { cause, from, to }, shards) in written {
+        for (Transfer { cause, from, to }, shards) in group(&written) {
             let reason = cause.as_str();
-            tracing::info!(shards, from, to, reason, took_ms, "started new terms");
-            plane.metrics.shard_terms.get_or_create(&ReasonLabel { reason }).inc_by(shards);
+            if cause.starts_term() {
+                tracing::info!(shards, from, to, reason, took_ms, "started new terms");
+                plane.metrics.shard_terms.get_or_create(&ReasonLabel { reason }).inc_by(shards);
+            } else if cause != Cause::Progress {
+                tracing::info!(shards, from, to, reason, "changed shard members");
+                plane.metrics.shard_moves.get_or_create(&ReasonLabel { reason }).inc_by(shards);
+            }
         }
+        if written.iter().any(|decision| decision.cause == Cause::Aborted) {
+            plane.supervise(|supervisor, now| {
+                written.iter().for_each(|decision| supervisor.written(decision, now))
+            })?;
+        }
+        count += written.len();
     }
-    Ok(())
+    Ok(count)
+}
+
+fn group(decisions: &[Decision]) -> BTreeMap<Transfer, u64> {
+    let mut counts = BTreeMap::new();
+    for Decision { cause, from, to, .. } in decisions {
+        *counts.entry(Transfer { cause: *cause, from: from.clone(), to: to.clone() }).or_default() += 1;
+    }
+    counts
 }
 
 /// The part of an assignment row that shows whether it has changed.
@@ -110,27 +183,28 @@ struct Stored {
     generation: u64,
 }
 
-/// Writes the decisions whose rows have not changed, and counts them.
 fn apply(
     tx: &mut Tx<'_>,
-    token: PlacementToken,
+    token: Option<PlacementToken>,
     decisions: &[Decision],
-) -> Result<BTreeMap<Transfer, u64>, ApplyError> {
-    token.check(tx)?;
-    let floor = tx.counter(Counter::GenerationFloor)?;
-    let mut written = BTreeMap::new();
-    for Decision { row, previous_leader, cause } in decisions {
+) -> Result<Vec<Decision>, ApplyError> {
+    token.map_or(Ok(()), |token| token.check(tx))?;
+    let (floor, now_ms) = (tx.counter(Counter::GenerationFloor)?, clock::wall_millis());
+    let replicated = decisions.iter().any(|decision| decision.row.quorum.is_some()) && features::enable(tx)?;
+    let mut written = Vec::new();
+    for decision in decisions.iter().filter(|decision| replicated || decision.row.quorum.is_none()) {
+        let mut row = decision.row.clone();
         let stored: Option<Stored> = tx.get(&row::assignment(&row.key))?;
         if stored.is_some_and(|stored| stored.generation == row.generation) {
-            assignment::write(tx, row.clone(), floor)?;
-            let transfer = Transfer { cause: *cause, from: previous_leader.clone(), to: row.leader.clone() };
-            *written.entry(transfer).or_default() += 1;
+            row.move_started_at_millis =
+                row.move_reason.map(|_| row.move_started_at_millis.unwrap_or(now_ms));
+            assignment::write(tx, row, floor)?;
+            written.push(decision.clone());
         }
     }
-    for (Transfer { cause, from, to }, shards) in &written {
-        if !matches!(cause, Cause::Created | Cause::VoterJoined | Cause::Frozen) {
-            let message = format!("{}: {to} now leads {shards} of its shards", cause.as_str());
-            events::record(tx, clock::wall_millis(), "leader_changed", from, message)?;
+    for (Transfer { cause, from, to }, shards) in group(&written) {
+        if let Some((kind, message)) = cause.event(&to, shards) {
+            events::record(tx, now_ms, kind, if from.is_empty() { &to } else { &from }, message)?;
         }
     }
     Ok(written)

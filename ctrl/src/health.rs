@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{ClusterHealth, Definition, Finding, Lifecycle, OrphanView, ShardRef};
+use felix_wire::control::{
+    Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem, ShardRef,
+};
 
 use crate::features::Replication;
 use crate::ledger::Tx;
@@ -55,19 +57,43 @@ const LEADER_UNAVAILABLE: Kind = Kind {
     severity: CRITICAL,
     code: "leader_unavailable",
     problem: "unavailable; the only replica is on {nodes}",
-    action: "start {nodes}",
+    action: "start {nodes}; if its disk is lost, run `felix placement abandon`",
+};
+const LOG_LOST: Kind = Kind {
+    severity: CRITICAL,
+    code: "log_lost",
+    problem: "unavailable; the only replica was on a volume that {nodes} lacks",
+    action: "restart {nodes} with that volume, or run `felix placement abandon` to restart the shard empty",
+};
+const VOLUME_MISSING: Kind = Kind {
+    severity: WARNING,
+    code: "volume_missing",
+    problem: "the broker runs without volume {nodes}, so unreplicated shards that were on it are unavailable",
+    action: "restart it with that volume, or with `--accept-lost-volume {nodes}` to restart those shards empty",
+};
+const DRAIN_STALLED: Kind = Kind {
+    severity: WARNING,
+    code: "drain_stalled",
+    problem: "the broker is draining, but some of its shards cannot move",
+    action: "run `felix placement plan` for the reasons, or `felix node undrain {nodes}`",
+};
+const PLACEMENT_PAUSED: Kind = Kind {
+    severity: INFO,
+    code: "placement_paused",
+    problem: "drains and balancing are paused",
+    action: "run `felix placement resume`",
 };
 const NO_MAJORITY: Kind = Kind {
     severity: CRITICAL,
     code: "no_majority",
     problem: "unavailable; no majority without {nodes}",
-    action: "start {nodes}, or check its peer settings, network and log",
+    action: "start {nodes}, or check its peer settings, network and log; if the data is lost, see `felix shard promote`",
 };
 const FROZEN: Kind = Kind {
     severity: CRITICAL,
     code: "voters_unverified",
-    problem: "unavailable; a restored or adopted catalog cannot verify the voters",
-    action: "start felix-ctrl on its original data directory; the brokers keep the logs",
+    problem: "unavailable; the catalog was restored or adopted, and too few brokers have confirmed the voters",
+    action: "start the brokers that hold it; if they are lost, see `felix shard promote`",
 };
 const ELECTING: Kind = Kind {
     severity: CRITICAL,
@@ -91,7 +117,19 @@ const REPLICA_LOST: Kind = Kind {
     severity: WARNING,
     code: "replica_lost",
     problem: "the replica on {nodes} lost its files and cannot vote",
-    action: "restart on the original volume, naming the empty one in `--accept-lost-volume`; or copy the data elsewhere",
+    action: "it is rebuilt once the other replicas have a leader; otherwise restart {nodes} on its original volume",
+};
+const REPLICA_REBUILDING: Kind = Kind {
+    severity: WARNING,
+    code: "replica_rebuilding",
+    problem: "copying the shard to {nodes}, which does not vote yet",
+    action: "wait; `felix shard ls` shows the lag",
+};
+const REPLICA_DAMAGED: Kind = Kind {
+    severity: WARNING,
+    code: "replica_damaged",
+    problem: "the replica on {nodes} has damaged records",
+    action: "it is rebuilt once the other replicas are in sync; check the drive of {nodes}",
 };
 const REPLICA_FAILED: Kind = Kind {
     severity: WARNING,
@@ -103,25 +141,25 @@ const REPLICA_DIVERGED: Kind = Kind {
     severity: WARNING,
     code: "replica_diverged",
     problem: "the replica on {nodes} conflicts with its leader and has halted",
-    action: "keep its files, and copy the data to a new stream or cache",
+    action: "it is rebuilt once the other replicas are in sync",
 };
 const FEWER_REPLICAS: Kind = Kind {
     severity: INFO,
     code: "fewer_replicas",
-    problem: "created with fewer replicas than requested",
-    action: "recreate it as durable with `quorum` consistency, once enough brokers run",
+    problem: "it has fewer replicas than requested",
+    action: "add brokers; `felix placement plan` shows what is missing",
 };
 const NODE_DOWN: Kind = Kind {
     severity: WARNING,
     code: "node_down",
     problem: "the broker is down or cannot reach the control plane",
-    action: "start {nodes}; if it holds no shard and is retired, run `felix node deregister {nodes}`",
+    action: "start {nodes}; if it is retired, run `felix node deregister {nodes}`",
 };
 const NODE_LEFT: Kind = Kind {
     severity: WARNING,
     code: "node_deregistered",
-    problem: "the broker holds replicas but was deregistered",
-    action: "restart {nodes}, which registers it again",
+    problem: "the broker was deregistered, but still holds replicas",
+    action: "add a broker to take them, or restart {nodes}, which registers it again",
 };
 const NO_PEER_LISTENER: Kind = Kind {
     severity: WARNING,
@@ -176,6 +214,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
             findings.push(NO_PEER_LISTENER.finding(&node.node_id, "", &node.node_id));
         }
     }
+    findings.extend(check_moves(supervisor, now));
     let holders: BTreeSet<_> = facts.orphans.iter().map(|orphan| &orphan.node_id).collect();
     findings.extend(holders.into_iter().map(|node| ORPHANED_LOGS.finding(node, "", node)));
     if !facts.replication.is_usable() && nodes().count() > 1 {
@@ -197,6 +236,30 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     health.findings.sort_by_key(|finding| (finding.severity != CRITICAL, finding.severity == INFO));
     health.healthy = health.findings.iter().all(|finding| finding.severity == INFO);
     health
+}
+
+fn check_moves(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
+    let mut findings =
+        Vec::from_iter(supervisor.policy.paused.then(|| PLACEMENT_PAUSED.finding("cluster", "", "")));
+    for Node { node_id, status, .. } in supervisor.nodes().filter(|node| node.is_serving()) {
+        let waits = |row: &Assignment| {
+            row.leader == *node_id && row.quorum.is_none() && row.incarnation < status.storage.missing_below
+        };
+        if status.storage.missing_below > 0
+            && supervisor
+                .rows()
+                .filter(|row| waits(row))
+                .any(|row| supervisor.specs.get(&row.incarnation).is_some_and(|spec| spec.has_log))
+        {
+            findings.push(VOLUME_MISSING.finding(node_id, "", &status.storage.missing_volumes.join(",")));
+        }
+        if status.lifecycle == Lifecycle::Draining
+            && supervisor.drain_status(node_id, now).items.first().is_some_and(PlanItem::is_stuck)
+        {
+            findings.push(DRAIN_STALLED.finding(node_id, "", node_id));
+        }
+    }
+    findings
 }
 
 fn check_resource(supervisor: &Supervisor, resource: &Definition, now: Duration, health: &mut ClusterHealth) {
@@ -230,19 +293,20 @@ fn check_resource(supervisor: &Supervisor, resource: &Definition, now: Duration,
         }
         for replica in &replicas {
             health.max_lag = health.max_lag.max(replica.lag.unwrap_or(0));
-            if state == ShardState::Unavailable && !replica.state.is_working() {
-                note(
-                    if replicas.len() > 1 { NO_MAJORITY } else { LEADER_UNAVAILABLE },
-                    Some(replica.node_id),
-                );
+            if state == ShardState::Unavailable && !replica.state.can_vote() {
+                let sole = if replica.state == ReplicaState::Lost { LOG_LOST } else { LEADER_UNAVAILABLE };
+                note(if replicas.len() > 1 { NO_MAJORITY } else { sole }, Some(replica.node_id));
             }
             let kind = match replica.state {
+                ReplicaState::Lost if replicas.len() == 1 => continue,
                 ReplicaState::Lost => REPLICA_LOST,
+                ReplicaState::Degraded | ReplicaState::Damaged => REPLICA_DAMAGED,
                 ReplicaState::Failed => REPLICA_FAILED,
                 ReplicaState::Diverged => REPLICA_DIVERGED,
                 _ if state != ShardState::Serving => continue,
                 ReplicaState::Down => REPLICA_DOWN,
                 ReplicaState::CatchingUp | ReplicaState::Starting => REPLICA_LAGGING,
+                ReplicaState::Rebuilding => REPLICA_REBUILDING,
                 ReplicaState::InSync => continue,
             };
             note(kind, Some(replica.node_id));

@@ -8,10 +8,12 @@ pub const SHARDS_MAX: u32 = 16_384;
 pub const REPLICATION_MAX: u32 = 16;
 /// Replicas that a shard really gets. More would slow every write for little gain.
 pub const VOTERS_MAX: u32 = 5;
-/// Largest replica report: the most replicas, with the longest follower names.
-pub const REPLICA_REPORT_BYTES_MAX: usize = 4 << 20;
+/// Members of a shard during a move.
+pub const MEMBERS_MAX: usize = VOTERS_MAX as usize + 1;
+/// Largest replica report: the most replicas and memberships, with the longest node ids.
+pub const REPLICA_REPORT_BYTES_MAX: usize = 16 << 20;
 /// Events that are kept. A failover records one for each new leader, not for each shard.
-pub const EVENTS_MAX: u64 = 1_000;
+pub const EVENTS_MAX: u64 = 10_000;
 /// Longest display name, region, zone, label, address or feature name, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Labels of a node, and feature names it may report.

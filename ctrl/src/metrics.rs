@@ -49,6 +49,7 @@ pub struct Metrics {
     pub shards_unavailable: Gauge,
     pub replica_lag_max: Gauge,
     pub shard_terms: Family<ReasonLabel, Counter>,
+    pub shard_moves: Family<ReasonLabel, Counter>,
     pub placement_lease_held: Gauge,
     pub placement_writes_fenced: Counter,
     pub ready_state: Gauge,
@@ -72,6 +73,7 @@ impl Metrics {
             shards_unavailable: Gauge::default(),
             replica_lag_max: Gauge::default(),
             shard_terms: Family::default(),
+            shard_moves: Family::default(),
             placement_lease_held: Gauge::default(),
             placement_writes_fenced: Counter::default(),
             ready_state: Gauge::default(),
@@ -106,6 +108,11 @@ impl Metrics {
         );
         registry.register("replica_lag_max", "Largest follower lag, in offsets", m.replica_lag_max.clone());
         registry.register("shard_terms", "Leaders appointed, by reason", m.shard_terms.clone());
+        registry.register(
+            "shard_moves",
+            "Moves and repairs started or ended, by reason",
+            m.shard_moves.clone(),
+        );
         let help = "Whether this instance places shards";
         registry.register("placement_lease_held", help, m.placement_lease_held.clone());
         let help = "Placement writes refused because another instance took over";

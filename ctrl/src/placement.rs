@@ -1,18 +1,20 @@
 //! Which node should serve which shard. Pure: facts in, a plan out; same facts, same plan, on every build.
 //! Owns: nothing. Invariants: a shard that has a serving leader stays where it is; a shard with a log is never led from
 //! a node that may miss some of it; no node gets more than its cap; hashing is integer arithmetic only.
-//! Not here: writing the plan (`assignment`), when to make one (`reconcile`).
+//! Not here: writing the plan (`assignment`), when to make one (`reconcile`), moving a shard later (`supervisor`).
 //!
-//! Nodes are ranked per shard by rendezvous hashing: the shard's key and the node's id are hashed apart and then mixed,
-//! so a node that comes or goes moves only its own share. The rank yields to two counts, so that leaderships spread:
-//! no node leads more than its even share of one stream, nor of the cluster, while another one could.
+//! A shard goes to the node that is furthest below its share of the stream, and then of the cluster. Shares follow cores.
+//! Rendezvous hashing breaks ties.
 
 mod quorum;
+pub(crate) mod share;
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use felix_wire::control::{AssignmentKey, AssignmentState, KeyRouting, Quorum, ResourceKind};
+use felix_wire::control::{AssignmentKey, AssignmentState, KeyRouting, PlanItem, Quorum, ResourceKind};
 
+use self::share::{Load, Share};
 use crate::limits::VOTERS_MAX;
 
 /// Shards without a log that one plan may hand to another node, so that a flapping node does not move everything.
@@ -43,6 +45,11 @@ pub struct NodeFacts {
     pub replicates: bool,
     /// It registered a moment ago, so more brokers may follow.
     pub just_started: bool,
+    pub cores: u16,
+    /// The other regions whose shards it may hold.
+    pub bridged_from: Vec<String>,
+    /// Its disk is full, so it is the last choice.
+    pub full: bool,
 }
 
 /// Where a shard is now.
@@ -61,7 +68,7 @@ pub struct ShardFacts {
     pub incarnation: u64,
     /// Copies wanted, leader included; at least 1.
     pub replication_factor: u32,
-    /// Set: only nodes of that region.
+    /// If set, only nodes of that region or, failing that, of one that it is bridged to.
     pub region: Option<String>,
     pub routing: Option<KeyRouting>,
     /// Whether its leader holds a log that another node does not.
@@ -107,12 +114,43 @@ pub struct Plan {
     pub under_replicated: usize,
 }
 
+impl Plan {
+    /// The plan as operators see it. Shards that wait for their broker are left to health.
+    pub fn items(self) -> Vec<PlanItem> {
+        let item = |key, action: &str, to, reason: &str| PlanItem {
+            key,
+            action: action.into(),
+            from: None,
+            to,
+            reason: reason.into(),
+        };
+        let placed = self
+            .seats
+            .into_iter()
+            .map(|seat| item(seat.key, "place", vec![seat.leader], "it has no serving leader"));
+        let unplaced = self.unplaceable.into_iter().map(|(key, why)| {
+            let (action, reason) = match why {
+                Unplaceable::NoNode => (PlanItem::UNPLACEABLE, "no live broker is in its region; start one"),
+                Unplaceable::NoRoom => (PlanItem::UNPLACEABLE, "too few brokers are below their max_shards"),
+                Unplaceable::LeaderGone => ("waiting", "its only replica is on a broker that is down"),
+                Unplaceable::ClusterStarting => ("waiting", "more brokers may be starting"),
+            };
+            item(key, action, Vec::new(), reason)
+        });
+        placed.chain(unplaced).collect()
+    }
+}
+
 /// Plans seats for the shards that need one.
 pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
     let mut planner = Planner::new(nodes, shards);
     let mut plan = Plan::default();
     let mut failovers = 0;
-    for shard in shards {
+    let mut sorted: Vec<&ShardFacts> = shards.iter().collect();
+    sorted.sort_by_key(|shard| &shard.key);
+    let streams = sorted.chunk_by(|a, b| stream_ref(&a.key) == stream_ref(&b.key));
+    for (stream, shard) in streams.flat_map(|stream| stream.iter().map(move |shard| (stream, *shard))) {
+        planner.enter(stream);
         let wanted = shard.replication_factor.max(1) as usize;
         if let Some(seat) = &shard.seat {
             if let Some(quorum) = &seat.quorum {
@@ -148,57 +186,76 @@ pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
 struct Planner<'a> {
     nodes: Vec<Candidate<'a>>,
     index: HashMap<&'a str, usize>,
-    leaders_share: u32,
-    streams: HashMap<StreamRef<'a>, StreamLoad>,
+    /// The shards of the current stream. Their spread is counted only when one of them needs a broker.
+    stream: &'a [&'a ShardFacts],
+    spread: Option<Spread>,
 }
 
 struct Candidate<'a> {
     facts: &'a NodeFacts,
     hash: u64,
-    leaders: u32,
-    copies: u32,
+    /// The index of the first node in its zone.
+    zone: usize,
+    leaders: Load,
+    replicas: Load,
+}
+
+/// Each node's part of one stream.
+struct Spread {
+    leaders: Vec<Share>,
+    replicas: Vec<Share>,
 }
 
 type StreamRef<'a> = (&'a str, &'a str, ResourceKind, &'a str);
 
-#[derive(Default)]
-struct StreamLoad {
-    shards: u32,
-    /// Leaderships per node, by its index.
-    leaders: HashMap<usize, u32>,
-}
-
 impl<'a> Planner<'a> {
-    fn new(nodes: &'a [NodeFacts], shards: &'a [ShardFacts]) -> Planner<'a> {
-        let candidate = |facts: &'a NodeFacts| Candidate {
+    fn new(nodes: &'a [NodeFacts], shards: &[ShardFacts]) -> Planner<'a> {
+        let candidate = |(at, facts): (usize, &'a NodeFacts)| Candidate {
             facts,
             hash: hash_parts(&[&facts.node_id]),
-            leaders: 0,
-            copies: 0,
+            zone: nodes
+                .iter()
+                .position(|other| other.zone.is_some() && other.zone == facts.zone)
+                .unwrap_or(at),
+            leaders: Load::new(facts.cores),
+            replicas: Load::new(facts.cores),
         };
-        let index = nodes.iter().enumerate().map(|(i, n)| (n.node_id.as_str(), i)).collect();
-        let eligible = nodes.iter().filter(|n| n.standing == Standing::Eligible).count();
-        let mut planner = Planner {
-            nodes: nodes.iter().map(candidate).collect(),
-            index,
-            leaders_share: share(shards.len(), eligible),
-            streams: HashMap::new(),
-        };
-        for shard in shards {
-            let load = planner.streams.entry(stream_ref(&shard.key)).or_default();
-            load.shards += 1;
-            let Some(seat) = &shard.seat else { continue };
-            if let Some(&leader) = planner.index.get(seat.leader.as_str()) {
-                *load.leaders.entry(leader).or_default() += 1;
-                planner.nodes[leader].leaders += 1;
-            }
-            for id in &seat.replicas {
-                if let Some(&follower) = planner.index.get(id.as_str()) {
-                    planner.nodes[follower].copies += 1;
-                }
-            }
+        let index: HashMap<_, _> = nodes.iter().enumerate().map(|(i, n)| (n.node_id.as_str(), i)).collect();
+        let mut nodes: Vec<_> = nodes.iter().enumerate().map(candidate).collect();
+        for seat in shards.iter().filter_map(|shard| shard.seat.as_ref()) {
+            index.get(seat.leader.as_str()).into_iter().for_each(|&i| nodes[i].leaders.count += 1);
+            seat.members()
+                .filter_map(|id| index.get(id.as_str()))
+                .for_each(|&i| nodes[i].replicas.count += 1);
         }
-        planner
+        Planner { nodes, index, stream: &[], spread: None }
+    }
+
+    fn enter(&mut self, stream: &'a [&'a ShardFacts]) {
+        if self.stream.as_ptr() != stream.as_ptr() {
+            (self.stream, self.spread) = (stream, None);
+        }
+    }
+
+    fn take_spread(&mut self, shard: &ShardFacts) -> Spread {
+        self.spread.take().unwrap_or_else(|| {
+            let counts =
+                |node: &Candidate<'_>| node.facts.standing == Standing::Eligible && node.in_region(shard);
+            let weights: Vec<u16> =
+                self.nodes.iter().map(|node| node.facts.cores.max(1) * u16::from(counts(node))).collect();
+            let replicas = self.stream.len() * shard.replication_factor.min(VOTERS_MAX) as usize;
+            let mut spread = Spread {
+                leaders: Share::divide(self.stream.len(), &weights),
+                replicas: Share::divide(replicas, &weights),
+            };
+            for seat in self.stream.iter().filter_map(|shard| shard.seat.as_ref()) {
+                self.index.get(seat.leader.as_str()).into_iter().for_each(|&i| spread.leaders[i].count += 1);
+                seat.members()
+                    .filter_map(|id| self.index.get(id.as_str()))
+                    .for_each(|&i| spread.replicas[i].count += 1);
+            }
+            spread
+        })
     }
 
     fn is_gone(&self, node_id: &str) -> bool {
@@ -206,36 +263,40 @@ impl<'a> Planner<'a> {
         node.is_none_or(|node| node.facts.standing == Standing::Gone)
     }
 
-    fn seat(&mut self, shard: &'a ShardFacts, replicated: bool) -> Result<PlannedSeat, Unplaceable> {
+    fn seat(&mut self, shard: &ShardFacts, replicated: bool) -> Result<PlannedSeat, Unplaceable> {
         let usable = |node: &Candidate<'_>| {
             node.facts.standing == Standing::Eligible
                 && node.in_region(shard)
                 && (node.facts.replicates || !replicated)
         };
-        let allowed: Vec<usize> = (0..self.nodes.len()).filter(|&i| usable(&self.nodes[i])).collect();
+        let mut allowed: Vec<usize> = (0..self.nodes.len()).filter(|&i| usable(&self.nodes[i])).collect();
         if allowed.is_empty() {
             return Err(Unplaceable::NoNode);
         }
-        let roomy: Vec<usize> = allowed.iter().copied().filter(|&i| self.nodes[i].has_room()).collect();
-        let shard_hash = hash_shard(&shard.key);
-        let load = self.streams.entry(stream_ref(&shard.key)).or_default();
-        let stream_share = share(load.shards as usize, allowed.len());
-        let leader = roomy
-            .iter()
-            .copied()
-            .min_by_key(|&i| {
-                let over_stream = load.leaders.get(&i).copied().unwrap_or(0) >= stream_share;
-                let over_cluster = self.nodes[i].leaders >= self.leaders_share;
-                (over_stream, over_cluster, std::cmp::Reverse(mix(shard_hash, self.nodes[i].hash)))
-            })
-            .ok_or(Unplaceable::NoRoom)?;
-        *load.leaders.entry(leader).or_default() += 1;
-        self.nodes[leader].leaders += 1;
+        allowed.retain(|&i| self.nodes[i].has_room());
+        let (shard_hash, mut spread) = (hash_shard(&shard.key), self.take_spread(shard));
+        let leader = allowed.iter().copied().min_by_key(|&i| {
+            let node = &self.nodes[i];
+            (
+                node.is_last_resort(shard),
+                spread.leaders[i].price(node.leaders),
+                Reverse(mix(shard_hash, node.hash)),
+            )
+        });
+        if let Some(leader) = leader {
+            for count in [&mut spread.leaders[leader].count, &mut spread.replicas[leader].count] {
+                *count += 1;
+            }
+            self.nodes[leader].leaders.count += 1;
+            self.nodes[leader].replicas.count += 1;
+        }
+        self.spread = Some(spread);
+        let leader = leader.ok_or(Unplaceable::NoRoom)?;
         let (count, pool) = match replicated {
             true => (shard.replication_factor.min(VOTERS_MAX), self.capable(shard)),
-            false => (shard.replication_factor, roomy),
+            false => (shard.replication_factor, allowed),
         };
-        let replicas = self.followers(count.saturating_sub(1), shard_hash, vec![leader], pool);
+        let replicas = self.followers(shard, count.saturating_sub(1), vec![leader], pool);
         Ok(PlannedSeat {
             key: shard.key.clone(),
             incarnation: shard.incarnation,
@@ -249,48 +310,66 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Adds up to `count` of `left` to `chosen` and returns them: the best-ranked, in zones the shard lacks if possible.
+    /// Adds up to `count` of `left` to `chosen` and returns them: the cheapest, in zones the shard lacks if possible.
     fn followers(
         &mut self,
+        shard: &ShardFacts,
         count: u32,
-        shard_hash: u64,
         mut chosen: Vec<usize>,
         mut left: Vec<usize>,
     ) -> Vec<String> {
-        let first = chosen.len();
+        let (first, shard_hash, mut spread) = (chosen.len(), hash_shard(&shard.key), self.take_spread(shard));
         left.retain(|&i| !chosen.contains(&i) && self.nodes[i].has_room());
         for _ in 0..count {
             let next = left.iter().copied().min_by_key(|&i| {
-                let zone = &self.nodes[i].facts.zone;
-                let taken = zone.is_some() && chosen.iter().any(|&c| self.nodes[c].facts.zone == *zone);
-                (self.nodes[i].facts.standing, taken, std::cmp::Reverse(mix(shard_hash, self.nodes[i].hash)))
+                let node = &self.nodes[i];
+                let taken = chosen.iter().any(|&c| self.nodes[c].zone == node.zone);
+                let price = spread.replicas[i].price(node.replicas);
+                (
+                    node.facts.standing,
+                    node.is_last_resort(shard),
+                    taken,
+                    price,
+                    Reverse(mix(shard_hash, node.hash)),
+                )
             });
             let Some(next) = next else { break };
             left.retain(|&i| i != next);
-            self.nodes[next].copies += 1;
+            spread.replicas[next].count += 1;
+            self.nodes[next].replicas.count += 1;
             chosen.push(next);
         }
+        self.spread = Some(spread);
         chosen[first..].iter().map(|&i| self.nodes[i].facts.node_id.clone()).collect()
+    }
+}
+
+impl Seat {
+    fn members(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.leader).chain(&self.replicas)
     }
 }
 
 impl Candidate<'_> {
     fn in_region(&self, shard: &ShardFacts) -> bool {
-        shard.region.as_ref().is_none_or(|region| *region == self.facts.region)
+        shard
+            .region
+            .as_ref()
+            .is_none_or(|home| *home == self.facts.region || self.facts.bridged_from.contains(home))
+    }
+
+    fn is_last_resort(&self, shard: &ShardFacts) -> bool {
+        self.facts.full && shard.has_log
+            || shard.region.as_ref().is_some_and(|home| *home != self.facts.region)
     }
 
     fn has_room(&self) -> bool {
-        self.facts.shards_max.is_none_or(|max| self.leaders + self.copies < max)
+        self.facts.shards_max.is_none_or(|max| self.replicas.count < max)
     }
 }
 
 fn stream_ref(key: &AssignmentKey) -> StreamRef<'_> {
     (&key.tenant_id, &key.namespace, key.kind, &key.stream)
-}
-
-/// An even share, rounded up.
-fn share(of: usize, among: usize) -> u32 {
-    u32::try_from(of.div_ceil(among.max(1))).unwrap_or(u32::MAX)
 }
 
 fn hash_shard(key: &AssignmentKey) -> u64 {

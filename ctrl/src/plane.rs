@@ -16,7 +16,7 @@ use crate::lease::{LeaseRules, Leases};
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::store::{Store, StoreError};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Policy, Supervisor};
 
 /// Settings that routes and loops read.
 #[derive(Clone, Debug)]
@@ -34,6 +34,7 @@ pub struct Settings {
     pub change_retention_rows: u64,
     /// Life of a token that names none.
     pub token_ttl: Duration,
+    pub moves: Policy,
     pub bootstrap: Option<BootstrapSettings>,
 }
 
@@ -66,6 +67,7 @@ impl Default for Settings {
             changes_limit: 1_000,
             change_retention_rows: 10_000,
             token_ttl: Duration::from_secs(900),
+            moves: Policy::default(),
             bootstrap: None,
         }
     }
@@ -93,6 +95,7 @@ impl Plane {
     pub fn open(store: Arc<dyn Store>, settings: Settings) -> Result<Arc<Plane>, StoreError> {
         let birth = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
         let ledger = Arc::new(Ledger::open(store, settings.change_retention_rows, birth)?);
+        let tracker = Mutex::new(Tracker::new(settings.moves.clone(), clock::since_boot()));
         Ok(Arc::new(Plane {
             ledger,
             leases: Mutex::new(Leases::new(settings.lease, clock::since_boot())),
@@ -100,7 +103,7 @@ impl Plane {
             metrics: Metrics::new(),
             epoch: RandomId(rand::random()),
             reported: Notify::new(),
-            tracker: Mutex::default(),
+            tracker,
             orphan_reports: Mutex::default(),
             to_place: Notify::new(),
             drain: watch::Sender::new(false),

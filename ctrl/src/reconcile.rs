@@ -9,6 +9,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::assignment::{self, Applied, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
 use crate::features::Replication;
+use crate::lease::Leases;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
 use crate::placement::{self, NodeFacts, Plan, Seat, ShardFacts, Standing, Unplaceable};
@@ -17,6 +18,7 @@ use crate::redundancy::Redundancy;
 use crate::registry::{self, RegistryError};
 use crate::row;
 use crate::store::{StoreError, Want};
+use crate::supervisor::Supervisor;
 use crate::{clock, failover};
 
 /// Shortest pause between two passes, so that a burst of creations is placed together.
@@ -73,12 +75,7 @@ async fn run_passes(plane: &Arc<Plane>, token: PlacementToken) {
 
 /// One pass: reads the facts, plans, writes.
 pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Applied, ApplyError> {
-    let reading = Arc::clone(plane);
-    let planned = tokio::task::spawn_blocking(move || plan_pass(&reading)).await;
-    let plan = match planned {
-        Ok(plan) => plan.map_err(WriteError::Store)?,
-        Err(e) => std::panic::resume_unwind(e.into_panic()),
-    };
+    let plan = plan(plane).await?;
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     plane.metrics.shards_unplaceable.set(count(plan.unplaceable.len()));
     let mut total = Applied::default();
@@ -98,6 +95,13 @@ pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Appli
     Ok(total)
 }
 
+/// Plans the shards that need a broker, without writing.
+pub(crate) async fn plan(plane: &Arc<Plane>) -> Result<Plan, StoreError> {
+    let reading = Arc::clone(plane);
+    let planned = tokio::task::spawn_blocking(move || plan_pass(&reading)).await;
+    planned.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
 fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     let everything = |prefix: Vec<u8>| Want::under(&prefix, usize::MAX);
     let wants = [row::nodes(), row::streams(), row::caches(), row::assignments()].map(everything);
@@ -107,13 +111,10 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     count_nodes(plane, &nodes);
     let now = clock::since_boot();
     let replication = plane.ledger.view(Replication::read)?.is_usable();
-    let facts: Vec<NodeFacts> = {
+    let facts: Vec<NodeFacts> = plane.supervise(|supervisor, _| {
         let leases = plane.leases();
-        nodes
-            .into_iter()
-            .map(|node| facts_of(&node, leases.is_late(&node, now), leases.is_over(&node, now)))
-            .collect()
-    };
+        nodes.iter().map(|node| facts_of(node, &leases, supervisor, now)).collect()
+    })?;
     // Both sides are in the order of keys.
     let seats: Vec<Assignment> = assignments.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
     let mut shards = Vec::with_capacity(seats.len());
@@ -138,7 +139,8 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     Ok(placement::plan(&facts, &shards))
 }
 
-fn facts_of(node: &Node, late: bool, over: bool) -> NodeFacts {
+fn facts_of(node: &Node, leases: &Leases, supervisor: &Supervisor, now: Duration) -> NodeFacts {
+    let (late, over) = (leases.is_late(node, now), leases.is_over(node, now));
     let standing = match node.status.lifecycle {
         Lifecycle::Live if !late => Standing::Eligible,
         Lifecycle::Live | Lifecycle::Draining => Standing::Serving,
@@ -153,6 +155,9 @@ fn facts_of(node: &Node, late: bool, over: bool) -> NodeFacts {
         standing,
         replicates: node.replicates(),
         just_started: clock::wall_millis().abs_diff(node.status.registered_at_millis) < STARTUP_WAIT_MS,
+        cores: node.status.process.map_or(1, |process| process.cores),
+        bridged_from: supervisor.policy.bridges.sources(&node.spec.region).cloned().collect(),
+        full: supervisor.is_full(&node.node_id, now),
     }
 }
 
@@ -187,7 +192,7 @@ fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
         },
         incarnation: cache.incarnation,
         replication_factor: cache.replication_factor,
-        region: None,
+        region: cache.region.clone(),
         routing: None,
         // Whether a cache is kept in a log is the broker's setting; the safe answer holds for both.
         has_log: true,

@@ -1,12 +1,13 @@
 //! Compares the replicas that a stream or cache asks for with those that it gets.
 
-use felix_wire::control::{Assignment, Cache, Consistency, Node, ResourceKind, Stream};
+use felix_wire::control::{Assignment, Cache, Consistency, Node, RegionBridges, ResourceKind, Stream};
 
 use crate::features::Replication;
 use crate::ledger::{Ledger, Tx};
 use crate::limits::VOTERS_MAX;
 use crate::row;
 use crate::store::{StoreError, Want};
+use crate::supervisor::Spec;
 
 /// The settings of a stream or cache that decide how it is replicated.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +44,7 @@ impl<'a> From<&'a Cache> for Redundancy<'a> {
         Redundancy {
             kind: ResourceKind::Cache,
             path: [&cache.tenant_id, &cache.namespace, &cache.cache],
-            region: None,
+            region: cache.region.as_deref(),
             durable: true,
             consistency: cache.consistency,
             factor: cache.replication_factor,
@@ -54,19 +55,34 @@ impl<'a> From<&'a Cache> for Redundancy<'a> {
 impl Redundancy<'_> {
     /// Whether new shards are replicated if there are brokers for it.
     pub fn wants_quorum(&self) -> bool {
-        self.factor > 1 && self.durable && self.consistency == Consistency::Quorum
+        self.factor > 1 && self.durable
+    }
+
+    /// What its shards should be like.
+    pub fn spec(&self) -> Spec {
+        Spec {
+            replicas: if self.durable { self.factor.clamp(1, VOTERS_MAX) as usize } else { 1 },
+            region: self.region.map(str::to_owned),
+            leased: self.consistency == Consistency::Leader,
+            durable: self.durable,
+            has_log: self.durable,
+        }
     }
 
     /// Explains why there are, or will be, fewer replicas than requested, or too few to survive a failure.
-    pub fn warning(&self, tx: &mut Tx<'_>) -> Result<Option<String>, StoreError> {
+    pub fn warning(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<String>, StoreError> {
         let Redundancy { path: [.., name], factor, .. } = *self;
-        Ok(match self.granted(tx)? {
-            Some(Granted { replicas, why }) if replicas < factor => Some(format!(
-                "`{name}` gets {replicas} of {factor} replicas, and more cannot be added later: {why}"
-            )),
+        Ok(match self.granted(tx, bridges)? {
+            Some(Granted { replicas, why }) if replicas < factor => {
+                Some(format!("`{name}` gets {replicas} of {factor} replicas for now: {why}"))
+            }
             Some(Granted { replicas: 2, .. }) => Some(format!(
                 "`{name}` gets 2 replicas, so its shards are unavailable while either is down; a quorum needs 3 to \
                  survive a failure"
+            )),
+            Some(_) if self.consistency == Consistency::Leader => Some(format!(
+                "`{name}` has `leader` consistency, so a failover can lose the last second of acknowledged writes; \
+                 `quorum` loses none"
             )),
             _ => None,
         })
@@ -74,21 +90,31 @@ impl Redundancy<'_> {
 
     /// The replicas that a shard has or will get, if more than one was requested.
     pub fn copies(&self, ledger: &Ledger) -> Result<Option<u32>, StoreError> {
-        Ok(ledger.view(|tx| self.granted(tx))?.map(|granted| granted.replicas))
-    }
-
-    fn granted(&self, tx: &mut Tx<'_>) -> Result<Option<Granted>, StoreError> {
         let Redundancy { path: [tenant, namespace, name], factor, .. } = *self;
         if factor == 1 {
             return Ok(None);
         }
+        ledger.view(|tx| {
+            let first =
+                tx.keys(Want::under(&row::assignments_of(tenant, namespace, self.kind, name), 1))?.pop();
+            let placed: Option<Assignment> = first.map(|key| tx.get(&key)).transpose()?.flatten();
+            match placed {
+                Some(row) => Ok(u32::try_from(row.members().count()).ok()),
+                None => Ok(self.granted(tx, &RegionBridges::default())?.map(|granted| granted.replicas)),
+            }
+        })
+    }
+
+    fn granted(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<Granted>, StoreError> {
+        let factor = self.factor;
+        if factor == 1 {
+            return Ok(None);
+        }
         let nodes = tx.list::<Node>(&row::nodes())?;
-        let in_region = |node: &Node| self.region.is_none_or(|region| region == node.spec.region);
+        let in_region = |node: &Node| bridges.allows(self.region, &node.spec.region);
         let brokers = nodes.iter().filter(|(_, node)| node.replicates() && in_region(node)).count();
-        let (expected, mut why) = if !self.durable {
+        let (replicas, why) = if !self.durable {
             (1, "in-memory streams are not replicated")
-        } else if self.consistency != Consistency::Quorum {
-            (1, "replication needs `quorum` consistency at creation")
         } else if brokers > 1 && !Replication::read(tx)?.is_usable() {
             (1, "replication is not enabled; see `felix cluster upgrade`")
         } else if brokers < factor.min(VOTERS_MAX) as usize {
@@ -96,12 +122,6 @@ impl Redundancy<'_> {
         } else {
             (factor.min(VOTERS_MAX) as usize, "a shard has at most 5")
         };
-        let first = tx.keys(Want::under(&row::assignments_of(tenant, namespace, self.kind, name), 1))?.pop();
-        let placed: Option<Assignment> = first.map(|key| tx.get(&key)).transpose()?.flatten();
-        let replicas = placed.map_or(expected, |row| row.members().count());
-        if replicas != expected {
-            why = "the count was fixed at creation";
-        }
         Ok(Some(Granted { replicas: u32::try_from(replicas).unwrap_or(factor), why }))
     }
 }

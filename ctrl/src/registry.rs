@@ -5,14 +5,14 @@
 
 mod admission;
 
-pub use admission::admit;
+pub use admission::{admit, store_counter};
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use felix_wire::control::{
-    Assignment, Capacity, Lifecycle, NameError, Node, NodeSpec, NodeStatus, RegisterNode, Rejection,
-    check_node_id,
+    Assignment, Capacity, Lifecycle, NameError, Node, NodeSpec, NodeStatus, NodeStorage, RegisterNode,
+    Rejection, check_node_id,
 };
 use serde::Deserialize;
 
@@ -85,6 +85,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             incarnation: previous + 1,
             features: body.features.clone(),
             process: None,
+            storage: NodeStorage::default(),
         },
     };
     if features::is_enabled(tx)? && features::lacks_replication(&node) {

@@ -144,6 +144,11 @@ pub fn automatic_features() -> Key {
     key(&["cluster", "automatic-features"])
 }
 
+/// Whether an operator has paused drains and balancing.
+pub fn placement_paused() -> Key {
+    key(&["cluster", "placement-paused"])
+}
+
 pub fn events() -> Key {
     prefix(&["event"])
 }

@@ -1,9 +1,17 @@
 //! Tracks shards and what brokers report about them. Sans-io: time is an argument. Scope: one per process.
 //! Owns: a parsed copy of the node and assignment rows, and the latest reports. Brokers resend those after a restart.
-//! Invariants: only reports of a node's registered process count; memory is bounded by the rows.
-//! Not here: choosing brokers for a shard (`placement`), writing decisions (`failover`).
+//! Invariants: only reports of a node's registered process count; memory is bounded by the rows; a move's state is in its
+//! row, so a restart resumes it.
+//! Not here: the first placement of a shard (`placement`), writing decisions (`failover`).
 
+mod change;
+mod decision;
+mod hosts;
+mod operator;
+mod planner;
+mod progress;
 mod promotion;
+mod recovery;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -12,26 +20,78 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{
-    Assignment, BrokerReport, Node, RandomId, ReplicaPhase, ReplicaStatus, ShardRef, Suspect,
+    Assignment, BrokerReport, Membership, Node, Quorum, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus,
+    Salted, ShardRef, Suspect, Voter,
 };
 
-pub use self::promotion::{Cause, Decision};
+pub use self::change::Change;
+pub use self::decision::{Cause, Decision};
+pub use self::operator::{Order, Refusal};
+pub use self::planner::{Blocked, Step};
+use self::progress::Serving;
 pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
 
 /// Brokers report every second. After this much silence, a broker is no candidate and its suspicions lapse.
 const REPORT_TTL: Duration = Duration::from_secs(3);
+/// How long a broker is not given a shard again after it failed to take it. It doubles twice.
+const BACKOFF_FIRST: Duration = Duration::from_secs(300);
 
-/// Give it rows and reports, then call [`Supervisor::decide`].
+/// Give it rows and reports, then call [`Supervisor::decide`] and [`Supervisor::start_moves`].
 #[derive(Debug, Default)]
 pub struct Supervisor {
+    pub policy: Policy,
+    /// By incarnation.
+    pub specs: BTreeMap<u64, Spec>,
+    /// It cannot have heard from any broker before this.
+    pub started_at: Duration,
     brokers: BTreeMap<String, Broker>,
     shards: BTreeMap<ShardRef, Shard>,
+}
+
+/// The cluster's settings for moves.
+#[derive(Clone, Debug)]
+pub struct Policy {
+    pub bridges: RegionBridges,
+    /// How long a replica may be down before another broker replaces it.
+    pub restore_after: Duration,
+    /// How long a copy may go without progress.
+    pub stall_after: Duration,
+    /// No drain or balancing starts.
+    pub paused: bool,
+    /// Unreplicated shards may become replicated.
+    pub replication: bool,
+}
+
+impl Default for Policy {
+    fn default() -> Policy {
+        Policy {
+            bridges: RegionBridges::default(),
+            restore_after: Duration::from_secs(300),
+            stall_after: Duration::from_secs(120),
+            paused: false,
+            replication: false,
+        }
+    }
+}
+
+/// What a stream or cache asks of its shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Spec {
+    pub replicas: usize,
+    pub region: Option<String>,
+    /// `leader` consistency.
+    pub leased: bool,
+    pub durable: bool,
+    /// It is durable, or was.
+    pub has_log: bool,
 }
 
 #[derive(Debug)]
 struct Broker {
     node: Node,
     contact: Option<Contact>,
+    /// When it last reported, or became known.
+    seen_at: Duration,
 }
 
 /// The reports of a broker's current process.
@@ -42,19 +102,28 @@ struct Contact {
     last_at: Duration,
     /// When it last completed the fencing of any shard.
     progress_at: Duration,
+    /// When a peer last suspected it.
+    silent_at: Option<Duration>,
+    leaving: bool,
     stopping: bool,
+    free_bytes: Option<u64>,
     suspects: Vec<Suspect>,
 }
 
 #[derive(Debug)]
 struct Shard {
     row: Assignment,
+    written_at: Duration,
     reports: Vec<Reported>,
-    /// When the row was written, or the shard last lacked a majority.
+    /// The membership that each broker has stored, and the deletion orders that were carried out.
+    stored: BTreeMap<String, Quorum>,
+    deleted: Vec<Salted>,
+    /// When its term began, or it last lacked a majority.
     since: Duration,
-    /// Terms since it last served, and their leaders, least recent first.
+    /// Terms since it last served, and their leaders, least recent first. There are none once this term has served.
     attempts: u32,
     tried: Vec<String>,
+    setbacks: Vec<Setback>,
 }
 
 #[derive(Debug)]
@@ -62,34 +131,55 @@ struct Reported {
     node_id: String,
     process: RandomId,
     status: ReplicaStatus,
+    /// When its phase or its end last changed.
+    since: Duration,
+}
+
+/// A move to a broker failed or was cancelled.
+#[derive(Debug)]
+struct Setback {
+    node_id: String,
+    at: Duration,
+    pause: Duration,
 }
 
 impl Supervisor {
     /// Replaces the node rows.
-    pub fn set_nodes(&mut self, nodes: Vec<Node>) {
+    pub fn set_nodes(&mut self, nodes: Vec<Node>, now: Duration) {
         let mut before = std::mem::take(&mut self.brokers);
         for node in nodes {
-            let same =
-                before.remove(&node.node_id).filter(|old| old.node.status.process == node.status.process);
-            self.brokers
-                .insert(node.node_id.clone(), Broker { node, contact: same.and_then(|old| old.contact) });
+            let old = before.remove(&node.node_id);
+            let seen_at = old.as_ref().map_or(now, |old| old.seen_at);
+            let contact =
+                old.filter(|old| old.node.status.process == node.status.process).and_then(|old| old.contact);
+            self.brokers.insert(node.node_id.clone(), Broker { node, contact, seen_at });
         }
     }
 
     /// Adds or updates an assignment row.
     pub fn set_row(&mut self, row: Assignment, now: Duration) {
-        let new =
-            || Shard { row: row.clone(), reports: Vec::new(), since: now, attempts: 0, tried: Vec::new() };
-        let shard = self.shards.entry(row.shard_ref()).or_insert_with(new);
-        if shard.row.generation == row.generation {
-            return;
+        match self.shards.get_mut(&row.shard_ref()) {
+            Some(shard) => shard.set_row(row, now),
+            None => _ = self.shards.insert(row.shard_ref(), Shard::new(row, now)),
         }
-        let is_member = |node_id: &String| row.members().any(|member| member == node_id);
-        shard.reports.retain(|report| is_member(&report.node_id));
-        shard.tried.retain(|node_id| is_member(node_id) && *node_id != row.leader);
-        shard.tried.push(row.leader.clone());
-        shard.attempts = shard.attempts.saturating_add(1);
-        (shard.row, shard.since) = (row, now);
+    }
+
+    /// Notes a decision that was written. A move that failed is not tried again for a while.
+    pub fn written(&mut self, decision: &Decision, now: Duration) {
+        let Some(shard) =
+            self.shards.get_mut(&decision.row.shard_ref()).filter(|_| decision.cause == Cause::Aborted)
+        else {
+            return;
+        };
+        let last = shard.setbacks.iter().find(|setback| setback.node_id == decision.to);
+        let pause = last.map_or(BACKOFF_FIRST, |last| (last.pause * 2).min(BACKOFF_FIRST * 4));
+        shard
+            .setbacks
+            .retain(|setback| setback.node_id != decision.to && now < setback.at + setback.pause * 2);
+        // No `from` means that there was no move: a former voter was down or had diverged.
+        if !decision.from.is_empty() {
+            shard.setbacks.push(Setback { node_id: decision.to.clone(), at: now, pause });
+        }
     }
 
     /// Forgets a deleted shard.
@@ -109,7 +199,8 @@ impl Supervisor {
 
     /// Takes a report. Returns false if it is not from the node's registered process.
     pub fn report(&mut self, node_id: &str, report: BrokerReport, now: Duration) -> bool {
-        let BrokerReport { process, seq, stopping, suspects, replicas } = report;
+        let BrokerReport { process, seq, stopping, suspects, replicas, leaving, free_bytes, memberships } =
+            report;
         let Some(broker) = self.brokers.get_mut(node_id).filter(|broker| broker.process() == Some(process))
         else {
             return false;
@@ -118,15 +209,48 @@ impl Supervisor {
         if seq < contact.seq {
             return true;
         }
-        *contact = Contact { seq, last_at: now, stopping, suspects, ..*contact };
+        *contact = Contact {
+            seq,
+            last_at: now,
+            leaving,
+            stopping,
+            free_bytes,
+            suspects: suspects.clone(),
+            ..*contact
+        };
+        broker.seen_at = now;
         for status in replicas {
             if let Some(shard) = self.shards.get_mut(&status.shard)
-                && shard.take(Reported { node_id: node_id.to_owned(), process, status })
+                && shard.take(Reported { node_id: node_id.to_owned(), process, status, since: now })
             {
                 contact.progress_at = now;
             }
         }
+        for membership in memberships {
+            self.shards
+                .entry(membership.shard)
+                .and_modify(|shard| shard.take_membership(node_id, membership));
+        }
+        for Suspect { node_id, process } in suspects {
+            let broker = self.brokers.get_mut(&node_id).filter(|broker| broker.process() == Some(process));
+            broker
+                .and_then(|broker| broker.contact.as_mut())
+                .into_iter()
+                .for_each(|own| own.silent_at = Some(now));
+        }
         true
+    }
+
+    /// Whether a broker that is shutting down should wait, because a shard that it leads can still be handed over.
+    pub fn is_handing_over(&self, node_id: &str, now: Duration) -> bool {
+        let led = self.shards.values().filter(|shard| shard.row.leader == node_id);
+        led.filter_map(|shard| self.serving(shard, now))
+            .any(|serving| serving.shard.row.replicas.iter().any(|member| serving.can_succeed(member)))
+    }
+
+    /// Whether a broker has reported that it has no disk space left.
+    pub fn is_full(&self, node_id: &str, now: Duration) -> bool {
+        self.contact(node_id, now).is_some_and(|contact| contact.free_bytes == Some(0))
     }
 
     /// The reports of a broker that is serving and in contact.
@@ -137,6 +261,18 @@ impl Supervisor {
 
     fn process(&self, node_id: &str) -> Option<RandomId> {
         self.brokers.get(node_id)?.process()
+    }
+
+    fn spec(&self, shard: &Shard) -> Option<&Spec> {
+        self.specs.get(&shard.row.incarnation)
+    }
+
+    /// Whether the broker is in a region that may hold the shard.
+    fn may_lead(&self, shard: &Shard, node_id: &str) -> bool {
+        let home = self.spec(shard).and_then(|spec| spec.region.as_deref());
+        self.brokers
+            .get(node_id)
+            .is_some_and(|broker| self.policy.bridges.allows(home, &broker.node.spec.region))
     }
 
     /// What a member's current process last reported about its replica.
@@ -156,12 +292,32 @@ impl Supervisor {
         shard.row.members().filter(|observer| self.suspects(observer, node_id, now)).count()
     }
 
-    /// The report of a member whose replica can vote and lead now. A vacant vote accepts any replica.
-    fn usable<'a>(&self, shard: &'a Shard, node_id: &str, now: Duration) -> Option<&'a ReplicaStatus> {
+    fn is_unreachable(&self, shard: &Shard, node_id: &str, now: Duration) -> bool {
+        shard.has_majority(|observer| self.suspects(observer, node_id, now))
+    }
+
+    /// The report of a member whose replica is running, whether it votes or not.
+    fn working<'a>(&self, shard: &'a Shard, node_id: &str, now: Duration) -> Option<&'a ReplicaStatus> {
         let up = !self.contact(node_id, now)?.stopping
             && self.brokers.get(node_id)?.node.replicates()
-            && self.suspicions(shard, node_id, now) < shard.majority();
-        self.replica(shard, node_id).filter(|status| up && shard.defect(node_id, status).is_none())
+            && !self.is_unreachable(shard, node_id, now);
+        self.replica(shard, node_id).filter(|status| up && fault(status).is_none())
+    }
+
+    /// The report of a member whose replica can vote and lead now. A vacant vote accepts any replica.
+    fn usable<'a>(&self, shard: &'a Shard, node_id: &str, now: Duration) -> Option<&'a ReplicaStatus> {
+        self.working(shard, node_id, now)
+            .filter(|status| shard.may_vote(node_id) && !shard.is_lost(node_id, status))
+    }
+
+    fn serving<'a>(&'a self, shard: &'a Shard, now: Duration) -> Option<Serving<'a>> {
+        let quorum =
+            shard.row.quorum.as_ref().filter(|quorum| !quorum.frozen && !quorum.voters.is_empty())?;
+        let leader = self.usable(shard, &shard.row.leader, now)?;
+        (is_serving(leader)
+            && leader.term == quorum.term
+            && self.process(&shard.row.leader) == Some(quorum.leader_process))
+        .then_some(Serving { supervisor: self, shard, quorum, leader, now })
     }
 }
 
@@ -172,37 +328,123 @@ impl Broker {
 }
 
 impl Shard {
-    fn majority(&self) -> usize {
-        self.row.members().count() / 2 + 1
+    fn new(row: Assignment, now: Duration) -> Shard {
+        Shard {
+            tried: Vec::new(),
+            attempts: u32::from(row.quorum.as_ref().is_some_and(|quorum| quorum.term > 0)),
+            row,
+            written_at: now,
+            reports: Vec::new(),
+            stored: BTreeMap::new(),
+            deleted: Vec::new(),
+            since: now,
+            setbacks: Vec::new(),
+        }
+    }
+
+    fn set_row(&mut self, row: Assignment, now: Duration) {
+        if self.row.generation == row.generation {
+            return;
+        }
+        let term = |row: &Assignment| row.quorum.as_ref().map(|quorum| quorum.term);
+        if term(&row) != term(&self.row) {
+            self.tried.retain(|node_id| row.has_member(node_id) && *node_id != row.leader);
+            self.tried.push(row.leader.clone());
+            (self.attempts, self.since) = (self.attempts.saturating_add(1), now);
+        }
+        if let Some(quorum) = &row.quorum {
+            self.reports.retain(|old| {
+                row.has_member(&old.node_id) && old.status.salt == quorum.salt_of(&old.node_id)
+            });
+            self.deleted.retain(|order| quorum.deletions.contains(order));
+            self.stored
+                .retain(|_, stored| quorum.frozen || stored.voters_generation >= quorum.voters_generation);
+        }
+        (self.row, self.written_at) = (row, now);
+    }
+
+    /// Whether the member has a vote, or will get one when the shard's first voters are chosen.
+    fn may_vote(&self, node_id: &str) -> bool {
+        match &self.row.quorum {
+            Some(quorum) if !quorum.voters.is_empty() => quorum.has_voter(node_id),
+            Some(Quorum { first_term: None, .. }) => true,
+            _ => node_id == self.row.leader,
+        }
+    }
+
+    fn has_majority(&self, counts: impl Fn(&str) -> bool) -> bool {
+        let voters = || self.row.members().filter(|member| self.may_vote(member));
+        2 * voters().filter(|member| counts(member)).count() > voters().count()
+    }
+
+    /// Whether the member has another replica than the one that votes.
+    fn is_lost(&self, node_id: &str, status: &ReplicaStatus) -> bool {
+        let listed = self.row.quorum.as_ref().and_then(|quorum| quorum.replica_of(node_id));
+        listed.is_some_and(|listed| Some(listed) != status.replica)
+    }
+
+    /// The size of its largest replica, if any has reported.
+    fn bytes(&self) -> Option<u64> {
+        self.reports.iter().map(|report| report.status.bytes).max()
+    }
+
+    fn avoids(&self, node_id: &str, now: Duration) -> bool {
+        self.setbacks.iter().any(|setback| setback.node_id == node_id && now < setback.at + setback.pause)
     }
 
     /// Stores a member's report. Returns whether it shows that the leader has just won its votes.
-    fn take(&mut self, report: Reported) -> bool {
+    fn take(&mut self, mut report: Reported) -> bool {
         let Some(quorum) = &self.row.quorum else { return false };
-        if !self.row.members().any(|member| *member == report.node_id) {
+        if !self.row.has_member(&report.node_id) || report.status.salt != quorum.salt_of(&report.node_id) {
             return false;
         }
         let elected = |report: &Reported| {
             report.node_id == self.row.leader
                 && report.status.term == quorum.term
-                && matches!(report.status.phase, ReplicaPhase::Recovering | ReplicaPhase::Serving)
+                && (report.status.phase == ReplicaPhase::Recovering || is_serving(&report.status))
         };
         let progress = elected(&report) && !self.reports.iter().any(elected);
-        if elected(&report) && report.status.phase == ReplicaPhase::Serving {
+        if elected(&report) && is_serving(&report.status) {
             (self.attempts, self.tried) = (0, Vec::new());
         }
-        self.reports.retain(|old| old.node_id != report.node_id);
+        let state = |report: &Reported| (report.status.phase, report.status.end, report.status.damaged);
+        if let Some(old) = self.reports.extract_if(.., |old| old.node_id == report.node_id).next()
+            && state(&old) == state(&report)
+        {
+            report.since = old.since;
+        }
         self.reports.push(report);
         progress
     }
 
-    /// Why a member's replica cannot vote.
-    fn defect(&self, node_id: &str, status: &ReplicaStatus) -> Option<ReplicaState> {
-        let listed = self.row.quorum.as_ref()?.replica_of(node_id);
-        match (status.phase, status.replica) {
-            (ReplicaPhase::Diverged, _) => Some(ReplicaState::Diverged),
-            (ReplicaPhase::Failed, _) | (_, None) => Some(ReplicaState::Failed),
-            (_, Some(id)) => listed.is_some_and(|listed| listed != id).then_some(ReplicaState::Lost),
+    /// Any broker may hold a frozen shard. Otherwise only members are believed.
+    fn take_membership(&mut self, node_id: &str, Membership { stored, deleted, .. }: Membership) {
+        let quorum = self.row.quorum.as_ref();
+        if self.row.has_member(node_id) || quorum.is_some_and(|quorum| quorum.frozen) {
+            self.stored.extend(stored.map(|stored| (node_id.to_owned(), stored)));
         }
+        self.deleted.retain(|order| order.node_id != node_id);
+        let orders = quorum.iter().flat_map(|quorum| &quorum.deletions);
+        self.deleted.extend(
+            orders.filter(|order| order.node_id == node_id && deleted.contains(&order.salt)).cloned(),
+        );
     }
+}
+
+fn is_serving(status: &ReplicaStatus) -> bool {
+    matches!(status.phase, ReplicaPhase::Serving | ReplicaPhase::HandingOver)
+}
+
+/// Why a replica has stopped.
+fn fault(status: &ReplicaStatus) -> Option<ReplicaState> {
+    match (status.phase, status.replica) {
+        (ReplicaPhase::Diverged, _) => Some(ReplicaState::Diverged),
+        (ReplicaPhase::Failed, _) | (_, None) if status.damaged => Some(ReplicaState::Damaged),
+        (ReplicaPhase::Failed, _) | (_, None) => Some(ReplicaState::Failed),
+        _ => None,
+    }
+}
+
+fn is_majority(set: &[Voter], counts: impl Fn(&Voter) -> bool) -> bool {
+    2 * set.iter().filter(|voter| counts(voter)).count() > set.len()
 }

@@ -48,7 +48,7 @@ pub async fn create(
     let creation =
         plane.ledger.write(move |tx| catalog::create_cache(tx, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
-    warnings.check_replicas(&plane.ledger, resource)?;
+    warnings.check_replicas(&plane, resource)?;
     match creation {
         Creation::Created(cache) => {
             plane.wake_placement();
@@ -72,11 +72,16 @@ pub async fn patch(
     State(plane): State<Arc<Plane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
+    Extension(warnings): Extension<Warnings>,
     Document(body): Document<CachePatch>,
 ) -> Result<Json<CacheView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
+    let warns = body.replication_factor.is_some() || body.consistency.is_some();
     let patched =
         plane.ledger.write(move |tx| catalog::patch_cache(tx, &tenant, &namespace, &name, &body)).await?;
+    if warns {
+        warnings.check_replicas(&plane, &patched)?;
+    }
     Ok(Json(view(&plane, patched)?))
 }
 

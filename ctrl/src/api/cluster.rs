@@ -6,15 +6,15 @@ use axum::extract::{DefaultBodyLimit, FromRequest, Path, Request, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use felix_wire::control::{
-    Action, BrokerReport, ClusterEvent, ClusterHealth, NODE_ID_BYTES_MAX, Object, Page, REPORT_REPLICAS_MAX,
-    ReplicaStatus, ReportAck,
+    Action, BrokerReport, ClusterEvent, ClusterHealth, NODE_ID_BYTES_MAX, Object, Page, Quorum,
+    REPORT_REPLICAS_MAX, ReplicaStatus, ReportAck, check_node_id,
 };
 
 use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
-use crate::limits::{REPLICA_REPORT_BYTES_MAX, VOTERS_MAX};
+use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::plane::Plane;
 use crate::{health, row};
 
@@ -36,22 +36,42 @@ async fn report(
     caller.require_node(&node_id)?;
     let Document::<BrokerReport>(report) = Document::from_request(request, &()).await?;
     let oversized = |status: &ReplicaStatus| {
-        status.followers.len() > VOTERS_MAX as usize
+        status.followers.len() > MEMBERS_MAX
             || status.followers.iter().any(|follower| follower.node_id.len() > NODE_ID_BYTES_MAX)
     };
-    if report.replicas.len().max(report.suspects.len()) > REPORT_REPLICAS_MAX
+    if report.replicas.len().max(report.suspects.len()).max(report.memberships.len()) > REPORT_REPLICAS_MAX
+        || report.memberships.iter().filter_map(|membership| membership.stored.as_ref()).any(is_malformed)
         || report.replicas.iter().any(oversized)
     {
-        return Err(ApiError::invalid("too many replicas, followers or suspects, or a node id is too long"));
+        return Err(ApiError::invalid(
+            "too many replicas, members or suspects, or an invalid node id or generation",
+        ));
     }
-    let has_news = report.stopping || !report.suspects.is_empty() || !report.replicas.is_empty();
-    if !plane.supervise(|supervisor, now| supervisor.report(&node_id, report, now))? {
-        return Err(ApiError::conflict("the report is not from the registered process of this node"));
-    }
+    let has_news = report.stopping
+        || report.leaving
+        || !(report.suspects.is_empty() && report.replicas.is_empty() && report.memberships.is_empty());
+    let leaving = report.leaving;
+    let taken = plane.supervise(|supervisor, now| {
+        supervisor.report(&node_id, report, now).then(|| leaving && supervisor.is_handing_over(&node_id, now))
+    })?;
+    let handing_over = taken
+        .ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))?;
     if has_news {
         plane.reported.notify_one();
     }
-    Ok(Json(ReportAck { epoch: plane.epoch }))
+    Ok(Json(ReportAck { epoch: plane.epoch, handing_over }))
+}
+
+/// A stored membership may become an assignment, so it must be one that this control plane could have written.
+fn is_malformed(stored: &Quorum) -> bool {
+    let sets = [&stored.voters, &stored.next_voters];
+    let salted = || stored.salts.iter().chain(&stored.set_aside).chain(&stored.deletions);
+    let mut names =
+        sets.into_iter().flatten().map(|voter| &voter.node_id).chain(salted().map(|own| &own.node_id));
+    sets.iter().any(|set| set.len() > MEMBERS_MAX || !set.is_sorted_by(|a, b| a.node_id < b.node_id))
+        || salted().count() > REPORT_REPLICAS_MAX
+        || stored.voters_generation >= 1 << 52
+        || names.any(|name| check_node_id(name).is_err())
 }
 
 async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<ClusterHealth>, ApiError> {

@@ -3,10 +3,12 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
+use crate::assignment::ApplyError;
 use crate::catalog::CatalogError;
 use crate::ledger::WriteError;
 use crate::registry::RegistryError;
 use crate::store::StoreError;
+use crate::supervisor::Refusal;
 use crate::tokens::SigningError;
 
 /// A refusal. `request::finish` makes the body of it, since only that knows the request id.
@@ -137,6 +139,25 @@ impl From<RegistryError> for ApiError {
             RegistryError::NotFound => ApiError::not_found(e.to_string()),
             RegistryError::Rejected(why, message) => ApiError::new(StatusCode::CONFLICT, why.code(), message),
             RegistryError::Conflict(_) => ApiError::conflict(e.to_string()),
+        }
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(Refusal { code, message }: Refusal) -> ApiError {
+        ApiError::new(
+            if code.starts_with("unknown_") { StatusCode::NOT_FOUND } else { StatusCode::CONFLICT },
+            code,
+            message,
+        )
+    }
+}
+
+impl From<ApplyError> for ApiError {
+    fn from(error: ApplyError) -> ApiError {
+        match error {
+            ApplyError::Write(error) => error.into(),
+            ApplyError::Fenced => ApiError::not_ready("another instance has taken over"),
         }
     }
 }

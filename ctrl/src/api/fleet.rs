@@ -36,8 +36,7 @@ pub async fn finalize(
     params: Params,
 ) -> Result<Json<Finalized>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    let dry_run = params.get("dry_run").map_or(Ok(false), str::parse);
-    let dry_run = dry_run.map_err(|_| ApiError::invalid("dry_run must be true or false"))?;
+    let dry_run = params.switch("dry_run")?;
     plane.ledger.write(move |tx| enable(tx, feature.clone(), dry_run)).await.map(Json)
 }
 

@@ -7,8 +7,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
-    Action, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement, NodeSpec,
-    NodeView, Object, RegisterAnswer, Registration,
+    Action, DrainStatus, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement,
+    NodeSpec, NodeView, Object, RegisterAnswer, Registration,
 };
 
 use super::auth::Caller;
@@ -43,8 +43,14 @@ pub async fn list(
     }
     // Before the rows, so that a concurrent change ends the caller's next wait.
     let version = since.map(|_| *plane.ledger.watch_nodes().borrow());
+    let region_bridges = plane.settings.moves.bridges.clone();
     let page = params.page()?.read(&plane.ledger, &row::nodes(), wanted)?;
-    Ok(Json(NodePage { items: views(&plane, page.items)?, next_cursor: page.next_cursor, version }))
+    Ok(Json(NodePage {
+        items: views(&plane, page.items)?,
+        next_cursor: page.next_cursor,
+        version,
+        region_bridges,
+    }))
 }
 
 pub async fn get(
@@ -111,6 +117,13 @@ pub async fn heartbeat(
         }
         ended => ended,
     };
+    if let Some(counter) = body.volume_counter {
+        let node_id = node_id.clone();
+        plane
+            .ledger
+            .write(move |tx| registry::store_counter(tx, &node_id, body.incarnation, counter))
+            .await?;
+    }
     Ok(Json(HeartbeatAnswer {
         node_id,
         lifecycle,
@@ -120,12 +133,28 @@ pub async fn heartbeat(
     }))
 }
 
+pub async fn drain_status(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+) -> Result<Json<DrainStatus>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    find(&plane, &node_id)?;
+    Ok(Json(plane.supervise(|supervisor, now| supervisor.drain_status(&node_id, now))?))
+}
+
+/// Refuses a drain that would strand a replicated shard or, with `strict`, any shard. Otherwise such shards stay.
 pub async fn drain(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
+    params: Params,
 ) -> Result<Json<Node>, ApiError> {
     caller.require_node(&node_id)?;
+    let (strict, force) = (params.switch("strict")?, params.switch("force")?);
+    if !force && find(&plane, &node_id)?.status.lifecycle == Lifecycle::Live {
+        plane.supervise(|supervisor, now| supervisor.check_drain(&node_id, strict, now))??;
+    }
     let node = plane.ledger.write(move |tx| registry::drain(tx, &node_id)).await?;
     Ok(changed(&plane, node))
 }

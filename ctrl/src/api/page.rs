@@ -36,6 +36,13 @@ impl Params {
         self.0.iter().filter(move |(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 
+    /// A parameter that is `true` or `false`, and false if absent.
+    pub fn switch(&self, name: &'static str) -> Result<bool, ApiError> {
+        self.get(name)
+            .map_or(Ok(false), str::parse)
+            .map_err(|_| ApiError::invalid(format!("{name} must be true or false")))
+    }
+
     /// A parameter that is a number.
     pub fn number(&self, name: &'static str) -> Result<Option<u64>, ApiError> {
         let number =

@@ -57,8 +57,8 @@ pub async fn create(
         caller.require(Action::CacheManage, object)?;
     }
     let outcomes = plane.ledger.write(move |tx| create_all(tx, &tenant, &namespace, &body)).await?;
-    outcomes.streams.iter().try_for_each(|o| warnings.check_replicas(&plane.ledger, &o.resource))?;
-    outcomes.caches.iter().try_for_each(|o| warnings.check_replicas(&plane.ledger, &o.resource))?;
+    outcomes.streams.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;
+    outcomes.caches.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;
     let created = outcomes.streams.iter().any(|o| o.status == "created")
         || outcomes.caches.iter().any(|o| o.status == "created");
     if created {

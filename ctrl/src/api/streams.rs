@@ -49,7 +49,7 @@ pub async fn create(
     let creation =
         plane.ledger.write(move |tx| catalog::create_stream(tx, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
-    warnings.check_replicas(&plane.ledger, resource)?;
+    warnings.check_replicas(&plane, resource)?;
     match creation {
         Creation::Created(stream) => {
             plane.wake_placement();
@@ -77,9 +77,12 @@ pub async fn patch(
     Document(body): Document<StreamPatch>,
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
+    let warns = body.replication_factor.is_some() || body.consistency.is_some() || body.durable.is_some();
     let patched =
         plane.ledger.write(move |tx| catalog::patch_stream(tx, &tenant, &namespace, &name, &body)).await?;
-    warnings.check_replicas(&plane.ledger, &patched)?;
+    if warns {
+        warnings.check_replicas(&plane, &patched)?;
+    }
     view(&plane, patched)
 }
 

@@ -11,16 +11,22 @@ use felix_wire::control::{SystemFeatures, SystemHealth, SystemInfo};
 use super::error::ApiError;
 use crate::health;
 use crate::plane::Plane;
+use crate::supervisor::Supervisor;
 
-pub async fn info(State(plane): State<Arc<Plane>>) -> Json<SystemInfo> {
-    Json(SystemInfo {
+pub async fn info(State(plane): State<Arc<Plane>>) -> Result<Json<SystemInfo>, ApiError> {
+    // Brokers that are down count, so that an outage never weakens the default.
+    let replicates = |supervisor: &mut Supervisor, _| {
+        supervisor.policy.replication && supervisor.nodes().filter(|node| node.replicates()).count() >= 3
+    };
+    Ok(Json(SystemInfo {
+        suggested_replication_factor: plane.supervise(replicates)?.then_some(3),
         region_id: plane.settings.region_id.clone(),
         api_version: "v1".to_owned(),
         features: SystemFeatures {
             durable_storage: plane.settings.durable_storage,
             ..SystemFeatures::default()
         },
-    })
+    }))
 }
 
 pub async fn health(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>, ApiError> {

@@ -9,7 +9,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::HeaderValue;
 
-use crate::ledger::Ledger;
+use crate::plane::Plane;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
 use axum::http::header::{CONTENT_LENGTH, WARNING};
@@ -29,10 +29,10 @@ impl Warnings {
     /// Warns if a stream or cache gets fewer replicas than it asks for.
     pub fn check_replicas<'a>(
         &self,
-        ledger: &Ledger,
+        plane: &Plane,
         resource: impl Into<Redundancy<'a>>,
     ) -> Result<(), StoreError> {
-        let warning = ledger.view(|tx| resource.into().warning(tx))?;
+        let warning = plane.ledger.view(|tx| resource.into().warning(tx, &plane.settings.moves.bridges))?;
         let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         warnings.extend(warning);
         warnings.truncate(WARNINGS_MAX);

@@ -6,7 +6,8 @@ use felix_wire::control::{
 };
 
 use super::{
-    CatalogError, Creation, check_shape, check_text, next_incarnation, release_shards, require_namespace,
+    CatalogError, Creation, check_region, check_shape, check_text, next_incarnation, release_shards,
+    require_namespace,
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
@@ -22,6 +23,7 @@ pub fn create_cache(
     check_name(NameKind::Cache, &body.cache)?;
     check_shape(body.shards, body.replication_factor)?;
     check_text(&body.display_name)?;
+    check_region(body.region.as_deref())?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::cache(tenant, namespace, &body.cache);
     if let Some(found) = tx.get::<Cache>(&key)? {
@@ -36,7 +38,7 @@ pub fn create_cache(
     Ok(Creation::Created(cache))
 }
 
-/// Changes the display name if the request names one.
+/// Changes what the request names and leaves the rest.
 pub fn patch_cache(
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -45,14 +47,18 @@ pub fn patch_cache(
     patch: &CachePatch,
 ) -> Result<Cache, CatalogError> {
     let key = row::cache(tenant, namespace, name);
-    let mut cache: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
-    if let Some(display_name) = &patch.display_name {
-        check_text(display_name)?;
-        if *display_name != cache.display_name {
-            cache.display_name.clone_from(display_name);
-            tx.put(key, &cache);
-            announce(tx, CatalogOp::Updated, &cache)?;
-        }
+    let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
+    let cache = Cache {
+        display_name: patch.display_name.clone().unwrap_or_else(|| found.display_name.clone()),
+        replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
+        consistency: patch.consistency.unwrap_or(found.consistency),
+        ..found.clone()
+    };
+    check_text(&cache.display_name)?;
+    check_shape(cache.shards, cache.replication_factor)?;
+    if cache != found {
+        tx.put(key, &cache);
+        announce(tx, CatalogOp::Updated, &cache)?;
     }
     Ok(cache)
 }
@@ -101,6 +107,7 @@ fn cache_of(tenant: &str, namespace: &str, body: &CacheCreate, incarnation: u64)
         shards: body.shards,
         replication_factor: body.replication_factor,
         consistency: body.consistency,
+        region: body.region.clone(),
         incarnation,
     }
 }

@@ -6,11 +6,11 @@ use felix_wire::control::{
 };
 
 use super::{
-    CatalogError, Creation, check_shape, check_text, next_incarnation, release_shards, require_namespace,
+    CatalogError, Creation, check_region, check_shape, check_text, next_incarnation, release_shards,
+    require_namespace,
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
-use crate::redundancy::Redundancy;
 use crate::{row, tombstones};
 
 /// Creates the stream, or finds it there with the same settings. Without a `routing` in the request a new stream hashes
@@ -24,10 +24,7 @@ pub fn create_stream(
     check_name(NameKind::Stream, &body.stream)?;
     check_shape(body.shards, body.replication_factor)?;
     check_retention(body.retention)?;
-    match body.region.as_deref() {
-        Some("") => return Err(CatalogError::Invalid("region must not be empty")),
-        region => check_text(region.unwrap_or_default())?,
-    }
+    check_region(body.region.as_deref())?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::stream(tenant, namespace, &body.stream);
     if let Some(found) = tx.get::<Stream>(&key)? {
@@ -63,18 +60,16 @@ pub fn patch_stream(
         consistency: patch.consistency.unwrap_or(found.consistency),
         delivery: patch.delivery.unwrap_or(found.delivery),
         durable: patch.durable.unwrap_or(found.durable),
+        replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
         ..found.clone()
     };
-    if Redundancy::from(&found).wants_quorum() && !Redundancy::from(&patched).wants_quorum() {
+    check_shape(patched.shards, patched.replication_factor)?;
+    if found.durable && !patched.durable {
         let shards =
             tx.list::<Assignment>(&row::assignments_of(tenant, namespace, ResourceKind::Stream, name))?;
         if shards.iter().any(|(_, shard)| shard.quorum.is_some()) {
-            return Err(CatalogError::Conflict(format!(
-                "`{name}` is replicated, so it must stay durable and keep `quorum` consistency"
-            )));
+            return Err(CatalogError::Conflict(format!("`{name}` is replicated, so it must stay durable")));
         }
-    }
-    if found.durable && !patched.durable {
         tx.put(row::once_durable(found.incarnation), &true);
     }
     if patched != found {

@@ -63,6 +63,7 @@ fn cache(name: &str) -> CacheCreate {
         shards: 1,
         replication_factor: 1,
         consistency: Consistency::Leader,
+        region: None,
     }
 }
 

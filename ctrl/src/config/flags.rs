@@ -79,6 +79,15 @@ pub struct Flags {
     /// How often to assign shards that have no broker
     #[arg(long, global = true, value_name = "TIME")]
     pub reconcile_interval_ms: Option<String>,
+    /// Replace a replica whose broker has been down for this long
+    #[arg(long, global = true, value_name = "TIME")]
+    pub shard_restore_after_ms: Option<String>,
+    /// Give up on a copy that makes no progress for this long
+    #[arg(long, global = true, value_name = "TIME")]
+    pub shard_restore_stall_ms: Option<String>,
+    /// Regions that may hold another region's data, such as `eu>uk,eu>ch`
+    #[arg(long, global = true, value_name = "PAIRS")]
+    pub region_bridges: Option<String>,
     /// Maximum entries in one change feed response
     #[arg(long, global = true, value_name = "NUMBER")]
     pub changes_limit: Option<String>,

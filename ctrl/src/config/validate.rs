@@ -4,12 +4,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_wire::control::RegionBridges;
 use felix_wire::input::excerpt;
 
 use super::{Config, StorageBackend};
 use crate::lease::LeaseRules;
 use crate::plane::{BootstrapSettings, Settings};
+use crate::supervisor::Policy;
 
+/// Brokers report once a second, so a shorter time would mistake a working replica for a lost one.
+const RESTORE_MS_MIN: u64 = 3_000;
 /// Shortest bootstrap token: below it, guessing is a matter of patience.
 const BOOTSTRAP_TOKEN_BYTES_MIN: usize = 16;
 /// Pause between a signal and draining, for load balancers to notice.
@@ -42,6 +46,14 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
             "log_level `{}`: {}",
             excerpt(&config.log_level),
             excerpt(&error.to_string())
+        ));
+    }
+    if let Some(Err(why)) = config.region_bridges.as_deref().map(str::parse::<RegionBridges>) {
+        return refuse(format!("region_bridges: {why:.200}"));
+    }
+    if config.shard_restore_after_ms.min(config.shard_restore_stall_ms) < RESTORE_MS_MIN {
+        return refuse(format!(
+            "shard_restore_after_ms and shard_restore_stall_ms must be at least {RESTORE_MS_MIN}"
         ));
     }
     if config.dev {
@@ -147,6 +159,16 @@ impl Config {
             changes_limit: usize::try_from(self.changes_limit).unwrap_or(usize::MAX),
             change_retention_rows: self.change_retention_rows,
             token_ttl: Duration::from_secs(self.token_ttl_seconds),
+            moves: Policy {
+                bridges: self
+                    .region_bridges
+                    .as_deref()
+                    .and_then(|text| text.parse().ok())
+                    .unwrap_or_default(),
+                restore_after: Duration::from_millis(self.shard_restore_after_ms),
+                stall_after: Duration::from_millis(self.shard_restore_stall_ms),
+                ..Policy::default()
+            },
             bootstrap: bootstrap.map(|token| BootstrapSettings {
                 token,
                 token_previous: self.bootstrap_token_previous.clone(),

@@ -27,6 +27,7 @@ fn node(incarnation: u64, lifecycle: Lifecycle) -> Node {
             incarnation,
             features: Vec::new(),
             process: None,
+            storage: Default::default(),
         },
     }
 }

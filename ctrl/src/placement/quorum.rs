@@ -1,15 +1,15 @@
 //! Chooses the brokers of replicated shards.
 //! Invariants: brokers that are down still count, so an outage never lowers a shard's replica count; a member is replaced
-//! only while it has no vote. Not here: voters and leader changes (`supervisor`).
+//! only while the shard has no voters. Not here: voters and leader changes (`supervisor`).
 
 use felix_wire::control::{AssignmentState, Quorum};
 
-use super::{PlannedSeat, Planner, Seat, ShardFacts, Standing, Unplaceable, hash_shard};
+use super::{PlannedSeat, Planner, Seat, ShardFacts, Standing, Unplaceable};
 use crate::limits::VOTERS_MAX;
 
-impl<'a> Planner<'a> {
+impl Planner<'_> {
     /// Places a new shard, with a quorum if it asks for one and at least two brokers can hold replicas.
-    pub(super) fn first_seat(&mut self, shard: &'a ShardFacts) -> Result<PlannedSeat, Unplaceable> {
+    pub(super) fn first_seat(&mut self, shard: &ShardFacts) -> Result<PlannedSeat, Unplaceable> {
         if !shard.wants_quorum {
             return self.seat(shard, false);
         }
@@ -32,36 +32,32 @@ impl<'a> Planner<'a> {
             .collect()
     }
 
-    /// Replaces the members that went away before they got a vote. Without a spare broker they stay, unless they are gone
-    /// for good and the shard has no voters yet.
+    /// Replaces the members that went away before a new shard got its voters. Without a spare broker they stay, unless
+    /// they are gone for good.
     pub(super) fn replace_absent(
         &mut self,
         shard: &ShardFacts,
         seat: &Seat,
         quorum: &Quorum,
     ) -> Option<PlannedSeat> {
-        let before = || std::iter::once(&seat.leader).chain(&seat.replicas);
-        let absent =
-            |id: &&String| quorum.replica_of(id).is_none() && (self.is_gone(id) || !self.replicates(id));
-        let absent: Vec<&String> = before().filter(absent).collect();
-        if absent.is_empty() || quorum.frozen {
+        if *quorum != Quorum::default() {
             return None;
         }
-        let (mut members, mut quorum) = (before().cloned().collect::<Vec<_>>(), quorum.clone());
+        let absent: Vec<&String> =
+            seat.members().filter(|id| self.is_gone(id) || !self.replicates(id)).collect();
+        let mut members: Vec<String> = seat.members().cloned().collect();
         for id in absent {
             let others = members.iter().filter(|member| *member != id);
             let kept = others.filter_map(|member| self.index.get(member.as_str()).copied()).collect();
             let mut spares = self.capable(shard);
             spares.retain(|&i| self.nodes[i].facts.standing == Standing::Eligible);
-            if let Some(spare) = self.followers(1, hash_shard(&shard.key), kept, spares).pop() {
-                let names =
-                    members.iter_mut().chain(quorum.voters.iter_mut().map(|voter| &mut voter.node_id));
-                names.filter(|name| *name == id).for_each(|name| name.clone_from(&spare));
-            } else if quorum.voters.is_empty() && !self.replicates(id) && members.len() > 1 {
+            if let Some(spare) = self.followers(shard, 1, kept, spares).pop() {
+                members.iter_mut().filter(|name| *name == id).for_each(|name| name.clone_from(&spare));
+            } else if !self.replicates(id) && members.len() > 1 {
                 members.retain(|member| member != id);
             }
         }
-        members.iter().ne(before()).then(|| PlannedSeat {
+        members.iter().ne(seat.members()).then(|| PlannedSeat {
             key: shard.key.clone(),
             incarnation: shard.incarnation,
             leader: members.remove(0),
@@ -69,7 +65,7 @@ impl<'a> Planner<'a> {
             state: AssignmentState::Active,
             routing: shard.routing,
             replaces: Some(seat.generation),
-            quorum: Some(quorum),
+            quorum: Some(Quorum::default()),
         })
     }
 

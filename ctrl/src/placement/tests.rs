@@ -12,6 +12,9 @@ fn node(id: &str) -> NodeFacts {
         standing: Standing::Eligible,
         replicates: false,
         just_started: false,
+        cores: 1,
+        bridged_from: Vec::new(),
+        full: false,
     }
 }
 
@@ -282,7 +285,7 @@ fn a_starting_or_full_cluster_does_not_weaken_a_quorum() {
 }
 
 #[test]
-fn a_lost_member_is_replaced_only_while_it_has_no_vote() {
+fn a_lost_member_is_replaced_only_while_the_shard_has_no_voters() {
     let replan = |brokers, deregistered: bool, votes: &[Option<u64>]| {
         let mut nodes = peers(brokers);
         (nodes[2].standing, nodes[2].replicates) = (Standing::Gone, !deregistered);
@@ -297,7 +300,7 @@ fn a_lost_member_is_replaced_only_while_it_has_no_vote() {
     };
     let vacant = [Some(1), Some(2), None];
     assert_eq!(replan(4, false, &[]).unwrap().replicas, ["broker-1", "broker-3"]);
-    assert_eq!(replan(4, false, &vacant).unwrap().quorum.unwrap().voters[2].node_id, "broker-3");
+    assert_eq!(replan(4, false, &vacant), None);
     assert_eq!(replan(3, true, &[]).unwrap().replicas, ["broker-1"]);
     assert_eq!(replan(3, false, &[]), None);
     assert_eq!(replan(3, true, &vacant), None);

@@ -1,22 +1,22 @@
 //! Decides whether a process may register under a node id.
 //! Owns: each node's process and volume ids, and the list of retired processes. These are separate from the node rows,
 //! which an older release would rewrite without them.
-//! Invariants: a broker is admitted with another cluster's logs, or without a volume that may hold its own, only on the
-//! operator's order; a superseded or deregistered process is not admitted again.
+//! Invariants: a broker is admitted with another cluster's logs, only on the operator's order. Without a volume that may
+//! hold its own, it is admitted only for its replicated shards. A superseded or deregistered process is not admitted again.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use felix_wire::control::{
-    Assignment, Cache, Lifecycle, Node, NodeIdentity, NodeVolume, RegisterNode, Registration, Rejection,
-    ResourceKind, Stream, UNKNOWN_VOLUME,
+    Assignment, Cache, Lifecycle, Node, NodeIdentity, NodeStorage, NodeVolume, RandomId, RegisterNode,
+    Registration, Rejection, ResourceKind, Stream, UNKNOWN_VOLUME,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{RegistryError, register};
-use crate::ledger::Tx;
+use crate::ledger::{Counter, Tx};
 use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
 use crate::store::StoreError;
-use crate::{features, row, tombstones};
+use crate::{events, features, row, tombstones};
 
 /// What the last registration of a node presented.
 #[derive(Default, Serialize, Deserialize)]
@@ -25,6 +25,11 @@ struct Known {
     volumes: Vec<NodeVolume>,
     /// The process was draining when its lease expired.
     was_draining: bool,
+    /// Volumes that the node runs without, and that the operator has not given up.
+    #[serde(default)]
+    missing: Vec<NodeVolume>,
+    #[serde(default)]
+    storage: NodeStorage,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -59,26 +64,91 @@ pub fn admit(
     check_cluster(tx, identity, cluster)?;
     check_process(tx, node_id, identity.process)?;
     let known: Option<Known> = tx.get(&row::node_identity(node_id))?;
+    let mut lost = Vec::new();
     match (&before, &known) {
-        (Some(before), Some(known)) => check_volumes(tx, &body.node, identity, before, known)?,
+        (Some(before), Some(known)) => lost = check_volumes(tx, &body.node, identity, before, known)?,
         (Some(_), None) => check_first_volumes(tx, node_id, identity)?,
         (None, _) => {}
     }
-    let known = known.unwrap_or_default();
+    let mut known = known.unwrap_or_default();
     if known.process != Some(identity.process) {
         retire(tx, node_id, false)?;
+        note_storage(tx, node_id, identity, &mut known, lost, now_millis)?;
     } else if known.was_draining || before.is_some_and(|node| node.status.lifecycle == Lifecycle::Draining) {
         node.status.lifecycle = Lifecycle::Draining;
-        tx.put(row::node(node_id), &node);
     }
+    node.status.storage = known.storage.clone();
+    tx.put(row::node(node_id), &node);
     let mut volumes = identity.volumes.clone();
     if volumes.is_empty() {
         // A run without storage must not clear the way for an empty directory.
         volumes.extend(known.volumes.into_iter().filter(|v| !identity.lost_volumes.contains(&v.id)));
     }
-    let known = Known { process: Some(identity.process), volumes, was_draining: false };
+    let known = Known { process: Some(identity.process), volumes, was_draining: false, ..known };
     tx.put(row::node_identity(node_id), &known);
     Ok(node)
+}
+
+/// Records which volumes a new process lacks, and takes its votes away if a volume was rolled back.
+fn note_storage(
+    tx: &mut Tx<'_>,
+    node_id: &str,
+    identity: &NodeIdentity,
+    known: &mut Known,
+    lost: Vec<NodeVolume>,
+    now_millis: u64,
+) -> Result<(), StoreError> {
+    let presented = |id: &String| identity.volumes.iter().find(|volume| volume.id == *id);
+    let rolled_back =
+        |old: &&NodeVolume| presented(&old.id).is_some_and(|volume| volume.counter < old.counter);
+    if let Some(volume) = known.volumes.iter().chain(&known.missing).find(rolled_back) {
+        known.storage.id_mask = RandomId(known.storage.id_mask.0.max(now_millis) + 1);
+        let message = format!(
+            "volume {} is an older copy; its replicas vote again once they have caught up",
+            volume.id
+        );
+        events::record(tx, now_millis, "volume_rolled_back", node_id, message)?;
+    }
+    if let Some(volume) = lost.first() {
+        known.storage.missing_below = tx.counter(Counter::Incarnation)?;
+        known.storage.all_missing = known.volumes.iter().all(|volume| presented(&volume.id).is_none());
+        let message = format!("volume {} is gone; its replicated shards are rebuilt", volume.id);
+        events::record(tx, now_millis, "volume_missing", node_id, message)?;
+    }
+    known.missing.extend(lost);
+    known
+        .missing
+        .retain(|volume| presented(&volume.id).is_none() && !identity.lost_volumes.contains(&volume.id));
+    known.missing.truncate(NODE_VOLUMES_MAX);
+    // A volume that held only replicas needs no operator.
+    if known.storage.missing_below > 0
+        && logged(tx, node_id)?
+            .iter()
+            .all(|row| row.quorum.is_some() || row.incarnation >= known.storage.missing_below)
+    {
+        known.storage.missing_below = 0;
+    }
+    known.storage.missing_volumes = known.missing.iter().map(|volume| volume.id.clone()).collect();
+    if known.missing.is_empty() || known.storage.missing_below == 0 {
+        known.storage = NodeStorage { id_mask: known.storage.id_mask, ..NodeStorage::default() };
+    }
+    Ok(())
+}
+
+/// Stores the counter that the node's current registration has written to all its volumes.
+pub fn store_counter(
+    tx: &mut Tx<'_>,
+    node_id: &str,
+    incarnation: u64,
+    counter: u64,
+) -> Result<(), RegistryError> {
+    let current =
+        tx.get::<Node>(&row::node(node_id))?.is_some_and(|node| node.status.incarnation == incarnation);
+    if let Some(mut known) = tx.get::<Known>(&row::node_identity(node_id))?.filter(|_| current) {
+        known.volumes.iter_mut().for_each(|volume| volume.counter = volume.counter.max(counter));
+        tx.put(row::node_identity(node_id), &known);
+    }
+    Ok(())
 }
 
 /// Bars the node's current process from registering again.
@@ -157,13 +227,14 @@ fn check_process(tx: &mut Tx<'_>, node_id: &str, process: u64) -> Result<(), Reg
     }
 }
 
+/// Returns the volumes that the broker may start without, although they had logs.
 fn check_volumes(
     tx: &mut Tx<'_>,
     node: &RegisterNode,
     identity: &NodeIdentity,
     before: &Node,
     known: &Known,
-) -> Result<(), RegistryError> {
+) -> Result<Vec<NodeVolume>, RegistryError> {
     let node_id = &node.node_id;
     let accounted_for = |id: &String| {
         identity.volumes.iter().any(|volume| volume.id == *id) || identity.lost_volumes.contains(id)
@@ -173,11 +244,14 @@ fn check_volumes(
     }
     let missing: Vec<&NodeVolume> = known.volumes.iter().filter(|v| !accounted_for(&v.id)).collect();
     if missing.is_empty() || known.process == Some(identity.process) {
-        return Ok(());
+        return Ok(Vec::new());
     }
     // A broker without storage refuses durable streams by itself, but would serve caches empty.
-    let at_risk = |kind| kind == ResourceKind::Cache || !identity.volumes.is_empty();
-    if logged_kinds(tx, node_id)?.into_iter().any(at_risk) {
+    let at_risk = |row: &Assignment| row.key.kind == ResourceKind::Cache || !identity.volumes.is_empty();
+    let logged = logged(tx, node_id)?;
+    let rejoins = !identity.volumes.is_empty()
+        && logged.iter().any(|row| row.quorum.is_some() && !row.replicas.is_empty());
+    if !rejoins && logged.iter().any(at_risk) {
         let names: Vec<String> = missing.iter().map(|v| format!("{} (last at {})", v.id, v.path)).collect();
         let ids = identity.lost_volumes.iter().chain(missing.iter().map(|volume| &volume.id));
         let ids: Vec<&str> = ids.map(String::as_str).collect();
@@ -187,7 +261,7 @@ fn check_volumes(
     let restarted =
         missing.len() < known.volumes.len() || before.spec.advertise_addr == node.spec.advertise_addr;
     if restarted || matches!(before.status.lifecycle, Lifecycle::Down | Lifecycle::Left) {
-        return Ok(());
+        return Ok(missing.into_iter().filter(|_| rejoins).cloned().collect());
     }
     let message = format!(
         "node {node_id} is live at {} with other storage. Give each broker its own --node-id; if that broker has \
@@ -225,7 +299,7 @@ fn check_first_volumes(tx: &mut Tx<'_>, node_id: &str, identity: &NodeIdentity) 
         && identity.incarnations.is_empty()
         && identity.volumes.iter().all(|volume| !volume.inherited);
     let accepted = identity.lost_volumes.iter().any(|id| id == UNKNOWN_VOLUME);
-    if all_new && !accepted && !logged_kinds(tx, node_id)?.is_empty() {
+    if all_new && !accepted && !logged(tx, node_id)?.is_empty() {
         return Err(volume_missing(node_id, "the volume it used before", UNKNOWN_VOLUME));
     }
     Ok(())
@@ -235,13 +309,13 @@ fn volume_missing(node_id: &str, what: &str, ids: &str) -> RegistryError {
     let message = format!(
         "node {node_id} has durable shards, but this broker lacks {what}. Check --data-dir, --storage-dir and \
          --node-id, and that the drive is mounted. If the data is lost, start with `--accept-lost-volume {ids}`: \
-         its shards then restart empty, except replicated ones, which lose a voter"
+         its shards then restart empty"
     );
     RegistryError::Rejected(Rejection::VolumeMissing, message)
 }
 
-/// Whether the node holds shards of durable streams, of caches, or both.
-fn logged_kinds(tx: &mut Tx<'_>, node_id: &str) -> Result<BTreeSet<ResourceKind>, StoreError> {
+/// The node's shards of durable streams and of caches.
+fn logged(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Assignment>, StoreError> {
     let mut durable = BTreeSet::new();
     for (_, stream) in tx.list::<Stream>(&row::streams())? {
         if stream.durable || tx.get(&row::once_durable(stream.incarnation))?.unwrap_or(false) {
@@ -250,8 +324,5 @@ fn logged_kinds(tx: &mut Tx<'_>, node_id: &str) -> Result<BTreeSet<ResourceKind>
     }
     let assignments = tx.list::<Assignment>(&row::assignments())?.into_iter().map(|(_, a)| a);
     let has_log = |a: &Assignment| a.key.kind == ResourceKind::Cache || durable.contains(&a.incarnation);
-    Ok(assignments
-        .filter(|a| a.members().any(|member| member == node_id) && has_log(a))
-        .map(|a| a.key.kind)
-        .collect())
+    Ok(assignments.filter(|a| a.has_member(node_id) && has_log(a)).collect())
 }

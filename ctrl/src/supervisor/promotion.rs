@@ -1,6 +1,6 @@
 //! Decides when a replicated shard needs a new term, and who leads it.
-//! Invariants: a voter's replica id never changes once set; the new leader is a voter; nothing is decided unless a
-//! majority is in contact, because a follower accepts a term only after it has read it from the control plane.
+//! Invariants: the new leader is a voter; nothing is decided unless a majority is in contact, because a follower accepts a
+//! term only after it has read it from the control plane.
 //!
 //! Filling a vacant vote is safe without a joint majority. Nobody has cast it, so its replica is equivalent to a voter
 //! that was unreachable from the start.
@@ -9,79 +9,48 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, Lifecycle, NodeLoad, Quorum, ReplicaPhase, Voter};
+use felix_wire::control::{Lifecycle, NodeLoad, Quorum, ReplicaPhase, ReplicaStatus, Takeover, Voter};
 
-use super::{Shard, Supervisor};
+use super::change::Edit;
+use super::{Cause, Decision, REPORT_TTL, Shard, Supervisor, fault};
 
 /// How long a new leader may fence without progress. It doubles with each failed attempt.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The least wait for a leader whose links all work. It is probably overloaded, and a new term would add to the load.
 const RETRY_CONNECTED: Duration = Duration::from_secs(5);
-/// How long a majority waits for the other members when a shard is new or the whole cluster is starting. Leaders are
-/// never rebalanced, so a broker that is only a moment late should keep its share.
+/// How long a majority waits for the other members when a shard is new or the whole cluster is starting. A broker
+/// that is only a moment late should keep its share.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(2);
 
-/// Why a row changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
-    /// The members have created their replicas.
-    Created,
-    /// A member filled its vacant vote.
-    VoterJoined,
-    /// A shard without voters already has records, so the catalog has lost its history.
-    Frozen,
-    Unreachable,
-    Restarted,
-    Expired,
-    Deregistered,
-    Shutdown,
-    Resigned,
-    ReplicaFailed,
-    Stalled,
-}
-
-impl Cause {
-    /// The spelling in metrics and events.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Cause::Created => "created",
-            Cause::VoterJoined => "voter_joined",
-            Cause::Frozen => "frozen",
-            Cause::Unreachable => "unreachable",
-            Cause::Restarted => "restarted",
-            Cause::Expired => "expired",
-            Cause::Deregistered => "deregistered",
-            Cause::Shutdown => "shutdown",
-            Cause::Resigned => "resigned",
-            Cause::ReplicaFailed => "replica_failed",
-            Cause::Stalled => "stalled",
-        }
-    }
-}
-
-/// A row to write, if the stored row still has `row.generation`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Decision {
-    /// [`crate::assignment::advance`] gives it its new generation and term.
-    pub row: Assignment,
-    pub previous_leader: String,
-    pub cause: Cause,
-}
-
 impl Supervisor {
-    /// The rows to write now. It returns a decision again until `set_row` confirms the write.
+    /// The rows to write now, apart from new moves. It returns a decision again until `set_row` confirms the write.
     pub fn decide(&mut self, now: Duration) -> Vec<Decision> {
         let (mut decisions, mut blocked, mut loads) = (Vec::new(), Vec::new(), None);
         for shard in self.shards.values() {
-            let Some(quorum) = shard.row.quorum.as_ref().filter(|quorum| !quorum.frozen) else { continue };
-            let Some(cause) = self.cause(shard, quorum, now) else { continue };
-            let usable = shard.row.members().filter(|member| self.usable(shard, member, now).is_some());
-            if usable.count() < shard.majority() {
-                blocked.push(shard.row.shard_ref());
-            } else if self.is_due(shard, cause, now) {
-                decisions.extend(self.appoint(shard, cause, loads.get_or_insert_with(|| self.loads()), now));
-            }
+            let Some(quorum) = shard.row.quorum.as_ref().filter(|quorum| !quorum.frozen) else {
+                let frozen = shard.row.quorum.is_some();
+                decisions.extend(if frozen { self.thaw(shard, now) } else { self.freeze_if_outdated(shard) });
+                continue;
+            };
+            let urgent =
+                self.freeze_if_outdated(shard).or_else(|| self.keep_sole_survivor(shard, quorum, now));
+            decisions.extend(urgent.or_else(|| {
+                match self.cause(shard, quorum, now) {
+                    None => self
+                        .serving(shard, now)?
+                        .next_step(&mut loads)
+                        .or_else(|| self.forget_deletions(shard, quorum)),
+                    Some(_) if !shard.has_majority(|member| self.usable(shard, member, now).is_some()) => {
+                        blocked.push(shard.row.shard_ref());
+                        None
+                    }
+                    Some(cause) if self.is_due(shard, cause, now) => {
+                        self.appoint(shard, cause, loads.get_or_insert_with(|| self.loads()), now)
+                    }
+                    Some(_) => None,
+                }
+            }));
         }
         for shard in blocked {
             self.shards.entry(shard).and_modify(|shard| shard.since = now);
@@ -91,15 +60,67 @@ impl Supervisor {
 
     fn cause(&self, shard: &Shard, quorum: &Quorum, now: Duration) -> Option<Cause> {
         if quorum.voters.is_empty() {
-            let used = shard.reports.iter().any(|report| report.status.end > 0);
+            let used =
+                quorum.first_term.is_none() && shard.reports.iter().any(|report| report.status.end > 0);
             return Some(if used { Cause::Frozen } else { Cause::Created });
         }
-        let joins =
-            |voter: &Voter| voter.replica.is_none() && self.usable(shard, &voter.node_id, now).is_some();
-        match self.leader_fault(shard, quorum, now) {
-            None | Some(Cause::Stalled) if quorum.voters.iter().any(joins) => Some(Cause::VoterJoined),
-            fault => fault,
+        self.leader_fault(shard, quorum, now).or_else(|| {
+            let (successor, serving) = (shard.row.successor.as_ref()?, self.serving(shard, now)?);
+            (serving.leader.phase == ReplicaPhase::HandingOver && serving.can_succeed(successor))
+                .then_some(Cause::HandedOver)
+        })
+    }
+
+    /// With two voters, each holds every committed record. If one is lost for good, or was only there for a move, the
+    /// other can therefore go on alone.
+    fn keep_sole_survivor(&self, shard: &Shard, quorum: &Quorum, now: Duration) -> Option<Decision> {
+        let ([first, second], row) = (<&[Voter; 2]>::try_from(&quorum.voters[..]).ok()?, &shard.row);
+        let dispensable = |node_id: &String| {
+            let Some(broker) = self.brokers.get(node_id) else { return true };
+            let transient = [&row.joining, &quorum.leaving].iter().any(|name| name.as_ref() == Some(node_id));
+            let absent = !self.is_up(node_id, now) && now >= self.started_at + REPORT_TTL
+                || self.suspects(&row.leader, node_id, now);
+            let broken = |status: &ReplicaStatus| {
+                shard.is_lost(node_id, status)
+                    || fault(status).is_some()
+                    || status.damaged && *node_id != row.leader
+            };
+            broker.node.status.lifecycle == Lifecycle::Left
+                || self.replica(shard, node_id).is_some_and(broken)
+                || absent
+                    && (transient && *node_id != row.leader
+                        || now >= broker.seen_at + self.policy.restore_after)
+        };
+        let sound = |node_id: &String| {
+            self.usable(shard, node_id, now).is_some_and(|status| status.intact && !status.damaged)
+                && self.may_lead(shard, node_id)
+        };
+        let (survivor, lost) = [(first, second), (second, first)]
+            .into_iter()
+            .find(|(own, other)| dispensable(&other.node_id) && sound(&own.node_id))?;
+        // A leader with `leader` consistency acknowledges alone. Only an operator may give that up while it could return.
+        let lossy =
+            quorum.takeover != Takeover::Normal && (survivor.node_id != row.leader || shard.attempts > 0);
+        if quorum.irreversible
+            || lossy
+                && self.replica(shard, &lost.node_id).is_none_or(|own| !shard.is_lost(&lost.node_id, own))
+                && lost.node_id == row.leader
+        {
+            return None;
         }
+        let mut edit = Edit::new(row);
+        (edit.row.successor, edit.quorum.leaving) = (None, None);
+        edit.appoint(&survivor.node_id, self.process(&survivor.node_id)?);
+        edit.quorum.voters = vec![survivor.clone()];
+        if lossy {
+            edit.quorum.takeover = Takeover::Lossy;
+        }
+        if quorum.leaving.as_ref() == Some(&lost.node_id) {
+            edit.remove(&lost.node_id);
+        } else if row.joining.as_ref() == Some(&lost.node_id) {
+            (edit.row.successor, edit.quorum.leaving) = (row.successor.clone(), quorum.leaving.clone());
+        }
+        Some(edit.finish(Cause::SoleSurvivor, &lost.node_id, &survivor.node_id))
     }
 
     /// Why the leader is neither serving nor recovering.
@@ -112,13 +133,15 @@ impl Supervisor {
             Lifecycle::Down => Cause::Expired,
             _ if broker.process() != Some(quorum.leader_process) => Cause::Restarted,
             _ if broker.contact.as_ref().is_some_and(|contact| contact.stopping) => Cause::Shutdown,
-            _ if self.suspicions(shard, leader, now) >= shard.majority() => Cause::Unreachable,
+            _ if self.is_unreachable(shard, leader, now) => Cause::Unreachable,
             // Only a control plane that has restarted has no report, and the leader is probably serving.
             _ => match status? {
-                status if shard.defect(leader, status).is_some() => Cause::ReplicaFailed,
+                status if fault(status).is_some() || shard.is_lost(leader, status) => Cause::ReplicaFailed,
                 status if status.term != quorum.term => Cause::Stalled,
                 status => match status.phase {
-                    ReplicaPhase::Serving | ReplicaPhase::Recovering => return None,
+                    ReplicaPhase::Serving | ReplicaPhase::HandingOver | ReplicaPhase::Recovering => {
+                        return None;
+                    }
                     ReplicaPhase::Resigned => Cause::Resigned,
                     _ => Cause::Stalled,
                 },
@@ -133,6 +156,7 @@ impl Supervisor {
             Cause::Created => {
                 let expected = |member: &String| {
                     self.replica(shard, member).is_none()
+                        && shard.may_vote(member)
                         && self.contact(member, now).is_some_and(|contact| !contact.stopping)
                         && self.suspicions(shard, member, now) == 0
                 };
@@ -167,25 +191,27 @@ impl Supervisor {
         loads: &mut BTreeMap<&str, NodeLoad>,
         now: Duration,
     ) -> Option<Decision> {
-        let (mut row, previous_leader) = (shard.row.clone(), shard.row.leader.clone());
-        let quorum = row.quorum.as_mut()?;
+        let (previous, mut edit) = (&shard.row.leader, Edit::new(&shard.row));
         if cause == Cause::Frozen {
-            quorum.frozen = true;
-            return Some(Decision { row, previous_leader, cause });
+            edit.quorum.frozen = true;
+            return Some(edit.finish(cause, previous, ""));
         }
         let leader = self.best_candidate(shard, cause, loads, now)?;
+        edit.appoint(leader, self.process(leader)?);
+        let quorum = &mut edit.quorum;
+        quorum.previous_leader = (cause != Cause::Created && shard.attempts == 0).then(|| previous.clone());
+        if cause == Cause::Created && self.spec(shard).is_some_and(|spec| spec.leased) {
+            (quorum.leased, quorum.takeover) = (true, quorum.takeover.max(Takeover::Leased));
+        }
         let voter = |node_id: &String| Voter {
             node_id: node_id.clone(),
             replica: quorum.replica_of(node_id).or_else(|| self.usable(shard, node_id, now)?.replica),
         };
-        quorum.voters = shard.row.members().map(voter).collect();
+        quorum.voters = shard.row.members().filter(|member| shard.may_vote(member)).map(voter).collect();
         quorum.voters.sort_by(|a, b| a.node_id.cmp(&b.node_id));
-        quorum.leader_process = self.process(leader)?;
-        row.leader.clone_from(leader);
-        row.replicas = shard.row.members().filter(|member| *member != leader).cloned().collect();
-        loads.get_mut(previous_leader.as_str())?.leaders -= 1;
+        loads.get_mut(previous.as_str())?.leaders -= 1;
         loads.get_mut(leader.as_str())?.leaders += 1;
-        Some(Decision { row, previous_leader, cause })
+        Some(edit.finish(cause, previous, leader))
     }
 
     /// Any usable voter is safe, because it fetches what it lacks. The order only shortens the pause and spreads load.
@@ -197,8 +223,20 @@ impl Supervisor {
         now: Duration,
     ) -> Option<&'a String> {
         let leader = &shard.row.leader;
-        if matches!(cause, Cause::Created | Cause::VoterJoined | Cause::Restarted)
-            && self.usable(shard, leader, now).is_some_and(|status| status.intact)
+        if cause == Cause::HandedOver {
+            return shard.row.successor.as_ref();
+        }
+        let quorum = shard.row.quorum.as_ref()?;
+        // It cannot lead unless it votes in both sets.
+        let stays = |node_id: &String| {
+            let same = |next: &Voter| next.node_id == *node_id && quorum.voters.contains(next);
+            !quorum.irreversible || quorum.next_voters.iter().any(same)
+        };
+        let candidate = |node_id: &String| {
+            self.usable(shard, node_id, now).filter(|_| stays(node_id) && self.may_lead(shard, node_id))
+        };
+        if matches!(cause, Cause::Created | Cause::Restarted)
+            && candidate(leader).is_some_and(|status| status.intact && !status.damaged)
         {
             return Some(leader);
         }
@@ -206,14 +244,15 @@ impl Supervisor {
         let last_report = shard.reports.iter().find(|report| report.node_id == *leader);
         let followers = last_report.map_or(&[][..], |report| &report.status.followers);
         let rank = |node_id: &'a String| {
-            let status = self.usable(shard, node_id, now)?;
+            let status = candidate(node_id)?;
             Some((
                 node_id == leader,
                 shard.tried.iter().position(|tried| tried == node_id),
                 self.suspicions(shard, node_id, now),
-                !status.intact,
+                (status.damaged, !status.intact, self.contact(node_id, now)?.leaving),
                 !followers.iter().any(|follower| follower.node_id == *node_id && follower.in_sync),
-                self.brokers.get(node_id)?.node.status.lifecycle == Lifecycle::Draining,
+                self.brokers.get(node_id)?.node.status.lifecycle == Lifecycle::Draining
+                    || quorum.leaving.as_ref() == Some(node_id),
                 loads.get(node_id.as_str())?.leaders,
                 Reverse(status.end),
                 node_id,

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{NodeLoad, ReplicaPhase, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
+use felix_wire::control::{NodeLoad, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
 
-use super::{Shard, Supervisor};
+use super::{Shard, Supervisor, fault, is_serving};
 
 /// Whether a shard accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +28,13 @@ pub enum ReplicaState {
     /// Its broker is up but has not reported it yet.
     Starting,
     Down,
-    /// The broker no longer has the files that the voter list names.
+    /// The broker no longer has the files that the voter list names, and its new replica has no leader to copy from.
     Lost,
+    /// It is being copied, and does not vote yet.
+    Rebuilding,
+    /// It has damaged records, but still votes.
+    Degraded,
+    Damaged,
     Failed,
     Diverged,
 }
@@ -76,6 +81,7 @@ impl Supervisor {
         let node_id = &shard.row.leader;
         let Some(quorum) = &shard.row.quorum else {
             let (state, replica) = match self.is_up(node_id, now) {
+                true if self.has_lost_log(shard) => (ShardState::Unavailable, ReplicaState::Lost),
                 true => (ShardState::Serving, ReplicaState::InSync),
                 false => (ShardState::Unavailable, ReplicaState::Down),
             };
@@ -89,15 +95,22 @@ impl Supervisor {
             .filter(|_| !quorum.frozen && self.leader_fault(shard, quorum, now).is_none());
         let replicas: Vec<_> =
             shard.row.members().map(|member| self.replica_condition(shard, member, leader, now)).collect();
-        let working = replicas.iter().filter(|replica| replica.state.is_working()).count();
+        let votes = |node_id: &str| replicas.iter().any(|own| own.node_id == node_id && own.state.can_vote());
         let state = match leader {
             _ if quorum.frozen => ShardState::Frozen,
-            _ if working < shard.majority() => ShardState::Unavailable,
+            _ if !shard.has_majority(votes) => ShardState::Unavailable,
             _ if quorum.voters.is_empty() => ShardState::Creating,
-            Some(leader) if leader.phase == ReplicaPhase::Serving => ShardState::Serving,
+            Some(leader) if is_serving(leader) => ShardState::Serving,
             _ => ShardState::Electing,
         };
         Some(Condition { state, replicas })
+    }
+
+    /// Whether the only log of an unreplicated shard was on a volume that its broker lacks.
+    fn has_lost_log(&self, shard: &Shard) -> bool {
+        let storage = self.brokers.get(&shard.row.leader).map(|broker| &broker.node.status.storage);
+        storage.is_some_and(|storage| storage.all_missing && shard.row.incarnation < storage.missing_below)
+            && self.spec(shard).is_some_and(|spec| spec.has_log)
     }
 
     fn replica_condition<'a>(
@@ -109,19 +122,23 @@ impl Supervisor {
     ) -> ReplicaCondition<'a> {
         let down = !self.is_up(node_id, now)
             || !self.brokers.get(node_id).is_some_and(|broker| broker.node.replicates())
-            || self.suspicions(shard, node_id, now) >= shard.majority()
+            || self.is_unreachable(shard, node_id, now)
             || leader.is_some() && self.suspects(&shard.row.leader, node_id, now);
         let leads = leader.is_some() && node_id == shard.row.leader;
         let follower = leader.and_then(|leader| leader.followers.iter().find(|f| f.node_id == node_id));
         // A follower that lacks nothing counts at once; the leader's flag may follow a second later.
         let intact = self.replica(shard, node_id).is_some_and(|status| status.intact);
         let current = follower.is_some_and(|follower| follower.in_sync || intact && follower.lag == Some(0));
-        let state = match self.replica(shard, node_id).map(|status| shard.defect(node_id, status)) {
+        let state = match self.replica(shard, node_id) {
             _ if down => ReplicaState::Down,
             None => ReplicaState::Starting,
-            Some(Some(defect)) => defect,
-            Some(None) if leads || current => ReplicaState::InSync,
-            Some(None) => ReplicaState::CatchingUp,
+            Some(status) => fault(status).unwrap_or(match () {
+                () if shard.is_lost(node_id, status) && leader.is_none() => ReplicaState::Lost,
+                () if shard.is_lost(node_id, status) || !shard.may_vote(node_id) => ReplicaState::Rebuilding,
+                () if status.damaged => ReplicaState::Degraded,
+                () if leads || current => ReplicaState::InSync,
+                () => ReplicaState::CatchingUp,
+            }),
         };
         let lag = if leads { Some(0) } else { follower.and_then(|follower| follower.lag) };
         ReplicaCondition { node_id, state, lag }
@@ -129,9 +146,12 @@ impl Supervisor {
 }
 
 impl ReplicaState {
-    /// Whether it is in sync, or will be without an operator.
-    pub fn is_working(self) -> bool {
-        matches!(self, ReplicaState::InSync | ReplicaState::CatchingUp | ReplicaState::Starting)
+    /// Whether it counts towards a majority, or is about to.
+    pub fn can_vote(self) -> bool {
+        matches!(
+            self,
+            ReplicaState::InSync | ReplicaState::CatchingUp | ReplicaState::Starting | ReplicaState::Degraded
+        )
     }
 }
 
@@ -159,6 +179,8 @@ impl From<ReplicaCondition<'_>> for ReplicaView {
             ReplicaState::Starting => "starting",
             ReplicaState::Down => "down",
             ReplicaState::Lost => "lost",
+            ReplicaState::Rebuilding => "rebuilding",
+            ReplicaState::Degraded | ReplicaState::Damaged => "damaged",
             ReplicaState::Failed => "failed",
             ReplicaState::Diverged => "diverged",
         };

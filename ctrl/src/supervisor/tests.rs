@@ -1,3 +1,7 @@
+mod moves;
+
+use std::collections::BTreeSet;
+
 use felix_wire::control::{FollowerStatus, Lifecycle};
 use proptest::prelude::*;
 use serde_json::{from_value, json};
@@ -23,12 +27,45 @@ struct Model {
     cut_from: Vec<usize>,
     /// What it reports when it is appointed.
     as_leader: ReplicaPhase,
+    zone: Option<String>,
+    region: &'static str,
+    max_shards: Option<u32>,
+    /// The salts of the replicas on its disk.
+    files: BTreeSet<(ShardRef, u64)>,
+    memberships: BTreeMap<ShardRef, Quorum>,
 }
+
+impl Model {
+    fn new(n: u64) -> Model {
+        Model {
+            process: n << 32,
+            replica: n << 48,
+            lifecycle: Lifecycle::Live,
+            running: true,
+            reaches_ctrl: true,
+            stopping: false,
+            halted: false,
+            in_sync: true,
+            end: 0,
+            cut_from: Vec::new(),
+            as_leader: ReplicaPhase::Serving,
+            zone: None,
+            region: "home",
+            max_shards: None,
+            files: BTreeSet::new(),
+            memberships: BTreeMap::new(),
+        }
+    }
+}
+
+const SPEC: Spec = Spec { replicas: 3, region: None, leased: false, durable: true, has_log: true };
 
 struct World {
     supervisor: Supervisor,
     brokers: Vec<Model>,
     now: Duration,
+    /// Whether the planner runs.
+    plans: bool,
 }
 
 impl World {
@@ -42,20 +79,13 @@ impl World {
                 "quorum": {"term": 0, "leader_process": "0", "voters": []}});
             supervisor.set_row(from_value(row).unwrap(), Duration::ZERO);
         }
-        let model = |n| Model {
-            process: n << 32,
-            replica: n << 48,
-            lifecycle: Lifecycle::Live,
-            running: true,
-            reaches_ctrl: true,
-            stopping: false,
-            halted: false,
-            in_sync: true,
-            end: 0,
-            cut_from: Vec::new(),
-            as_leader: ReplicaPhase::Serving,
-        };
-        World { supervisor, brokers: (1..=brokers).map(model).collect(), now: Duration::ZERO }
+        supervisor.specs.insert(0, Spec { replicas: brokers as usize, ..SPEC });
+        World {
+            supervisor,
+            brokers: (1..=brokers).map(Model::new).collect(),
+            now: Duration::ZERO,
+            plans: false,
+        }
     }
 
     fn serving(brokers: u64, shards: u32) -> World {
@@ -64,29 +94,65 @@ impl World {
         world
     }
 
-    fn report(&self, index: usize) -> BrokerReport {
-        let broker = &self.brokers[index];
-        let others = || self.brokers.iter().enumerate().filter(|(n, _)| *n != index);
-        let status = |row: &Assignment| ReplicaStatus {
+    fn status(&self, index: usize, row: &Assignment) -> ReplicaStatus {
+        let (broker, name, quorum) = (&self.brokers[index], index.to_string(), row.quorum.as_ref().unwrap());
+        let id = |node_id: &str| Some(RandomId(self.broker(node_id).replica ^ quorum.salt_of(node_id)));
+        let hands_over =
+            row.successor.as_ref().is_some_and(|to| quorum.has_voter(to) && self.broker(to).running);
+        let follower = |node_id: &String| FollowerStatus {
+            node_id: node_id.clone(),
+            replica: id(node_id),
+            in_sync: self.broker(node_id).in_sync,
+            lag: None,
+        };
+        ReplicaStatus {
             shard: row.shard_ref(),
-            replica: Some(RandomId(broker.replica)),
-            term: row.quorum.as_ref().unwrap().term,
-            phase: match row.leader == index.to_string() {
+            replica: id(&name),
+            term: quorum.term,
+            phase: match row.leader == name {
                 _ if broker.halted => ReplicaPhase::Failed,
+                true if hands_over && broker.as_leader == ReplicaPhase::Serving => ReplicaPhase::HandingOver,
                 true => broker.as_leader,
                 false => ReplicaPhase::Following,
             },
             intact: true,
             end: broker.end,
-            followers: others()
-                .map(|(n, other)| FollowerStatus {
-                    node_id: n.to_string(),
-                    in_sync: other.in_sync,
-                    lag: None,
-                })
-                .collect(),
-        };
-        let suspects = others().filter(|(n, other)| !other.running || broker.cut_from.contains(n));
+            followers: row.members().filter(|member| **member != name).map(follower).collect(),
+            salt: quorum.salt_of(&name),
+            bytes: 0,
+            damaged: false,
+            loading: false,
+            reconfigured: Some(quorum.voters_generation),
+        }
+    }
+
+    fn broker(&self, node_id: &str) -> &Model {
+        &self.brokers[node_id.parse::<usize>().unwrap()]
+    }
+
+    /// Creates and deletes the broker's replicas as the rows say, and reports on them.
+    fn report(&mut self, index: usize) -> BrokerReport {
+        let (name, mut memberships) = (index.to_string(), Vec::new());
+        for row in self.supervisor.rows() {
+            let (shard, quorum, broker) =
+                (row.shard_ref(), row.quorum.as_ref().unwrap(), &mut self.brokers[index]);
+            let deleted: Vec<u64> = quorum
+                .deletions
+                .iter()
+                .filter(|order| order.node_id == name)
+                .map(|order| order.salt)
+                .collect();
+            broker.files.retain(|(own, salt)| *own != shard || !deleted.contains(salt));
+            if row.has_member(&name) && !quorum.frozen {
+                broker.files.insert((shard, quorum.salt_of(&name)));
+                broker.memberships.extend((!quorum.voters.is_empty()).then(|| (shard, quorum.clone())));
+            }
+            memberships.push(Membership { shard, stored: broker.memberships.get(&shard).cloned(), deleted });
+        }
+        let broker = &self.brokers[index];
+        let others = self.brokers.iter().enumerate().filter(|(n, _)| *n != index);
+        let suspects = others.filter(|(n, other)| !other.running || broker.cut_from.contains(n));
+        let held = self.supervisor.rows().filter(|row| row.has_member(&name));
         BrokerReport {
             process: RandomId(broker.process),
             seq: self.now.as_millis().try_into().unwrap(),
@@ -94,7 +160,9 @@ impl World {
             suspects: suspects
                 .map(|(n, other)| Suspect { node_id: n.to_string(), process: RandomId(other.process) })
                 .collect(),
-            replicas: self.supervisor.rows().map(status).collect(),
+            replicas: held.map(|row| self.status(index, row)).collect(),
+            memberships,
+            ..BrokerReport::default()
         }
     }
 
@@ -106,35 +174,62 @@ impl World {
                 json!({"id": RandomId(broker.process), "cores": 1, "peer_listener": true, "storage": true});
             let status = json!({"lifecycle": broker.lifecycle, "last_heartbeat_at_millis": 0,
                 "registered_at_millis": 0, "incarnation": 1, "process": process});
-            from_value(json!({"node_id": n.to_string(), "spec": {"advertise_addr": ""}, "status": status}))
+            let spec = json!({"advertise_addr": "", "zone": broker.zone, "region": broker.region,
+                "capacity": {"max_shards": broker.max_shards}});
+            from_value(json!({"node_id": n.to_string(), "spec": spec, "status": status})).unwrap()
         };
-        self.supervisor.set_nodes(self.brokers.iter().enumerate().map(node).map(Result::unwrap).collect());
-        for n in (0..self.brokers.len()).filter(|&n| self.brokers[n].running && self.brokers[n].reaches_ctrl)
-        {
-            assert!(self.supervisor.report(&n.to_string(), self.report(n), self.now));
-        }
-        let mut causes = Vec::new();
-        for Decision { row, cause, .. } in self.supervisor.decide(self.now) {
-            let row = advance(row, 0);
-            if cause != Cause::Frozen {
-                self.check(&row);
+        self.supervisor.set_nodes(self.brokers.iter().enumerate().map(node).collect(), self.now);
+        for n in 0..self.brokers.len() {
+            if self.brokers[n].running && self.brokers[n].reaches_ctrl {
+                let report = self.report(n);
+                assert!(self.supervisor.report(&n.to_string(), report, self.now));
             }
-            self.supervisor.set_row(row, self.now);
-            causes.push(cause);
         }
-        causes
+        let mut decisions = self.supervisor.decide(self.now);
+        if self.plans && decisions.is_empty() {
+            decisions = self.supervisor.start_moves(self.now);
+        }
+        decisions.iter().map(|decision| self.write(decision)).collect()
     }
 
-    fn check(&self, row: &Assignment) {
-        let old = self.supervisor.shards[&row.shard_ref()].row.quorum.as_ref().unwrap();
-        let (new, leader) =
-            (row.quorum.as_ref().unwrap(), &self.brokers[row.leader.parse::<usize>().unwrap()]);
-        assert!(new.term > old.term);
-        assert_eq!(new.leader_process.0, leader.process);
-        assert_eq!(new.replica_of(&row.leader), Some(RandomId(leader.replica)));
-        assert_eq!((new.voters.len(), row.members().count()), (self.brokers.len(), self.brokers.len()));
-        assert!(new.voters.iter().filter(|voter| voter.replica.is_some()).count() > self.brokers.len() / 2);
-        assert!(old.voters.iter().all(|voter| voter.replica.is_none() || new.voters.contains(voter)));
+    fn write(&mut self, decision: &Decision) -> Cause {
+        let row = advance(decision.row.clone(), 0);
+        if !matches!(decision.cause, Cause::Frozen | Cause::VotersRecovered) {
+            self.check(&row, decision.cause);
+        }
+        self.supervisor.set_row(row, self.now);
+        self.supervisor.written(decision, self.now);
+        decision.cause
+    }
+
+    fn check(&self, row: &Assignment, cause: Cause) {
+        let before = &self.supervisor.shards[&row.shard_ref()].row;
+        let (old, new) = (before.quorum.as_ref().unwrap(), row.quorum.as_ref().unwrap());
+        assert_eq!(new.term > old.term, cause.starts_term(), "{cause:?}");
+        if cause.starts_term() {
+            let leader = self.broker(&row.leader);
+            assert_eq!(new.leader_process.0, leader.process);
+            assert_eq!(
+                new.replica_of(&row.leader),
+                Some(RandomId(leader.replica ^ new.salt_of(&row.leader)))
+            );
+        }
+        for set in [&new.voters, &new.next_voters].into_iter().filter(|set| !set.is_empty()) {
+            let leads =
+                |voter: &Voter| voter.node_id == row.leader && voter.replica == new.replica_of(&row.leader);
+            assert!(set.iter().any(leads), "the leader votes");
+            assert!(set.iter().all(|voter| row.has_member(&voter.node_id)));
+            assert!(is_majority(set, |voter| voter.replica.is_some()));
+        }
+        let kept = old.voters.iter().all(|voter| voter.replica.is_none() || new.voters.contains(voter));
+        let same_size = old.voters.is_empty() || old.voters.len() == new.voters.len();
+        let alone = cause == Cause::SoleSurvivor && old.voters.len() == 2 || cause == Cause::Forced;
+        assert!(
+            kept && same_size || new.voters == old.next_voters || alone,
+            "voters change through a joint majority"
+        );
+        let sets = [&old.next_voters, &new.next_voters];
+        assert!(sets[0] == sets[1] || sets.iter().any(|set| set.is_empty()), "one voter change at a time");
     }
 
     fn run(&mut self, seconds: u32) -> Vec<Cause> {
@@ -142,9 +237,10 @@ impl World {
     }
 
     fn restart_ctrl(&mut self) {
-        for row in std::mem::take(&mut self.supervisor).rows() {
-            self.supervisor.set_row(row.clone(), self.now);
-        }
+        let old = std::mem::take(&mut self.supervisor);
+        old.rows().for_each(|row| self.supervisor.set_row(row.clone(), self.now));
+        (self.supervisor.specs, self.supervisor.policy, self.supervisor.started_at) =
+            (old.specs, old.policy, self.now);
     }
 
     fn leaders(&self) -> Vec<usize> {
@@ -238,7 +334,7 @@ fn a_member_that_is_down_at_creation_gets_its_vote_later() {
     assert_eq!((world.run(3), world.state()), (vec![Cause::Created], ShardState::Serving));
     let leaders = world.leaders();
     world.brokers[0].running = true;
-    assert_eq!((world.run(3), world.leaders()), (vec![Cause::VoterJoined], leaders));
+    assert_eq!((world.run(3), world.leaders()), (vec![Cause::Progress, Cause::VotersChanged], leaders));
 }
 
 #[test]
@@ -301,7 +397,7 @@ proptest! {
                 7 if n < (count - 1) / 2 => {
                     (broker.replica, broker.process) = (broker.replica + 1, broker.process + 1);
                 }
-                _ => *broker = Model { process: broker.process + 1, ..healthy[n % count].clone() },
+                _ => *broker = Model { process: broker.process + 1, replica: broker.replica, ..healthy[n % count].clone() },
             }
             (0..steps).for_each(|_| drop(world.step()));
         }

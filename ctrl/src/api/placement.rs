@@ -1,0 +1,171 @@
+//! `/v1/shard-moves` and `/v1/placement`: an operator's control over where shards live.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use felix_wire::control::{
+    Action, Assignment, AssignmentKey, MoveAnswer, MoveRequest, MoveView, Object, PlacementList, PlanItem,
+    ResourceKind, ShardRef,
+};
+use serde_json::{Value, json};
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::page::Params;
+use super::request::Document;
+use crate::ledger::WriteError;
+use crate::plane::Plane;
+use crate::supervisor::{Order, Refusal, Supervisor};
+use crate::{assignment, clock, events, failover, reconcile, row};
+
+/// An order is decided again if its row changed in the meantime.
+const ATTEMPTS_MAX: usize = 5;
+
+type ShardPath = Path<(String, String, String, u32)>;
+
+pub fn routes() -> Router<Arc<Plane>> {
+    let shard = "{tenant_id}/{namespace}/{name}/{shard}";
+    Router::new()
+        .route("/v1/shard-moves", get(list).post(start))
+        .route(&format!("/v1/shard-moves/{shard}"), delete(cancel))
+        .route("/v1/placement/plan", get(plan))
+        .route("/v1/placement/pause", post(async |plane, caller| set_paused(plane, caller, true).await))
+        .route("/v1/placement/resume", post(async |plane, caller| set_paused(plane, caller, false).await))
+        .route(&format!("/v1/placement/abandon/{shard}"), post(abandon))
+        .route(&format!("/v1/placement/promote/{shard}"), post(promote))
+}
+
+async fn list(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+) -> Result<Json<PlacementList<MoveView>>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    let list = |supervisor: &mut Supervisor, now| PlacementList {
+        paused: supervisor.policy.paused,
+        items: supervisor.moves(now),
+    };
+    Ok(Json(plane.supervise(list)?))
+}
+
+async fn plan(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+) -> Result<Json<PlacementList<PlanItem>>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    let mut items = reconcile::plan(&plane).await?.items();
+    let paused = plane.supervise(|supervisor, now| {
+        items.extend(supervisor.plan(None, now).iter().map(PlanItem::from));
+        supervisor.policy.paused
+    })?;
+    Ok(Json(PlacementList { paused, items }))
+}
+
+async fn set_paused(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    paused: bool,
+) -> Result<Json<Value>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let written = plane.ledger.write(move |tx| {
+        if tx.get(&row::placement_paused())?.unwrap_or(false) != paused {
+            tx.put(row::placement_paused(), &paused);
+            let (kind, verb) =
+                if paused { ("placement_paused", "paused") } else { ("placement_resumed", "resumed") };
+            events::record(
+                tx,
+                clock::wall_millis(),
+                kind,
+                "cluster",
+                format!("drains and balancing were {verb}"),
+            )?;
+        }
+        Ok::<_, WriteError>(())
+    });
+    written.await?;
+    Ok(Json(json!({"paused": paused})))
+}
+
+async fn start(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Document(MoveRequest { key, destination, dry_run }): Document<MoveRequest>,
+) -> Result<Json<MoveAnswer>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    carry_out(&plane, &key, dry_run, |supervisor, shard, now| supervisor.start_move(shard, &destination, now))
+        .await
+}
+
+async fn cancel(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    path: ShardPath,
+    params: Params,
+) -> Result<Json<MoveAnswer>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let key = key_of(path, &params)?;
+    carry_out(&plane, &key, params.switch("dry_run")?, |supervisor, shard, _| supervisor.cancel_move(shard))
+        .await
+}
+
+async fn abandon(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    path: ShardPath,
+    params: Params,
+) -> Result<Json<MoveAnswer>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    carry_out(&plane, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::abandon).await
+}
+
+async fn promote(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    path: ShardPath,
+    params: Params,
+) -> Result<Json<MoveAnswer>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    carry_out(&plane, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::promote).await
+}
+
+fn key_of(
+    Path((tenant_id, namespace, stream, shard)): ShardPath,
+    params: &Params,
+) -> Result<AssignmentKey, ApiError> {
+    let kind = match params.get("kind") {
+        None | Some("stream") => ResourceKind::Stream,
+        Some("cache") => ResourceKind::Cache,
+        Some(_) => return Err(ApiError::invalid("kind must be stream or cache")),
+    };
+    Ok(AssignmentKey { tenant_id, namespace, kind, stream, shard })
+}
+
+async fn carry_out(
+    plane: &Plane,
+    key: &AssignmentKey,
+    dry_run: bool,
+    decide: impl Fn(&Supervisor, ShardRef, Duration) -> Result<Order, Refusal>,
+) -> Result<Json<MoveAnswer>, ApiError> {
+    for _ in 0..ATTEMPTS_MAX {
+        let stored: Option<Assignment> = plane.ledger.get(row::assignment(key))?;
+        // No stream has incarnation 0.
+        let shard = stored.map_or(ShardRef { incarnation: 0, index: 0 }, |row| row.shard_ref());
+        let Order { decision, mut answer } =
+            plane.supervise(|supervisor, now| decide(supervisor, shard, now))??;
+        if dry_run {
+            return Ok(Json(MoveAnswer {
+                dry_run,
+                assignment: assignment::advance(answer.assignment, 0),
+                ..answer
+            }));
+        }
+        if failover::write(plane, None, vec![decision]).await.map_err(ApiError::from)? > 0 {
+            answer.assignment = plane.ledger.get(row::assignment(key))?.unwrap_or(answer.assignment);
+            plane.reported.notify_one();
+            return Ok(Json(answer));
+        }
+    }
+    Err(WriteError::Busy.into())
+}

@@ -1,0 +1,193 @@
+//! What each broker holds and can still take, while one plan is made. Moves in progress count as finished.
+//! Invariants: a broker takes a replica only within its region, its cap and its disk.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use felix_wire::control::{Lifecycle, MoveReason, Node};
+
+use super::{Shard, Spec, Supervisor};
+use crate::placement::share::Load;
+
+/// Copies that one broker receives at a time, and how many of them may be large.
+const COPIES_MAX: u32 = 64;
+const LARGE_COPIES_MAX: u32 = 2;
+const LARGE_BYTES: u64 = 64 << 20;
+/// Balancing gives a broker nothing for this long after it has started, or after its peers could not reach it.
+const SETTLE_AFTER_START: Duration = Duration::from_secs(5);
+const SETTLE_AFTER_SILENCE: Duration = Duration::from_secs(60);
+
+/// Why a broker cannot take a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    NotLive,
+    CannotReplicate,
+    Region,
+    AtCapacity,
+    DiskFull,
+    StillDeleting,
+    FailedRecently,
+}
+
+impl Obstacle {
+    /// Completes "broker-1 ...".
+    pub fn describe(self) -> &'static str {
+        match self {
+            Obstacle::NotLive => "is down, draining or shutting down",
+            Obstacle::CannotReplicate => "has no storage or no peer certificate",
+            Obstacle::Region => "is outside the shard's region and its bridges",
+            Obstacle::AtCapacity => "has reached its max_shards",
+            Obstacle::DiskFull => "has too little disk space",
+            Obstacle::StillDeleting => "is still deleting an earlier replica of the shard",
+            Obstacle::FailedRecently => "failed to take the shard a moment ago",
+        }
+    }
+}
+
+pub(super) struct Host<'a> {
+    pub node: &'a Node,
+    /// The index of the first broker in its zone. A broker without a zone is alone in one.
+    pub zone: usize,
+    /// Why it must give up everything.
+    pub evicted: Option<MoveReason>,
+    pub live: bool,
+    /// Balancing may give it more.
+    pub settled: bool,
+    pub leaders: Load,
+    pub replicas: Load,
+    pub handovers: u32,
+    free_bytes: u64,
+    copies: u32,
+    large_copies: u32,
+}
+
+pub(super) struct Hosts<'a> {
+    pub all: Vec<Host<'a>>,
+    index: HashMap<&'a str, usize>,
+    supervisor: &'a Supervisor,
+    now: Duration,
+}
+
+impl<'a> Hosts<'a> {
+    /// `draining` is treated as if it were being drained.
+    pub fn new(supervisor: &'a Supervisor, draining: Option<&str>, now: Duration) -> Hosts<'a> {
+        let (mut all, mut zones) = (Vec::new(), HashMap::new());
+        for (at, (node_id, broker)) in supervisor.brokers.iter().enumerate() {
+            let (node, contact) = (&broker.node, supervisor.contact(node_id, now));
+            let evicted = match node.status.lifecycle {
+                Lifecycle::Left => Some(MoveReason::Replace),
+                state if state == Lifecycle::Draining || draining == Some(node_id) => Some(MoveReason::Drain),
+                _ if contact.is_some() && node.replicates() => None,
+                _ => (now >= broker.seen_at + supervisor.policy.restore_after).then_some(MoveReason::Replace),
+            };
+            let leaving = contact.is_some_and(|contact| contact.leaving);
+            let live = supervisor.is_up(node_id, now) && !leaving && evicted != Some(MoveReason::Drain);
+            let settled = contact.is_some_and(|contact| {
+                now >= contact.first_at + SETTLE_AFTER_START
+                    && contact.silent_at.is_none_or(|at| now >= at + SETTLE_AFTER_SILENCE)
+            });
+            let load = Load::new(node.status.process.map_or(1, |process| process.cores));
+            all.push(Host {
+                node,
+                zone: node.spec.zone.as_ref().map_or(at, |zone| *zones.entry(zone).or_insert(at)),
+                evicted,
+                live,
+                settled: settled && live,
+                leaders: load,
+                replicas: load,
+                handovers: 0,
+                free_bytes: contact.and_then(|contact| contact.free_bytes).unwrap_or(u64::MAX),
+                copies: 0,
+                large_copies: 0,
+            });
+        }
+        let index = supervisor.brokers.keys().map(String::as_str).zip(0..).collect();
+        let mut hosts = Hosts { all, index, supervisor, now };
+        supervisor.shards.values().for_each(|shard| hosts.count(shard));
+        hosts
+    }
+
+    pub fn find(&self, node_id: &str) -> Option<usize> {
+        self.index.get(node_id).copied()
+    }
+
+    pub fn name(&self, at: usize) -> String {
+        self.all[at].node.node_id.clone()
+    }
+
+    /// The brokers that will hold the shard when its move has finished.
+    pub fn members(&self, shard: &Shard) -> impl Iterator<Item = usize> {
+        let leaving = shard.row.quorum.as_ref().and_then(|quorum| quorum.leaving.as_ref());
+        shard
+            .row
+            .members()
+            .filter(move |member| Some(*member) != leaving)
+            .filter_map(|member| self.find(member))
+    }
+
+    /// The broker that will lead the shard when its move has finished.
+    pub fn leader(&self, shard: &Shard) -> Option<usize> {
+        self.find(shard.row.successor.as_ref().unwrap_or(&shard.row.leader))
+    }
+
+    pub fn count_zones(&self, members: impl Iterator<Item = usize>) -> usize {
+        members.map(|at| self.all[at].zone).collect::<std::collections::BTreeSet<_>>().len()
+    }
+
+    pub fn is_allowed(&self, at: usize, spec: &Spec) -> bool {
+        self.supervisor.policy.bridges.allows(spec.region.as_deref(), &self.all[at].node.spec.region)
+    }
+
+    /// Why a broker that is not a member cannot become one.
+    pub fn obstacle(&self, at: usize, shard: &Shard, spec: &Spec) -> Option<Obstacle> {
+        let Host { node, live, replicas, free_bytes, .. } = self.all[at];
+        let mut deletions = shard.row.quorum.iter().flat_map(|quorum| &quorum.deletions);
+        Some(match () {
+            () if !live => Obstacle::NotLive,
+            () if spec.has_log && !node.replicates() => Obstacle::CannotReplicate,
+            () if !self.is_allowed(at, spec) => Obstacle::Region,
+            () if node.spec.capacity.max_shards.is_some_and(|max| replicas.count >= max) => {
+                Obstacle::AtCapacity
+            }
+            () if spec.has_log && free_bytes <= shard.bytes().unwrap_or(0) => Obstacle::DiskFull,
+            () if deletions.any(|order| order.node_id == node.node_id) => Obstacle::StillDeleting,
+            () if shard.avoids(&node.node_id, self.now) => Obstacle::FailedRecently,
+            () => return None,
+        })
+    }
+
+    /// Whether the broker can start copying the shard now.
+    pub fn has_slot(&self, at: usize, shard: &Shard) -> bool {
+        self.all[at].copies < COPIES_MAX && (self.all[at].large_copies < LARGE_COPIES_MAX || !is_large(shard))
+    }
+
+    pub fn add_copy(&mut self, at: usize, shard: &Shard) {
+        let host = &mut self.all[at];
+        host.copies += 1;
+        host.large_copies += u32::from(is_large(shard));
+        host.free_bytes = host.free_bytes.saturating_sub(shard.bytes().unwrap_or(0));
+    }
+
+    fn count(&mut self, shard: &Shard) {
+        let leaving = shard.row.quorum.as_ref().and_then(|quorum| quorum.leaving.as_ref());
+        for member in shard.row.members().filter(|member| Some(*member) != leaving) {
+            let Some(at) = self.find(member) else { continue };
+            self.all[at].replicas.count += 1;
+            if let Some(quorum) = shard.row.quorum.as_ref().filter(|_| *member != shard.row.leader)
+                && (shard.row.joining.is_some() && !quorum.has_voter(member)
+                    || quorum.set_aside.iter().any(|kept| kept.node_id == *member))
+            {
+                self.add_copy(at, shard);
+            }
+        }
+        if let Some(at) = self.leader(shard) {
+            self.all[at].leaders.count += 1;
+            self.all[at].handovers += u32::from(shard.row.successor.is_some());
+        }
+    }
+}
+
+/// The size of an unreplicated shard is unknown.
+fn is_large(shard: &Shard) -> bool {
+    shard.bytes().is_none_or(|bytes| bytes >= LARGE_BYTES)
+}

@@ -1,0 +1,396 @@
+//! Turns an operator's order into a row to write, or a refusal, and describes moves and drains. Pure.
+//! Invariants: a refused order changes nothing; only `promote` and `abandon` give up data, and only of a shard that cannot
+//! recover by itself.
+
+use std::time::Duration;
+
+use felix_wire::control::{
+    Assignment, DrainStatus, Lifecycle, MoveAnswer, MoveReason, MoveView, PlanItem, Quorum, ReplicaPhase,
+    ShardRef, Takeover, Voter,
+};
+
+use super::change::{Change, Edit, is_moving, restart_on};
+use super::hosts::{Hosts, Obstacle};
+use super::planner::{Blocked, Step};
+use super::{Cause, Decision, Shard, ShardState, Spec, Supervisor};
+
+/// Shards listed in a [`DrainStatus`].
+const DRAIN_ITEMS_MAX: usize = 1_000;
+
+/// Why an order cannot be carried out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub code: &'static str,
+    pub message: String,
+}
+
+/// An accepted order.
+#[derive(Clone, Debug)]
+pub struct Order {
+    pub decision: Decision,
+    pub answer: MoveAnswer,
+}
+
+fn refuse<T>(code: &'static str, message: impl Into<String>) -> Result<T, Refusal> {
+    Err(Refusal { code, message: message.into() })
+}
+
+/// The code with which an obstacle refuses a move, if it does. `joins` means that the destination has no replica yet.
+fn refusal_code(obstacle: Obstacle, joins: bool) -> Option<&'static str> {
+    match obstacle {
+        Obstacle::NotLive | Obstacle::CannotReplicate => Some("destination_not_live"),
+        Obstacle::Region => Some("region_not_allowed"),
+        Obstacle::AtCapacity | Obstacle::DiskFull => joins.then_some("at_capacity"),
+        Obstacle::StillDeleting => joins.then_some("move_limit"),
+        Obstacle::FailedRecently => None,
+    }
+}
+
+impl Order {
+    fn new(step: &str, old: &Assignment, decision: Decision) -> Order {
+        let answer = MoveAnswer {
+            step: step.to_owned(),
+            assignment: decision.row.clone(),
+            dry_run: false,
+            from: old.leader.clone(),
+            zones_before: None,
+            zones_after: None,
+            loss: None,
+        };
+        Order { decision, answer }
+    }
+
+    fn losing(mut self, loss: String) -> Order {
+        self.answer.loss = Some(loss);
+        self
+    }
+}
+
+impl Supervisor {
+    /// Makes `destination` the leader. If it has no replica, it takes the place of the leader's, or of the one in its zone.
+    pub fn start_move(&self, shard: ShardRef, destination: &str, now: Duration) -> Result<Order, Refusal> {
+        let ((shard, spec), hosts) = (self.known(shard)?, Hosts::new(self, None, now));
+        let row = &shard.row;
+        let Some(to) = hosts.find(destination) else {
+            return refuse("unknown_node", "the destination does not exist; see `felix node ls`");
+        };
+        if row.quorum.is_some() && self.serving(shard, now).is_none() {
+            return refuse(
+                "leader_unavailable",
+                "the shard has no serving leader; see `felix cluster health`",
+            );
+        } else if is_moving(row) {
+            return refuse(
+                "already_moving",
+                "the shard is already moving; wait, or run `felix shard move cancel`",
+            );
+        } else if row.leader == destination {
+            return refuse("already_leader", format!("{destination} already leads the shard"));
+        }
+        let joins = !row.has_member(destination);
+        if let Some((obstacle, code)) =
+            hosts.obstacle(to, shard, spec).and_then(|found| Some((found, refusal_code(found, joins)?)))
+        {
+            return refuse(code, format!("{destination} {}", obstacle.describe()));
+        } else if let Some(why) = self.unconvertible(shard, spec, now) {
+            return refuse("leader_unavailable", why);
+        } else if joins && spec.has_log && !hosts.has_slot(to, shard) {
+            return refuse(
+                "move_limit",
+                format!("{destination} is busy with other copies; retry when they finish"),
+            );
+        } else if !joins && self.serving(shard, now).is_some_and(|serving| !serving.is_current(destination)) {
+            return refuse(
+                "destination_not_live",
+                format!("the replica on {destination} is not in sync yet"),
+            );
+        }
+        let before: Vec<usize> = hosts.members(shard).collect();
+        let without = |from: usize| before.iter().copied().filter(move |at| *at != from).chain([to]);
+        let from = before
+            .iter()
+            .copied()
+            .rev()
+            .max_by_key(|from| hosts.count_zones(without(*from)))
+            .filter(|_| joins);
+        let change = Change {
+            add: joins.then(|| destination.to_owned()).into_iter().collect(),
+            remove: from.map(|at| hosts.name(at)),
+            leader: Some(destination.to_owned()),
+            rebuild: None,
+        };
+        let mut order = Order::new(
+            if joins { "stage" } else { "fence" },
+            row,
+            change.start(row, spec, MoveReason::Operator),
+        );
+        if self.nodes().any(|node| node.spec.zone.is_some()) {
+            order.answer.zones_before = Some(hosts.count_zones(before.iter().copied()));
+            order.answer.zones_after = Some(hosts.count_zones(without(from.unwrap_or(to))));
+        }
+        Ok(if spec.has_log {
+            order
+        } else {
+            order.losing("the records in memory, because the shard restarts empty".into())
+        })
+    }
+
+    /// Undoes a move that has not handed the leadership over.
+    pub fn cancel_move(&self, shard: ShardRef) -> Result<Order, Refusal> {
+        let row = &self.known(shard)?.0.row;
+        let pending =
+            row.successor.is_some() || row.joining.as_ref().is_some_and(|joining| *joining != row.leader);
+        let Some(quorum) = row.quorum.as_ref().filter(|quorum| pending && !quorum.irreversible) else {
+            return refuse("not_moving", "the shard is not moving, or its new leader has already taken over");
+        };
+        let mut edit = Edit::new(row);
+        edit.quorum.next_voters.clear();
+        row.replicas
+            .iter()
+            .filter(|member| !quorum.has_voter(member))
+            .for_each(|learner| edit.remove(learner));
+        (edit.row.successor, edit.quorum.leaving) =
+            (None, edit.row.joining.take().filter(|id| *id != row.leader));
+        let to = row.joining.as_ref().or(row.successor.as_ref()).cloned().unwrap_or_default();
+        Ok(Order::new("cancel", row, edit.finish(Cause::Aborted, &row.leader, &to)))
+    }
+
+    /// Makes the best surviving replica the only voter of a shard that has lost its majority.
+    pub fn promote(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
+        let (shard, _) = self.stranded(shard, now)?;
+        let row = &shard.row;
+        let Some(quorum) = row.quorum.as_ref() else {
+            return refuse(
+                "unplaceable",
+                "the shard has no other replica; start its broker, or run `felix placement abandon`",
+            );
+        };
+        if quorum.frozen {
+            return self.promote_frozen(shard, now);
+        }
+        let survivors = row
+            .members()
+            .filter(|id| self.may_lead(shard, id))
+            .filter_map(|id| Some((self.working(shard, id, now)?, id)));
+        let Some((status, survivor)) =
+            survivors.max_by_key(|(status, id)| (!status.damaged, status.end, *id))
+        else {
+            return refuse(
+                "unplaceable",
+                "no replica of the shard is usable; start its brokers, or run `felix placement abandon`",
+            );
+        };
+        let lost: Vec<&str> = row.members().filter(|id| *id != survivor).map(String::as_str).collect();
+        let mut loss = format!("any records that only {} stored", lost.join(" and "));
+        if status.end == 0 {
+            loss = format!("every record, because the replica on {survivor} is empty");
+        }
+        let decision =
+            self.force(Edit::new(row), Voter { node_id: survivor.clone(), replica: status.replica }, row);
+        Ok(Order::new("promote", row, decision).losing(loss))
+    }
+
+    /// Restarts a shard that has no usable replica, empty, on another broker.
+    pub fn abandon(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
+        let ((shard, spec), hosts) = (self.stranded(shard, now)?, Hosts::new(self, None, now));
+        let row = &shard.row;
+        if let Some(survivor) =
+            row.members().find(|id| self.working(shard, id, now).is_some_and(|status| status.end > 0))
+        {
+            return refuse(
+                "not_stranded",
+                format!("{survivor} still has records; keep them with `felix shard promote`"),
+            );
+        }
+        let able = |at: &usize| {
+            let obstacle = hosts.obstacle(*at, shard, spec);
+            (obstacle.is_none() || obstacle == Some(Obstacle::CannotReplicate) && row.quorum.is_none())
+                && (row.quorum.is_some() || hosts.name(*at) != row.leader)
+        };
+        let Some(to) = (0..hosts.all.len()).filter(able).min_by_key(|at| hosts.all[*at].leaders.count) else {
+            return refuse(
+                "unplaceable",
+                "no other broker can take the shard; start one, or use `--accept-lost-volume`",
+            );
+        };
+        let (to, mut edit) = (hosts.name(to), Edit::new(row));
+        let decision = if row.quorum.is_some() {
+            row.members().for_each(|member| edit.remove(member));
+            edit.add(&to);
+            let Quorum { salts, deletions, voters_generation, .. } = edit.quorum;
+            edit.quorum = Quorum {
+                salts,
+                deletions,
+                voters_generation,
+                takeover: Takeover::Lossy,
+                ..Quorum::default()
+            };
+            (edit.row.leader, edit.row.replicas) = (to.clone(), Vec::new());
+            edit.finish(Cause::Abandoned, &row.leader, &to)
+        } else {
+            restart_on(row, &to, Cause::Abandoned)
+        };
+        Ok(Order::new("discard", row, decision)
+            .losing(format!("every record; the shard restarts empty on {to}")))
+    }
+
+    /// The moves in progress.
+    pub fn moves(&self, now: Duration) -> Vec<MoveView> {
+        let moving = self.shards.values().filter(|shard| shard.row.move_reason.is_some());
+        moving.filter_map(|shard| self.describe_move(shard, now)).collect()
+    }
+
+    /// What keeps a broker from being empty. If it is not draining, this is what a drain would do.
+    pub fn drain_status(&self, node_id: &str, now: Duration) -> DrainStatus {
+        let draining = self
+            .brokers
+            .get(node_id)
+            .is_some_and(|broker| broker.node.status.lifecycle == Lifecycle::Draining);
+        let mut items = Vec::new();
+        for step in self.plan_drain(node_id, now) {
+            let shard = &self.shards[&step.row.shard_ref()];
+            let mut item = PlanItem::from(&step);
+            if let Some(view) = self.describe_move(shard, now).filter(|_| is_moving(step.row)) {
+                item.to.extend(view.destination);
+                item.reason = view
+                    .lag_records
+                    .map_or(view.step.clone(), |lag| format!("{}, {lag} records behind", view.step));
+            }
+            items.push(item);
+        }
+        let deleting = self.rows().filter(|row| {
+            row.quorum.iter().flat_map(|own| &own.deletions).any(|order| order.node_id == node_id)
+        });
+        let remaining = items.len() + if self.is_up(node_id, now) { deleting.count() } else { 0 };
+        items.sort_by_key(|item| !item.is_stuck());
+        items.truncate(DRAIN_ITEMS_MAX);
+        DrainStatus { draining, remaining, items }
+    }
+
+    /// Checks that a drain can move every replicated shard or, if `strict`, every shard, and that none loses a zone.
+    pub fn check_drain(&self, node_id: &str, strict: bool, now: Duration) -> Result<(), Refusal> {
+        let mut stuck = self
+            .plan_drain(node_id, now)
+            .filter(|step| strict || step.row.quorum.is_some())
+            .filter_map(|step| {
+                let why = match step.blocked {
+                    Some(Blocked::Stuck(why)) => why,
+                    _ if step.loses_zone => format!(
+                        "it would lose a zone; add a broker in the zone of {node_id}, or in a new one"
+                    ),
+                    _ => return None,
+                };
+                Some((&step.row.key, why))
+            });
+        let Some((key, why)) = stuck.next() else { return Ok(()) };
+        let count = stuck.count() + 1;
+        refuse(
+            "unplaceable",
+            format!("{node_id} was not drained, because {count} shard(s) cannot move. {key}: {why}"),
+        )
+    }
+
+    fn plan_drain(&self, node_id: &str, now: Duration) -> impl Iterator<Item = Step<'_>> {
+        self.plan(Some(node_id), now).into_iter().filter(move |step| step.row.has_member(node_id))
+    }
+
+    /// Why an unreplicated shard's log cannot be copied to another broker.
+    pub(super) fn unconvertible(&self, shard: &Shard, spec: &Spec, now: Duration) -> Option<String> {
+        let leader = &shard.row.leader;
+        let node = &self.brokers.get(leader).filter(|_| shard.row.quorum.is_none() && spec.has_log)?.node;
+        Some(match () {
+            () if !spec.durable => {
+                "the stream has logs but is no longer durable; make it durable again".to_owned()
+            }
+            () if !self.policy.replication => {
+                "replication is not enabled; see `felix cluster upgrade`".to_owned()
+            }
+            () if !node.replicates() => {
+                format!("{leader} has no storage or no peer certificate; restart it with both")
+            }
+            () if !self.is_up(leader, now) => {
+                format!("the only replica is on {leader}, which is down; start it")
+            }
+            () if shard.row.incarnation < node.status.storage.missing_below => {
+                format!("{leader} lacks a volume that may hold the log; see `felix cluster health`")
+            }
+            () => return None,
+        })
+    }
+
+    /// Replaces the voters by one. The other members become learners.
+    pub(super) fn force(&self, mut edit: Edit<'_>, survivor: Voter, old: &Assignment) -> Decision {
+        let leader = survivor.node_id.clone();
+        (edit.quorum.irreversible, edit.quorum.leaving) = (false, None);
+        (edit.row.successor, edit.row.joining, edit.row.move_reason) = (None, None, None);
+        edit.appoint(&leader, self.process(&leader).unwrap_or_default());
+        (edit.quorum.voters, edit.quorum.takeover) = (vec![survivor], Takeover::Lossy);
+        edit.finish(Cause::Forced, &old.leader, &leader)
+    }
+
+    /// The replicas of a frozen shard are closed, so only their stored memberships can be compared.
+    fn promote_frozen(&self, shard: &Shard, now: Duration) -> Result<Order, Refusal> {
+        let stored =
+            shard.stored.iter().filter(|(id, own)| own.replica_of(id).is_some() && self.is_up(id, now));
+        let Some((survivor, stored)) = stored.max_by_key(|(_, own)| own.voters_generation) else {
+            return refuse(
+                "unplaceable",
+                "no voter of the shard is running; start one, or run `felix placement abandon`",
+            );
+        };
+        let mut edit = Edit::new(&shard.row);
+        edit.recover(stored, survivor);
+        edit.quorum.voters_generation =
+            shard.newest_membership().map_or(0, |newest| newest.voters_generation);
+        let voter = Voter { node_id: survivor.clone(), replica: stored.replica_of(survivor) };
+        let decision = self.force(edit, voter, &shard.row);
+        Ok(Order::new("promote", &shard.row, decision).losing(format!("any records that {survivor} lacks")))
+    }
+
+    fn describe_move(&self, shard: &Shard, now: Duration) -> Option<MoveView> {
+        let (row, quorum) = (&shard.row, shard.row.quorum.as_ref()?);
+        let destination = row.joining.as_ref().or(row.successor.as_ref());
+        let serving = self.serving(shard, now);
+        let follower =
+            serving.and_then(|own| own.leader.followers.iter().find(|f| Some(&f.node_id) == destination));
+        let step = match () {
+            () if !quorum.next_voters.is_empty() => "replacing",
+            () if row.replicas.len() < quorum.voters.len() && row.successor.is_some() => "fenced",
+            () if row.replicas.len() < quorum.voters.len() => "replacing",
+            () if quorum.leaving.is_none() => "restoring",
+            () => "staged",
+        };
+        Some(MoveView {
+            key: row.key.clone(),
+            leader: row.leader.clone(),
+            destination: destination.cloned(),
+            replacing: quorum.leaving.clone(),
+            step: step.to_owned(),
+            reason: row.move_reason,
+            started_at_millis: row.move_started_at_millis,
+            generation: row.generation,
+            lag_records: follower.and_then(|follower| follower.lag),
+            caught_up: serving.zip(destination).is_some_and(|(serving, id)| serving.in_sync(id).is_some()),
+            drained: serving.is_some_and(|serving| serving.leader.phase == ReplicaPhase::HandingOver),
+        })
+    }
+
+    fn known(&self, shard: ShardRef) -> Result<(&Shard, &Spec), Refusal> {
+        let found = self.shards.get(&shard).and_then(|shard| Some((shard, self.spec(shard)?)));
+        found.map_or_else(|| refuse("unknown_shard", "the shard does not exist, or is not assigned yet"), Ok)
+    }
+
+    fn stranded(&self, shard: ShardRef, now: Duration) -> Result<(&Shard, &Spec), Refusal> {
+        let known = self.known(shard)?;
+        if now < self.started_at + super::REPORT_TTL {
+            return refuse(
+                "not_stranded",
+                "felix-ctrl has just started and has not heard from the brokers; retry",
+            );
+        }
+        match self.condition(shard, now).map(|condition| condition.state) {
+            Some(ShardState::Unavailable | ShardState::Frozen) => Ok(known),
+            _ => refuse("not_stranded", "the shard is serving, or will recover by itself"),
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Takes the next step for a shard whose leader is serving: seats learners, changes voters, and prepares handovers.
+//! Invariants: one voter change runs at a time, and never changes the leader's vote; a replica gets a vote only when it is
+//! in sync; a change ends only after both sets hold everything and have stored it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use felix_wire::control::{
+    Lifecycle, MoveReason, NodeLoad, Quorum, RandomId, ReplicaStatus, Salted, Takeover, Voter,
+};
+
+use super::change::{Edit, is_moving};
+use super::{Cause, Decision, Shard, Supervisor, is_majority};
+
+/// How long a voter may take to accept the leadership.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A shard with a serving leader.
+#[derive(Clone, Copy)]
+pub(super) struct Serving<'a> {
+    pub supervisor: &'a Supervisor,
+    pub shard: &'a Shard,
+    pub quorum: &'a Quorum,
+    pub leader: &'a ReplicaStatus,
+    pub now: Duration,
+}
+
+impl<'a> Serving<'a> {
+    pub fn next_step(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
+        if !self.quorum.next_voters.is_empty() {
+            return self.end_voter_change();
+        }
+        self.hand_over_for_shutdown(loads)
+            .or_else(|| self.abort())
+            .or_else(|| self.start_voter_change())
+            .or_else(|| self.follow_consistency())
+    }
+
+    /// The id of a member's replica, if that is sound and receives every batch.
+    pub fn in_sync(self, node_id: &str) -> Option<RandomId> {
+        let Serving { supervisor, shard, now, .. } = self;
+        let id = supervisor.working(shard, node_id, now).filter(|status| !status.damaged)?.replica?;
+        let follows =
+            self.leader.followers.iter().any(|f| f.node_id == node_id && f.in_sync && f.replica == Some(id));
+        (node_id == shard.row.leader || follows && !supervisor.suspects(&shard.row.leader, node_id, now))
+            .then_some(id)
+    }
+
+    /// Whether the member votes, and is in sync.
+    pub fn is_current(self, node_id: &str) -> bool {
+        self.in_sync(node_id).is_some_and(|id| self.quorum.replica_of(node_id) == Some(id))
+    }
+
+    /// Whether the member could take the leadership now.
+    pub fn can_succeed(self, node_id: &str) -> bool {
+        let Serving { supervisor, shard, now, .. } = self;
+        node_id != shard.row.leader
+            && self.is_current(node_id)
+            && supervisor.may_lead(shard, node_id)
+            && supervisor.contact(node_id, now).is_some_and(|contact| !contact.leaving)
+            && supervisor.replica(shard, node_id).is_some_and(|status| !status.loading)
+    }
+
+    /// The best member to hand over to.
+    pub fn successor(self, loads: &BTreeMap<&str, NodeLoad>) -> Option<&'a String> {
+        let rank = |node_id: &&String| {
+            let lifecycle = self.supervisor.brokers.get(*node_id).map(|broker| broker.node.status.lifecycle);
+            let leaves = self.quorum.leaving.as_ref() == Some(*node_id);
+            (leaves, lifecycle != Some(Lifecycle::Live), loads.get(node_id.as_str()).map(|load| load.leaders))
+        };
+        self.shard.row.replicas.iter().filter(|member| self.can_succeed(member)).min_by_key(rank)
+    }
+
+    fn edit(self) -> Edit<'a> {
+        Edit::new(&self.shard.row)
+    }
+
+    fn step(self, edit: Edit<'_>) -> Decision {
+        edit.finish(Cause::Progress, &self.shard.row.leader, "")
+    }
+
+    fn is_reconfigured(self) -> bool {
+        self.leader.reconfigured == Some(self.quorum.voters_generation)
+    }
+
+    fn has_in_sync_majority(self, set: &[Voter]) -> bool {
+        is_majority(set, |voter| voter.replica.is_some() && self.in_sync(&voter.node_id) == voter.replica)
+    }
+
+    fn end_voter_change(self) -> Option<Decision> {
+        let Serving { supervisor, shard, quorum, now, .. } = self;
+        let stored = |voter: &Voter| {
+            shard
+                .stored
+                .get(&voter.node_id)
+                .is_some_and(|own| own.voters_generation >= quorum.voters_generation)
+        };
+        let newcomers = || quorum.next_voters.iter().filter(|voter| !quorum.voters.contains(voter));
+        let works = |voter: &Voter| {
+            supervisor.working(shard, &voter.node_id, now).is_some_and(|own| own.replica == voter.replica)
+        };
+        let viable = quorum.irreversible || is_majority(&quorum.next_voters, works) && newcomers().all(works);
+        let sets = [&quorum.voters, &quorum.next_voters];
+        if viable && self.is_reconfigured() && sets.iter().all(|set| is_majority(set, stored)) {
+            let mut edit = self.edit();
+            (edit.quorum.voters, edit.quorum.irreversible) =
+                (std::mem::take(&mut edit.quorum.next_voters), false);
+            newcomers().for_each(|voter| edit.delete_set_aside(&voter.node_id));
+            let removed = quorum.voters.iter().find(|voter| !edit.quorum.has_voter(&voter.node_id));
+            removed.iter().for_each(|voter| edit.remove(&voter.node_id));
+            let added: Vec<&str> = newcomers().map(|voter| voter.node_id.as_str()).collect();
+            return Some(edit.finish(
+                Cause::VotersChanged,
+                removed.map_or("", |voter| &voter.node_id),
+                &added.join(","),
+            ));
+        }
+        let late = !quorum.irreversible && now >= shard.written_at + supervisor.policy.stall_after;
+        (late || !viable).then(|| {
+            let mut edit = self.edit();
+            edit.quorum.next_voters.clear();
+            self.step(edit)
+        })
+    }
+
+    fn hand_over_for_shutdown(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
+        let Serving { supervisor, shard, now, .. } = self;
+        let row = &shard.row;
+        if !supervisor.contact(&row.leader, now)?.leaving
+            || row.successor.as_ref().is_some_and(|id| self.can_succeed(id))
+        {
+            return None;
+        }
+        self.hand_over(loads.get_or_insert_with(|| supervisor.loads()))
+    }
+
+    fn hand_over(self, loads: &mut BTreeMap<&'a str, NodeLoad>) -> Option<Decision> {
+        let successor = self.successor(loads)?;
+        loads.get_mut(successor.as_str())?.leaders += 1;
+        let mut edit = self.edit();
+        edit.row.successor = Some(successor.clone());
+        edit.row.move_reason.get_or_insert(MoveReason::Drain);
+        Some(self.step(edit))
+    }
+
+    /// Gives up on a learner or a successor that cannot finish.
+    fn abort(self) -> Option<Decision> {
+        let Serving { supervisor, shard, quorum, now, .. } = self;
+        let row = Some(&shard.row).filter(|row| is_moving(row))?;
+        let hopeless = |node_id: &&String| {
+            let report = shard.reports.iter().find(|report| report.node_id == **node_id);
+            let since = report.map_or(shard.written_at, |report| report.since.max(shard.written_at));
+            let lifecycle = supervisor.brokers.get(*node_id).map(|broker| broker.node.status.lifecycle);
+            matches!(lifecycle, None | Some(Lifecycle::Left | Lifecycle::Draining))
+                || supervisor
+                    .replica(shard, node_id)
+                    .is_some_and(|status| status.damaged || super::fault(status).is_some())
+                || self.in_sync(node_id).is_none() && now >= since + supervisor.policy.stall_after
+        };
+        if let Some(learner) = row.replicas.iter().filter(|member| !quorum.has_voter(member)).find(hopeless) {
+            let mut edit = self.edit();
+            edit.remove(learner);
+            edit.quorum.leaving = None;
+            let from = if row.move_reason.is_some() { &*row.leader } else { "" };
+            return Some(edit.finish(Cause::Aborted, from, learner));
+        }
+        let ready =
+            |node_id: &String| quorum.has_voter(node_id) && now >= shard.written_at + HANDOVER_TIMEOUT;
+        let successor = row.successor.as_ref().filter(|node_id| ready(node_id))?;
+        let mut edit = self.edit();
+        edit.row.successor = None;
+        // The move has failed, so the broker that it added leaves instead of the leader.
+        if quorum.leaving.as_ref() == Some(&row.leader) {
+            edit.quorum.leaving = row.joining.clone().filter(|joining| *joining != row.leader);
+        }
+        Some(edit.finish(Cause::Aborted, &row.leader, successor))
+    }
+
+    fn start_voter_change(self) -> Option<Decision> {
+        let Serving { supervisor, shard, quorum, .. } = self;
+        let (row, leaving) = (&shard.row, quorum.leaving.as_ref());
+        let unseated = |report: &super::Reported| report.status.replica != quorum.replica_of(&report.node_id);
+        if leaving.is_none() && !shard.reports.iter().any(unseated) {
+            return None;
+        }
+        let (mut next, mut complete) = (Vec::new(), true);
+        for node_id in row.members() {
+            let replica = self.in_sync(node_id).or(quorum.replica_of(node_id));
+            match replica.is_some() || quorum.has_voter(node_id) {
+                true => next.push(Voter { node_id: node_id.clone(), replica }),
+                false => complete = false,
+            }
+        }
+        next.retain(|voter| !complete || Some(&voter.node_id) != leaving || voter.node_id == row.leader);
+        next.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+        if next == quorum.voters {
+            let stuck = complete && leaving == Some(&row.leader) && row.successor.is_none();
+            return stuck.then(|| self.hand_over(&mut supervisor.loads())).flatten();
+        }
+        // Two voters tolerate no failure, so a shard on its way to three waits for both.
+        let premature = !complete && next.len() == 2 && quorum.voters.len() == 1;
+        (!premature && self.has_in_sync_majority(&next)).then(|| {
+            let mut edit = self.edit();
+            edit.quorum.next_voters = next;
+            self.step(edit)
+        })
+    }
+
+    fn follow_consistency(self) -> Option<Decision> {
+        let (quorum, leased) = (self.quorum, self.supervisor.spec(self.shard)?.leased);
+        let settled = if leased { Takeover::Leased } else { Takeover::Normal };
+        let takeover = match quorum.leased == leased && self.is_reconfigured() {
+            true => settled,
+            false => quorum.takeover.max(settled),
+        };
+        ((leased, takeover) != (quorum.leased, quorum.takeover)).then(|| {
+            let mut edit = self.edit();
+            (edit.quorum.leased, edit.quorum.takeover) = (leased, takeover);
+            self.step(edit)
+        })
+    }
+}
+
+impl Supervisor {
+    /// Drops the deletion orders that were carried out, or whose broker was removed.
+    pub(super) fn forget_deletions(&self, shard: &Shard, quorum: &Quorum) -> Option<Decision> {
+        let done =
+            |order: &Salted| shard.deleted.contains(order) || !self.brokers.contains_key(&order.node_id);
+        quorum.deletions.iter().any(done).then(|| {
+            let mut edit = Edit::new(&shard.row);
+            edit.quorum.deletions.retain(|order| !done(order));
+            edit.finish(Cause::Progress, &shard.row.leader, "")
+        })
+    }
+}

@@ -1,0 +1,336 @@
+//! Placement and moves, run against model brokers until nothing changes.
+
+use felix_wire::control::MoveReason;
+
+use super::*;
+use crate::placement::{self, NodeFacts, ShardFacts, Standing};
+
+const FIRST: ShardRef = ShardRef { incarnation: 0, index: 0 };
+
+impl World {
+    /// Places one stream per entry of `streams`, and waits until it serves.
+    fn placed(brokers: Vec<Model>, streams: &[(u32, Spec)]) -> World {
+        let mut world =
+            World { supervisor: Supervisor::default(), brokers, now: Duration::ZERO, plans: true };
+        let node = |(n, broker): (usize, &Model)| NodeFacts {
+            node_id: n.to_string(),
+            region: broker.region.into(),
+            zone: broker.zone.clone(),
+            standing: Standing::Eligible,
+            shards_max: broker.max_shards,
+            replicates: true,
+            just_started: false,
+            cores: 1,
+            bridged_from: Vec::new(),
+            full: false,
+        };
+        let mut nodes: Vec<NodeFacts> = world.brokers.iter().enumerate().map(node).collect();
+        let mut shards = Vec::new();
+        for (incarnation, (count, spec)) in (0..).zip(streams) {
+            world.supervisor.specs.insert(incarnation, spec.clone());
+            shards.extend((0..*count).map(|shard| ShardFacts {
+                key: from_value(json!({"tenant_id": "t", "namespace": "n", "stream": incarnation.to_string(), "shard": shard})).unwrap(),
+                incarnation,
+                replication_factor: spec.replicas as u32,
+                region: spec.region.clone(),
+                routing: None,
+                has_log: true,
+                wants_quorum: true,
+                seat: None,
+            }));
+        }
+        let plan = placement::plan(&nodes, &shards);
+        nodes.reverse();
+        shards.reverse();
+        assert_eq!(plan, placement::plan(&nodes, &shards), "the plan depends on the order of its input");
+        for seat in plan.seats {
+            let mut row = json!(seat.key);
+            let rest = json!({"leader": seat.leader, "replicas": seat.replicas, "generation": 1, "state": "active",
+                "incarnation": seat.incarnation, "quorum": Quorum::default()});
+            row.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
+            world.supervisor.set_row(from_value(row).unwrap(), Duration::ZERO);
+        }
+        world.settle();
+        world
+    }
+
+    fn uniform(brokers: u64, shards: u32) -> World {
+        World::placed((1..=brokers).map(Model::new).collect(), &[(shards, SPEC)])
+    }
+
+    /// Runs until nothing has changed for longer than any timeout but `restore_after`. Checks what must then hold.
+    fn settle(&mut self) -> Vec<Cause> {
+        let (mut causes, mut quiet, limit) = (Vec::new(), 0, self.now + Duration::from_secs(3_600));
+        while quiet < 15 {
+            self.now += Duration::from_secs(1);
+            let step = self.step();
+            quiet = if step.is_empty() { quiet + 1 } else { 0 };
+            causes.extend(step);
+            assert!(self.now < limit, "placement does not converge: {:?}", &causes[causes.len() - 20..]);
+        }
+        for (n, broker) in self.brokers.iter().enumerate().filter(|(_, broker)| broker.running) {
+            let held = self.supervisor.rows().filter(|row| row.has_member(&n.to_string()));
+            let salted =
+                |row: &Assignment| (row.shard_ref(), row.quorum.as_ref().unwrap().salt_of(&n.to_string()));
+            assert_eq!(broker.files, held.map(salted).collect(), "broker {n} leaked or lost a replica");
+            assert!(
+                broker.max_shards.is_none_or(|max| broker.files.len() <= max as usize),
+                "broker {n} is over its cap"
+            );
+        }
+        for row in self.supervisor.rows() {
+            let region = self.supervisor.specs[&row.incarnation].region.as_deref();
+            assert!(row.members().all(|id| region.is_none_or(|region| region == self.broker(id).region)));
+        }
+        causes
+    }
+
+    fn join(&mut self, change: impl FnOnce(&mut Model)) {
+        let mut broker = Model::new(self.brokers.len() as u64 + 1);
+        change(&mut broker);
+        self.brokers.push(broker);
+    }
+
+    fn members(&self) -> Vec<BTreeSet<String>> {
+        self.supervisor.rows().map(|row| row.members().cloned().collect()).collect()
+    }
+
+    fn zones(&self) -> Vec<usize> {
+        let zones =
+            |row: &Assignment| row.members().map(|id| &self.broker(id).zone).collect::<BTreeSet<_>>().len();
+        self.supervisor.rows().map(zones).collect()
+    }
+
+    fn first(&self) -> &Assignment {
+        &self.supervisor.shards[&FIRST].row
+    }
+
+    fn outsider(&self) -> String {
+        (0..).map(|n| n.to_string()).find(|id| !self.first().has_member(id)).unwrap()
+    }
+
+    fn order(
+        &mut self,
+        order: impl FnOnce(&Supervisor, Duration) -> Result<Order, Refusal>,
+    ) -> Result<(), &'static str> {
+        let order = order(&self.supervisor, self.now).map_err(|refusal| refusal.code)?;
+        self.write(&order.decision);
+        Ok(())
+    }
+
+    /// Whether every stream's leaders are within one of an even share.
+    fn is_balanced(&self) -> bool {
+        let live: Vec<usize> =
+            (0..self.brokers.len()).filter(|n| self.brokers[*n].lifecycle == Lifecycle::Live).collect();
+        self.supervisor.specs.keys().all(|stream| {
+            let rows = || self.supervisor.rows().filter(|row| row.incarnation == *stream);
+            let share = rows().count() as f64 / live.len() as f64;
+            live.iter().all(|n| {
+                (rows().filter(|row| row.leader == n.to_string()).count() as f64 - share).abs() <= 1.0
+            })
+        })
+    }
+}
+
+fn streams() -> impl Strategy<Value = Vec<(u32, Spec)>> {
+    prop::collection::vec((1..16_u32).prop_map(|shards| (shards, SPEC)), 1..4)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_joining_or_leaving_broker_moves_only_its_share_and_leaders_end_up_even(count in 3..7_u64, streams in streams()) {
+        let mut world = World::placed((1..=count).map(Model::new).collect(), &streams);
+        prop_assert!(world.is_balanced(), "{:?}", world.leaders());
+        let (before, joiner) = (world.members(), count.to_string());
+        let copies = |before: &[BTreeSet<String>], after: &[BTreeSet<String>]| -> usize {
+            before.iter().zip(after).map(|(before, after)| after.difference(before).count()).sum()
+        };
+        world.join(|_| {});
+        world.settle();
+        let grown = world.members();
+        let taken = grown.iter().filter(|members| members.contains(&joiner)).count();
+        prop_assert!(world.is_balanced(), "{:?}", world.leaders());
+        prop_assert!(taken.abs_diff(3 * before.len() / (count as usize + 1)) <= streams.len());
+        prop_assert!(copies(&before, &grown) <= taken + streams.len());
+
+        world.brokers[0].lifecycle = Lifecycle::Draining;
+        world.settle();
+        let given = grown.iter().filter(|members| members.contains("0")).count();
+        prop_assert!(world.brokers[0].files.is_empty() && world.is_balanced(), "{:?}", world.leaders());
+        prop_assert!(copies(&grown, &world.members()) <= given + streams.len());
+    }
+
+    #[test]
+    fn balancing_never_loses_a_zone(zones in prop::collection::vec(0..4, 4..8), streams in streams()) {
+        let zoned = |(n, zone): (u64, &i32)| Model { zone: Some(zone.to_string()), ..Model::new(n) };
+        let mut world = World::placed((1..).zip(&zones[..3]).map(zoned).collect(), &streams);
+        for zone in &zones[3..] {
+            let before = world.zones();
+            world.join(|broker| broker.zone = Some(zone.to_string()));
+            world.settle();
+            prop_assert!(before.iter().zip(world.zones()).all(|(before, after)| after >= *before));
+        }
+        let most = zones.iter().collect::<BTreeSet<_>>().len().min(3);
+        prop_assert!(world.zones().iter().all(|count| *count == most));
+    }
+
+    #[test]
+    fn a_drain_keeps_caps_and_regions_and_finishes_or_explains(
+        extra in prop::collection::vec((prop::option::of(1..20_u32), any::<bool>()), 0..3),
+        shards in 1..12_u32,
+    ) {
+        let bound = Spec { region: Some("home".into()), ..SPEC };
+        let mut world = World::placed((1..=3).map(Model::new).collect(), &[(shards, SPEC), (shards, bound)]);
+        for (max_shards, abroad) in extra {
+            world.join(|broker| (broker.max_shards, broker.region) = (max_shards, if abroad { "abroad" } else { "home" }));
+        }
+        world.step();
+        let refused = world.supervisor.check_drain("0", true, world.now).is_err();
+        world.brokers[0].lifecycle = Lifecycle::Draining;
+        world.settle();
+        let status = world.supervisor.drain_status("0", world.now);
+        prop_assert_eq!((status.remaining, status.items.len()), (world.brokers[0].files.len(), status.remaining));
+        prop_assert!(status.items.iter().all(|item| item.is_stuck() && item.reason.contains("broker")), "{status:?}");
+        prop_assert!(refused || status.remaining == 0, "an accepted drain did not finish: {status:?}");
+    }
+
+    #[test]
+    fn crashes_between_steps_lose_no_shard_and_leak_no_replica(
+        faults in prop::collection::vec((0..9, 0..5_usize, 0..8), 0..30),
+    ) {
+        let mut world = World::uniform(5, 4);
+        for (fault, n, steps) in faults {
+            let broker = &mut world.brokers[n];
+            match fault {
+                0 => broker.running = false,
+                1 => broker.lifecycle = Lifecycle::Draining,
+                2 => broker.in_sync = false,
+                3 => world.restart_ctrl(),
+                4 | 5 => _ = world.order(|supervisor, now| supervisor.start_move(FIRST, &n.to_string(), now)),
+                6 => _ = world.order(|supervisor, _| supervisor.cancel_move(FIRST)),
+                7 => world.now += world.supervisor.policy.restore_after,
+                _ => (broker.process, broker.running, broker.lifecycle) = (broker.process + 1, true, Lifecycle::Live),
+            }
+            (0..steps).for_each(|_| drop(world.step()));
+        }
+        for broker in &mut world.brokers {
+            (broker.running, broker.in_sync, broker.lifecycle) = (true, true, Lifecycle::Live);
+        }
+        world.settle();
+        for row in world.supervisor.rows() {
+            let quorum = row.quorum.as_ref().unwrap();
+            prop_assert_eq!(world.supervisor.condition(row.shard_ref(), world.now).unwrap().state, ShardState::Serving);
+            prop_assert_eq!((quorum.voters.len(), row.members().count(), row.move_reason), (3, 3, None), "{:?}", row);
+            prop_assert_eq!(&quorum.deletions, &[]);
+        }
+    }
+}
+
+#[test]
+fn a_cancelled_move_restores_the_members_until_the_handover() {
+    for steps in 0..8 {
+        let mut world = World::uniform(4, 1);
+        let (before, to) = (world.members(), world.outsider());
+        world.order(|supervisor, now| supervisor.start_move(FIRST, &to, now)).unwrap();
+        (0..steps).for_each(|_| drop(world.step()));
+        let handed_over = world.first().leader == to;
+        let cancelled = world.order(|supervisor, _| supervisor.cancel_move(FIRST));
+        world.settle();
+        assert_eq!(cancelled.is_err(), handed_over, "after {steps} steps");
+        assert_eq!((world.members() == before, world.first().leader == to), (!handed_over, handed_over));
+    }
+}
+
+#[test]
+fn an_impossible_move_is_refused_with_its_reason() {
+    let check = |code, change: fn(&mut Model)| {
+        let mut world = World::placed(
+            (1..=3).map(Model::new).collect(),
+            &[(1, Spec { region: Some("home".into()), ..SPEC })],
+        );
+        world.join(change);
+        world.step();
+        assert_eq!(world.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)), Err(code));
+        assert_eq!(world.supervisor.check_drain("0", false, world.now).unwrap_err().code, "unplaceable");
+    };
+    check("destination_not_live", |broker| broker.running = false);
+    check("destination_not_live", |broker| broker.lifecycle = Lifecycle::Draining);
+    check("region_not_allowed", |broker| broker.region = "abroad");
+    check("at_capacity", |broker| broker.max_shards = Some(0));
+}
+
+#[test]
+fn a_pause_stops_balancing_and_drains_but_not_repairs() {
+    let mut world = World::uniform(4, 8);
+    world.supervisor.policy.paused = true;
+    world.brokers[0].lifecycle = Lifecycle::Draining;
+    world.join(|_| {});
+    assert_eq!(world.settle(), []);
+    world.brokers[1].running = false;
+    world.now += world.supervisor.policy.restore_after;
+    assert!(world.settle().contains(&Cause::Started(MoveReason::Replace)));
+    assert!(world.members().iter().all(|members| members.len() == 3 && !members.contains("1")));
+    world.supervisor.policy.paused = false;
+    world.settle();
+    assert!(world.brokers[0].files.is_empty());
+}
+
+#[test]
+fn a_wiped_replica_votes_only_after_it_has_caught_up() {
+    let mut world = World::uniform(3, 1);
+    let wiped = &mut world.brokers[1];
+    (wiped.replica, wiped.process, wiped.in_sync) = (7, 7, false);
+    world.settle();
+    assert_ne!(world.first().quorum.as_ref().unwrap().replica_of("1"), Some(RandomId(7)));
+    world.brokers[1].in_sync = true;
+    world.settle();
+    assert_eq!(world.first().quorum.as_ref().unwrap().replica_of("1"), Some(RandomId(7)));
+}
+
+#[test]
+fn the_replica_count_follows_the_replication_factor() {
+    let mut world = World::uniform(5, 3);
+    for replicas in [5, 1, 3] {
+        world.supervisor.specs.insert(0, Spec { replicas, ..SPEC });
+        world.settle();
+        assert!(world.supervisor.rows().all(|row| row.quorum.as_ref().unwrap().voters.len() == replicas));
+    }
+}
+
+#[test]
+fn only_a_shard_without_a_majority_can_be_promoted_by_force() {
+    let mut world = World::uniform(3, 1);
+    let promote = |supervisor: &Supervisor, now| supervisor.promote(FIRST, now);
+    assert_eq!(world.order(promote), Err("not_stranded"));
+    (world.brokers[0].running, world.brokers[1].running, world.brokers[2].end) = (false, false, 9);
+    world.run(5);
+    assert_eq!(world.order(|supervisor, now| supervisor.abandon(FIRST, now)), Err("not_stranded"));
+    world.order(promote).unwrap();
+    world.run(1);
+    assert_eq!((&*world.first().leader, world.state()), ("2", ShardState::Serving));
+    (world.brokers[0].running, world.brokers[1].running) = (true, true);
+    world.settle();
+    assert_eq!(world.first().quorum.as_ref().unwrap().voters.len(), 3);
+}
+
+#[test]
+fn a_restored_catalog_takes_its_voters_from_the_brokers() {
+    let mut world = World::uniform(4, 1);
+    let (mut backup, to) = (world.first().clone(), world.outsider());
+    world.order(|supervisor, now| supervisor.start_move(FIRST, &to, now)).unwrap();
+    world.settle();
+    let current = world.first().clone();
+    (backup.generation, backup.quorum.as_mut().unwrap().frozen) = (1 << 20, true);
+    world.supervisor.set_row(backup, world.now);
+    world.restart_ctrl();
+    world.plans = false;
+    // The one replica that was removed since the backup cannot vouch for the old voters.
+    current.members().for_each(|id| world.brokers[id.parse::<usize>().unwrap()].reaches_ctrl = false);
+    assert_eq!((world.run(20), world.state()), (vec![], ShardState::Frozen));
+    world.brokers.iter_mut().for_each(|broker| broker.reaches_ctrl = true);
+    world.settle();
+    assert_eq!(world.first().quorum.as_ref().unwrap().voters, current.quorum.unwrap().voters);
+    assert_eq!(world.state(), ShardState::Serving);
+}
