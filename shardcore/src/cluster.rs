@@ -9,7 +9,7 @@ use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, LOGS, Message, ReplicaId};
 use felix_wire::id::{CoreId, Generation, NodeId, Offset};
 
-use crate::id::ShardId;
+use crate::id::{ShardId, StreamUid};
 
 pub use felix_replica::{FollowerReport, Phase};
 
@@ -22,6 +22,10 @@ pub struct Cluster {
     pub brokers: BTreeMap<NodeId, Broker>,
     /// The replicas that this broker holds, in any role.
     pub replicas: BTreeMap<ShardId, Arc<ReplicaRoute>>,
+    /// Mixed into the ids of those replicas. It changes when a disk was rolled back.
+    pub id_mask: u64,
+    /// For each stream or cache with a region, the brokers that its data must not pass through.
+    pub barred: BTreeMap<StreamUid, Arc<[NodeId]>>,
 }
 
 /// A broker as it last registered.
@@ -36,20 +40,27 @@ pub struct Broker {
     pub live: bool,
 }
 
-/// One local replica of a quorum shard.
+/// One local replica of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaRoute {
-    /// The keys of its logs. Peers identify the shard by the first.
+    /// The keys of its logs. They include its salt, and peers address it by the first.
     pub logs: [ShardKey; LOGS],
+    pub salt: u64,
     /// A hash of the stream's name plus the shard's index. It selects the core on every broker.
     pub spread: u64,
     /// It has no voters until every member has created its replica.
     pub assignment: Assignment,
-    /// The brokers that hold a replica, including this one.
-    pub members: Vec<NodeId>,
+    /// Batches of lower generations are from before the shard was replicated, and count as term 0.
+    pub first_term: Generation,
 }
 
 impl ReplicaRoute {
+    /// The key by which a member knows its replica. A replica that was set aside thus gets no message for its successor.
+    pub fn key_at(&self, node: &NodeId) -> Option<ShardKey> {
+        let salt = self.salt ^ self.assignment.member(node)?.salt;
+        Some(ShardKey { name: self.logs[0].name ^ u128::from(salt), ..self.logs[0] })
+    }
+
     /// The replica's core on a broker with `cores` cores.
     pub fn core(&self, cores: u16) -> CoreId {
         CoreId(u16::try_from(self.spread % u64::from(cores.max(1))).unwrap_or(0))
@@ -57,6 +68,12 @@ impl ReplicaRoute {
 }
 
 impl Cluster {
+    /// Whether the region of a stream or cache keeps it from this broker, or from `other`.
+    pub fn is_barred(&self, stream: StreamUid, other: &NodeId) -> bool {
+        let ends = |node: &NodeId| node == other || Some(node) == self.node.as_ref();
+        self.barred.get(&stream).is_some_and(|nodes| nodes.iter().any(ends))
+    }
+
     /// The core that holds `node`'s replica of a shard.
     pub fn peer(&self, node: &NodeId, replica: &ReplicaRoute) -> Option<PeerCore> {
         Some(PeerCore { node: node.clone(), core: replica.core(self.brokers.get(node)?.cores) })
@@ -124,4 +141,12 @@ pub struct ReplicaReport {
     pub committed: [Offset; LOGS],
     /// Empty unless it leads.
     pub followers: Vec<FollowerReport>,
+    pub salt: u64,
+    /// The size of its logs.
+    pub bytes: u64,
+    pub damaged: bool,
+    /// Its standbys are reading the logs.
+    pub loading: bool,
+    /// See [`felix_replica::Replica::reconfigured`].
+    pub reconfigured: Option<u64>,
 }

@@ -21,6 +21,9 @@ pub enum Placing<'a> {
 /// The core of a [`Place`] on another broker, to which requests are forwarded. No broker has this many cores.
 pub const ELSEWHERE: CoreId = CoreId(u16::MAX);
 
+/// The reason for refusing to forward a request out of its region.
+pub const OTHER_REGION: &str = "region_not_routable";
+
 /// Where a shard is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
@@ -81,6 +84,11 @@ fn locate<'r>(
     let shard = ShardId { stream: route.uid, shard: index };
     match route.owners.get(index.0 as usize) {
         Some(Owner::Here { core, generation }) => Ok(Place { shard, core: *core, generation: *generation }),
+        Some(Owner::Node { node, .. })
+            if cluster.is_some_and(|cluster| cluster.is_barred(route.uid, node)) =>
+        {
+            Err(RouteError::Unavailable { reason: OTHER_REGION })
+        }
         Some(Owner::Node { node, generation, .. })
             if cluster.is_some_and(|cluster| can_forward(cluster, node)) =>
         {

@@ -106,6 +106,16 @@ pub fn log_key(role: LogRole, name: &StreamName, incarnation: Incarnation, shard
     ShardKey { name, incarnation }
 }
 
+/// The key of a replica's log. Only the lower half of the name changes, so the upper half still identifies the log.
+pub fn salted(key: ShardKey, salt: u64) -> ShardKey {
+    ShardKey { name: key.name ^ u128::from(salt), ..key }
+}
+
+/// What the keys of one log have in common, whatever their salt.
+pub fn unsalted(key: ShardKey) -> ShardKey {
+    ShardKey { name: key.name >> 64 << 64, ..key }
+}
+
 /// All streams and caches this node knows. Replaced whole.
 #[derive(Debug, Default)]
 pub struct Routes {

@@ -59,6 +59,10 @@ pub struct StoreSettings {
     /// Bytes of logs of caches, counters and groups that a core reads or copies in a second to make them shorter; 0 leaves
     /// them as they are.
     pub compact_bytes_per_sec: u64,
+    /// What a core sends to learners beyond the live write rate, and what it reads to find damage. 0 lifts the first limit
+    /// and disables the second.
+    pub rebuild_bytes_per_sec: u64,
+    pub scrub_bytes_per_sec: u64,
 }
 
 /// One volume as it is when recovery has ended.
@@ -123,6 +127,8 @@ pub enum PageReader {
     State,
     /// A follower's projection of this log.
     Standby(LogAt),
+    /// The search for damage.
+    Scrub,
 }
 
 /// Why a publish was refused for good. Nothing was claimed for it, or what was is gone unseen.
@@ -274,6 +280,14 @@ impl Store {
     pub fn at_rest(&self, at: LogAt) -> Option<&Log> {
         let engine = self.engines.get(usize::from(at.volume)).filter(|engine| !engine.is_leaving(at.log))?;
         engine.log(at.log).filter(|log| log.is_settled())
+    }
+
+    /// Syncs an unreplicated log, and returns whether it can become replicated now.
+    pub fn bring_to_rest(&mut self, at: LogAt) -> bool {
+        let busy = |log: &&Log| !log.is_replicated() && !log.is_at_rest() && log.stopped().is_none();
+        let Some(end) = self.log(at).filter(busy).map(Log::claimed_end) else { return true };
+        self.ask(at).sync(at.log, end);
+        false
     }
 
     /// The engine a log is open in.

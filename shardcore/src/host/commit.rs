@@ -17,6 +17,11 @@ pub(super) fn committed_by(protocol: &Replica, log: usize) -> Committed {
     Committed { end: protocol.committed(log) }
 }
 
+/// What a leader's clients may see: what is committed, and under `leader` consistency what it has released.
+pub(super) fn visible_at(protocol: &Replica, log: usize) -> Committed {
+    Committed { end: protocol.visible(log) }
+}
+
 /// Without replicas, what a log has settled is committed.
 fn decide(settled_end: Offset) -> Committed {
     Committed { end: settled_end }

@@ -10,10 +10,12 @@ use crate::id::ShardId;
 use crate::shard::Shard;
 use crate::shard::cache::CacheShard;
 use crate::shard::group::GroupShard;
+use crate::snapshot::unsalted;
 
 /// What a replica did, and its state afterwards.
 pub struct ReplicaStep {
     pub shard: ShardKey,
+    pub salt: u64,
     pub voters: Vec<Voter>,
     /// What the log engines have made durable.
     pub stored: [VoterState; LOGS],
@@ -34,7 +36,8 @@ impl Hosts {
         let outputs = Some(Vec::from_iter(outputs)).filter(|outputs| !outputs.is_empty())?;
         let [first, second] = replica.files.as_ref()?.logs.map(|at| Some(store.log(at)?.replica()?.voter));
         steps.push(ReplicaStep {
-            shard: replica.route.logs[0],
+            shard: unsalted(replica.route.logs[0]),
+            salt: replica.route.salt,
             voters: replica.route.assignment.voters.clone(),
             stored: [first?, second?],
             histories: std::array::from_fn(|log| protocol.history(log).clone()),

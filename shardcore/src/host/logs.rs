@@ -99,6 +99,9 @@ impl Hosts {
             Event::Page { read, batches, .. } => self.page_read(read, Ok(&batches), env),
             Event::ReadFailed { log, read, error } => {
                 let loss = self.report_read_error(at(log), &error, env);
+                if matches!(loss, PageLoss::Damaged { .. }) {
+                    self.replica_damaged(at(log), env);
+                }
                 self.page_read(read, Err(&loss), env);
             }
             Event::Snapshot { read, snapshot, .. } => {
@@ -179,6 +182,9 @@ impl Hosts {
 
     fn page_read(&mut self, id: ReadId, read: Result<&[Batch], &PageLoss>, env: &Env) {
         let Some(page) = self.store_mut().and_then(|store| store.take_read(id)) else { return };
+        if matches!(page.reader, PageReader::Scrub) {
+            return self.replicas.scrub.page_read(read.unwrap_or_default());
+        }
         if let Some(standby) = self.replicas.standby(&page) {
             return standby.page_read(read);
         }
@@ -220,7 +226,12 @@ impl Hosts {
             |last: &LoggedError| last.log == log && last.loss == loss && env.now < last.at + REPEAT_AFTER;
         if !self.read_error.as_ref().is_some_and(repeats) {
             self.read_error = Some(LoggedError { log, loss, at: env.now });
-            tracing::error!(%error, key = %self.key_of(log), "a range of a log cannot be read; if this persists, {REPAIR_HINT}");
+            let hint = if self.replicas.by_log.contains_key(&log) {
+                "see `felix cluster health`"
+            } else {
+                REPAIR_HINT
+            };
+            tracing::error!(%error, key = %self.key_of(log), "a range of a log cannot be read; if this persists, {hint}");
         }
         loss
     }

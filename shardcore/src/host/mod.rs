@@ -15,6 +15,7 @@ mod memory;
 mod replica;
 mod replicas;
 mod replicate;
+mod scrub;
 mod serve;
 mod timers;
 

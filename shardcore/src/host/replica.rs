@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use felix_logstore::record::{Batch, BatchKind};
-use felix_replica::{DiskOp, Halt, LOGS, Message, Replica, ReplicaId};
+use felix_replica::{DiskOp, Halt, LOGS, Message, Replica};
 use felix_runtime::clock::Tick;
 use felix_wire::id::{Generation, NodeId, Offset};
 
@@ -18,8 +18,8 @@ use crate::id::{LogRole, ShardId};
 use crate::shard::instance::Instance;
 use crate::shard::standby::{Projection, Standby};
 use crate::snapshot::StreamRoute;
-use crate::store::LogAt;
-use crate::store::replica_disk::{DiskEvent, ReplicaDisk};
+use crate::store::replica_disk::{DiskEvent, Identity, ReplicaDisk};
+use crate::store::{LogAt, Store};
 
 /// The standby for the state of atomic commits follows those of the logs. It shares the first log.
 const STATE: usize = LOGS;
@@ -35,6 +35,8 @@ pub(super) struct LocalReplica {
     pub protocol: Option<Replica>,
     /// Its files cannot be used until the broker restarts.
     pub failed: bool,
+    /// Its logs have lost records.
+    pub damaged: bool,
     /// A fence that arrived before the files were open.
     pub early: Option<(NodeId, Message)>,
     /// The shard's machine is open.
@@ -64,6 +66,9 @@ pub(super) struct Tracked {
     pub timer: Option<Tick>,
     pub queued_bytes: usize,
     pub reads: usize,
+    /// Appended since a learner was last sent a page.
+    pub live_bytes: usize,
+    pub log_bytes: u64,
     pub reported: Option<ReplicaReport>,
 }
 
@@ -82,6 +87,7 @@ impl LocalReplica {
             files: None,
             protocol: None,
             failed: false,
+            damaged: false,
             early: None,
             serving: false,
             standbys: Default::default(),
@@ -104,6 +110,7 @@ impl LocalReplica {
     pub fn open_files(&mut self, shared: &mut Shared, env: &Env) -> Option<[LogAt; LOGS]> {
         let (keys, store) = (self.route.logs, shared.store.as_ref()?);
         if let Some(why) = keys.iter().find_map(|key| store.refused.get(key)) {
+            self.damaged = true;
             self.fail(why);
             return None;
         }
@@ -117,10 +124,30 @@ impl LocalReplica {
             self.fail("the core has too many logs; add cores or brokers");
             return None;
         };
-        // A process creates a shard's replica once, so its own random id will do.
-        let (logs, fresh) = ([first, second], ReplicaId(env.boot));
-        self.files = Some(Files { logs, disk: ReplicaDisk::open(logs, fresh, shared.store.as_mut()?) });
+        let (logs, store, converts) = ([first, second], shared.store.as_mut()?, self.converts());
+        if converts && logs.iter().filter(|at| !store.bring_to_rest(**at)).count() > 0 {
+            return None;
+        }
+        // A process creates one replica per shard and salt, so these two make a unique id.
+        let (fresh, id_mask) = (env.boot ^ self.route.salt, env.routes.cluster.id_mask);
+        let identity = Identity { fresh, id_mask, first_term: self.route.first_term, converts };
+        self.files = Some(Files { logs, disk: ReplicaDisk::open(logs, identity, store) });
+        self.measure(store);
         Some(logs)
+    }
+
+    /// Whether it is to take over the logs of an unreplicated shard.
+    pub fn converts(&self) -> bool {
+        let assignment = &self.route.assignment;
+        self.route.first_term > Generation(0)
+            && assignment.voters.is_empty()
+            && assignment.leader == self.node
+    }
+
+    /// Updates the size that it reports.
+    pub fn measure(&mut self, store: &Store) {
+        let logs = self.files.iter().flat_map(|files| files.logs).filter_map(|at| store.log(at));
+        self.tracked.log_bytes = logs.map(|log| log.disk_bytes()).sum();
     }
 
     /// Passes its assignment to the protocol, once it has both and the shard has voters.
@@ -139,7 +166,10 @@ impl LocalReplica {
                 }
                 self.assign();
             }
-            (DiskEvent::Failed(why), _) => self.fail(&why),
+            (DiskEvent::Failed { why, damaged }, _) => {
+                self.damaged |= damaged;
+                self.fail(&why);
+            }
             (DiskEvent::Appended { log, batch }, _) => self.appended(log, &batch, shared),
             (DiskEvent::Settled { log, end }, Some(protocol)) => protocol.settled(log, end),
             (DiskEvent::Synced, Some(protocol)) => protocol.synced(),
@@ -191,7 +221,7 @@ impl LocalReplica {
     /// What it is doing, once its files are open or have failed.
     pub fn phase(&self) -> Option<Phase> {
         match self.protocol.as_ref().map(Replica::phase) {
-            Some(Phase::Serving) if !self.serving => Some(Phase::Recovering),
+            Some(Phase::Serving | Phase::HandingOver) if !self.serving => Some(Phase::Recovering),
             None if self.failed => Some(Phase::Halted(Halt::DiskFailed)),
             phase => phase,
         }
@@ -210,11 +240,17 @@ impl LocalReplica {
                 protocol.map_or(Offset(0), |protocol| protocol.committed(log))
             }),
             followers: protocol.map(Replica::followers).unwrap_or_default(),
+            salt: self.route.salt,
+            bytes: self.tracked.log_bytes,
+            damaged: self.damaged,
+            loading: self.standbys.iter().flatten().any(Standby::is_reading),
+            reconfigured: protocol.and_then(Replica::reconfigured),
         })
     }
 
-    fn fail(&mut self, why: &str) {
-        tracing::error!(shard = self.name(), "a replica has stopped until the broker restarts: {why}");
+    pub fn fail(&mut self, why: &str) {
+        let until = if self.damaged { "it is rebuilt" } else { "the broker restarts" };
+        tracing::error!(shard = self.name(), "a replica has stopped until {until}: {why}");
         self.failed = true;
         if let Some(protocol) = &mut self.protocol {
             protocol.halt(Halt::DiskFailed);

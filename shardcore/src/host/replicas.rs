@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use felix_logstore::engine::Event;
 use felix_logstore::id::ShardKey;
-use felix_replica::{Read, Replica};
+use felix_replica::{Batch, Read, Replica};
 use felix_runtime::clock::Tick;
 use slab::Slab;
 
 use super::replica::LocalReplica;
+use super::scrub::Scrub;
 use crate::cluster::{Envelope, PeerCore, ReplicaReport};
 use crate::env::Env;
 use crate::hash::Map;
 use crate::shard::standby::Standby;
+use crate::store::replica_disk::size;
 use crate::store::{LogAt, PageFor, PageReader, Store};
 
 /// Bytes from peers that may wait for the disk, per replica and per core.
@@ -24,11 +26,15 @@ const QUEUED_BYTES_MAX: usize = 32 << 20;
 const CORE_QUEUED_BYTES_MAX: usize = 128 << 20;
 /// Pages that a core reads for its peers at once.
 const READS_MAX: usize = 4;
+/// No page for a learner starts while this many are being read.
+const LEARNER_READS_MAX: usize = 2;
 /// How often progress is reported, and how many standbys may save a snapshot each time.
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 const SNAPSHOTS_MAX: usize = 16;
 /// How soon a replica retries logs that it could not open.
 const OPEN_RETRY: Duration = Duration::from_millis(250);
+/// How often a replica checks whether the logs of an unreplicated shard have come to rest.
+const CONVERT_RETRY: Duration = Duration::from_millis(5);
 
 /// One log of a replica.
 #[derive(Clone, Copy)]
@@ -51,6 +57,7 @@ pub(super) struct Replicas {
     pub resigning: bool,
     /// The logs are closing, so no replica runs any more.
     pub closed: bool,
+    pub scrub: Scrub,
     #[cfg(any(test, feature = "sim"))]
     pub steps: Option<Vec<super::ReplicaStep>>,
     due: VecDeque<usize>,
@@ -63,6 +70,9 @@ pub(super) struct Replicas {
     starved: BTreeSet<usize>,
     reads: usize,
     waiting_reads: BTreeMap<PeerCore, VecDeque<(usize, Read)>>,
+    /// Pages for learners. No commit waits for them, so they are paced.
+    learner_reads: VecDeque<(usize, PeerCore, Read)>,
+    learners_paused_until: Option<Tick>,
 }
 
 impl Replicas {
@@ -83,6 +93,7 @@ impl Replicas {
         self.queued_bytes -= replica.tracked.queued_bytes;
         self.reads -= replica.tracked.reads;
         self.waiting_reads.values_mut().for_each(|reads| reads.retain(|(other, _)| *other != slot));
+        self.learner_reads.retain(|(other, ..)| *other != slot);
     }
 
     /// Has a replica run in this turn. The queues may name removed replicas; running their successors is harmless.
@@ -114,6 +125,7 @@ impl Replicas {
             {
                 self.wake(slot);
             } else {
+                self.learners_paused_until.take_if(|until| *until <= now);
                 self.start_read()?;
             }
         }
@@ -132,7 +144,14 @@ impl Replicas {
             return None;
         }
         let progress = (!self.changed.is_empty()).then_some(self.next_progress);
-        self.timers.first().map(|(at, _)| *at).into_iter().chain(progress).min()
+        self.timers
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(progress)
+            .chain(self.learners_paused_until)
+            .chain(self.scrub.due())
+            .min()
     }
 
     /// Passes an engine's event to the replica whose log it is about.
@@ -165,7 +184,23 @@ impl Replicas {
 
     /// Queues a page for a peer.
     pub fn read(&mut self, slot: usize, peer: PeerCore, read: Read) {
-        self.waiting_reads.entry(peer).or_default().push_back((slot, read));
+        match self.all[slot].protocol.as_ref().is_some_and(|protocol| protocol.is_learner(&peer.node)) {
+            true => self.learner_reads.push_back((slot, peer, read)),
+            false => self.waiting_reads.entry(peer).or_default().push_back((slot, read)),
+        }
+    }
+
+    /// Delays the next page for a learner. Live writes are not charged, or a busy log could never be copied.
+    pub fn pace(&mut self, slot: usize, read: &Read, batches: &[Batch], bytes_per_sec: u64, now: Tick) {
+        let replica = &mut *self.all[slot];
+        if bytes_per_sec > 0
+            && replica.protocol.as_ref().is_some_and(|protocol| protocol.is_learner(&read.peer))
+        {
+            let bytes = batches.iter().map(size).sum::<usize>();
+            let bytes = bytes.saturating_sub(std::mem::take(&mut replica.tracked.live_bytes));
+            *self.learners_paused_until.get_or_insert(now) +=
+                Duration::from_secs_f64(bytes as f64 / bytes_per_sec as f64);
+        }
     }
 
     pub fn reads_ended(&mut self, slot: usize, count: usize) {
@@ -178,6 +213,7 @@ impl Replicas {
     pub fn link_reset(&mut self, peer: &PeerCore) {
         self.congested.remove(peer);
         self.waiting_reads.remove(peer);
+        self.learner_reads.retain(|(_, other, _)| other != peer);
     }
 
     /// Tells a replica whether it has room for more batches.
@@ -197,7 +233,12 @@ impl Replicas {
     /// Sets the timer of a replica that has run, and reports a new term or phase.
     pub fn finish(&mut self, slot: usize, env: &Env) {
         let replica = &mut *self.all[slot];
-        let (state, tracked) = (replica.phase().map(|phase| (replica.term(), phase)), &mut replica.tracked);
+        if replica.files.is_none() && !replica.failed && replica.converts() {
+            self.timers.insert((env.now + CONVERT_RETRY, slot));
+        }
+        let reconfigured = replica.protocol.as_ref().and_then(Replica::reconfigured);
+        let state = replica.phase().map(|phase| (replica.term(), phase, reconfigured));
+        let tracked = &mut replica.tracked;
         tracked.due = false;
         tracked.timer.take_if(|at| *at <= env.now);
         // A timer that fires early costs less than moving it at every commit.
@@ -212,7 +253,7 @@ impl Replicas {
         if !std::mem::replace(&mut tracked.changed, true) {
             self.changed.push(slot);
         }
-        if tracked.reported.as_ref().map(|report| (report.term, report.phase)) != state {
+        if tracked.reported.as_ref().map(|report| (report.term, report.phase, report.reconfigured)) != state {
             self.report(slot, env);
         }
     }
@@ -227,6 +268,7 @@ impl Replicas {
         for slot in std::mem::take(&mut self.changed) {
             let Some(replica) = self.all.get_mut(slot) else { continue };
             replica.tracked.changed = false;
+            replica.measure(store);
             for standby in replica.standbys.iter_mut().flatten() {
                 saved += usize::from(saved < SNAPSHOTS_MAX && standby.save_snapshot(Some(env.now), store));
             }
@@ -249,7 +291,14 @@ impl Replicas {
         let ready = self.waiting_reads.iter_mut().filter(|(peer, reads)| {
             self.reads < READS_MAX && !reads.is_empty() && !self.congested.contains(*peer)
         });
-        let (slot, read) = ready.min_by_key(|(_, reads)| reads.len())?.1.pop_front()?;
+        let (slot, read) = match ready.min_by_key(|(_, reads)| reads.len()) {
+            Some((_, reads)) => reads.pop_front()?,
+            None if self.reads >= LEARNER_READS_MAX || self.learners_paused_until.is_some() => return None,
+            None => {
+                let at = self.learner_reads.iter().position(|(_, peer, _)| !self.congested.contains(peer))?;
+                self.learner_reads.remove(at).map(|(slot, _, read)| (slot, read))?
+            }
+        };
         let replica = &mut *self.all[slot];
         if let Some(files) = replica.files.as_mut().filter(|_| !replica.failed) {
             files.disk.read(read);

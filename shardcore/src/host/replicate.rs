@@ -9,7 +9,7 @@ use felix_logstore::id::ShardKey;
 use felix_replica::{Body, DiskOp, Halt, LOGS, Output, Replica};
 
 use super::Hosts;
-use super::commit::committed_by;
+use super::commit::visible_at;
 use super::replica::{Files, LocalReplica, Trim};
 use super::replicas::ReplicaLog;
 use crate::cluster::{Envelope, LinkEvent};
@@ -18,7 +18,7 @@ use crate::env::Env;
 use crate::id::LogRole;
 use crate::shard::mail::{Doubt, Ending, ShardOutput};
 use crate::shard::request::{Reply, RequestRefused};
-use crate::store::replica_disk::DiskEvent;
+use crate::store::replica_disk::{DiskEvent, size};
 use crate::store::{LogAt, Store};
 
 /// A previous leader's clock that is further ahead than this is wrong, and is not waited for.
@@ -31,7 +31,7 @@ impl Hosts {
             LinkEvent::Message(Envelope { peer, shard, message }) => {
                 let Some(&slot) = self.replicas.by_key.get(&shard) else { return };
                 self.update_replica(slot, env, |replica| match &mut replica.protocol {
-                    _ if !replica.route.members.contains(&peer.node) => {}
+                    _ if replica.route.assignment.member(&peer.node).is_none() => {}
                     Some(protocol) => protocol.receive(&peer.node, message),
                     None if message.body == Body::Fence => replica.early = Some((peer.node, message)),
                     None => {}
@@ -76,6 +76,11 @@ impl Hosts {
         {
             let Some(stream) = env.routes.route(id.stream) else { continue };
             let slot = self.replicas.by_key.get(&route.logs[0]).copied().unwrap_or_else(|| {
+                // The replica that this one replaces stops. Its logs stay until they are deleted.
+                let old = self.replicas.all.iter().find(|(_, old)| route.salt > 0 && old.id == *id);
+                if let Some(key) = old.map(|(_, old)| old.route.logs[0]) {
+                    self.remove_replica(key, Ending::Moved, env);
+                }
                 self.replicas.insert(LocalReplica::new(
                     *id,
                     node.clone(),
@@ -101,7 +106,9 @@ impl Hosts {
     /// Drops the replica that has this log, if any does.
     pub(super) fn remove_replica(&mut self, key: ShardKey, why: Ending, env: &Env) {
         if let Some(&slot) = self.replicas.by_key.get(&key) {
-            self.close(self.replicas.all[slot].id, why, env);
+            if self.replicas.all[slot].serving {
+                self.close(self.replicas.all[slot].id, why, env);
+            }
             self.replicas.remove(slot);
         }
     }
@@ -121,6 +128,7 @@ impl Hosts {
             self.replicas.finish(slot, env);
             self.collect_writes(env);
         }
+        self.run_scrub(env);
         if self.shared.caches > caches {
             self.share_cache_memory(env);
         }
@@ -136,7 +144,7 @@ impl Hosts {
         }
     }
 
-    fn update_replica(&mut self, slot: usize, env: &Env, update: impl FnOnce(&mut LocalReplica)) {
+    pub(super) fn update_replica(&mut self, slot: usize, env: &Env, update: impl FnOnce(&mut LocalReplica)) {
         self.collect_writes(env);
         update(&mut self.replicas.all[slot]);
         self.replicas.wake(slot);
@@ -150,7 +158,7 @@ impl Hosts {
         {
             let Some(&ReplicaLog { slot, log }) = self.replicas.by_log.get(&at) else { continue };
             self.replicas.wake(slot);
-            let LocalReplica { files: Some(files), protocol: Some(protocol), route, .. } =
+            let LocalReplica { files: Some(files), protocol: Some(protocol), route, tracked, .. } =
                 &mut *self.replicas.all[slot]
             else {
                 continue;
@@ -162,6 +170,7 @@ impl Hosts {
             }
             let batches = files.disk.take_appended(log, store);
             batches.iter().for_each(|batch| protocol.appended(log, batch));
+            tracked.live_bytes += batches.iter().map(size).sum::<usize>();
             #[cfg(any(test, feature = "sim"))]
             self.record_step(
                 slot,
@@ -197,9 +206,13 @@ impl Hosts {
             let mut idle = true;
             while let Some(event) = self.poll_disk(slot) {
                 idle = false;
-                match event {
-                    DiskEvent::Page { .. } => self.replicas.reads_ended(slot, 1),
-                    DiskEvent::Failed(_) => self.replicas.reads_ended(slot, usize::MAX),
+                match &event {
+                    DiskEvent::Page { read, batches } => {
+                        let rate = self.store().map_or(0, |store| store.settings().rebuild_bytes_per_sec);
+                        self.replicas.pace(slot, read, batches, rate, env.now);
+                        self.replicas.reads_ended(slot, 1);
+                    }
+                    DiskEvent::Failed { .. } => self.replicas.reads_ended(slot, usize::MAX),
                     _ => {}
                 }
                 self.replicas.all[slot].handle_disk(event, &mut self.shared, env);
@@ -269,11 +282,8 @@ impl Hosts {
         let peer = |node| env.routes.cluster.peer(node, &replica.route);
         match output {
             Output::Send { to, message } => {
-                self.replicas.outbox.extend(peer(&to).map(|peer| Envelope {
-                    peer,
-                    shard: replica.route.logs[0],
-                    message,
-                }));
+                let address = peer(&to).zip(replica.route.key_at(&to));
+                self.replicas.outbox.extend(address.map(|(peer, shard)| Envelope { peer, shard, message }));
             }
             Output::Read(read) => {
                 if let Some(peer) = peer(&read.peer) {
@@ -289,8 +299,8 @@ impl Hosts {
                 }
                 replica.submit(op);
             }
-            Output::Committed { log, .. } if replica.serving => {
-                let (at, committed) = (files.logs[log], committed_by(protocol, log));
+            Output::Committed { log, .. } | Output::Released { log, .. } if replica.serving => {
+                let (at, committed) = (files.logs[log], visible_at(protocol, log));
                 self.log_committed(at, committed, env);
             }
             Output::Confirmed { round } => {
@@ -308,11 +318,12 @@ impl Hosts {
             Output::Halted(Halt::Diverged) => {
                 tracing::error!(
                     shard = replica.name(),
-                    "a replica has stopped because a peer's log contradicts its committed records"
+                    "a replica will be rebuilt, because a peer's log contradicts its committed records"
                 );
             }
             // These show in the replica's phase.
             Output::Committed { .. }
+            | Output::Released { .. }
             | Output::Serving
             | Output::NotServing
             | Output::Resign

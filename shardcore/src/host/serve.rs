@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use felix_replica::Replica;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::client::{KeyRequest, Records};
 use felix_wire::id::{CoreId, Generation, Offset};
@@ -93,7 +94,13 @@ impl Hosts {
         let (id, queued) = (to.shard, self.shared.out.len());
         let host = self.all.get(&id).filter(|host| host.generation == to.generation);
         let Some(slot) = host.and_then(|host| host.replica) else { return self.serve(from, to, env) };
+        let paused = self.replicas.all[slot].protocol.as_ref().is_some_and(Replica::is_paused);
         match &to.what {
+            // The sender retries, and finds the successor.
+            ShardInput::Publish { .. } | ShardInput::Ask { .. } if paused => {
+                let reply = |what| (from, FromShard { shard: id, generation: to.generation, what });
+                return self.shared.out.extend(denial(Admission::Retry, to.what).map(reply));
+            }
             // Its own commit proves the leadership.
             ShardInput::Ask { ask: Request::CachePut { condition: Condition::Always, .. }, .. } => {}
             // Its claims must not expire, and use up attempts, while the reply waits.

@@ -138,6 +138,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 return Err(NodeError::CoreEnded);
             }
             self.take(event)?;
+            self.shutdown.handing_over = self.agent.reporter.is_handing_over();
             self.shutdown.advance(self.clock.now());
             if self.shutdown.step() != told {
                 told = self.shutdown.step();
@@ -176,7 +177,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             done = self.agent.done() => Event::Call(done),
             () = touched(self.certificate.as_mut().map(|c| &mut c.watch)) => Event::CertificateTouched,
             () = touched(self.peer_certificate.as_mut().map(|c| &mut c.watch)) => Event::PeerCertificateTouched,
-            () = tokio::time::sleep_until(self.clock.instant(until).into()) => Event::Time,
+            () = tokio::time::sleep(until.saturating_since(self.clock.now())) => Event::Time,
         }
     }
 
@@ -203,7 +204,11 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::LogReleased { key, volume, source }) => {
                 self.logs.released(key, volume, source, &mut self.links);
             }
-            Event::Core(FromCore::LogDeleted { key }) => self.logs.deleted(key),
+            Event::Core(FromCore::LogDeleted { key }) => {
+                self.logs.deleted(key);
+                self.agent.log_deleted();
+                self.status.logs_refused.store(self.logs.refused() as u64, Relaxed);
+            }
             Event::Core(FromCore::Space { core, volume, writes }) => {
                 self.logs.space(core, volume, writes);
             }
@@ -220,6 +225,8 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             }
             Event::Signal(name) => {
                 tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "shutting down");
+                self.agent.reporter.leave();
+                self.shutdown.handing_over = self.agent.reporter.is_handing_over();
                 self.shutdown.signal(now);
             }
             Event::Time => {}

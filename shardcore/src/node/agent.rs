@@ -15,6 +15,7 @@ mod definitions;
 mod feed;
 mod keys;
 mod membership;
+mod memberships;
 mod orphans;
 mod reports;
 mod routes;
@@ -31,8 +32,8 @@ use std::time::Duration;
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
 use felix_wire::control::{
-    Heartbeat, Jwks, NodeProcess, OrphanOrders, RandomId, RegisterNode, Registration, Rejection, ReportAck,
-    Retention,
+    Heartbeat, Jwks, NodeProcess, NodeStorage, OrphanOrders, RandomId, RegisterNode, Registration, Rejection,
+    ReportAck, Retention,
 };
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
@@ -42,6 +43,7 @@ use self::catalog::{Answer, Catalog, FeedAnswer, Kind};
 use self::definitions::Definitions;
 use self::keys::{KeyCache, Request};
 use self::membership::{Membership, Said, Say};
+use self::memberships::Memberships;
 use self::orphans::Orphans;
 use self::reports::Reporter;
 use self::routes::RouteMaker;
@@ -50,6 +52,7 @@ use super::links::Links;
 use super::log_names::LogNames;
 use super::status::NodeStatus;
 use super::storage::LogBook;
+use super::volume_counter::Probe;
 use super::volumes::Volumes;
 use crate::id::Resource;
 use crate::snapshot::StreamName;
@@ -84,7 +87,8 @@ pub enum Done {
     Registration(Result<Admission, ApiError>),
     Orphans(Result<OrphanOrders, ApiError>),
     Report(Result<ReportAck, ApiError>),
-    Heartbeat(Result<Said, ApiError>),
+    Heartbeat(Result<Said, ApiError>, Option<u64>),
+    Memberships(std::io::Result<()>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
 }
 
@@ -128,6 +132,10 @@ pub struct Agent {
     orphans_trouble: Trouble,
     /// Orphaned logs whose deletion the control plane has ordered.
     doomed: Vec<ShardKey>,
+    node: NodeId,
+    missing_below: u64,
+    /// Something has happened that may change the memberships to report.
+    memberships_due: bool,
 }
 
 impl Agent {
@@ -135,6 +143,9 @@ impl Agent {
     pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
         Agent {
             phase: Phase::Recovering,
+            node: settings.node.clone(),
+            missing_below: 0,
+            memberships_due: false,
             process: NodeProcess {
                 id: RandomId(settings.process),
                 cores: settings.cores,
@@ -175,6 +186,12 @@ impl Agent {
         self.process.storage = !roots.is_empty();
         self.names = LogNames::new(roots.to_vec());
         self.definitions = Definitions::open(roots);
+        self.routes.memberships = Memberships::open(roots);
+    }
+
+    /// A log's files are gone, which may complete a deletion order.
+    pub fn log_deleted(&mut self) {
+        self.memberships_due = true;
     }
 
     /// Whether the catalog lacks the stream or cache of this log.
@@ -203,8 +220,16 @@ impl Agent {
                     self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
                 }
                 Say::Heartbeat { incarnation } => {
-                    self.calls
-                        .spawn(async move { Done::Heartbeat(heartbeat(&api, &node, incarnation).await) });
+                    let probe = self
+                        .volumes
+                        .counter
+                        .clone()
+                        .advance(self.clock.unix_micros() / 1_000, self.volumes.id_mask);
+                    self.calls.spawn(async move {
+                        let Probe { counter: volume_counter, free_bytes } = probe.await;
+                        let body = Heartbeat { incarnation, suspects: Vec::new(), volume_counter };
+                        Done::Heartbeat(heartbeat(&api, &node, &body).await, free_bytes)
+                    });
                 }
             }
         }
@@ -218,6 +243,9 @@ impl Agent {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
             self.calls.spawn(async move { Done::Report(api.report(&node.node_id, &report).await) });
             self.reporter.publish(&self.status.replication);
+        }
+        if let Some(write) = self.routes.memberships.next_write(now) {
+            self.calls.spawn_blocking(move || Done::Memberships(write()));
         }
         if let Some(report) = self.orphans.next(now) {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
@@ -259,7 +287,14 @@ impl Agent {
                 self.catalog.answered(Answer::Failed(kind), now);
             }
             Done::Registration(outcome) => self.take_registration(outcome, now)?,
-            Done::Heartbeat(outcome) => self.take_membership(outcome, now),
+            Done::Heartbeat(outcome, free_bytes) => {
+                self.reporter.free_bytes = free_bytes.or(self.reporter.free_bytes);
+                self.take_membership(outcome, now);
+            }
+            Done::Memberships(result) => {
+                self.routes.memberships.written(result, now);
+                self.memberships_due = true;
+            }
             Done::Report(outcome) => {
                 match &outcome {
                     Ok(_) => self.report_trouble.over(),
@@ -317,7 +352,10 @@ impl Agent {
         now: Tick,
     ) -> Result<(), NodeError> {
         match &outcome {
-            Ok(admission) => self.join(admission.cluster.as_deref())?,
+            Ok(admission) => {
+                self.take_storage(&admission.answer.node.status.storage);
+                self.join(admission.cluster.as_deref())?;
+            }
             Err(ApiError::Rejected(rejection, why)) => match rejection {
                 Rejection::NodeInUse => {}
                 // A running broker treats the wrong control plane as an outage.
@@ -333,8 +371,28 @@ impl Agent {
             },
             Err(_) => {}
         }
+        let admitted = outcome.is_ok();
         self.take_membership(outcome.map(|admission| Said::Registered(admission.answer)), now);
+        if admitted && self.sends_reports() {
+            // Until a heartbeat has raised the volume counter, a copy of the disk from before this start passes as current.
+            self.membership.hurry();
+        }
         Ok(())
+    }
+
+    fn take_storage(&mut self, storage: &NodeStorage) {
+        if storage.id_mask.0 > self.volumes.id_mask && self.phase != Phase::Joined {
+            tracing::warn!("a volume is an older copy; its replicas vote again once they have caught up");
+            self.volumes.id_mask = storage.id_mask.0;
+        }
+        if storage.missing_below > 0 {
+            let volumes = storage.missing_volumes.join(",");
+            tracing::warn!(
+                volumes,
+                "a volume is missing; unreplicated shards that were on it are unavailable"
+            );
+        }
+        (self.routes.id_mask, self.missing_below) = (self.volumes.id_mask, storage.missing_below);
     }
 
     fn join(&mut self, cluster: Option<&str>) -> Result<(), NodeError> {
@@ -351,6 +409,7 @@ impl Agent {
             // Nothing that the previous cluster sent applies to this one.
             self.calls = JoinSet::new();
             self.reporter.answered(None, self.clock.now());
+            self.routes.memberships.written(Err(std::io::ErrorKind::Interrupted.into()), self.clock.now());
             self.catalog = Catalog::new(self.sync_interval);
             self.orphans = Orphans::new(self.sync_interval);
             self.keys = KeyCache::default();
@@ -420,6 +479,11 @@ impl Agent {
             logs.delete(key, links);
         }
         if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
+            let held: BTreeSet<u64> = logs.keys().map(|key| key.incarnation.0).collect();
+            let kept =
+                held.iter().copied().chain(self.catalog.assignments().map(|row| row.incarnation)).collect();
+            self.routes.memberships.update(&self.node, self.catalog.assignments(), &kept);
+            (logs.missing_below, self.memberships_due) = (self.missing_below, true);
             let routes = Arc::new(self.routes.make(&self.catalog, logs));
             logs.follow(&routes, links);
             for stream in self.catalog.take_ended_streams() {
@@ -439,6 +503,13 @@ impl Agent {
             self.definitions.update(&self.catalog, &logs.keys().map(|key| key.incarnation.0).collect());
             self.orphans.update(logs, &routes, self.definitions.iter(), &self.names);
         }
+        if self.catalog.is_synced()
+            && !self.catalog.has_changed()
+            && std::mem::take(&mut self.memberships_due)
+        {
+            let reports = self.routes.memberships.obey(&self.node, self.catalog.assignments(), logs, links);
+            self.reporter.set_memberships(reports);
+        }
         self.names.write();
         self.answer_keys |= self.keys.take_changed();
         if self.answer_keys && now >= self.keys_told_at + KEYS_GAP {
@@ -454,17 +525,25 @@ impl Agent {
         let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
         let membership = self.membership.next_due().filter(|_| self.phase != Phase::Recovering);
         let report = self.reporter.next_due().filter(|_| self.sends_reports());
-        [catalog, membership, report, self.orphans.next_due(), self.keys.next_due(), told]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            catalog,
+            membership,
+            report,
+            self.orphans.next_due(),
+            self.keys.next_due(),
+            self.routes.memberships.next_due().filter(|_| self.phase == Phase::Joined),
+            told,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn sends_reports(&self) -> bool {
         self.process.peer_listener && self.phase == Phase::Joined
     }
 
-    /// Asks the control plane to move this broker's leaderships. The call outlives `stop`. If it fails, peers notice the exit.
+    /// Asks the control plane to move the leaderships that were not handed over. The call outlives `stop`. If it fails, peers notice the exit.
     pub fn announce_shutdown(&mut self) {
         if self.sends_reports() {
             let (api, node, report) =
@@ -484,8 +563,8 @@ fn stream_name([tenant, namespace, stream]: [&str; 3]) -> StreamName {
     StreamName { tenant: tenant.into(), namespace: namespace.into(), stream: stream.into() }
 }
 
-async fn heartbeat(api: &ControlPlane, node: &RegisterNode, incarnation: u64) -> Result<Said, ApiError> {
-    match api.heartbeat(&node.node_id, &Heartbeat { incarnation, suspects: Vec::new() }).await {
+async fn heartbeat(api: &ControlPlane, node: &RegisterNode, body: &Heartbeat) -> Result<Said, ApiError> {
+    match api.heartbeat(&node.node_id, body).await {
         Ok(answer) => Ok(Said::Heard(answer)),
         Err(ApiError::Refused { status: 404 | 409, .. } | ApiError::OtherCluster(_)) => Ok(Said::Unknown),
         Err(error) => Err(error),

@@ -139,6 +139,8 @@ impl Settings {
             },
             retain_every: Duration::from_millis(self.retention_check_ms),
             compact_bytes_per_sec: self.compaction_bytes_per_sec.0,
+            rebuild_bytes_per_sec: self.rebuild_bytes_per_sec.0,
+            scrub_bytes_per_sec: self.scrub_bytes_per_sec.0,
         }
     }
 

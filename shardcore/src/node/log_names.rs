@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::ready_file;
 use crate::id::{LogRole, Resource};
-use crate::snapshot::{Routes, StreamName, log_key};
+use crate::snapshot::{Routes, StreamName, log_key, salted, unsalted};
 
 /// The file in the folder of a volume; hidden, so that it is none of the log's.
 const FILE: &str = ".stream-names";
@@ -128,9 +128,9 @@ fn identify(names: &Names, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
         for (shard, role) in
             (0..width).flat_map(|shard| roles.iter().map(move |role| (ShardIndex(shard), *role)))
         {
-            let hash = log_key(role, name, Incarnation(0), shard).name;
-            if wanted.contains(&hash) {
-                found.insert(hash, LogOf { role, name: name.clone(), shard });
+            let first = unsalted(log_key(role, name, Incarnation(0), shard));
+            for hash in wanted.range(first.name..=salted(first, u64::MAX).name) {
+                found.insert(*hash, LogOf { role, name: name.clone(), shard });
             }
         }
     }

@@ -25,6 +25,7 @@ pub(crate) mod storage;
 mod tenants;
 mod tls;
 mod transport;
+mod volume_counter;
 mod volumes;
 mod watchdog;
 

@@ -1,4 +1,4 @@
-//! The order of an end: readiness off, predrain, drain of the cores, stop, and the budgets of each. Sans-io.
+//! The order of an end: readiness off, predrain and handovers, drain of the cores, stop, and the budgets of each. Sans-io.
 //! Scope: per process, on the admin thread.
 //! Owns: which step it is and when it has to be over.
 //! Invariants: steps only go forward; every step has a deadline, so an end is bounded; a second signal skips to the stop
@@ -11,6 +11,8 @@ use felix_runtime::Tick;
 
 /// How long cores that were told to stop may take: logs are closed then.
 const STOP_BUDGET: Duration = Duration::from_secs(12);
+/// The longest that handovers may prolong the predrain.
+const HANDOVER_BUDGET: Duration = Duration::from_secs(10);
 /// Bound on the first signal to the last step, beside the drain budget and the predrain: what the steps around cost.
 const SLACK: Duration = Duration::from_secs(1);
 
@@ -32,6 +34,8 @@ pub enum Step {
 /// See the module.
 #[derive(Debug)]
 pub struct Shutdown {
+    /// While set, the predrain goes on.
+    pub handing_over: bool,
     step: Step,
     predrain: Duration,
     drain: Duration,
@@ -46,6 +50,7 @@ impl Shutdown {
     /// For `cores` cores with these budgets.
     pub fn new(cores: u16, predrain: Duration, drain: Duration) -> Shutdown {
         Shutdown {
+            handing_over: false,
             step: Step::Run,
             predrain,
             drain,
@@ -63,7 +68,10 @@ impl Shutdown {
 
     /// When the step is over at the latest; `Tick::MAX` while serving.
     pub fn deadline(&self) -> Tick {
-        self.deadline
+        match self.step {
+            Step::Predrain if self.handing_over => self.deadline.max(self.began + HANDOVER_BUDGET),
+            _ => self.deadline,
+        }
     }
 
     /// The process was asked to end.
@@ -92,7 +100,7 @@ impl Shutdown {
 
     /// Time has passed.
     pub fn advance(&mut self, now: Tick) {
-        if self.step == Step::Predrain && now >= self.deadline {
+        if self.step == Step::Predrain && now >= self.deadline() {
             self.enter(Step::Drain, now + self.drain);
         }
         if self.step == Step::Drain && (self.undrained == 0 || now >= self.deadline) {
@@ -110,7 +118,7 @@ impl Shutdown {
 
     /// The longest an end can take.
     pub fn bound(&self) -> Duration {
-        self.predrain + self.drain + STOP_BUDGET + SLACK
+        self.predrain.max(HANDOVER_BUDGET) + self.drain + STOP_BUDGET + SLACK
     }
 
     fn stop(&mut self, now: Tick) {
@@ -167,6 +175,19 @@ mod tests {
         end.advance(seconds(37));
         assert_eq!((end.step(), end.outcome(seconds(37)).1), (Step::Done, 1));
         assert!(end.bound() >= Duration::from_secs(37));
+    }
+
+    #[test]
+    fn handovers_delay_the_drain_for_at_most_ten_seconds() {
+        for (done, at) in [(true, 1), (false, 10)] {
+            let mut end = Shutdown { handing_over: true, ..shutdown(0) };
+            end.signal(seconds(0));
+            end.advance(seconds(at - 1));
+            assert_eq!(end.step(), Step::Predrain);
+            end.handing_over = !done;
+            end.advance(seconds(at));
+            assert_eq!(end.step(), Step::Drain);
+        }
     }
 
     #[test]

@@ -1,21 +1,23 @@
 //! Which core has which log. Scope: per process, on the admin thread.
 //! Owns: the place of every log of this node, from recovery on.
 //! Invariants: a log is given to one core at a time; one is made anew only when recovery found none of its name and
-//! incarnation; a log is deleted only when its stream was deleted by name and incarnation;
-//! a log that recovery refused is left as it is.
+//! incarnation; a log is deleted only when its stream was deleted by name and incarnation, or on an order for its replica;
+//! otherwise a log that recovery refused is left as it is.
 //! Not here: recovery and engines (`turn`), which core leads a shard (`agent::cores`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
+use felix_logstore::log::LogState;
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 
 use crate::cluster::ReplicaRoute;
 use crate::id::{LogRole, Resource, ShardId};
-use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key};
+use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key, salted, unsalted};
 use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
 /// Carries orders about logs to the cores: for each core in the order given, and before routes that are sent later.
@@ -45,6 +47,10 @@ pub struct LogBook {
     replicas: BTreeSet<ShardKey>,
     places: BTreeMap<ShardKey, Place>,
     refused: BTreeMap<ShardKey, String>,
+    /// The volume of each log that recovery could not open.
+    unopened: BTreeMap<ShardKey, u16>,
+    /// An unreplicated log of a lower incarnation is not created, because it may be on a volume that is missing.
+    pub missing_below: u64,
     /// Volumes that are too full for writes, each with the cores that say so.
     full: BTreeMap<u16, BTreeSet<CoreId>>,
 }
@@ -61,6 +67,8 @@ impl LogBook {
             replicas: BTreeSet::new(),
             places: BTreeMap::new(),
             refused: BTreeMap::new(),
+            unopened: BTreeMap::new(),
+            missing_below: 0,
             full: BTreeMap::new(),
         }
     }
@@ -80,7 +88,12 @@ impl LogBook {
         if self.roots.is_empty() {
             return Some("it has no storage_dir and no data_dir".into());
         }
-        self.refused.get(&key).map(|why| why.clone().into())
+        let missing = key.incarnation.0 < self.missing_below
+            && !self.places.contains_key(&key)
+            && !self.is_replica(&key);
+        let missing =
+            missing.then_some("it was on a volume that is missing; see `felix cluster health`".into());
+        self.refused.get(&key).map(|why| why.clone().into()).or(missing)
     }
 
     /// Logs that recovery refused.
@@ -117,6 +130,7 @@ impl LogBook {
                 let why = format!("{why}; {REPAIR_HINT}");
                 tracing::error!("a log was refused and its shard is not served: {why}");
                 self.refused.insert(key, why);
+                self.unopened.insert(key, volume);
             }
             for state in found.logs {
                 let key = state.key;
@@ -184,7 +198,10 @@ impl LogBook {
     ) {
         for shard in (0..shards).map(ShardIndex) {
             for role in LogRole::of(resource) {
-                self.delete(log_key(*role, name, incarnation, shard), orders);
+                let key = log_key(*role, name, incarnation, shard);
+                for key in variants(key, |range| self.places.range(range).map(|(key, _)| key)) {
+                    self.delete(key, orders);
+                }
             }
         }
     }
@@ -257,6 +274,17 @@ impl LogBook {
         orders.order(core, LogOrder::Delete { key, volume, source });
     }
 
+    /// Deletes a replica's log, even one that recovery refused. Returns whether it is gone.
+    pub fn discard(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) -> bool {
+        self.refused.remove(&key);
+        if let Some(volume) = self.unopened.remove(&key) {
+            let source = LogSource::Recovered(Box::new(LogState::empty(key)));
+            self.places.entry(key).or_insert(Place::Held { volume, source });
+        }
+        self.delete(key, orders);
+        !self.places.contains_key(&key)
+    }
+
     /// The files of a log are gone.
     pub fn deleted(&mut self, key: ShardKey) {
         self.places.remove(&key);
@@ -290,6 +318,15 @@ impl LogBook {
         let volumes = u128::try_from(self.roots.len().max(1)).unwrap_or(1);
         u16::try_from(key.name % volumes).unwrap_or(0)
     }
+}
+
+/// The keys in a collection that name the same log as `key`, with any salt. `range` looks them up.
+pub fn variants<'a, I: Iterator<Item = &'a ShardKey>>(
+    key: ShardKey,
+    range: impl FnOnce(RangeInclusive<ShardKey>) -> I,
+) -> Vec<ShardKey> {
+    let first = unsalted(key);
+    range(first..=salted(first, u64::MAX)).filter(|other| unsalted(**other) == first).copied().collect()
 }
 
 /// The kernel's boot id: another one means that what was not synced is gone.

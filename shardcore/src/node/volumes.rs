@@ -1,7 +1,7 @@
 //! The identity of the storage directories. Scope: per process, on the admin thread.
 //! Owns: each volume's label (its id and cluster), and the list of volumes in `data_dir`.
-//! Invariants: a volume keeps its id wherever it is mounted; a missing or empty volume is never taken for a new one; a
-//! full drive does not prevent a start.
+//! Invariants: a volume keeps its id wherever it is mounted; a missing or empty volume is never taken for a new one
+//! without the control plane's consent; a full drive does not prevent a start.
 //! Not here: the control plane's checks, which also cover a lost `data_dir`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::config::Settings;
 use super::ready_file::write_private;
 use super::storage::LogBook;
+use super::volume_counter::{self, Stored, VolumeCounter};
 
 /// In `data_dir`: the storage directories, one per line. Older releases read it too.
 const PATHS_FILE: &str = "storage-folders";
@@ -41,6 +42,12 @@ pub struct Volumes {
     data_dir: Option<PathBuf>,
     adopt_cluster: Option<String>,
     lost: Vec<String>,
+    /// What each volume had stored at the start.
+    counters: BTreeMap<PathBuf, Stored>,
+    /// Has no volumes unless the broker replicates.
+    pub counter: VolumeCounter,
+    /// Mixed into the ids of all replicas. Each new mask is greater than the last.
+    pub id_mask: u64,
 }
 
 impl Volumes {
@@ -51,7 +58,15 @@ impl Volumes {
     pub fn open(settings: &Settings, roots: &[PathBuf]) -> Result<Volumes, String> {
         let canonical = |dir: &String| std::fs::canonicalize(dir).unwrap_or_else(|_| dir.into());
         let lost = settings.accept_lost_volume.iter().flat_map(|ids| ids.split(','));
+        let counters: BTreeMap<_, _> =
+            roots.iter().map(|root| (root.clone(), volume_counter::read(root))).collect();
         let mut volumes = Volumes {
+            id_mask: counters.values().map(|stored| stored.id_mask).max().unwrap_or(0),
+            counters,
+            counter: VolumeCounter::new(
+                if settings.has_peers() { roots } else { &[] },
+                settings.disk_low.0.saturating_mul(2),
+            ),
             labels: BTreeMap::new(),
             roots: roots.to_vec(),
             data_dir: settings.data_dir.as_ref().map(canonical),
@@ -61,7 +76,10 @@ impl Volumes {
         for root in roots {
             volumes.labels.extend(read_label(root)?.map(|label| (root.clone(), label)));
         }
-        volumes.check_none_missing()?;
+        // In a cluster, the control plane knows whether other replicas can fill a new volume.
+        if !settings.has_peers() {
+            volumes.check_none_missing()?;
+        }
         for root in roots {
             if volumes.labels.contains_key(root) {
                 continue;
@@ -83,6 +101,7 @@ impl Volumes {
             id: label.id.clone(),
             path: root.display().to_string(),
             inherited: label.inherited,
+            counter: self.counters.get(root).map_or(0, |stored| stored.counter),
         };
         NodeIdentity {
             process,

@@ -137,8 +137,12 @@ impl Peers {
         let cluster = &env.routes.cluster;
         let mut needed = BTreeSet::new();
         for replica in cluster.replicas.values().filter(|replica| replica.core(env.cores) == env.core) {
-            let others =
-                replica.members.iter().filter(|node| cluster.node.as_ref().is_some_and(|ours| ours != *node));
+            let others = replica
+                .assignment
+                .members
+                .iter()
+                .map(|member| &member.node)
+                .filter(|node| cluster.node.as_ref().is_some_and(|ours| ours != *node));
             needed.extend(others.filter_map(|node| cluster.peer(node, replica)));
         }
         let is_stale = |(id, link): &(&LinkId, &Link)| {

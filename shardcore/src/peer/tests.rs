@@ -135,9 +135,10 @@ impl Pair {
     fn route(&mut self, index: usize, shared: bool) {
         let mut routes = Routes::new(1, [], []);
         routes.cluster = cluster(index, &self.ends.each_ref().map(|end| end.env.boot));
-        let assignment = Assignment { ballot: Ballot::default(), leader: node(0), voters: Vec::new() };
+        let members = [0, 1].map(|n| felix_replica::Member { node: node(n), salt: 0 }).into();
+        let assignment = Assignment { members, ..Assignment::new(Ballot::default(), node(0), Vec::new()) };
         let replica =
-            ReplicaRoute { logs: [SHARD; 2], spread: 0, assignment, members: vec![node(0), node(1)] };
+            ReplicaRoute { logs: [SHARD; 2], salt: 0, spread: 0, assignment, first_term: Default::default() };
         let shard = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
         routes.cluster.replicas.extend(shared.then(|| (shard, Arc::new(replica))));
         let End { peers, env, .. } = &mut self.ends[index];

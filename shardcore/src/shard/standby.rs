@@ -175,6 +175,11 @@ impl Standby {
         self.projection.is_none() || self.applied >= end
     }
 
+    /// Whether it is reading its log.
+    pub fn is_reading(&self) -> bool {
+        self.reading && self.projection.is_some()
+    }
+
     /// Takes the projection, which leaves the standby cold.
     pub fn take(&mut self) -> Option<Projection> {
         (self.tail, self.tail_bytes) = Default::default();

@@ -37,6 +37,10 @@ pub enum ClusterFault {
     Appoint,
     /// Its assignments name no replica until it reconnects, as if the control plane had lost them.
     Unassign,
+    /// For about half of the shards that it follows: it starts over with new files, loses its vote, or is handed the lead.
+    Rebuild,
+    Demote,
+    HandOver,
 }
 
 /// Adds brokers and their faults, and spreads the workload over a longer run.
@@ -78,9 +82,20 @@ pub fn add(plan: &mut Plan) {
     for _ in 0..1 + rng.below(5) {
         add_incident(plan, victim, rng);
     }
+    let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
+    for _ in 0..rng.below(5) {
+        let (broker, fault) = match rng.below(3) {
+            0 if synced && plan.brokers > 2 => (victim, ClusterFault::Rebuild),
+            1 if synced => (victim, ClusterFault::Demote),
+            _ => (rng.below(u64::from(plan.brokers)) as u8, ClusterFault::HandOver),
+        };
+        plan.happenings.push((before(rng, plan.heal_at), Happening::Cluster { broker, fault }));
+    }
     if may_suspend_votes(plan) {
+        let costs_a_vote =
+            |fault| matches!(fault, ClusterFault::Wipe | ClusterFault::Rebuild | ClusterFault::Demote);
         plan.happenings
-            .retain(|(_, what)| !matches!(what, Happening::Cluster { fault: ClusterFault::Wipe, .. }));
+            .retain(|(_, what)| !matches!(*what, Happening::Cluster { fault, .. } if costs_a_vote(fault)));
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
 }

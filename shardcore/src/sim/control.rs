@@ -6,14 +6,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_replica::{Assignment, Ballot, Voter};
+use felix_replica::{Assignment, Ballot, Member, Voter};
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
 use felix_wire::id::{CoreId, Generation, NodeId, ShardIndex};
 
-use crate::cluster::{Broker, Cluster, PeerHealth, PeerReport, Phase, ReplicaReport, ReplicaRoute};
+use super::cluster_plan::ClusterFault;
+use crate::cluster::{
+    Broker, Cluster, FollowerReport, PeerHealth, PeerReport, Phase, ReplicaReport, ReplicaRoute,
+};
 use crate::id::{LogRole, ShardId};
-use crate::snapshot::{Owner, StreamRoute};
+use crate::snapshot::{Owner, StreamRoute, salted};
 
 /// The shortest term, and how long a leader may wait for votes.
 const TERM_MIN: Duration = Duration::from_millis(200);
@@ -25,6 +28,8 @@ pub struct View {
     members: Vec<NodeId>,
     pub brokers: BTreeMap<NodeId, Broker>,
     pub assignments: BTreeMap<ShardId, Assignment>,
+    /// Replicas that were replaced.
+    pub deletions: Vec<(ShardId, Member)>,
 }
 
 /// The latest reports of a process's cores.
@@ -40,6 +45,8 @@ pub struct Control {
     pub reports: BTreeMap<NodeId, Reports>,
     appointed: BTreeMap<ShardId, Tick>,
     pub failovers: u64,
+    pub handovers: u64,
+    pub voter_changes: u64,
 }
 
 impl Control {
@@ -49,6 +56,8 @@ impl Control {
             reports: BTreeMap::new(),
             appointed: BTreeMap::new(),
             failovers: 0,
+            handovers: 0,
+            voter_changes: 0,
         }
     }
 
@@ -62,7 +71,7 @@ impl Control {
             if let Some(voters) = self.view.members.iter().map(voter).collect() {
                 self.view
                     .assignments
-                    .insert(shard, Assignment { ballot: Ballot::default(), leader: leader.clone(), voters });
+                    .insert(shard, Assignment::new(Ballot::default(), leader.clone(), voters));
                 self.appoint(shard, &leader, now);
             }
             return;
@@ -70,16 +79,68 @@ impl Control {
         let age = now.saturating_since(self.appointed[&shard]);
         let report = self.report(&current.leader, shard).filter(|report| report.term == current.ballot.term);
         let failed = match report.map(|report| report.phase) {
-            Some(Phase::Serving | Phase::Recovering) => self.is_suspected(&current.leader),
+            Some(Phase::HandingOver) if current.successor.is_some() => {
+                self.handovers += 1;
+                return self.appoint(shard, &current.successor.clone().unwrap_or(leader), now);
+            }
+            Some(Phase::Serving | Phase::HandingOver | Phase::Recovering) => {
+                self.is_suspected(&current.leader)
+            }
             None | Some(Phase::Fencing) => age > FENCING_MAX || self.is_suspected(&current.leader),
             Some(Phase::Following | Phase::Resigned | Phase::Halted(_)) => true,
         };
         if failed && age > TERM_MIN && !self.is_suspected(&leader) {
             self.appoint(shard, &leader, now);
+        } else if let Some(report) = report.cloned() {
+            self.seat_learners(shard, &report);
         }
     }
 
-    /// Starts a new term.
+    /// Gives a follower new files, takes its vote away until it is seated again, or hands the leadership to it.
+    pub fn operate(&mut self, shard: ShardId, node: &NodeId, fault: ClusterFault) {
+        let idle = |own: &&mut Assignment| own.leader != *node && own.next_voters.is_empty();
+        let Some(assignment) = self.view.assignments.get_mut(&shard).filter(idle) else { return };
+        assignment.revision += 1;
+        match (fault, assignment.members.iter_mut().find(|member| member.node == *node)) {
+            (ClusterFault::Rebuild, Some(member)) => {
+                let salt = std::mem::replace(&mut member.salt, assignment.revision);
+                self.view.deletions.push((shard, Member { node: node.clone(), salt }));
+            }
+            (ClusterFault::Demote, _) => {
+                assignment.next_voters =
+                    assignment.voters.iter().filter(|voter| voter.node != *node).cloned().collect();
+                assignment.voters_generation = assignment.revision;
+            }
+            _ => assignment.successor = Some(node.clone()),
+        }
+    }
+
+    fn seat_learners(&mut self, shard: ShardId, leader: &ReplicaReport) {
+        let Some(assignment) = self.view.assignments.get_mut(&shard) else { return };
+        let learner = |follower: &FollowerReport| {
+            let own = self.reports.get(&follower.node)?.replicas.get(&shard)?;
+            let current =
+                own.replica == follower.replica && own.salt == assignment.member(&follower.node)?.salt;
+            let voter = Voter { node: follower.node.clone(), replica: follower.replica? };
+            (follower.in_sync && current && !assignment.voters.contains(&voter)).then_some(voter)
+        };
+        if !assignment.next_voters.is_empty() {
+            if leader.reconfigured != Some(assignment.voters_generation) {
+                return;
+            }
+            assignment.voters = std::mem::take(&mut assignment.next_voters);
+            self.voter_changes += 1;
+        } else if let Some(new) = leader.followers.iter().find_map(learner) {
+            let others = assignment.voters.iter().filter(|voter| voter.node != new.node);
+            assignment.next_voters = others.cloned().chain([new.clone()]).collect();
+        } else {
+            return;
+        }
+        assignment.revision += 1;
+        assignment.voters_generation = assignment.revision;
+    }
+
+    /// Starts a new term, which ends any voter change.
     pub fn appoint(&mut self, shard: ShardId, leader: &NodeId, now: Tick) {
         let Some((assignment, broker)) =
             self.view.assignments.get_mut(&shard).zip(self.view.brokers.get(leader))
@@ -89,7 +150,8 @@ impl Control {
         self.failovers += u64::from(assignment.leader != *leader);
         assignment.ballot =
             Ballot { term: Generation(assignment.ballot.term.0 + 1), process: broker.process };
-        assignment.leader = leader.clone();
+        (assignment.leader, assignment.successor) = (leader.clone(), None);
+        assignment.next_voters.clear();
         self.appointed.insert(shard, now);
     }
 
@@ -120,15 +182,21 @@ impl View {
         for route in routes {
             for shard in (0..route.shards()).map(ShardIndex) {
                 let id = ShardId { stream: route.uid, shard };
+                let members =
+                    self.members.iter().map(|node| Member { node: node.clone(), salt: 0 }).collect();
                 let unassigned =
-                    Assignment { ballot: Ballot::default(), leader: node.clone(), voters: Vec::new() };
+                    Assignment { members, ..Assignment::new(Ballot::default(), node.clone(), Vec::new()) };
+                let assignment = self.assignments.get(&id).cloned().unwrap_or(unassigned);
+                let salt = assignment.member(node).map_or(0, |member| member.salt);
                 let replica = ReplicaRoute {
-                    logs: [0, 1].map(|log| route.log_key(LogRole::of(route.resource)[log], shard)),
+                    logs: [0, 1]
+                        .map(|log| salted(route.log_key(LogRole::of(route.resource)[log], shard), salt)),
+                    salt,
                     spread: route.uid.0 + u64::from(shard.0),
-                    assignment: self.assignments.get(&id).cloned().unwrap_or(unassigned),
-                    members: self.members.clone(),
+                    assignment,
+                    first_term: Generation(0),
                 };
-                let Assignment { ballot: Ballot { term: generation, .. }, leader, voters } =
+                let Assignment { ballot: Ballot { term: generation, .. }, leader, voters, .. } =
                     replica.assignment.clone();
                 route.owners[shard.0 as usize] = match &self.brokers[&leader] {
                     _ if voters.is_empty() => Owner::Nobody { reason: "not_assigned" },

@@ -24,8 +24,8 @@ pub struct ReplicaCheck {
 struct Shard {
     /// The process that wrote the batches of each term.
     authors: BTreeMap<Generation, u64>,
-    /// The term that each voter last voted in, while it has the disk that it voted with.
-    votes: BTreeMap<NodeId, Generation>,
+    /// By node and salt, the id and term of the last vote, while the node has the disk that it voted with.
+    votes: BTreeMap<(NodeId, u64), (Option<ReplicaId>, Generation)>,
     logs: [Log; LOGS],
 }
 
@@ -33,14 +33,14 @@ struct Shard {
 struct Log {
     /// By term and first offset.
     written: BTreeMap<(Generation, Offset), Written>,
-    /// How much each intact voter has acknowledged in each term.
-    acked: BTreeMap<(Generation, NodeId), Offset>,
+    /// How much each intact replica has acknowledged in each term, by its id.
+    acked: BTreeMap<(Generation, Option<u64>), Offset>,
     /// The term of the batch before each commit offset.
     commits: BTreeMap<Offset, Generation>,
     /// The highest offset that was first committed in each term.
     committed_in: BTreeMap<Generation, Offset>,
-    /// The start and the commit offset in each process.
-    bounds: BTreeMap<u64, [Offset; 2]>,
+    /// The start and the commit offset by process and salt.
+    bounds: BTreeMap<(u64, u64), [Offset; 2]>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -60,7 +60,7 @@ struct Actor<'a> {
 impl ReplicaCheck {
     /// A broker has lost its disks.
     pub fn wiped(&mut self, node: &NodeId) {
-        self.shards.values_mut().for_each(|shard| _ = shard.votes.remove(node));
+        self.shards.values_mut().for_each(|shard| shard.votes.retain(|(voter, _), _| voter != node));
     }
 
     /// # Errors
@@ -79,13 +79,13 @@ impl ReplicaCheck {
 
 impl Shard {
     fn check_state(&mut self, actor: &Actor<'_>) -> Verdict {
-        if let Some(voted) = self.votes.get(actor.node) {
-            require(actor.is_voter(), "a voter's replica was deleted")?;
+        if let Some((id, voted)) = self.votes.get(&(actor.node.clone(), actor.step.salt)) {
+            require(actor.id() == *id, "a voter's replica was deleted")?;
             require(actor.term() >= *voted || !actor.is_intact(), "an intact voter forgot its ballot")?;
         }
         for (index, log) in self.logs.iter_mut().enumerate() {
             let now = [actor.step.histories[index].first().end, actor.step.committed[index]];
-            let before = log.bounds.insert(actor.process, now).unwrap_or_default();
+            let before = log.bounds.insert((actor.process, actor.step.salt), now).unwrap_or_default();
             require(now[0] >= before[0] && now[1] >= before[1], "a log start or commit offset went back")?;
         }
         Ok(())
@@ -132,15 +132,12 @@ impl Shard {
             actor.step.stored.iter().all(|stored| (stored.term, stored.process) == ballot),
             "a vote or ack lacks its stored ballot",
         )?;
-        if actor.is_voter() {
-            self.votes.insert(actor.node.clone(), session.ballot.term);
-        }
+        self.votes.insert((actor.node.clone(), actor.step.salt), (actor.id(), session.ballot.term));
         if let Body::Ack(ack) = body
-            && actor.is_voter()
             && ack.intact
         {
             for (log, ack) in self.logs.iter_mut().zip(ack.logs) {
-                let acked = log.acked.entry((session.ballot.term, actor.node.clone())).or_default();
+                let acked = log.acked.entry((session.ballot.term, actor.step.stored[0].id)).or_default();
                 *acked = ack.stored.max(*acked);
             }
         }
@@ -153,8 +150,8 @@ impl Log {
         let (term, voters) = (actor.term(), &actor.step.voters);
         if self.committed_in.values().all(|known| *known < end) {
             let holds = |voter: &&Voter| match voter.node == *actor.node {
-                true => actor.is_voter() && actor.is_intact(),
-                false => self.acked.get(&(term, voter.node.clone())).is_some_and(|acked| *acked >= end),
+                true => actor.id() == Some(voter.replica) && actor.is_intact(),
+                false => self.acked.get(&(term, Some(voter.replica.0))).is_some_and(|acked| *acked >= end),
             };
             require(
                 2 * voters.iter().filter(holds).count() > voters.len(),
@@ -197,12 +194,8 @@ impl Actor<'_> {
         self.step.stored.iter().all(|stored| stored.intact)
     }
 
-    /// Whether it has the replica that the voter list names. An assignment that lists nobody proves nothing.
-    fn is_voter(&self) -> bool {
-        let listed = self.step.voters.iter().find(|voter| voter.node == *self.node);
-        listed.is_none_or(|voter| {
-            self.step.stored.iter().all(|own| own.id.map(ReplicaId) == Some(voter.replica))
-        })
+    fn id(&self) -> Option<ReplicaId> {
+        self.step.stored[0].id.filter(|id| self.step.stored[1].id == Some(*id)).map(ReplicaId)
     }
 }
 

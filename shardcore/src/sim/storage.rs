@@ -137,6 +137,8 @@ impl Storage {
             retention: self.plan.retention,
             retain_every: self.plan.retain_every,
             compact_bytes_per_sec: 64 << 20,
+            rebuild_bytes_per_sec: 64 << 20,
+            scrub_bytes_per_sec: 0,
         }
     }
 

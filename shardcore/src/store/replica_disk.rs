@@ -17,11 +17,12 @@ use std::sync::Arc;
 use felix_logstore::engine::{Event, ReadError};
 use felix_logstore::log::{ClaimError, CutError, Log, StopReason};
 use felix_logstore::record::{self, BatchFault};
-use felix_replica::{Batch, DiskOp, History, LOGS, Position, Read, ReplicaId, State};
+use felix_replica::{Batch, DiskOp, History, LOGS, Position, Read, State};
 use felix_runtime::file::DiskError;
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 
 use super::{LogAt, Store};
+pub use batches::size;
 use pages::Pages;
 use terms::TermSearch;
 
@@ -51,7 +52,24 @@ pub enum DiskEvent {
         batches: Vec<Batch>,
     },
     /// The last event.
-    Failed(Arc<str>),
+    Failed {
+        why: Arc<str>,
+        /// Its files are at fault rather than the drive, so new ones would work.
+        damaged: bool,
+    },
+}
+
+/// What a replica's files do not say about it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Identity {
+    /// Its id, unless both logs have the same one.
+    pub fresh: u64,
+    /// Mixed into the stored id.
+    pub id_mask: u64,
+    /// Batches of lower generations count as term 0.
+    pub first_term: Generation,
+    /// The logs may be those of an unreplicated shard.
+    pub converts: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +78,7 @@ enum Failure {
     Missing,
     #[error("a log has records but no replica state; it is unreplicated, or its commit file was lost")]
     Unreplicated,
-    #[error("a log was damaged or repaired, so this replica no longer votes or serves")]
+    #[error("a log was damaged or repaired, so this replica must be rebuilt")]
     Damaged,
     #[error("the terms in a log contradict each other or the stored ballot")]
     Terms,
@@ -110,6 +128,7 @@ enum Step {
 /// See the module. After any other call, call [`ReplicaDisk::poll`] until it returns `None`.
 pub struct ReplicaDisk {
     logs: [LogAt; LOGS],
+    identity: Identity,
     phase: Phase,
     queue: VecDeque<DiskOp>,
     queued_bytes: usize,
@@ -121,21 +140,22 @@ pub struct ReplicaDisk {
 }
 
 impl ReplicaDisk {
-    /// Opens logs that the store has just taken over. The replica gets the id `fresh` unless both logs have the same id.
-    pub fn open(logs: [LogAt; LOGS], fresh: ReplicaId, store: &mut Store) -> ReplicaDisk {
+    /// Opens logs that the store has just taken over.
+    pub fn open(logs: [LogAt; LOGS], identity: Identity, store: &mut Store) -> ReplicaDisk {
         let mut disk = ReplicaDisk {
             logs,
+            identity,
             phase: Phase::Open,
             queue: VecDeque::new(),
             queued_bytes: 0,
             blocked: None,
             waits: [None; LOGS],
             step: None,
-            pages: logs.map(|at| Pages::new(at, store)),
+            pages: logs.map(|at| Pages::new(at, identity.first_term, store)),
         };
-        match state::load(logs, fresh, store) {
+        match state::load(logs, identity, store) {
             Ok(state) => {
-                let searches = logs.map(|at| TermSearch::new(at, store));
+                let searches = logs.map(|at| TermSearch::new(at, identity.first_term, store));
                 disk.phase = Phase::Opening(Box::new(Opening { state, searches }));
                 disk.push(DiskOp::Sync(state));
             }
@@ -179,7 +199,8 @@ impl ReplicaDisk {
     pub fn take_appended(&mut self, log: usize, store: &mut Store) -> Vec<Batch> {
         let at = self.logs[log];
         let stored = store.engine(at).map(|engine| engine.take_appended(at.log)).unwrap_or_default();
-        let batches: Vec<Batch> = stored.iter().map(batches::to_replica).collect();
+        let batches: Vec<Batch> =
+            stored.iter().map(|batch| batches::to_replica(batch, self.identity.first_term)).collect();
         if !self.has_ended() {
             batches.iter().for_each(|batch| self.pages[log].append(batch.clone()));
         }
@@ -227,7 +248,15 @@ impl ReplicaDisk {
                 if let Failure::Read { at, error: ReadError::Damaged { .. } } = *failure {
                     store.ask(at).mark_damaged(at.log);
                 }
-                let event = DiskEvent::Failed(failure.to_string().into());
+                let damaged = matches!(
+                    failure,
+                    Failure::Unreplicated
+                        | Failure::Damaged
+                        | Failure::Terms
+                        | Failure::Read { .. }
+                        | Failure::Cut(_)
+                );
+                let event = DiskEvent::Failed { why: failure.to_string().into(), damaged };
                 self.end();
                 return Some(event);
             }
@@ -336,7 +365,8 @@ impl ReplicaDisk {
         if let Some(end) = store.log(at).map(Log::claimed_end).filter(|end| *end != base) {
             return Err(Failure::Gap { base, end });
         }
-        let checked = batches::to_stored(&batch).map_err(|fault| Failure::Batch { base, fault })?;
+        let checked = batches::to_stored(&batch, self.identity.first_term)
+            .map_err(|fault| Failure::Batch { base, fault })?;
         match store.ask(at).append_copy(at.log, &checked) {
             Ok(stored) => {
                 self.queued_bytes -= batches::size(&batch);
@@ -360,7 +390,7 @@ impl ReplicaDisk {
 
     fn save(&mut self, state: &State, store: &mut Store) {
         for (log, at) in self.logs.into_iter().enumerate() {
-            let voter = state::of_log(state, log);
+            let voter = state::of_log(state, log, self.identity.id_mask);
             if store.log(at).and_then(Log::replica).is_none_or(|stored| stored.voter != voter) {
                 store.ask(at).save_voter(at.log, voter);
                 self.waits[log] = Some(Wait::Saved);

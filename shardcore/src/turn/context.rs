@@ -103,7 +103,7 @@ impl Context {
         }
     }
 
-    /// The credential to forward a request with. There is none without peers, or after the first hop.
+    /// The credential to forward a request with. There is none without peers.
     #[inline]
     pub fn credential(&mut self, origin: Origin) -> Option<Arc<Principal>> {
         let (Some(_), Origin::Client { conn, stream }) = (&self.peers, origin) else { return None };
@@ -113,7 +113,8 @@ impl Context {
     /// The place of a shard whose owner takes forwards from this broker.
     pub fn forward_place(&self, shard: ShardId) -> Option<Place> {
         let Owner::Node { node, generation, .. } = self.env.routes.owner(shard)? else { return None };
-        can_forward(&self.env.routes.cluster, node).then_some(Place {
+        let cluster = &self.env.routes.cluster;
+        (can_forward(cluster, node) && !cluster.is_barred(shard.stream, node)).then_some(Place {
             shard,
             core: ELSEWHERE,
             generation: *generation,

@@ -12,7 +12,7 @@ mod tests;
 use felix_runtime::mailbox::Credit;
 
 pub use self::frame::{Response, Work};
-pub use self::inbound::{Admitted, Inbound, Ticket};
+pub use self::inbound::{Admitted, Forwarder, Inbound, Ticket};
 pub use self::outbound::{Finished, Outbound, Token};
 
 /// Forwards, and their bytes, in flight on one link. Both ends enforce them.

@@ -44,6 +44,8 @@ pub struct Lane {
     state: State,
     queue: VecDeque<Job>,
     returned: VecDeque<Job>,
+    /// Sent to another broker, which may hand them back in any order.
+    forwarded: VecDeque<Job>,
     outstanding: u32,
     /// In the core's list of lanes that hold something back.
     pub listed: bool,
@@ -61,6 +63,7 @@ impl Lane {
             state: State::Open,
             queue: VecDeque::new(),
             returned: VecDeque::new(),
+            forwarded: VecDeque::new(),
             outstanding: 0,
             listed: false,
             queued_for_credit: false,
@@ -124,10 +127,31 @@ impl Lane {
         self.settle_epoch(now);
     }
 
+    /// Like `send`, but keeps the publish until `finish_forward`.
+    pub fn forward(&mut self) {
+        let job = self.send().map(|(_, job)| job);
+        self.forwarded.extend(job);
+    }
+
+    /// A forwarded publish was answered. If its shard has `moved`, it is sent again.
+    pub fn finish_forward(&mut self, token: JobToken, moved: bool, now: Tick) {
+        if moved {
+            return self.close(Bounce::Moved, now);
+        }
+        if let Some(at) = self.forwarded.iter().position(|job| job.token == token) {
+            self.forwarded.remove(at);
+        }
+        self.published(now);
+    }
+
     /// One outstanding publish came back.
     pub fn bounced(&mut self, job: Job, why: Bounce, now: Tick) {
-        self.outstanding = self.outstanding.saturating_sub(1);
         self.returned.push_back(job);
+        self.close(why, now);
+    }
+
+    fn close(&mut self, why: Bounce, now: Tick) {
+        self.outstanding = self.outstanding.saturating_sub(1);
         if self.state == State::Open {
             self.state = State::Returning { why, room: false };
         }
@@ -212,7 +236,7 @@ impl Lane {
             return;
         }
         self.begin_run();
-        for job in self.returned.drain(..).rev() {
+        for job in self.returned.drain(..).chain(self.forwarded.drain(..)).rev() {
             self.queue.push_front(job);
         }
         self.state = if room { State::Open } else { State::Waiting { why, retry_at: now + MOVED_RETRY } };

@@ -11,7 +11,7 @@ use felix_runtime::quic::{ConnKey, StreamId};
 use slab::Slab;
 
 use super::context::{Context, Origin};
-use super::forward::{Response, Ticket, Token, Work};
+use super::forward::{Forwarder, Response, Ticket, Token, Work};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::id::{RequestToken, Resource, ShardId};
@@ -116,12 +116,13 @@ impl PendingRequests {
     /// Sends a request that another broker has forwarded to its shard.
     pub fn serve_forward(
         &mut self,
-        ticket: Ticket,
+        from: Forwarder,
         place: &Granted<Place>,
         request: Request,
         cx: &mut Context,
     ) {
-        self.start(InFlight::new(Origin::Peer(ticket), place.get(), &request, cx), place.get(), request, cx);
+        let entry = InFlight::new(Origin::Peer(from.ticket), place.get(), &request, cx);
+        self.start(InFlight { credential: from.principal, ..entry }, place.get(), request, cx);
     }
 
     /// Fails a request.

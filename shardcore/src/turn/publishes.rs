@@ -12,7 +12,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::mailbox::Credit;
 use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::client::Records;
-use felix_wire::id::{CoreId, Offset};
+use felix_wire::id::{CoreId, Generation, Offset};
 use slab::Slab;
 
 use super::context::{Context, Mail, Origin};
@@ -35,6 +35,8 @@ use crate::snapshot::Owner;
 pub struct Publishes {
     in_flight: Slab<InFlight>,
     lanes: Map<ShardId, Lane>,
+    /// The latest generation at which a shard was elsewhere when a forward for it was handed back.
+    moved_at: Map<ShardId, Generation>,
     /// Lanes that hold publishes back.
     blocked: Vec<ShardId>,
     /// By destination core: the credit, and the lanes that wait for it.
@@ -119,6 +121,7 @@ impl Publishes {
         Publishes {
             in_flight: Slab::new(),
             lanes: Map::default(),
+            moved_at: Map::default(),
             blocked: Vec::new(),
             credits: (0..env.cores).map(credit).collect(),
             credit_queues: vec![VecDeque::new(); usize::from(env.cores)],
@@ -195,6 +198,7 @@ impl Publishes {
 
     /// Points every lane at its shard's current owner.
     pub fn reroute(&mut self, cx: &mut Context) {
+        self.moved_at.retain(|shard, _| cx.env.routes.owner(*shard).is_some());
         for shard in self.lanes.keys().copied().collect::<Vec<_>>() {
             self.reroute_lane(shard, cx);
         }
@@ -395,7 +399,7 @@ impl Publishes {
 
     fn expire_lane(&mut self, shard: ShardId, cx: &mut Context) {
         let Some(lane) = self.lanes.get_mut(&shard) else { return };
-        let cut_off = cx.outbound.is_cut_off(shard, &cx.env);
+        let cut_off = cx.outbound.is_cut_off(shard, &cx.env) || lane.owner == ELSEWHERE && lane.is_unserved();
         let expired = lane.expire(|token| {
             let InFlight { receipt, acks, deadline, .. } = &self.in_flight[token.0 as usize];
             *deadline <= cx.env.now && (cut_off || !matches!(acks, Acks::None) || !cx.is_open(receipt.origin))

@@ -242,6 +242,7 @@ impl ControlPlane {
             }
             let page: NodePage = self.call(LONG_POLL + POLL_SLACK, || Ok(self.http.get(url.clone()))).await?;
             nodes.items.extend(page.items);
+            nodes.region_bridges = page.region_bridges;
             nodes.version = nodes.version.or(page.version);
             cursor = page.next_cursor.filter(|cursor| !cursor.is_empty());
             if cursor.is_none() {

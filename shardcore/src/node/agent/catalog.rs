@@ -11,7 +11,7 @@ use std::time::Duration;
 use felix_runtime::Tick;
 use felix_wire::control::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, Changes, Namespace, Node, NodePage,
-    NodeView, ResourceKind, Snapshot, Stream, StreamKey, Tenant,
+    NodeView, RegionBridges, ResourceKind, Snapshot, Stream, StreamKey, Tenant,
 };
 use felix_wire::id::NodeId;
 
@@ -109,6 +109,8 @@ pub struct Catalog {
     streams: Feed<Stream>,
     assignments: Feed<Assignment>,
     brokers: BTreeMap<NodeId, Broker>,
+    regions: BTreeMap<NodeId, String>,
+    bridges: RegionBridges,
     /// `None` if the control plane cannot wait for node changes.
     nodes_version: Option<u64>,
     paces: [Pace; KINDS.len()],
@@ -129,6 +131,8 @@ impl Catalog {
             streams: Feed::default(),
             assignments: Feed::default(),
             brokers: BTreeMap::new(),
+            regions: BTreeMap::new(),
+            bridges: RegionBridges::default(),
             nodes_version: None,
             paces: [Pace::default(); KINDS.len()],
             changed: false,
@@ -213,6 +217,11 @@ impl Catalog {
         !older && self.paces[Kind::Nodes as usize].tried && std::mem::take(&mut self.changed)
     }
 
+    /// Whether the cores' routes lack a change.
+    pub fn has_changed(&self) -> bool {
+        self.changed
+    }
+
     /// Tenants in the order of their ids.
     pub fn tenants(&self) -> impl Iterator<Item = &Tenant> {
         self.tenants.items()
@@ -260,6 +269,17 @@ impl Catalog {
             stream: key.stream.clone(),
             shard,
         })
+    }
+
+    /// Every assignment.
+    pub fn assignments(&self) -> impl Iterator<Item = &Assignment> {
+        self.assignments.items()
+    }
+
+    /// The brokers that must not have the data of the region `home`.
+    pub fn barred_from(&self, home: &str) -> Arc<[NodeId]> {
+        let outside = self.regions.iter().filter(|(_, region)| !self.bridges.allows(Some(home), region));
+        outside.map(|(node, _)| node.clone()).collect()
     }
 
     /// Where clients reach a node.
@@ -321,7 +341,12 @@ impl Catalog {
     fn take_nodes(&mut self, page: NodePage) -> Taken {
         let entry = |view: &NodeView| Some((view.node.node_id.parse().ok()?, broker(&view.node)));
         let brokers = page.items.iter().filter_map(entry).collect();
-        let taken = Taken { changed: brokers != self.brokers, more: page.version != self.nodes_version };
+        let region = |view: &NodeView| Some((view.node.node_id.parse().ok()?, view.node.spec.region.clone()));
+        let regions = page.items.iter().filter_map(region).collect();
+        let changed =
+            brokers != self.brokers || regions != self.regions || page.region_bridges != self.bridges;
+        let taken = Taken { changed, more: page.version != self.nodes_version };
+        (self.regions, self.bridges) = (regions, page.region_bridges);
         (self.brokers, self.nodes_version) = (brokers, page.version);
         taken
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use felix_wire::control::Definition;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::catalog::Catalog;
@@ -30,7 +31,7 @@ impl Definitions {
         for root in roots {
             tokio::spawn(keep_written(root.join(FILE), text.subscribe()));
         }
-        let entries = roots.iter().flat_map(|root| read(&root.join(FILE)));
+        let entries = roots.iter().flat_map(|root| read_lines::<Definition>(&root.join(FILE)));
         Definitions { entries: entries.map(|entry| (entry.id(), entry)).collect(), text }
     }
 
@@ -66,7 +67,7 @@ async fn keep_written(path: PathBuf, mut text: watch::Receiver<String>) {
 }
 
 /// The readable lines of the file.
-fn read(path: &Path) -> Vec<Definition> {
+pub(super) fn read_lines<T: DeserializeOwned>(path: &Path) -> Vec<T> {
     let mut bytes = Vec::new();
     // After an error, the lines read so far still count.
     let _ = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));

@@ -110,6 +110,11 @@ impl Membership {
         self.due = self.sent_at + Duration::from_millis(interval_ms).clamp(INTERVAL.0, INTERVAL.1);
     }
 
+    /// Makes the next heartbeat due at once.
+    pub fn hurry(&mut self) {
+        self.due = Tick::ZERO;
+    }
+
     /// The node ends: no more heartbeats.
     pub fn leave(&mut self) {
         self.left = true;
@@ -151,6 +156,7 @@ mod tests {
             incarnation,
             features: Vec::new(),
             process: None,
+            storage: Default::default(),
         };
         Said::Registered(Box::new(RegisterAnswer {
             node: Node { node_id: "n".to_owned(), spec, status },

@@ -17,7 +17,7 @@ use super::routes::SHARDS_MAX;
 use super::stream_name;
 use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
-use crate::node::storage::LogBook;
+use crate::node::storage::{LogBook, variants};
 use crate::snapshot::{Routes, log_key};
 
 struct Entry {
@@ -55,7 +55,7 @@ impl Orphans {
         let mut held: BTreeSet<ShardKey> = logs.keys().collect();
         for route in routes.iter().filter(|route| route.is_durable()) {
             for key in (0..route.shards()).flat_map(|shard| routes.log_keys(route, ShardIndex(shard))) {
-                held.remove(&key);
+                take_variants(&mut held, key);
             }
         }
         if self.keys.as_ref() == Some(&held) {
@@ -103,9 +103,10 @@ impl Orphans {
         for shard in 0..definition.shards().min(SHARDS_MAX) {
             let mut complete = true;
             for role in roles {
-                let key = held.take(&log_key(*role, &name, Incarnation(incarnation), ShardIndex(shard)));
-                complete &= key.is_some() || !role.is_vital();
-                keys.extend(key);
+                let found =
+                    take_variants(held, log_key(*role, &name, Incarnation(incarnation), ShardIndex(shard)));
+                complete &= !found.is_empty() || !role.is_vital();
+                keys.extend(found);
             }
             shards.extend(complete.then_some(shard));
         }
@@ -166,6 +167,12 @@ impl Orphans {
     }
 }
 
+fn take_variants(held: &mut BTreeSet<ShardKey>, key: ShardKey) -> Vec<ShardKey> {
+    let found = variants(key, |range| held.range(range));
+    found.iter().for_each(|key| _ = held.remove(key));
+    found
+}
+
 /// Older releases recorded only names and shard counts.
 fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Definition {
     let (tenant_id, namespace) = (of.name.tenant.to_string(), of.name.namespace.to_string());
@@ -197,6 +204,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             shards: names.shards(&of.name, Resource::Cache),
             replication_factor: 1,
             consistency: Consistency::Leader,
+            region: None,
             incarnation,
         }),
     }

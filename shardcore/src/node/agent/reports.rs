@@ -10,8 +10,8 @@ use std::time::Duration;
 use felix_replica::Halt;
 use felix_runtime::Tick;
 use felix_wire::control::{
-    BrokerReport, FollowerStatus, REPORT_REPLICAS_MAX, RandomId, ReplicaPhase, ReplicaStatus, ReportAck,
-    ShardRef, Suspect,
+    BrokerReport, FollowerStatus, Membership, REPORT_REPLICAS_MAX, RandomId, ReplicaPhase, ReplicaStatus,
+    ReportAck, ShardRef, Suspect,
 };
 use felix_wire::id::{CoreId, NodeId};
 
@@ -24,6 +24,8 @@ use crate::snapshot::Routes;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Short and constant, because a failover may be waiting for the control plane to return.
 const RETRY: Duration = Duration::from_millis(250);
+/// How often a broker that is handing over asks whether it may shut down.
+const LEAVING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// See the module.
 #[derive(Default)]
@@ -45,6 +47,11 @@ pub struct Reporter {
     published: bool,
     failing: bool,
     stopping: bool,
+    pub free_bytes: Option<u64>,
+    memberships: Vec<Membership>,
+    /// The number of the last report before it began to leave.
+    leaving_after: Option<u64>,
+    handing_over: bool,
 }
 
 impl Reporter {
@@ -66,7 +73,9 @@ impl Reporter {
     /// Takes a core's report about its replicas.
     pub fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
         let in_sync = |report: &ReplicaReport| report.followers.iter().filter(|f| f.in_sync).count();
-        let role = |report: &ReplicaReport| (report.replica, report.term, report.phase);
+        let role = |report: &ReplicaReport| {
+            (report.replica, report.term, report.phase, report.reconfigured, report.damaged, report.loading)
+        };
         for report in
             reports.into_iter().filter(|report| self.routes.cluster.replicas.contains_key(&report.shard))
         {
@@ -89,6 +98,28 @@ impl Reporter {
         }
     }
 
+    /// Takes the memberships that the control plane is waiting for. Every report repeats them.
+    pub fn set_memberships(&mut self, memberships: Vec<Membership>) {
+        if self.memberships != memberships {
+            self.due = if memberships.is_empty() || self.failing { self.due } else { Tick::ZERO };
+            self.memberships = memberships;
+        }
+    }
+
+    /// Asks the control plane to hand this broker's leaderships over.
+    pub fn leave(&mut self) {
+        if self.leaving_after.is_none() {
+            self.handing_over =
+                !self.failing && self.replicas.values().any(|report| !report.followers.is_empty());
+            (self.leaving_after, self.due) = (Some(self.seq), Tick::ZERO);
+        }
+    }
+
+    /// Whether a shutdown should wait for handovers.
+    pub fn is_handing_over(&self) -> bool {
+        self.handing_over
+    }
+
     /// The broker is shutting down. Returns a report that says so, to send even if another is in flight.
     pub fn stop(&mut self) -> BrokerReport {
         self.stopping = true;
@@ -108,7 +139,7 @@ impl Reporter {
             self.urgent.append(&mut self.progress);
             self.progress_at = now;
         }
-        self.due = self.progress_at + INTERVAL;
+        self.due = if self.handing_over { now + LEAVING_INTERVAL } else { self.progress_at + INTERVAL };
         let limit = if self.failing { 0 } else { REPORT_REPLICAS_MAX };
         let shards: Vec<_> = std::iter::from_fn(|| self.urgent.pop_first()).take(limit).collect();
         let report = self.report(&shards);
@@ -119,7 +150,10 @@ impl Reporter {
     /// Takes the response, `None` if the call failed. Returns true if the control plane is back after an outage.
     pub fn answered(&mut self, ack: Option<ReportAck>, now: Tick) -> bool {
         let sent = self.in_flight.take().unwrap_or_default();
-        let Some(ReportAck { epoch }) = ack else {
+        if self.leaving_after.is_some_and(|seq| seq < self.seq) {
+            self.handing_over &= ack.is_some_and(|ack| ack.handing_over);
+        }
+        let Some(ReportAck { epoch, .. }) = ack else {
             self.urgent.extend(sent);
             (self.failing, self.due) = (true, now + RETRY);
             return false;
@@ -140,7 +174,7 @@ impl Reporter {
             self.replicas.values().filter(|report| wanted(report)).count() as u64
         };
         gauges.replicas.store(self.replicas.len() as u64, Relaxed);
-        gauges.leaders.store(count(|r| r.phase == Phase::Serving), Relaxed);
+        gauges.leaders.store(count(|r| matches!(r.phase, Phase::Serving | Phase::HandingOver)), Relaxed);
         gauges.pending.store(
             count(|r| matches!(r.phase, Phase::Fencing | Phase::Recovering | Phase::Resigned)),
             Relaxed,
@@ -165,7 +199,13 @@ impl Reporter {
     fn report(&mut self, shards: &[ShardId]) -> BrokerReport {
         self.seq += 1;
         let replicas = shards.iter().filter_map(|shard| self.status(self.replicas.get(shard)?)).collect();
+        // If they do not fit one report, each report starts further on.
+        let skipped = self.seq as usize % self.memberships.len().div_ceil(REPORT_REPLICAS_MAX).max(1)
+            * REPORT_REPLICAS_MAX;
         BrokerReport {
+            leaving: self.leaving_after.is_some(),
+            free_bytes: self.free_bytes,
+            memberships: self.memberships.iter().skip(skipped).take(REPORT_REPLICAS_MAX).cloned().collect(),
             process: self.process,
             seq: self.seq,
             stopping: self.stopping,
@@ -190,6 +230,7 @@ impl Reporter {
         let incarnation = self.routes.route(report.shard.stream)?.incarnation.0;
         let follower = |f: &FollowerReport| FollowerStatus {
             node_id: f.node.to_string(),
+            replica: f.replica.map(|id| RandomId(id.0)),
             in_sync: f.in_sync,
             lag: f.lag,
         };
@@ -202,6 +243,7 @@ impl Reporter {
                 Phase::Fencing => ReplicaPhase::Fencing,
                 Phase::Recovering => ReplicaPhase::Recovering,
                 Phase::Serving => ReplicaPhase::Serving,
+                Phase::HandingOver => ReplicaPhase::HandingOver,
                 Phase::Resigned => ReplicaPhase::Resigned,
                 Phase::Halted(Halt::Diverged) => ReplicaPhase::Diverged,
                 Phase::Halted(_) => ReplicaPhase::Failed,
@@ -209,6 +251,11 @@ impl Reporter {
             intact: report.intact,
             end: report.ends.iter().fold(0, |sum, end| end.0.saturating_add(sum)),
             followers: report.followers.iter().map(follower).collect(),
+            salt: report.salt,
+            bytes: report.bytes,
+            damaged: report.damaged,
+            loading: report.loading,
+            reconfigured: report.reconfigured,
         })
     }
 }

@@ -9,17 +9,18 @@ use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
-use felix_replica::{Ballot, LOGS, ReplicaId, Voter};
-use felix_wire::control::{Assignment, AssignmentState, Cache, KeyRouting, Stream, StreamKey};
+use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
+use felix_wire::control::{self, Assignment, AssignmentState, Cache, KeyRouting, Stream, StreamKey};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
+use super::memberships::Memberships;
 use crate::cluster::{Cluster, ReplicaRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::node::storage::LogBook;
-use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key};
+use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
 /// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.
 pub const SHARDS_MAX: u32 = 65_536;
@@ -33,6 +34,7 @@ struct Spec {
     incarnation: u64,
     mapping: KeyMapping,
     log: Option<Retention>,
+    region: Option<String>,
 }
 
 type Replicas = BTreeMap<ShardId, Arc<ReplicaRoute>>;
@@ -58,6 +60,7 @@ impl Spec {
                 Some(KeyRouting::Modulo) | None => KeyMapping::Modulo,
             },
             log: stream.durable.then_some(retention),
+            region: stream.region.clone(),
         }
     }
 
@@ -74,6 +77,7 @@ impl Spec {
             incarnation: cache.incarnation,
             mapping: KeyMapping::Modulo,
             log: (!logs.roots().is_empty()).then(Retention::default),
+            region: cache.region.clone(),
         }
     }
 }
@@ -97,6 +101,8 @@ pub struct RouteMaker {
     lives: BTreeMap<LifeKey, Life>,
     next_uid: u64,
     version: u64,
+    pub memberships: Memberships,
+    pub id_mask: u64,
 }
 
 impl RouteMaker {
@@ -108,6 +114,8 @@ impl RouteMaker {
             lives: BTreeMap::new(),
             next_uid: 1,
             version: 0,
+            memberships: Memberships::default(),
+            id_mask: 0,
         }
     }
 
@@ -120,8 +128,13 @@ impl RouteMaker {
         self.follow_lives(&specs);
         self.follow_plan(catalog, &specs);
         let mut shared = Vec::with_capacity(specs.len());
+        let (mut barred, mut by_region) = (BTreeMap::new(), BTreeMap::new());
         for spec in specs {
             let Some(life) = self.lives.get(&spec.key) else { continue };
+            if let Some(home) = &spec.region {
+                let nodes = by_region.entry(home.clone()).or_insert_with(|| catalog.barred_from(home));
+                barred.insert(life.uid, Arc::clone(nodes));
+            }
             let replicas = self.replicas(catalog, &spec, life);
             let route = self.route((catalog, logs), &spec, life, &replicas);
             let Some(life) = self.lives.get_mut(&spec.key) else { continue };
@@ -141,6 +154,8 @@ impl RouteMaker {
             node: Some(self.node.clone()),
             brokers: catalog.brokers().clone(),
             replicas: self.lives.values().flat_map(|life| life.replicas.clone()).collect(),
+            id_mask: self.id_mask,
+            barred,
         };
         routes
     }
@@ -197,8 +212,8 @@ impl RouteMaker {
         let seed = name_hash(&life.name);
         let replica = |(shard, logs): (u32, &[ShardKey; LOGS])| {
             let row = current(catalog, spec, shard)
-                .filter(|row| row.members().any(|member| member == self.node.as_str()))?;
-            let route = replica_route(row, *logs, seed.wrapping_add(shard.into()))?;
+                .filter(|row| row.has_member(self.node.as_str()) && !self.memberships.is_outdated(row))?;
+            let route = replica_route(row, &self.node, *logs, seed.wrapping_add(shard.into()))?;
             let id = ShardId { stream: life.uid, shard: ShardIndex(shard) };
             let unchanged = life.replicas.get(&id).filter(|held| ***held == route).cloned();
             Some((id, unchanged.unwrap_or_else(|| Arc::new(route))))
@@ -255,6 +270,9 @@ impl RouteMaker {
     fn owner(&self, catalog: &Catalog, assignment: Option<&Assignment>, core: Option<CoreId>) -> Owner {
         let Some(assignment) = assignment else { return Owner::Nobody { reason: "not_assigned" } };
         let generation = Generation(match &assignment.quorum {
+            _ if self.memberships.is_outdated(assignment) => {
+                return Owner::Nobody { reason: "owner_unavailable" };
+            }
             Some(quorum) if quorum.frozen => return Owner::Nobody { reason: "owner_unavailable" },
             Some(quorum) if quorum.voters.is_empty() => return Owner::Nobody { reason: "not_ready" },
             Some(quorum) => quorum.term,
@@ -282,19 +300,43 @@ fn current<'a>(catalog: &'a Catalog, spec: &Spec, shard: u32) -> Option<&'a Assi
 }
 
 /// A member's view of a row, unless the shard is unreplicated or frozen.
-pub fn replica_route(row: &Assignment, logs: [ShardKey; LOGS], spread: u64) -> Option<ReplicaRoute> {
+pub fn replica_route(
+    row: &Assignment,
+    node: &NodeId,
+    logs: [ShardKey; LOGS],
+    spread: u64,
+) -> Option<ReplicaRoute> {
     let quorum = row.quorum.as_ref().filter(|quorum| !quorum.frozen)?;
-    let voters = quorum.voters.iter().map(|voter| {
+    let voter = |voter: &control::Voter| {
         Some(Voter {
             node: voter.node_id.parse().ok()?,
             replica: voter.replica.map_or(VACANT, |id| ReplicaId(id.0)),
         })
-    });
+    };
+    let member = |name: &String| Some(Member { node: name.parse().ok()?, salt: quorum.salt_of(name) });
     let assignment = felix_replica::Assignment {
         ballot: Ballot { term: Generation(quorum.term), process: quorum.leader_process.0 },
         leader: row.leader.parse().ok()?,
-        voters: voters.collect::<Option<_>>()?,
+        revision: row.generation,
+        members: row.members().map(member).collect::<Option<_>>()?,
+        voters: quorum.voters.iter().map(voter).collect::<Option<_>>()?,
+        next_voters: quorum.next_voters.iter().map(voter).collect::<Option<_>>()?,
+        voters_generation: quorum.voters_generation,
+        // A new term would undo the voter change.
+        successor: row
+            .successor
+            .as_ref()
+            .filter(|_| quorum.next_voters.is_empty())
+            .and_then(|name| name.parse().ok()),
+        leased: quorum.leased,
+        takeover: match quorum.takeover {
+            control::Takeover::Normal => Takeover::Normal,
+            control::Takeover::Leased => Takeover::Leased {
+                previous: quorum.previous_leader.as_ref().and_then(|name| name.parse().ok()),
+            },
+            control::Takeover::Lossy => Takeover::Lossy,
+        },
     };
-    let members = row.members().map(|member| member.parse().ok()).collect::<Option<_>>()?;
-    Some(ReplicaRoute { logs, spread, assignment, members })
+    let (salt, first_term) = (quorum.salt_of(node.as_str()), Generation(quorum.first_term.unwrap_or(0)));
+    Some(ReplicaRoute { logs: logs.map(|key| salted(key, salt)), salt, spread, assignment, first_term })
 }

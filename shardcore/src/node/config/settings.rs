@@ -101,6 +101,10 @@ settings! {
     retention_check_ms: u64 = 60_000, "FELIX_DURABLE_RETENTION_CHECK_MS";
     /// Compaction I/O rate per core, quadrupled when compaction falls far behind. 0 disables compaction.
     compaction_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_COMPACTION_BYTES_PER_SEC";
+    /// Rate per core at which new and rebuilt replicas are filled, on top of live writes. 0 is unlimited.
+    rebuild_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_REBUILD_BYTES_PER_SEC";
+    /// Rate per core at which replicas are read in the background to find damage. 0 disables this.
+    scrub_bytes_per_sec: Size = Size(4 * MIB), "FELIX_STORAGE_SCRUB_BYTES_PER_SEC";
     /// Reject durable writes when a drive has less free space than this; resume at twice as much.
     disk_low: Size = Size(1_024 * MIB), "FELIX_DISK_LOW";
     /// How long a consumer has to acknowledge a record before it is redelivered.

@@ -13,7 +13,7 @@ use crate::id::{LogRole, Resource};
 use crate::sim::catalog::Change;
 use crate::sim::credentials::{Credentials, TENANT};
 use crate::sim::trace::Trace;
-use crate::snapshot::{FromCore, Owner, Routes, StreamRoute, ToCore};
+use crate::snapshot::{FromCore, Owner, Routes, StreamRoute, ToCore, salted};
 
 impl Broker {
     /// Changes the catalog and sends new routes. Returns false if the change does not apply.
@@ -91,6 +91,14 @@ impl Broker {
                 return;
             }
             storage.book.follow(&routes, &mut storage.orders);
+            let deletions = self.member.view.iter().flat_map(|view| &view.deletions);
+            for (shard, old) in deletions.filter(|(_, old)| old.node == self.machine.node_id()) {
+                for key in
+                    routes.route(shard.stream).into_iter().flat_map(|route| route.log_keys(shard.shard))
+                {
+                    storage.book.discard(salted(key, old.salt), &mut storage.orders);
+                }
+            }
             let unassigned = routes
                 .iter()
                 .filter(|_| routes.cluster.replicas.is_empty() && planted::is(Defect::UnassignedDeleted));

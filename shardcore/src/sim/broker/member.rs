@@ -91,6 +91,7 @@ impl Broker {
                 Phase::Fencing => "replica fences",
                 Phase::Recovering => "replica recovers",
                 Phase::Serving => "replica serves",
+                Phase::HandingOver => "replica hands over",
                 Phase::Resigned => "replica resigns",
                 Phase::Halted(Halt::DiskFailed) if self.storage.as_ref().is_some_and(Storage::fails) => {
                     "replica halts"

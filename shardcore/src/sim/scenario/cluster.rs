@@ -108,10 +108,13 @@ impl Scenario {
                     net.heal(other.machine.peer_addr(), machine.peer_addr());
                 }
             }
-            ClusterFault::Appoint => {
+            ClusterFault::Appoint | ClusterFault::Rebuild | ClusterFault::Demote | ClusterFault::HandOver => {
                 let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
                 for shard in shards.into_iter().filter(|_| on(&mut self.shared.rng)) {
-                    control.appoint(shard, &machine.node_id(), now);
+                    match fault {
+                        ClusterFault::Appoint => control.appoint(shard, &machine.node_id(), now),
+                        _ => control.operate(shard, &machine.node_id(), fault),
+                    }
                 }
             }
         }
@@ -130,6 +133,9 @@ impl Scenario {
                     Some(report.term) == assignment.map(|assignment| assignment.ballot.term)
                         && matches!(report.phase, Phase::Serving | Phase::Following)
                         && report.intact
+                        && assignment.is_some_and(|own| {
+                            own.voters.iter().any(|voter| Some(voter.replica) == report.replica)
+                        })
                         && [report.ends, report.committed] == [reports[0].ends; 2]
                 });
             (!converged).then(|| format!("replicas have not converged: {reports:?} under {assignment:?}"))
@@ -139,6 +145,8 @@ impl Scenario {
     pub(super) fn met_cluster(&self) -> Option<Vec<(&'static str, u64)>> {
         Some(vec![
             ("failovers", self.control.as_ref()?.failovers),
+            ("handovers", self.control.as_ref()?.handovers),
+            ("voter changes", self.control.as_ref()?.voter_changes),
             ("quorum timeouts", self.count(Counter::QuorumTimeouts)),
             ("a majority lost power", self.count(Counter::QuorumLostPower)),
             ("compacted segments", self.count(Counter::LogCompactedSegments)),

@@ -5,7 +5,7 @@ use felix_logstore::checksum::Epoch;
 use felix_logstore::id::Lineage;
 use felix_logstore::record::{self, BATCH_HEAD_BYTES, BatchFault, BatchHead, BatchKind, Encoder};
 use felix_replica::{Batch, Content};
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 
 /// Offsets that one stored skip covers.
 const SKIP_PART_MAX: u64 = u32::MAX as u64;
@@ -13,25 +13,30 @@ const SKIP_PART_MAX: u64 = u32::MAX as u64;
 const SKIP_MAX: u64 = 1 << 44;
 
 /// Roughly the bytes that a batch takes in a log or a message.
-pub(super) fn size(batch: &Batch) -> usize {
+pub fn size(batch: &Batch) -> usize {
     match &batch.content {
         Content::Records(bytes) => bytes.len(),
         Content::Start | Content::Skip => BATCH_HEAD_BYTES,
     }
 }
 
-pub(super) fn to_replica(batch: &record::Batch) -> Batch {
+/// The generations of an unreplicated log are not monotonic, so all of them count as one term.
+pub(super) fn term_of(head: &BatchHead, first_term: Generation) -> Generation {
+    if head.generation < first_term { Generation(0) } else { head.generation }
+}
+
+pub(super) fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
     let head = batch.head();
     let content = match head.kind {
         BatchKind::Data | BatchKind::Commit => Content::Records(batch.bytes().clone()),
         BatchKind::GenerationStart => Content::Start,
         BatchKind::Skip => Content::Skip,
     };
-    Batch { term: head.generation, offsets: head.base..head.end(), content }
+    Batch { term: term_of(head, first_term), offsets: head.base..head.end(), content }
 }
 
 /// Verifies a batch of records, or encodes a start record or a skip.
-pub(super) fn to_stored(batch: &Batch) -> Result<record::Batch, BatchFault> {
+pub(super) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record::Batch, BatchFault> {
     let mismatch = BatchFault::Malformed("its kind, term or offsets differ from the message's");
     let (term, base) = (batch.term, batch.offsets.start);
     let count = u32::try_from(offset_count(batch)).map_err(|_| mismatch)?;
@@ -39,7 +44,7 @@ pub(super) fn to_stored(batch: &Batch) -> Result<record::Batch, BatchFault> {
         Content::Records(bytes) => {
             let stored = record::Batch::from_replica(bytes)?;
             let head = stored.head();
-            let same = (head.generation, head.base, head.count) == (term, base, count);
+            let same = (term_of(head, first_term), head.base, head.count) == (term, base, count);
             let records = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
             return if same && records { Ok(stored) } else { Err(mismatch) };
         }

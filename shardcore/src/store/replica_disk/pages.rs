@@ -8,7 +8,7 @@ use std::ops::Range;
 use felix_logstore::engine::ReadId;
 use felix_logstore::record;
 use felix_replica::{Batch, Read};
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 
 use super::batches::{size, to_replica};
 use super::{DiskEvent, IDLE_CAPACITY};
@@ -55,6 +55,7 @@ impl Page {
 
 pub(super) struct Pages {
     at: LogAt,
+    first_term: Generation,
     offsets: Range<Offset>,
     tail: VecDeque<Batch>,
     tail_bytes: usize,
@@ -66,11 +67,12 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    pub fn new(at: LogAt, store: &Store) -> Pages {
+    pub fn new(at: LogAt, first_term: Generation, store: &Store) -> Pages {
         let offsets = store.log(at).map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let end = offsets.end;
         Pages {
             at,
+            first_term,
             offsets,
             tail: VecDeque::new(),
             tail_bytes: 0,
@@ -147,7 +149,7 @@ impl Pages {
         for page in &mut self.reading {
             if page.attempt.succeeded(id) {
                 page.closed = batches.is_empty();
-                page.extend(batches.iter().map(to_replica), PAGE_BYTES);
+                page.extend(batches.iter().map(|batch| to_replica(batch, self.first_term)), PAGE_BYTES);
             }
         }
     }

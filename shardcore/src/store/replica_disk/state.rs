@@ -6,12 +6,12 @@ use felix_logstore::commit::VoterState;
 use felix_logstore::log::Log;
 use felix_replica::{Ballot, LOGS, ReplicaId, State};
 
-use super::Failure;
+use super::{Failure, Identity};
 use crate::store::{LogAt, Store};
 
-pub(super) fn of_log(state: &State, log: usize) -> VoterState {
+pub(super) fn of_log(state: &State, log: usize, id_mask: u64) -> VoterState {
     VoterState {
-        id: Some(state.replica.0),
+        id: Some(state.replica.0 ^ id_mask),
         term: state.ballot.term,
         process: state.ballot.process,
         intact: state.intact,
@@ -20,10 +20,10 @@ pub(super) fn of_log(state: &State, log: usize) -> VoterState {
     }
 }
 
-/// Makes unused logs replicated, and returns the state that the replica starts with.
-pub(super) fn load(logs: [LogAt; LOGS], fresh: ReplicaId, store: &mut Store) -> Result<State, Failure> {
+/// Makes the logs replicated, and returns the state that the replica starts with.
+pub(super) fn load(logs: [LogAt; LOGS], identity: Identity, store: &mut Store) -> Result<State, Failure> {
     // Check all logs first, so that an unreplicated shard stays as it is.
-    logs.iter().try_for_each(|at| check(store.log(*at).ok_or(Failure::Missing)?))?;
+    logs.iter().try_for_each(|at| check(store.log(*at).ok_or(Failure::Missing)?, identity))?;
     let voters = logs.map(|at| {
         store.ask(at).replicate(at.log);
         store.log(at).and_then(Log::replica).unwrap_or_default().voter
@@ -32,7 +32,7 @@ pub(super) fn load(logs: [LogAt; LOGS], fresh: ReplicaId, store: &mut Store) -> 
     let ballots = voters.iter().map(|voter| Ballot { term: voter.term, process: voter.process });
     let ballot = ballots.max_by_key(|ballot| ballot.term).unwrap_or_default();
     Ok(State {
-        replica: id.map_or(fresh, ReplicaId),
+        replica: ReplicaId(id.map_or(identity.fresh, |id| id ^ identity.id_mask)),
         ballot,
         intact: match id {
             Some(_) => voters.iter().all(|voter| voter.intact),
@@ -43,9 +43,11 @@ pub(super) fn load(logs: [LogAt; LOGS], fresh: ReplicaId, store: &mut Store) -> 
     })
 }
 
-fn check(log: &Log) -> Result<(), Failure> {
+fn check(log: &Log, identity: Identity) -> Result<(), Failure> {
     match log.replica() {
-        None if log.claimed_end().0 > 0 => Err(Failure::Unreplicated),
+        None if log.claimed_end().0 > 0 && !(identity.converts && log.is_at_rest()) => {
+            Err(Failure::Unreplicated)
+        }
         Some(state) if state.damaged => Err(Failure::Damaged),
         _ => log.stopped().map_or(Ok(()), |reason| Err(Failure::Stopped(reason))),
     }

@@ -11,6 +11,7 @@ use felix_replica::{History, Position};
 use felix_wire::id::{Generation, Offset};
 
 use super::Failure;
+use super::batches::term_of;
 use crate::store::replica_reads::Attempt;
 use crate::store::{LogAt, Store};
 
@@ -25,6 +26,7 @@ struct Span {
 
 pub(super) struct TermSearch {
     at: LogAt,
+    first_term: Generation,
     offsets: Range<Offset>,
     pub history: History,
     /// The end of `history`.
@@ -37,13 +39,14 @@ pub(super) struct TermSearch {
 }
 
 impl TermSearch {
-    pub fn new(at: LogAt, store: &Store) -> TermSearch {
+    pub fn new(at: LogAt, first_term: Generation, store: &Store) -> TermSearch {
         let log = store.log(at);
         let offsets = log.map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let known =
             Position { term: log.and_then(Log::replica).unwrap_or_default().start_term, end: offsets.start };
         TermSearch {
             at,
+            first_term,
             offsets,
             history: History::new(known),
             known,
@@ -59,9 +62,10 @@ impl TermSearch {
         }
         self.stuck = batches.is_empty();
         for head in batches.iter().rev().map(Batch::head) {
+            let term = term_of(head, self.first_term);
             match self.ahead.last_mut() {
-                Some(next) if next.term == head.generation => next.offsets.start = head.base,
-                _ => self.ahead.push(Span { term: head.generation, offsets: head.base..head.end() }),
+                Some(next) if next.term == term => next.offsets.start = head.base,
+                _ => self.ahead.push(Span { term, offsets: head.base..head.end() }),
             }
         }
     }

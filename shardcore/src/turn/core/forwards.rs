@@ -33,7 +33,9 @@ impl Core {
             return;
         };
         match event {
-            ForwardEvent::Up { conn, purpose: Purpose::ForwardIn, .. } => inbound.link_up(conn, peers),
+            ForwardEvent::Up { conn, node, purpose: Purpose::ForwardIn } => {
+                inbound.link_up(conn, node, peers)
+            }
             ForwardEvent::Up { conn, node, .. } => outbound.link_up(conn, node),
             ForwardEvent::Frame { conn, frame } if inbound.has_link(conn) => {
                 match inbound.receive(conn, frame, clients, env) {
@@ -56,15 +58,15 @@ impl Core {
         }
     }
 
-    fn serve_forward(&mut self, Admitted { ticket, place, work }: Admitted) {
+    fn serve_forward(&mut self, Admitted { from, place, work }: Admitted) {
         let cx = &mut self.cx;
         let place = if self.drain.takes_requests() { place } else { Err(Refusal::unavailable("moving")) };
         match (place, work) {
             (Ok(place), Work::Publish { acked, records }) => {
-                self.publishes.serve_forward(ticket, &place, records, acked, cx);
+                self.publishes.serve_forward(from, &place, records, acked, cx);
             }
-            (Ok(place), Work::Request(request)) => self.requests.serve_forward(ticket, &place, request, cx),
-            (Err(refusal), _) => cx.respond(ticket, Response::Refused(Box::new(refusal))),
+            (Ok(place), Work::Request(request)) => self.requests.serve_forward(from, &place, request, cx),
+            (Err(refusal), _) => cx.respond(from.ticket, Response::Refused(Box::new(refusal))),
         }
         self.deliver();
     }
@@ -75,7 +77,7 @@ impl Core {
             (Token::Publish(token), response) => self.publishes.finish_forward(shard, token, response, cx),
             (Token::Request(token), Response::Reply(reply)) => self.requests.complete(token, &reply, cx),
             (Token::Request(token), Response::Refused(refusal)) => self.requests.refuse(token, &refusal, cx),
-            (Token::Request(token), Response::Published { .. }) => {
+            (Token::Request(token), Response::Published { .. } | Response::Moved) => {
                 self.requests.refuse(token, &Refusal::internal(), cx)
             }
         }

@@ -68,9 +68,14 @@ pub(super) enum FromOwner {
 /// How a forward ended.
 #[derive(Debug, PartialEq)]
 pub enum Response {
-    Published { base: Offset, logged: bool },
+    Published {
+        base: Offset,
+        logged: bool,
+    },
     Reply(Reply),
     Refused(Box<Refusal>),
+    /// The shard has moved and the publish was not written. The sender sends it to the new owner.
+    Moved,
 }
 
 impl Binding {
@@ -128,7 +133,7 @@ peer_layout!(enum Condition { 0 => Always, 1 => Absent, 2 => Version(version) })
 peer_layout!(struct KeysRequest { counters, prefix, from });
 
 peer_layout!(enum FromOwner { 0 => Response { id, response }, 1 => Draining });
-peer_layout!(enum Response { 0 => Published { base, logged }, 1 => Reply(reply), 2 => Refused(refusal) });
+peer_layout!(enum Response { 0 => Published { base, logged }, 1 => Reply(reply), 2 => Refused(refusal), 3 => Moved });
 peer_layout!(enum Reply {
     0 => Value { version, value },
     1 => Written,

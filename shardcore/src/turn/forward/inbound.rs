@@ -1,6 +1,7 @@
 //! The owner's end of the forwarding links. Scope: one per core.
 //! Invariants: the owner checks the client's token and permission itself; a forward that waits for keys or routes holds
-//! back the later ones to its shard, and is dropped with its link.
+//! back the later ones to its shard, and is dropped with its link; a request travels on only to the owner at a
+//! later generation, so it cannot circle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -11,7 +12,7 @@ use felix_runtime::mailbox::Credit;
 use felix_runtime::planted::{self, Defect};
 use felix_runtime::quic::ConnKey;
 use felix_wire::control::Action;
-use felix_wire::id::ShardIndex;
+use felix_wire::id::{Generation, NodeId, ShardIndex};
 use felix_wire::peer::{Malformed, decode};
 
 use super::frame::{Binding, Forward, FromOwner, Response, ToOwner, Work, key_of};
@@ -20,7 +21,7 @@ use crate::access::{Granted, Principal, Verdict};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::peer::Peers;
-use crate::route::{Place, Placing, RouteError, place};
+use crate::route::{ELSEWHERE, OTHER_REGION, Place, Placing, RouteError, place_or_forward};
 use crate::session::refusal::Refusal;
 use crate::shard::request::Request;
 use crate::snapshot::StreamName;
@@ -43,14 +44,24 @@ pub struct Ticket {
     bytes: u32,
 }
 
+/// The sender of a forward, and the client that it acts for.
+pub struct Forwarder {
+    pub ticket: Ticket,
+    /// The shard's generation as the sender knows it.
+    pub generation: Generation,
+    /// For forwarding a request again, if the shard has moved.
+    pub principal: Option<Arc<Principal>>,
+}
+
 /// A forward that has been checked.
 pub struct Admitted {
-    pub ticket: Ticket,
+    pub from: Forwarder,
     pub place: Result<Granted<Place>, Refusal>,
     pub work: Work,
 }
 
 struct Link {
+    node: NodeId,
     credit: Credit,
     bindings: Vec<Arc<Bound>>,
     binding_bytes: usize,
@@ -58,6 +69,7 @@ struct Link {
 }
 
 struct Bound {
+    from: NodeId,
     binding: Binding,
     /// Set once the token has been verified.
     principal: OnceLock<Arc<Principal>>,
@@ -96,9 +108,14 @@ impl Inbound {
         self.links.values().all(|link| link.credit.outstanding() == 0)
     }
 
-    pub fn link_up(&mut self, conn: ConnKey, peers: &mut Peers) {
-        let link =
-            Link { credit: link_credit(), bindings: Vec::new(), binding_bytes: 0, waiting: BTreeMap::new() };
+    pub fn link_up(&mut self, conn: ConnKey, node: NodeId, peers: &mut Peers) {
+        let link = Link {
+            node,
+            credit: link_credit(),
+            bindings: Vec::new(),
+            binding_bytes: 0,
+            waiting: BTreeMap::new(),
+        };
         self.links.insert(conn, link);
         if self.draining {
             peers.write(conn, &FromOwner::Draining);
@@ -178,7 +195,7 @@ impl Link {
         if number != self.bindings.len() || self.binding_bytes > BINDING_BYTES_MAX {
             return Err(Malformed::Value("binding"));
         }
-        self.bindings.push(Arc::new(Bound { binding, principal: OnceLock::new() }));
+        self.bindings.push(Arc::new(Bound { from: self.node.clone(), binding, principal: OnceLock::new() }));
         Ok(())
     }
 }
@@ -200,7 +217,7 @@ impl Arrival {
     }
 
     fn authorize(&mut self, clients: &mut Clients, env: &Env) -> Result<Granted<()>, Denied> {
-        let Bound { binding: Binding { token, name, .. }, principal } = &*self.bound;
+        let Bound { binding: Binding { token, name, .. }, principal, .. } = &*self.bound;
         let unauthenticated = || Denied::Finally(Refusal::unauthenticated());
         let principal = match principal.get() {
             Some(principal) => principal,
@@ -242,11 +259,18 @@ impl Arrival {
             Work::Request(_) => env.routes.cache(name, scratch),
         };
         let route = route.filter(|route| route.incarnation == *incarnation && route.shards() == *shards);
-        match place(route.ok_or_else(stale)?, Placing::Shard(self.forward.shard)) {
+        let (route, cluster) = (route.ok_or_else(stale)?, &env.routes.cluster);
+        if cluster.is_barred(route.uid, &self.bound.from) {
+            return Err(Denied::Finally(Refusal::unavailable(OTHER_REGION)));
+        }
+        match place_or_forward(route, Placing::Shard(self.forward.shard), cluster) {
             Ok(Place { generation, .. }) | Err(RouteError::OtherNode { generation, .. })
                 if generation < self.forward.generation =>
             {
                 Err(stale())
+            }
+            Ok(Place { core: ELSEWHERE, generation, .. }) if generation == self.forward.generation => {
+                Err(Denied::Finally(Refusal::other_node()))
             }
             Ok(place) => Ok(place),
             Err(RouteError::Unavailable { reason }) => Err(Denied::ForNow(Refusal::unavailable(reason))),
@@ -255,12 +279,17 @@ impl Arrival {
     }
 
     fn admit(self, conn: ConnKey, place: Result<Granted<Place>, Refusal>) -> Admitted {
-        let Forward { id, mut work, .. } = self.forward;
+        let Forward { id, generation, mut work, .. } = self.forward;
         // A cache would keep the whole receive buffer alive with these slices.
         if let Work::Request(Request::CachePut { key, value, .. }) = &mut work {
             (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         }
-        Admitted { ticket: Ticket { conn, id: id as u32, bytes: work.bytes() as u32 }, place, work }
+        let ticket = Ticket { conn, id: id as u32, bytes: work.bytes() as u32 };
+        Admitted {
+            from: Forwarder { ticket, generation, principal: self.bound.principal.get().cloned() },
+            place,
+            work,
+        }
     }
 }
 

@@ -34,7 +34,7 @@ impl Owner {
         let env = Env { routes: Arc::new(Routes::new(1, [], [TENANT.into()])), ..env(1) };
         let mut owner = Owner { inbound: Inbound::default(), clients: Clients::new(parts().quic, &env), env };
         owner.clients.set_keys(Credentials::get().keys(1, owner.env.now, true));
-        owner.inbound.link_up(conn_key(), &mut Peers::new(parts()));
+        owner.inbound.link_up(conn_key(), node(1), &mut Peers::new(parts()));
         owner.take(bind(0, &Credentials::get().token_for("s", 60, &[action]))).unwrap();
         owner
     }

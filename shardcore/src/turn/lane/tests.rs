@@ -249,3 +249,20 @@ fn a_lane_told_moved_tries_again_by_itself() {
     lane.handle_timeout(at);
     assert!(lane.send().is_some());
 }
+
+#[test]
+fn forwards_that_are_handed_back_in_any_order_are_resent_in_submit_order() {
+    let mut lane = lane();
+    for number in 0..3 {
+        lane.submit(job(number));
+        lane.forward();
+    }
+    lane.submit(job(3));
+    lane.reroute(CoreId(1), Generation(2));
+    for (number, moved) in [(2, true), (0, false), (1, true)] {
+        assert!(lane.peek().is_none());
+        lane.finish_forward(JobToken(number), moved, Tick::ZERO);
+    }
+    let resent: Vec<u64> = std::iter::from_fn(|| lane.send()).map(|(_, job)| job.token.0).collect();
+    assert_eq!(resent, [1, 2, 3]);
+}

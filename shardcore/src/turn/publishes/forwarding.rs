@@ -8,6 +8,7 @@ use felix_wire::error_code::RetryClass;
 
 use super::{Acks, InFlight, Publishes, Receipt, Sent};
 use crate::access::Granted;
+use crate::count::counters::Counter;
 use crate::count::tenants::TenantSlot;
 use crate::id::{JobToken, ShardId};
 use crate::route::{Place, RouteError};
@@ -17,27 +18,33 @@ use crate::session::refusal::Refusal;
 use crate::shard::mail::Job;
 use crate::snapshot::Owner;
 use crate::turn::context::{Context, Origin};
-use crate::turn::forward::{Response, Ticket, Token, Work};
+use crate::turn::forward::{Forwarder, Response, Token, Work};
 
 impl Publishes {
     /// Takes a publish that another broker has forwarded.
     pub fn serve_forward(
         &mut self,
-        ticket: Ticket,
+        from: Forwarder,
         place: &Granted<Place>,
         records: Records,
         acked: bool,
         cx: &mut Context,
     ) {
-        let (origin, tenant, bytes) = (Origin::Peer(ticket), TenantSlot::SHARED, records.encoded_len());
+        let (origin, tenant, bytes) = (Origin::Peer(from.ticket), TenantSlot::SHARED, records.encoded_len());
         let receipt = Receipt { origin, tenant, bytes, publishes: 0, records: 0, payload_bytes: 0 };
         let token = self.track(receipt, if acked { Acks::Remote } else { Acks::None }, false, cx);
+        // It must not overtake an earlier one that was handed back.
+        if self.moved_at.get(&place.get().shard).is_some_and(|moved_at| from.generation < *moved_at) {
+            return self.hand_back(token, cx);
+        }
         self.enqueue(place.get(), Job { token, records, producer: None }, cx);
     }
 
     /// Takes the outcome of a forward, and resumes its lane.
     pub fn finish_forward(&mut self, shard: ShardId, token: JobToken, response: Response, cx: &mut Context) {
+        let moved = response == Response::Moved;
         match (response, cx.env.routes.owner(shard)) {
+            (Response::Moved, _) => cx.env.counters.add(Counter::PublishesBounced, 1),
             (Response::Published { base, logged }, Some(Owner::Node { node, addr, generation })) => {
                 let (node_id, addr) =
                     (node.as_str().to_owned().into(), addr.as_deref().map(|addr| addr.to_owned().into()));
@@ -54,9 +61,9 @@ impl Publishes {
             (Response::Reply(_), _) => self.doubt(token, Refusal::link_failed(), cx),
         }
         let Some(lane) = self.lanes.get_mut(&shard) else { return };
-        lane.published(cx.env.now);
+        lane.finish_forward(token, moved, cx.env.now);
         // Otherwise `resume` follows, and shares the credit among the lanes.
-        if lane.queued() > 0 && !cx.outbound.waiting {
+        if lane.queued() > 0 && (!cx.outbound.waiting || !lane.listed) {
             self.run_lane(shard, cx);
         }
     }
@@ -77,18 +84,30 @@ impl Publishes {
         // Sending to a newer owner before the lane is rerouted could overtake the forwards in flight.
         let current = matches!(cx.env.routes.owner(shard), Some(Owner::Node { generation, .. }) if *generation == lane.generation);
         let Some(job) = lane.peek().filter(|_| current) else { return Sent::Nothing };
-        let InFlight { credential, acks, .. } = &self.in_flight[job.token.0 as usize];
+        let InFlight { credential, acks, receipt, .. } = &self.in_flight[job.token.0 as usize];
         if let Some(credential) = credential {
             let work = Work::Publish { acked: !matches!(acks, Acks::None), records: job.records.clone() };
             if !cx.forward(shard, Token::Publish(job.token), credential, work) {
                 return Sent::Nothing;
             }
-            lane.send();
+            lane.forward();
         } else if let Some((_, job)) = lane.send() {
             lane.published(cx.env.now);
-            self.redirect(shard, &job, cx);
+            if matches!(receipt.origin, Origin::Peer(_)) {
+                self.moved_at.insert(shard, lane.generation);
+                self.hand_back(job.token, cx);
+            } else {
+                self.redirect(shard, &job, cx);
+            }
         }
         Sent::One
+    }
+
+    /// Returns a forward to its sender. Passing it on could deadlock, because the new owner's lane may be waiting for it.
+    fn hand_back(&mut self, token: JobToken, cx: &mut Context) {
+        if let Origin::Peer(ticket) = self.in_flight.remove(token.0 as usize).receipt.origin {
+            cx.respond(ticket, Response::Moved);
+        }
     }
 
     /// Refuses a publish to another broker's shard. An idempotent producer gets the owner's address.

@@ -108,11 +108,16 @@ fn roles_are_reported_at_once_progress_each_second_and_everything_after_a_restar
             ends: [Offset(ms); 2],
             committed: [Offset(0); 2],
             followers: Vec::new(),
+            salt: 0,
+            bytes: 0,
+            damaged: false,
+            loading: false,
+            reconfigured: None,
         };
         reporter.replicas_changed(routes.cluster.replicas.keys().take(changed).map(report).collect());
         let now = Tick::ZERO + Duration::from_millis(ms);
         let sent = reporter.next(now)?.replicas.len();
-        reporter.answered(epoch.map(|epoch| ReportAck { epoch: RandomId(epoch) }), now);
+        reporter.answered(epoch.map(|epoch| ReportAck { epoch: RandomId(epoch), handing_over: false }), now);
         Some(sent)
     };
     assert_eq!(turn(0, 8, Phase::Serving, Some(1)), Some(8));
@@ -137,7 +142,7 @@ fn a_peer_is_suspected_at_once_if_it_is_dead_or_no_core_hears_it() {
             health,
         });
         let report = reporter.next(Tick::ZERO)?;
-        reporter.answered(Some(ReportAck { epoch: RandomId(1) }), Tick::ZERO);
+        reporter.answered(Some(ReportAck { epoch: RandomId(1), handing_over: false }), Tick::ZERO);
         Some(report.suspects.len())
     };
     assert_eq!(suspects(0, 0, Some(PeerHealth::Up)), Some(0));

@@ -69,6 +69,7 @@ pub fn node(id: &str, addr: &str) -> NodeView {
                 incarnation: 1,
                 features: Vec::new(),
                 process: None,
+                storage: Default::default(),
             },
         },
         placement: NodePlacement { eligible: true, routable: true, reasons: Vec::new(), heartbeat_age_ms: 0 },

@@ -84,7 +84,7 @@ impl Run {
                         self.versions.iter().rposition(|version| version.logs[log].last().end < end);
                     self.promise.settled[log] = reached.unwrap() + 1;
                 }
-                DiskEvent::Failed(why) => panic!("{why}"),
+                DiskEvent::Failed { why, .. } => panic!("{why}"),
                 _ => {}
             }
         }

@@ -15,7 +15,7 @@ use felix_logstore::log::{AppendMeta, LogState};
 use felix_logstore::names;
 use felix_logstore::record::{BatchHead, BatchKind, Encoder};
 use felix_logstore::sidecar::Kind;
-use felix_replica::{Ballot, Content};
+use felix_replica::{Ballot, Content, ReplicaId};
 use felix_runtime::file::VolumeId;
 use felix_runtime::sim::{DiskFaults, DiskImage, Fault, OpKind, SimRng};
 use felix_wire::id::{Generation, ProducerId, Sequence};
@@ -42,7 +42,7 @@ fn records(term: u64, base: u64, bytes: usize) -> Batch {
     let mut encoder = Encoder::new(head, Epoch(5), 2 * bytes);
     encoder.push(990, &vec![base as u8; bytes]);
     encoder.push(1_010, &vec![term as u8; bytes]);
-    batches::to_replica(&encoder.finish())
+    batches::to_replica(&encoder.finish(), Generation(0))
 }
 
 fn marker(term: u64, offsets: Range<u64>, content: Content) -> Batch {
@@ -51,14 +51,14 @@ fn marker(term: u64, offsets: Range<u64>, content: Content) -> Batch {
 
 /// Removes what is local to one replica.
 fn normalize(batch: &Batch) -> Batch {
-    let stored = batches::to_stored(batch).unwrap();
+    let stored = batches::to_stored(batch, Generation(0)).unwrap();
     let mut encoder = Encoder::new(
         BatchHead { lineage: Lineage(0), durable_end: Offset(0), ..*stored.head() },
         Epoch(5),
         0,
     );
     stored.record_refs().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
-    batches::to_replica(&encoder.finish())
+    batches::to_replica(&encoder.finish(), Generation(0))
 }
 
 fn assert_history(world: &World, log: usize, start: Position, batches: &[Batch]) {
@@ -176,7 +176,7 @@ fn a_bad_batch_fails_the_replica_and_is_not_stored() {
         let mut world = World::new(Fsync::OnCommit);
         world.append(batch);
         world.append(records(9, 0, 10));
-        assert!(matches!(world.events[..], [DiskEvent::Failed(_)]));
+        assert!(matches!(world.events[..], [DiskEvent::Failed { .. }]));
         assert_eq!((world.log(0).claimed_end(), world.replicas[0].queued_bytes()), (Offset(0), 0));
     }
 }

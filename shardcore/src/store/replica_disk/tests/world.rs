@@ -76,6 +76,8 @@ impl World {
             retention: Retention::default(),
             retain_every: Duration::from_secs(1),
             compact_bytes_per_sec: 0,
+            rebuild_bytes_per_sec: 64 << 20,
+            scrub_bytes_per_sec: 0,
         };
         let store = Store::open(settings, CoreId(0), &volumes, &pool, disk.inner().now()).unwrap();
         World { disk, store, replicas: Vec::new(), events: Vec::new(), snapshots: Vec::new(), recovered }
@@ -107,7 +109,11 @@ impl World {
 
     pub fn add(&mut self, fresh: u64) {
         let logs = std::array::from_fn(|log| self.bring(log));
-        self.replicas.push(ReplicaDisk::open(logs, ReplicaId(fresh), &mut self.store));
+        self.replicas.push(ReplicaDisk::open(
+            logs,
+            Identity { fresh, ..Identity::default() },
+            &mut self.store,
+        ));
         self.poll(self.replicas.len() - 1);
     }
 
@@ -121,7 +127,7 @@ impl World {
     }
 
     pub fn failure(&self) -> Option<Arc<str>> {
-        if let Some(DiskEvent::Failed(why)) = self.events.last() { Some(why.clone()) } else { None }
+        if let Some(DiskEvent::Failed { why, .. }) = self.events.last() { Some(why.clone()) } else { None }
     }
 
     pub fn log(&self, log: usize) -> &Log {

@@ -58,6 +58,8 @@ fn settings(policy: Fsync) -> StoreSettings {
         retention: Retention::default(),
         retain_every: Duration::from_secs(1),
         compact_bytes_per_sec: 64 << 20,
+        rebuild_bytes_per_sec: 64 << 20,
+        scrub_bytes_per_sec: 0,
     }
 }
 
