@@ -34,7 +34,7 @@ use clap::{Parser, Subcommand};
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
 use self::nouns::{
-    Context, cache, cluster, commit, counter, group, namespace, node, shard, stream, tenant, token,
+    Context, cache, cluster, commit, counter, group, namespace, node, placement, shard, stream, tenant, token,
 };
 use self::output::Format;
 use self::settings::{Settings, TargetArgs};
@@ -89,9 +89,12 @@ enum Command {
     /// Read the keyed state written by commits
     #[command(subcommand)]
     State(commit::StateVerb),
-    /// Show which broker serves each shard
+    /// Show and change which broker serves each shard
     #[command(subcommand)]
     Shard(shard::Verb),
+    /// Inspect, pause and resume automatic shard moves
+    #[command(subcommand)]
+    Placement(placement::Verb),
     /// Manage brokers
     #[command(subcommand)]
     Node(node::Verb),
@@ -154,6 +157,7 @@ impl Command {
             Command::Commit(args) => args.run(&context(settings()?)),
             Command::State(verb) => verb.run(&context(settings()?)),
             Command::Shard(verb) => verb.run(&context(settings()?)),
+            Command::Placement(verb) => verb.run(&context(settings()?)),
             Command::Node(verb) => verb.run(&context(settings()?)),
             Command::Cluster(verb) => verb.run(&context(settings()?)),
             Command::Token(verb) => verb.run(&context(settings()?)),
@@ -172,6 +176,7 @@ impl Command {
             Command::Commit(args) => args.output.output,
             Command::State(verb) => verb.output().output,
             Command::Shard(verb) => verb.output().output,
+            Command::Placement(verb) => verb.output().output,
             Command::Node(verb) => verb.output().output,
             Command::Cluster(verb) => verb.output().output,
             Command::Token(verb) => verb.output().output,

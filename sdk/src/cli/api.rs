@@ -147,6 +147,14 @@ impl Api {
         confirmation(&self.exchange(&Method::POST, &path(segments), None)?.1)
     }
 
+    /// A write whose arguments are in the query string, already encoded.
+    ///
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn write<T: DeserializeOwned>(&self, method: &Method, segments: &[&str], query: &str) -> Outcome<T> {
+        confirmation(&self.exchange(method, &format!("{}?{query}", path(segments)), None)?.1)
+    }
+
     /// # Errors
     /// As [`Api::post`].
     pub fn patch<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<T> {

@@ -9,6 +9,8 @@ pub mod counter;
 pub mod group;
 pub mod namespace;
 pub mod node;
+pub mod placement;
+mod redundancy;
 mod served;
 pub mod shard;
 pub mod stream;

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use felix_wire::control::{CacheCreate, CacheView};
+use felix_wire::control::{CacheCreate, CachePatch, CacheView};
 use serde::Serialize;
 
+use super::redundancy::Requested;
 use super::served::wait_until_known;
 use super::stream::{ConsistencyArg, copies, warn_if_unsupported};
-use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm, remark, show_created};
+use super::{
+    Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm, remark, show_created,
+};
 use crate::cache::{Cache, Condition, Conditional};
 use crate::cli::argument;
 use crate::cli::connect::connect;
@@ -32,6 +35,19 @@ pub enum Verb {
     },
     /// Create a cache
     Create(CreateArgs),
+    /// Change a cache
+    Set {
+        /// Cache name
+        cache: String,
+        /// Replicas of each shard, including the leader
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+        replication_factor: Option<u32>,
+        /// Which replicas must store a write before it is acknowledged
+        #[arg(long, value_enum)]
+        consistency: Option<ConsistencyArg>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Delete a cache with its values and counters
     Rm {
         /// Cache name
@@ -78,12 +94,16 @@ pub struct CreateArgs {
     /// Number of shards, fixed at creation
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Replicas of each shard, including the leader. More than 1 needs --consistency quorum
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    replication_factor: u32,
-    /// Which replicas must store a write before it is acknowledged
-    #[arg(long, value_enum, default_value = "leader")]
-    consistency: ConsistencyArg,
+    /// Keep the cache on brokers of this region, or of regions bridged from it
+    #[arg(long)]
+    region: Option<String>,
+    /// Replicas of each shard, including the leader [default: 3 on three or more brokers, else 1]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Which replicas must store a write before it is acknowledged. On three or more brokers, a replicated cache gets
+    /// `quorum` instead of the default [default: leader]
+    #[arg(long, value_enum)]
+    consistency: Option<ConsistencyArg>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -132,6 +152,7 @@ impl Verb {
         match self {
             Verb::Ls(output)
             | Verb::Info { output, .. }
+            | Verb::Set { output, .. }
             | Verb::Get { output, .. }
             | Verb::Delete { output, .. } => *output,
             Verb::Create(args) => args.output,
@@ -195,17 +216,21 @@ impl Verb {
                 context.format.one(&api.get::<CacheView>(&path).map_err(no_cache(&cache))?)
             }
             Verb::Create(args) => {
-                let body = CacheCreate {
-                    display_name: args.cache.clone(),
-                    cache: args.cache,
-                    shards: args.shards,
-                    replication_factor: args.replication_factor,
-                    consistency: args.consistency.into(),
-                };
-                let made = api.post::<CacheView>(&all, &body).map_err(no_namespace)?;
-                warn_if_unsupported(made.document.copies, body.replication_factor);
-                wait_until_known(&context.settings, &body.cache);
+                let made = args.create(&api, &all).map_err(no_namespace)?;
+                warn_if_unsupported(made.document.copies, made.document.cache.replication_factor);
+                wait_until_known(&context.settings, &args.cache);
                 show_created(context.format, &made)
+            }
+            Verb::Set { cache, replication_factor, consistency, .. } => {
+                let consistency = consistency.map(Into::into);
+                let patch = CachePatch { display_name: None, replication_factor, consistency };
+                if patch == CachePatch::default() {
+                    return Err(Failure::usage(
+                        "nothing to set: give at least one setting; `felix cache put` sets a key",
+                    ));
+                }
+                let path = [&all[..], &[&cache]].concat();
+                context.format.one(&api.patch::<CacheView>(&path, &patch).map_err(no_cache(&cache))?)
             }
             Verb::Rm { cache, yes } => {
                 confirm(&format!("delete the cache `{cache}` with its values and counters"), yes)?;
@@ -216,6 +241,25 @@ impl Verb {
             // Those go to the brokers.
             Verb::Keys(_) | Verb::Get { .. } | Verb::Put(_) | Verb::Delete { .. } | Verb::Watch(_) => Ok(()),
         }
+    }
+}
+
+impl CreateArgs {
+    fn create(&self, api: &Api, route: &[&str]) -> Outcome<Answer<CacheView>> {
+        let CreateArgs { replication_factor, consistency, .. } = *self;
+        let requested =
+            Requested { replication_factor, consistency: consistency.map(Into::into), durable: true };
+        requested.create(api, |replication_factor, consistency| {
+            let body = CacheCreate {
+                cache: self.cache.clone(),
+                display_name: self.cache.clone(),
+                shards: self.shards,
+                replication_factor,
+                consistency,
+                region: self.region.clone(),
+            };
+            api.post(route, &body)
+        })
     }
 }
 

@@ -15,8 +15,14 @@ use crate::cli::private_file;
 pub enum Verb {
     /// Show what is unavailable or degraded, and what to do (exit status 1 unless healthy)
     Health(#[command(flatten)] OutputArgs),
-    /// List recent leader changes, oldest first
-    Events(#[command(flatten)] OutputArgs),
+    /// List recent leader changes, moves and repairs, oldest first
+    Events {
+        /// Keep printing new events; with -o json, one object per line
+        #[arg(short, long)]
+        follow: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Show which features are enabled, and which brokers lack them
     Upgrade {
         /// Step to run [default: only show the features]
@@ -68,7 +74,7 @@ impl Verb {
             Verb::Backup { output, .. }
             | Verb::Orphans(output)
             | Verb::Health(output)
-            | Verb::Events(output)
+            | Verb::Events { output, .. }
             | Verb::Upgrade { output, .. }
             | Verb::Adopt { output, .. }
             | Verb::Discard { output, .. } => *output,
@@ -81,7 +87,7 @@ impl Verb {
         let api = Api::of(&context.settings)?;
         match self {
             Verb::Health(_) => status::health(context.format, &api),
-            Verb::Events(_) => status::events(context.format, &api),
+            Verb::Events { follow, .. } => status::events(context.format, &api, follow),
             Verb::Upgrade { step, .. } => status::upgrade(context.format, &api, step.is_some()),
             Verb::Backup { file, .. } => backup(context, &api, &file),
             Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),

@@ -1,7 +1,10 @@
 //! `felix node`: the brokers of the cluster.
 
+mod drain;
+
 use clap::Subcommand;
 use felix_wire::control::{ClusterHealth, Finding, Node, NodeView};
+use serde_json::json;
 
 use super::{Api, Context, Outcome, OutputArgs, confirm, remark};
 
@@ -16,8 +19,10 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Stop assigning new shards to a broker until it restarts. It keeps its current shards
-    Drain {
+    /// Move every shard off a broker, until it restarts. In-memory shards restart empty
+    Drain(drain::DrainArgs),
+    /// Cancel a drain, so that the broker takes shards again
+    Undrain {
         /// Broker id, as shown by `felix node ls`
         node_id: String,
         #[command(flatten)]
@@ -48,8 +53,9 @@ impl Verb {
         match self {
             Verb::Ls(output)
             | Verb::Info { output, .. }
-            | Verb::Drain { output, .. }
+            | Verb::Undrain { output, .. }
             | Verb::Deregister { output, .. } => *output,
+            Verb::Drain(args) => args.output,
             Verb::Rm { .. } => OutputArgs::default(),
         }
     }
@@ -80,9 +86,10 @@ impl Verb {
             Verb::Info { node_id, .. } => {
                 context.format.one(&api.get::<NodeView>(&["v1", "nodes", &node_id])?)
             }
-            Verb::Drain { node_id, .. } => {
-                context.format.one(&api.post_empty::<Node>(&["v1", "nodes", &node_id, "drain"])?)
-            }
+            Verb::Drain(args) => args.run(context.format, &api),
+            Verb::Undrain { node_id, .. } => context
+                .format
+                .one(&api.patch::<Node>(&["v1", "nodes", &node_id], &json!({"lifecycle": "live"}))?),
             Verb::Deregister { node_id, yes, .. } => {
                 confirm(&format!("take the broker `{node_id}` out of the cluster"), yes)?;
                 context.format.one(&api.post_empty::<Node>(&["v1", "nodes", &node_id, "deregister"])?)

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use felix_wire::control::{Assignment, ResourceKind, ShardView};
 use serde::Serialize;
 
+use super::placement::{MoveArgs, ShardArgs};
 use super::{Api, Context, Failure, Kind, Outcome, OutputArgs, joined};
 use crate::cli::api::encode;
 use crate::cli::connect::connect;
@@ -41,12 +42,27 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Make another broker the leader of a shard, copying the shard there if needed
+    Move(MoveArgs),
+    /// Restart a shard that has lost its majority from its best surviving replica
+    Promote {
+        #[command(flatten)]
+        shard: ShardArgs,
+        /// Accept that acknowledged records may be lost
+        #[arg(long, required_unless_present = "dry_run")]
+        accept_loss: bool,
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
             Verb::Ls { output, .. } | Verb::Info { output, .. } => *output,
+            Verb::Move(args) => args.output(),
+            Verb::Promote { shard, .. } => shard.output,
         }
     }
 
@@ -60,6 +76,8 @@ impl Verb {
                 && item.key.namespace == context.settings.namespace())
         };
         match self {
+            Verb::Move(args) => args.run(context, &api),
+            Verb::Promote { shard, yes, .. } => shard.accept_loss(context, &api, "promote", yes),
             Verb::Ls { name, leader, all, cores, .. } => {
                 let query = leader.map(|leader| format!("leader={}", encode(&leader))).unwrap_or_default();
                 let mut shown = Vec::new();

@@ -7,6 +7,7 @@ use felix_wire::control::{
 use felix_wire::input::{self, TimeUnit};
 use serde_json::{Value, json};
 
+use super::redundancy::Requested;
 use super::served::wait_until_served;
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark, show_created};
 use crate::cli::api::Answer;
@@ -45,12 +46,12 @@ pub struct CreateArgs {
     /// Number of shards, fixed at creation. Records without a key go to shard 0
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Replicas of each shard, including the leader. More than 1 needs --durable and --consistency quorum
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    replication_factor: u32,
     /// Keep records on disk
     #[arg(long)]
     durable: bool,
+    /// Keep the stream on brokers of this region, or of regions bridged from it
+    #[arg(long)]
+    region: Option<String>,
     /// How keys map to shards [default: jump-hash]
     #[arg(long, value_enum)]
     routing: Option<RoutingArg>,
@@ -84,7 +85,12 @@ struct MutableArgs {
     #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
     #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
     retention_bytes: Option<Limit>,
-    /// Which replicas must store a record before it is acknowledged
+    /// Replicas of each shard, including the leader. A new stream gets 3 if it is durable and the cluster has three
+    /// brokers, else 1
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Which replicas must store a record before it is acknowledged. A new replicated stream gets `quorum` if the
+    /// cluster has three brokers
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
     /// Delivery guarantee (recorded, not enforced)
@@ -107,7 +113,7 @@ impl Limit {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum ConsistencyArg {
+pub enum ConsistencyArg {
     Leader,
     Quorum,
 }
@@ -207,12 +213,17 @@ impl Verb {
             }
             Verb::Create(args) => {
                 args.mutable.check_retention(args.durable)?;
-                let wait = !args.no_wait;
-                let body = args.body();
-                let made = api.post::<StreamView>(&all, &body).map_err(no_namespace)?;
-                warn_if_unsupported(made.document.copies, body.replication_factor);
-                if wait {
-                    wait_until_served(&context.settings, &body.stream, body.shards);
+                let requested = Requested {
+                    replication_factor: args.mutable.replication_factor,
+                    consistency: args.mutable.consistency.map(Into::into),
+                    durable: args.durable,
+                };
+                let create =
+                    |factor, consistency| api.post::<StreamView>(&all, &args.body(factor, consistency));
+                let made = requested.create(&api, create).map_err(no_namespace)?;
+                warn_if_unsupported(made.document.copies, made.document.stream.replication_factor);
+                if !args.no_wait {
+                    wait_until_served(&context.settings, &args.stream, args.shards);
                 }
                 let document = details(context.format, &made.document);
                 show_created(context.format, &Answer { created: made.created, document })
@@ -292,17 +303,17 @@ fn details(format: Format, view: &StreamView) -> Value {
 }
 
 impl CreateArgs {
-    fn body(self) -> StreamCreate {
+    fn body(&self, replication_factor: u32, consistency: Consistency) -> StreamCreate {
         StreamCreate {
-            stream: self.stream,
+            stream: self.stream.clone(),
             kind: StreamKind::Stream,
             shards: self.shards,
-            replication_factor: self.replication_factor,
+            replication_factor,
             retention: self.mutable.retention(Retention::default()),
-            consistency: self.mutable.consistency.map_or(Consistency::Leader, Into::into),
+            consistency,
             delivery: self.mutable.delivery.map_or(Delivery::AtLeastOnce, Into::into),
             durable: self.durable,
-            region: None,
+            region: self.region.clone(),
             routing: self.routing.map(Into::into),
         }
     }
@@ -315,6 +326,7 @@ impl SetArgs {
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),
             durable: None,
+            replication_factor: self.mutable.replication_factor,
         };
         if patch == StreamPatch::default() {
             return Err(Failure::usage("nothing to set: give at least one setting"));
@@ -329,8 +341,13 @@ mod tests {
 
     #[test]
     fn retention_is_for_streams_on_disk() {
-        let none =
-            MutableArgs { retention_age: None, retention_bytes: None, consistency: None, delivery: None };
+        let none = MutableArgs {
+            retention_age: None,
+            retention_bytes: None,
+            replication_factor: None,
+            consistency: None,
+            delivery: None,
+        };
         let bytes = MutableArgs { retention_bytes: Some(Limit(Some(1))), ..none.clone() };
         assert_eq!(bytes.check_retention(false).unwrap_err().kind.status(), 2);
         assert!(bytes.check_retention(true).is_ok() && none.check_retention(false).is_ok());

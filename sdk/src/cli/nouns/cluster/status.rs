@@ -1,13 +1,18 @@
 //! `felix cluster health`, `events` and `upgrade`.
 
+use std::time::Duration;
+
 use felix_wire::control::{ClusterEvent, ClusterHealth, FleetFeatures};
-use serde_json::Value;
+use felix_wire::input::escape;
+use serde_json::{Value, json};
 
 use crate::cli::api::Api;
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::nouns::joined;
 use crate::cli::output::{Format, print_line, remark};
+
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn health(format: Format, api: &Api) -> Outcome {
     let health: ClusterHealth = api.get(&["v1", "cluster", "health"]).map_err(too_old)?;
@@ -34,12 +39,31 @@ pub(super) fn health(format: Format, api: &Api) -> Outcome {
     }
 }
 
-pub(super) fn events(format: Format, api: &Api) -> Outcome {
-    let events: Vec<ClusterEvent> = api.list(&["v1", "cluster", "events"], "").map_err(too_old)?;
-    format.rows(&events, &["TIME", "KIND", "SUBJECT", "MESSAGE"], |event| {
+pub(super) fn events(format: Format, api: &Api, follow: bool) -> Outcome {
+    let read = || api.list::<ClusterEvent>(&["v1", "cluster", "events"], "").map_err(too_old);
+    let cells = |event: &ClusterEvent| {
         let time = date::show(event.at_millis / 1_000, date::now_s());
         vec![time, event.kind.clone(), event.subject.clone(), event.message.clone()]
-    })
+    };
+    let (mut events, mut last) = (read()?, None);
+    if !follow {
+        return format.rows(&events, &["TIME", "KIND", "SUBJECT", "MESSAGE"], cells);
+    }
+    loop {
+        let seen = events.iter().rposition(|event| Some(event) == last.as_ref()).map_or(0, |at| at + 1);
+        for event in &events[seen..] {
+            print_line(&match format {
+                Format::Json => json!(event).to_string(),
+                Format::Table => escape(&cells(event).join("  ")).to_string(),
+            })?;
+        }
+        last = events.pop().or(last);
+        std::thread::sleep(FOLLOW_INTERVAL);
+        events = match read() {
+            Err(failure) if failure.kind == Kind::Unreachable => Vec::new(),
+            events => events?,
+        };
+    }
 }
 
 pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {

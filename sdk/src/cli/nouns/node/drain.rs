@@ -1,0 +1,104 @@
+//! `felix node drain`: starts a drain and follows it.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use felix_wire::control::{DrainStatus, Node};
+use ureq::http::Method;
+
+use crate::cli::api::Api;
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::nouns::placement::show_items;
+use crate::cli::output::{Format, OutputArgs, remark};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a drain may stay blocked, or the control plane silent. A broker or felix-ctrl restarts well within it.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Debug, Args)]
+pub struct DrainArgs {
+    /// Broker id, as shown by `felix node ls`
+    node_id: String,
+    /// Show progress until the broker has no shards. Refuses to start if any shard cannot move
+    #[arg(long)]
+    wait: bool,
+    /// Stop waiting after this long, such as 30m; the drain continues [default: no limit]
+    #[arg(long, requires = "wait", value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
+    timeout: Option<Duration>,
+    /// Start even if some shards cannot move or would span fewer zones
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+impl DrainArgs {
+    pub fn run(&self, format: Format, api: &Api) -> Outcome {
+        let route = ["v1", "nodes", &self.node_id, "drain"];
+        let node: Node =
+            api.write(&Method::POST, &route, &format!("strict={}&force={}", self.wait, self.force))?;
+        if self.wait {
+            self.follow(format, || api.get(&route))?;
+            remark(&format!("{} has no shards and can be stopped", self.node_id));
+        } else if let Ok(status) = api.get::<DrainStatus>(&route)
+            && let Some(item) = status.items.iter().find(|item| item.is_stuck())
+        {
+            remark(&format!(
+                "warning: {} cannot move: {}; see `felix placement plan`",
+                item.key, item.reason
+            ));
+        }
+        format.one(&node)
+    }
+
+    fn follow(&self, format: Format, read: impl Fn() -> Outcome<DrainStatus>) -> Outcome {
+        let started = Instant::now();
+        let (mut progress_at, mut shown_at) = (started, None::<Instant>);
+        loop {
+            match read() {
+                Err(failure) if failure.kind != Kind::Unreachable || progress_at.elapsed() > PATIENCE => {
+                    return Err(failure);
+                }
+                Err(_) => {}
+                Ok(status) if status.remaining == 0 => return Ok(()),
+                Ok(status) => {
+                    // Blocked shards come first in the list.
+                    let blocked = status.items.last().is_some_and(|item| item.is_stuck());
+                    if !blocked {
+                        progress_at = Instant::now();
+                    }
+                    let stopped = match () {
+                        () if !status.draining => Some((Kind::Other, "the broker is no longer draining")),
+                        () if progress_at.elapsed() > PATIENCE => {
+                            Some((Kind::Refused, "the drain is blocked"))
+                        }
+                        () if self.timeout.is_some_and(|limit| started.elapsed() > limit) => {
+                            Some((Kind::Other, "--timeout passed, and the drain continues"))
+                        }
+                        () => None,
+                    };
+                    if let Some((kind, why)) = stopped {
+                        if format == Format::Table {
+                            show_items(&status.items)?;
+                        }
+                        return Err(Failure::new(kind, format!("{why}; {}", self.describe(&status))));
+                    }
+                    if format == Format::Table && shown_at.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL) {
+                        remark(&self.describe(&status));
+                        shown_at = Some(Instant::now());
+                    }
+                }
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn describe(&self, status: &DrainStatus) -> String {
+        let next = status
+            .items
+            .first()
+            .map_or("deleting old replicas".to_owned(), |item| format!("{}: {}", item.key, item.reason));
+        format!("{} still has {} shard(s) ({next})", self.node_id, status.remaining)
+    }
+}
