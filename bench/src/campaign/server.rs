@@ -154,12 +154,12 @@ fn start_sink(cell: &Cell, program: &Path) -> Result<(Ready, Held), CampaignErro
 
 fn create(ready_file: &Path, cell: &Cell, name: &str) -> Result<(), ClusterError> {
     let (shards, replicas) = (cell.shape.shards.to_string(), cell.topology.replicas.to_string());
-    let mut args = vec!["create", name, "--shards", &shards];
+    let mut args = vec!["create", name, "--shards", &shards, "--replication-factor", &replicas];
     if cell.kind.noun() == "stream" && cell.shape.storage.is_durable() {
         args.push("--durable");
     }
     if cell.topology.replicas > 1 {
-        args.extend(["--replication-factor", &replicas, "--consistency", "quorum"]);
+        args.extend(["--consistency", "quorum"]);
     }
     cluster::catalog_command(cell.kind.noun(), ready_file, &args)
 }

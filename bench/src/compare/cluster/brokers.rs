@@ -99,9 +99,8 @@ impl Brokers {
         let Layout { shards, replicated, .. } = self.layout;
         let count = shards.to_string();
         let mut args = vec!["create", STREAM, "--durable", "--shards", &count];
-        if replicated {
-            args.extend(["--replication-factor", "3", "--consistency", "quorum"]);
-        }
+        args.extend(["--replication-factor", if replicated { "3" } else { "1" }]);
+        args.extend(["--consistency", if replicated { "quorum" } else { "leader" }]);
         noun_command("stream", self.dev.ready_file(), &args)?;
         wait_for("every shard to have a leader", || {
             let served = self.owners()?.iter().filter(|owner| owner.unavailable.is_none()).count();
@@ -170,6 +169,23 @@ impl Brokers {
         let supervisor = Suspended::new(self.dev.pid());
         end_by_id(self.nodes()[node].pid, "felix-broker");
         Outage { node, supervisor }
+    }
+
+    /// Sends SIGTERM, and waits until the broker leads nothing.
+    pub fn stop(&self, node: usize) -> Result<Outage, Error> {
+        let (supervisor, Node { pid, node_id, .. }) = (Suspended::new(self.dev.pid()), &self.nodes()[node]);
+        signal(*pid, Signal::TERM);
+        wait_for("the handover", || {
+            Ok(self.owners()?.iter().all(|owner| owner.node_id.as_ref() != Some(node_id)))
+        })?;
+        Ok(Outage { node, supervisor })
+    }
+
+    /// Waits until every replica votes and is in sync.
+    pub fn wait_healthy(&self) -> Result<(), Error> {
+        wait_for("a healthy cluster", || {
+            Ok(noun_command("cluster", self.dev.ready_file(), &["health"]).is_ok())
+        })
     }
 
     /// Lets `felix dev` restart the broker, and waits until it is ready.

@@ -1,4 +1,4 @@
-//! The cases that kill or suspend a broker. Scope: each function measures one round.
+//! The cases that kill, stop or suspend a broker. Scope: each function measures one round.
 //! Invariants: a killed leader stays down until every shard has resumed, so its restart cannot end a pause.
 
 use std::thread::sleep;
@@ -11,6 +11,7 @@ use crate::measure::{MB, median};
 use crate::shape::Shape;
 
 const SHARDS: u32 = 1_000;
+const HANDOVER_SHARDS: u32 = 100;
 /// A slowed broker alternately stops and runs for this long, as under a cgroup quota of half a CPU.
 const THROTTLE: Duration = Duration::from_millis(50);
 
@@ -85,24 +86,64 @@ pub fn stall(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     ])
 }
 
-/// A follower misses a warm-up and a window of bulk load, then returns for the next window.
-pub fn catch_up(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+/// Restarts a leader gracefully.
+pub fn handover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+    let step = plan.step();
+    let mut brokers =
+        Brokers::start(plan, Layout { shards: plan.shards.unwrap_or(HANDOVER_SHARDS), ..Layout::QUORUM })?;
+    let writers = Writers::start(&brokers)?;
+    sleep(2 * step);
+    let before = writers.rate(plan.window());
+    let victim = brokers.leader()?;
+    let mut led = brokers.owners()?;
+    led.retain(|owner| {
+        owner.node_id.as_ref() == Some(&brokers.nodes()[victim].node_id) && !is_idle(owner.shard)
+    });
+    writers.take_slowest();
+    let outage = brokers.stop(victim)?;
+    sleep(2 * step);
+    let slowest = writers.take_slowest();
+    let mut pauses: Vec<f64> = led.iter().map(|owner| slowest[owner.shard as usize]).collect();
+    pauses.sort_by(f64::total_cmp);
+    let restarted = Instant::now();
+    brokers.restart(outage)?;
+    sleep((9 * step).saturating_sub(restarted.elapsed()));
+    let tenth_second = writers.rate(step);
+    writers.verify(&brokers)?;
+    Ok(vec![
+        Sample::new("handover-p99", "s", pauses.get(pauses.len() * 99 / 100).copied().unwrap_or(f64::NAN))
+            .at_most(0.1),
+        Sample::new("handover-restart-rate", "records/s", tenth_second).over(before).at_least(0.9),
+    ])
+}
+
+/// A follower misses a warm-up and a window of bulk load, then returns for the next window, without its files if `wiped`.
+pub fn catch_up(plan: &CompareCluster, wiped: bool) -> Result<Vec<Sample>, Error> {
     let mut brokers = Brokers::start(plan, Layout::QUORUM)?;
     let leader = brokers.leader()?;
-    let follower = (leader + 1) % NODES;
+    let [follower, other] = [1, 2].map(|next| (leader + next) % NODES);
+    let received = |brokers: &Brokers, node| brokers.metric(node, "peer_received_bytes_total");
     let normal = brokers.load(leader, plan.bulk())?;
+    let kept = if wiped { 0.0 } else { received(&brokers, other)? };
     let outage = brokers.kill(follower);
     brokers.load(leader, plan.bulk())?;
+    if wiped {
+        std::fs::remove_dir_all(&brokers.nodes()[follower].data_dir)?;
+    }
     brokers.restart(outage)?;
-    let received = || brokers.metric(follower, "peer_received_bytes_total");
-    let (before, started) = (received()?, Instant::now());
+    let (before, started) = (received(&brokers, follower)?, Instant::now());
     let during = brokers.load(leader, Shape { warmup_s: 0.0, ..plan.bulk() })?;
-    let copied_mb_per_s = (received()? - before) / MB / started.elapsed().as_secs_f64();
+    let copied_mb_per_s = (received(&brokers, follower)? - before) / MB / started.elapsed().as_secs_f64();
+    brokers.wait_healthy()?;
+    let (copied, gap) = (received(&brokers, follower)?, received(&brokers, other)? - kept);
+    let [p99, rate, bytes] = match wiped {
+        true => ["rebuild-p99", "rebuild-rate", "rebuild-bytes"],
+        false => ["catch-up-p99", "catch-up-rate", "catch-up-bytes"],
+    };
     Ok(vec![
-        Sample::new("catch-up-p99", "us", during.ack_latency.p99_us)
-            .over(normal.ack_latency.p99_us)
-            .at_most(1.5),
+        Sample::new(p99, "us", during.ack_latency.p99_us).over(normal.ack_latency.p99_us).at_most(1.5),
         // Above 1, the follower is gaining on the leader.
-        Sample::new("catch-up-rate", "MB/s", copied_mb_per_s).over(during.mb_per_s()),
+        Sample::new(rate, "MB/s", copied_mb_per_s).over(during.mb_per_s()),
+        Sample::new(bytes, "MB", copied / MB).over(gap / MB).at_most(1.2),
     ])
 }

@@ -41,6 +41,10 @@ pub enum Case {
     /// Tail latency while a follower catches up
     #[value(alias = "catch_up")]
     CatchUp,
+    /// Tail latency and traffic while a wiped follower is rebuilt
+    Rebuild,
+    /// Pause and rate when a broker is restarted gracefully
+    Handover,
     /// CPU, memory and traffic of idle shards
     Idle,
     /// Rates and failover pause, compared with JetStream
@@ -59,7 +63,7 @@ pub struct CompareCluster {
     /// Seconds in each measuring window. Below 1, warm-ups and the waits around a fault shrink too.
     #[arg(long, default_value_t = 2.0, value_parser = crate::values::seconds)]
     seconds: f64,
-    /// Shards for failover, stall and idle [default: 1000, idle: 4096].
+    /// Shards for failover, stall, handover and idle [default: 1000, handover: 100, idle: 4096].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     shards: Option<u32>,
     #[command(flatten)]
@@ -106,7 +110,9 @@ impl Case {
             Case::Forward => steady::forward(plan),
             Case::Failover => faults::failover(plan),
             Case::Stall => faults::stall(plan),
-            Case::CatchUp => faults::catch_up(plan),
+            Case::CatchUp => faults::catch_up(plan, false),
+            Case::Rebuild => faults::catch_up(plan, true),
+            Case::Handover => faults::handover(plan),
             Case::Idle => steady::idle(plan),
             #[cfg(feature = "peers")]
             Case::Nats => nats::compare(plan),

@@ -26,15 +26,17 @@ struct Writer {
     killed: OnceLock<Instant>,
     /// From the kill to the first ack of a record that was sent after it.
     pause: OnceLock<Duration>,
+    slowest_ack_us: AtomicU64,
 }
 
 impl Writer {
     /// Publishes at least one record, then continues until stopped.
     async fn run(self: Arc<Self>, publisher: Publisher) -> Result<(), PublishError> {
         loop {
-            let killed = self.killed.get();
+            let (killed, sent) = (self.killed.get(), Instant::now());
             publisher.send(record(self.shard, self.acked.load(Relaxed)), self.key.clone()).await?.await?;
             self.acked.fetch_add(1, Relaxed);
+            self.slowest_ack_us.fetch_max(sent.elapsed().as_micros() as u64, Relaxed);
             if let Some(killed) = killed {
                 self.pause.get_or_init(|| killed.elapsed());
             }
@@ -94,6 +96,11 @@ impl Writers {
         for writer in &self.by_shard {
             writer.killed.get_or_init(|| now);
         }
+    }
+
+    /// The longest wait for an ack since the last call, in seconds, by shard.
+    pub fn take_slowest(&self) -> Vec<f64> {
+        self.by_shard.iter().map(|writer| writer.slowest_ack_us.swap(0, Relaxed) as f64 / 1e6).collect()
     }
 
     pub fn wake_idle(&mut self, brokers: &Brokers) {

@@ -1,9 +1,10 @@
-//! A `felix dev` with three brokers, and the faults that signals can cause. Scope: one per test.
+//! A `felix dev` with three or more brokers, and the faults that signals can cause. Scope: one per test.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use felix_bench::cluster::{DevBroker, binary};
 use felix_bench::target::{Node, Ready};
@@ -19,12 +20,12 @@ pub const SHARDS: u32 = 3;
 pub const STREAMS: [&str; 4] = ["idempotent", "plain", "jobs", "commits"];
 pub const CACHE: &str = "keys";
 
-const FLAGS: &str = "--nodes 3 --set pin=false --set segment_bytes=1MiB --set commit_slot_bytes=1MiB \
+const FLAGS: &str = "--set pin=false --set segment_bytes=1MiB --set commit_slot_bytes=1MiB \
     --set group_visibility_timeout_ms=2000 --set group_max_attempts=1000";
 
 /// See the module.
 pub struct Cluster {
-    dev: Option<DevBroker>,
+    dev: DevBroker,
     directory: TempDir,
     /// Processes that were told to exit, and may still be in the ready file.
     ended: RefCell<Vec<u32>>,
@@ -34,10 +35,18 @@ pub struct Cluster {
 impl Cluster {
     /// Starts brokers with two cores each, and creates the replicated streams and cache.
     pub async fn start() -> Cluster {
+        Cluster::start_with(NODES, "quorum").await
+    }
+
+    /// Brokers after the third are drained first.
+    pub async fn start_with(nodes: usize, consistency: &str) -> Cluster {
+        let directory = tempfile::tempdir().unwrap();
+        let flags = format!("--nodes {nodes} {FLAGS}");
+        let dev = DevBroker::start(directory.path(), "0,1", &flags.split_whitespace().collect::<Vec<_>>());
         let (ended, paused) = Default::default();
-        let mut cluster = Cluster { dev: None, directory: tempfile::tempdir().unwrap(), ended, paused };
-        cluster.launch("");
-        let quorum = format!("--shards {SHARDS} --replication-factor 3 --consistency quorum");
+        let cluster = Cluster { dev: dev.unwrap(), directory, ended, paused };
+        (NODES..nodes).for_each(|node| _ = cluster.felix(&format!("node drain dev-{node} --wait")).unwrap());
+        let quorum = format!("--shards {SHARDS} --replication-factor 3 --consistency {consistency}");
         let streams = STREAMS.map(|stream| format!("stream create {stream} --durable {quorum}"));
         let commands = streams.into_iter().chain([format!("cache create {CACHE} {quorum}")]);
         for mut create in commands
@@ -50,21 +59,8 @@ impl Cluster {
         cluster
     }
 
-    /// Restarts everything on new ports, with permission to start after `wipe`.
-    pub async fn restart_accepting_lost_volumes(mut self) -> Cluster {
-        let volume = |node: &Node| {
-            let label = std::fs::read(node.data_dir.join("log/volume.json")).unwrap();
-            serde_json::from_slice::<Value>(&label).unwrap()["id"].as_str().unwrap().to_owned()
-        };
-        let volumes: Vec<String> = self.ready().nodes.iter().map(volume).collect();
-        assert_eq!(self.dev.take().unwrap().stop(), Some(0));
-        self.launch(&format!("--accept-lost-volume {}", volumes.join(",")));
-        self.heal().await;
-        self
-    }
-
     pub fn ready(&self) -> Ready {
-        Ready::read(self.dev().ready_file()).unwrap()
+        Ready::read(self.dev.ready_file()).unwrap()
     }
 
     pub fn node(&self, node: usize) -> Node {
@@ -86,8 +82,7 @@ impl Cluster {
 
     /// The leader of shard 0 of a stream or cache.
     pub fn leader(&self, name: &str) -> usize {
-        let shards = self.list("shard ls");
-        let shard = shards.iter().find(|row| row["stream"] == name && row["shard"] == 0).unwrap();
+        let shard = self.shard(name);
         self.ready().nodes.iter().position(|node| shard["leader"] == node.node_id).unwrap()
     }
 
@@ -106,17 +101,63 @@ impl Cluster {
 
     /// Pauses `felix dev`, so that servers stay down until `heal`.
     pub fn hold_restarts(&self) {
-        self.send(self.dev().pid(), Signal::STOP);
+        self.send(self.dev.pid(), Signal::STOP);
     }
 
     /// Kills a broker and restarts it with an empty directory.
     pub async fn wipe(&self, node: usize) {
+        self.while_killed(node, |directory| std::fs::remove_dir_all(directory).unwrap()).await;
+    }
+
+    /// Kills a broker, changes its data directory, and restarts it.
+    pub async fn while_killed(&self, node: usize, change: impl FnOnce(&Path)) {
         let before = self.node(node);
         self.hold_restarts();
         self.signal(node, Signal::KILL);
-        until("the wipe", async || std::fs::remove_dir_all(&before.data_dir).is_ok()).await;
-        self.send(self.dev().pid(), Signal::CONT);
-        until("the wiped broker's start", async || self.node(node).pid != before.pid).await;
+        // The kernel releases the port only after it has finished the broker's writes.
+        until("the broker's exit", async || UdpSocket::bind(before.broker_addr).is_ok()).await;
+        change(&before.data_dir);
+        self.send(self.dev.pid(), Signal::CONT);
+        until("the broker's start", async || self.node(node).pid != before.pid).await;
+    }
+
+    /// Waits until the cluster is healthy and placement has nothing left to do.
+    pub async fn settle(&self) {
+        self.heal().await;
+        until("an empty plan", async || {
+            self.felix("placement plan").is_ok_and(|plan| plan.lines().count() == 1)
+        })
+        .await;
+    }
+
+    /// Waits for a cluster event of this kind about the broker.
+    pub async fn event(&self, kind: &str, node: usize) {
+        let matches = |event: &Value| event["kind"] == kind && event["subject"] == format!("dev-{node}");
+        until(kind, async || self.list("cluster events").iter().any(matches)).await;
+    }
+
+    /// Returns as soon as shard 0 of a stream has reached a generation or is not moving. Commands would be too slow for this.
+    pub fn until_generation(&self, name: &str, generation: u64) {
+        let (ready, deadline) = (self.ready(), Instant::now() + DEADLINE);
+        let token = std::fs::read_to_string(ready.controlplane_token_file.unwrap()).unwrap();
+        let url = format!("{}/v1/shard-moves", ready.controlplane_url.unwrap().trim_end_matches('/'));
+        let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+        loop {
+            let response = agent.get(&url).header("Authorization", format!("Bearer {}", token.trim())).call();
+            let moves: Value = serde_json::from_reader(response.unwrap().into_body().into_reader()).unwrap();
+            let early =
+                |item: &Value| item["stream"] == name && item["generation"].as_u64() < Some(generation);
+            if !moves["items"].as_array().unwrap().iter().any(early) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "the move is stuck: {moves}");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    /// The assignment of shard 0 of a stream or cache.
+    pub fn shard(&self, name: &str) -> Value {
+        self.list("shard ls").into_iter().find(|row| row["stream"] == name && row["shard"] == 0).unwrap()
     }
 
     /// Resumes every process, and waits until every replica is in sync.
@@ -128,22 +169,13 @@ impl Cluster {
         until("a healthy cluster", async || self.felix("cluster health").is_ok()).await;
     }
 
-    fn launch(&mut self, flags: &str) {
-        let flags: Vec<&str> = FLAGS.split_whitespace().chain(flags.split_whitespace()).collect();
-        self.dev = Some(DevBroker::start(self.directory.path(), "0,1", &flags).unwrap());
-    }
-
-    fn dev(&self) -> &DevBroker {
-        self.dev.as_ref().unwrap()
-    }
-
     fn command(&self, command: &str) -> Command {
         let mut felix = Command::new(binary("felix").unwrap());
-        felix.arg("--dev").arg(self.dev().ready_file()).args(command.split(' '));
+        felix.arg("--dev").arg(self.dev.ready_file()).args(command.split(' '));
         felix
     }
 
-    fn list(&self, command: &str) -> Vec<Value> {
+    pub fn list(&self, command: &str) -> Vec<Value> {
         serde_json::from_str(&self.felix(&format!("{command} --output json")).unwrap()).unwrap()
     }
 
@@ -163,11 +195,11 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let log = self.dev.as_ref().map(DevBroker::log).unwrap_or_default();
+        let log = self.dev.log();
         // `felix dev` restarts a broker that crashes, so the load alone would not notice.
         let crashed = |line: &str| line.contains("exited (signal") && !line.contains("(signal 9)");
         let crash = log.lines().find(|line| crashed(line));
-        if (std::thread::panicking() || crash.is_some()) && self.dev.is_some() {
+        if std::thread::panicking() || crash.is_some() {
             self.directory.disable_cleanup(true);
             let shards = self.felix("shard ls").unwrap_or_else(|error| error);
             eprintln!("{shards}\nThe logs are in {}", self.directory.path().display());

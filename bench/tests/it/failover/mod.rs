@@ -3,6 +3,7 @@
 //! `FELIX_LEADER_KILLS` sets the number of kills. A failed test keeps its directory and prints the path.
 
 mod cluster;
+mod healing;
 mod keys;
 mod load;
 mod network;
@@ -147,7 +148,7 @@ async fn shards_serve_without_the_control_plane_and_survive_full_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_follower_cannot_make_the_cluster_forget() {
-    let cluster = Cluster::start().await.restart_accepting_lost_volumes().await;
+    let cluster = Cluster::start().await;
     let load = Load::start(&cluster).await;
     let leader = cluster.leader(STREAMS[0]);
     let (wiped, behind) = ((leader + 1) % NODES, (leader + 2) % NODES);

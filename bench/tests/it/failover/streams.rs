@@ -92,6 +92,6 @@ pub async fn commits(client: Client, stream: &str, rounds: Rounds) {
     }
 }
 
-fn key_of(shard: u32) -> Bytes {
+pub fn key_of(shard: u32) -> Bytes {
     key_bytes((0..KEYS).find(|key| shard_of(*key, SHARDS) == shard).unwrap())
 }
