@@ -14,7 +14,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::client::Shared;
 use crate::connection::{Link, Seat, Use, refusal};
 use crate::error::{Error, Refusal};
-use crate::limits::{BACKOFF_MAX, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, OWNER_PAUSE, ROUTE_REFRESH};
+use crate::limits::{
+    BACKOFF_MAX, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, HANDOVER_GRACE, OWNER_PAUSE, ROUTE_REFRESH,
+    UNREPEATABLE_GRACE,
+};
 use crate::name::StreamName;
 use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route, unreachable_leader};
 
@@ -163,8 +166,23 @@ impl Leaders {
 
     /// Completes once another broker has taken the shard from `owner`, who may never respond again.
     pub(crate) async fn deposed(&self, owner: Option<&ShardOwner>) -> Error {
+        self.abandoned(owner, None).await
+    }
+
+    /// Like `deposed`, but with more patience if writes that cannot be repeated are in flight on `unrepeatable`. A broker
+    /// that knows of its successor, as after a handover, answers them all.
+    pub(crate) async fn abandoned(&self, owner: Option<&ShardOwner>, unrepeatable: Option<&Link>) -> Error {
         self.until_successor(owner, |next| owner.is_some_and(|owner| owner.addr != next.addr)).await;
-        sleep(DEPOSED_GRACE).await;
+        sleep(if unrepeatable.is_some() { UNREPEATABLE_GRACE } else { DEPOSED_GRACE }).await;
+        if let Some((owner, link)) = owner.zip(unrepeatable) {
+            let fetch = Box::pin(fetch_owners(link, &self.shared.identity.tenant, &self.name, self.kind));
+            let succeeds =
+                |next: &ShardOwner| next.shard == owner.shard && next.generation > owner.generation;
+            if matches!(timeout(UNREPEATABLE_GRACE, fetch).await, Ok(Ok(owners)) if owners.iter().any(succeeds))
+            {
+                sleep(HANDOVER_GRACE).await;
+            }
+        }
         Error::lost("the shard has a new leader")
     }
 

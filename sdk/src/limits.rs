@@ -60,6 +60,10 @@ pub(crate) const LEADER_DIAL_WAIT: Duration = Duration::from_millis(800);
 pub(crate) const LOOKUPS_MAX: usize = 32;
 /// How long a deposed leader's responses are still awaited, since they tell whether a write was stored.
 pub(crate) const DEPOSED_GRACE: Duration = Duration::from_millis(20);
+/// The same for a write that cannot be repeated, and then again for the deposed leader to show that it is running.
+pub(crate) const UNREPEATABLE_GRACE: Duration = Duration::from_millis(250);
+/// How long a running broker may take to pass such a write on to its successor.
+pub(crate) const HANDOVER_GRACE: Duration = Duration::from_secs(5);
 /// Initial delay between attempts to use a new leader, which may learn of its appointment after the client does.
 pub(crate) const FAILOVER_RETRY: Duration = Duration::from_millis(10);
 

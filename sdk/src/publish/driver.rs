@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
-use crate::connection::{AuthedStream, Granted, Use};
+use crate::connection::{AuthedStream, Granted, Link, Use};
 use crate::error::Error;
 use crate::limits::{
     ATTEMPT_MIN, FLUSH_TIMEOUT, KNOWN_BEFORE_FACTOR, OWNER_PAUSE, ROUTE_REFRESH, WRITE_AHEAD_BYTES,
@@ -113,7 +113,7 @@ impl Driver {
             let owner = leaders.owner(self.shard, self.leader.take());
             let owner = owner.as_ref();
             let outcome = match leaders.unless_deposed(owner, Box::pin(self.open_in_time(owner))).await {
-                Ok(stream) => self.use_stream(stream, owner).await,
+                Ok((stream, link)) => self.use_stream(stream, &link, owner).await,
                 Err(error) => Leave::Lost(error),
             };
             let lost = matches!(outcome, Leave::Lost(_));
@@ -172,7 +172,7 @@ impl Driver {
     }
 
     /// As [`Driver::open_stream`], but not longer than what waits is to be tried.
-    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<AuthedStream, Error> {
+    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<(AuthedStream, Arc<Link>), Error> {
         let Some(until) = self.lane.try_until() else { return self.open_stream(owner).await };
         let started = Instant::now();
         let until = until.max(started + ATTEMPT_MIN);
@@ -180,7 +180,7 @@ impl Driver {
         timeout(until - started, self.open_stream(owner)).await.map_err(|_| late)?
     }
 
-    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<AuthedStream, Error> {
+    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(AuthedStream, Arc<Link>), Error> {
         let (link, seat) = self.core.leaders.link_to(owner, Use::Lane).await?;
         let opened = async {
             let stream = AuthedStream { _seat: Some(seat), ..link.open().await? };
@@ -204,7 +204,8 @@ impl Driver {
             }
             Ok(stream)
         };
-        opened.await.inspect_err(|error| self.core.shared().note(error, &link))
+        let stream = opened.await.inspect_err(|error| self.core.shared().note(error, &link))?;
+        Ok((stream, link))
     }
 
     fn stream_lost(&mut self, error: Error) {
@@ -280,18 +281,28 @@ impl Driver {
         }
     }
 
-    async fn use_stream(&mut self, mut stream: AuthedStream, owner: Option<&ShardOwner>) -> Leave {
+    async fn use_stream(
+        &mut self,
+        mut stream: AuthedStream,
+        link: &Link,
+        owner: Option<&ShardOwner>,
+    ) -> Leave {
         let granted = stream.granted;
         self.lane.stream_opened(grant(&granted, self.core.options()));
         let mut encoder = self.encoder(&granted);
         let leaders = self.core.leaders.clone();
+        let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(link));
         let served = async {
             match self.serve(&mut stream, &mut encoder, leaders.succeeded(owner)).await {
                 Leave::Lost(error) => Err(error),
                 leave => self.confirm(&mut stream).await.map(|()| leave),
             }
         };
-        let leave = leaders.unless_deposed(owner, served).await.unwrap_or_else(Leave::Lost);
+        let leave = tokio::select! {
+            biased;
+            served = served => served.unwrap_or_else(Leave::Lost),
+            error = abandoned => Leave::Lost(error),
+        };
         if let Leave::Lost(_) = leave {
             // Whatever is still in the transport's hands for this stream must not arrive after a second try.
             drop(stream.send.reset(quinn::VarInt::from_u32(0)));

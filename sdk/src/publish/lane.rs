@@ -184,6 +184,11 @@ impl Lane {
         }
     }
 
+    /// Whether a frame in flight could be resent without a duplicate.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        !matches!(self.numbers, Numbers::Plain)
+    }
+
     /// A producer must be had before anything is sent.
     pub(crate) fn wants_producer(&self) -> bool {
         matches!(self.numbers, Numbers::Wanted)

@@ -192,7 +192,8 @@ impl Place {
         let pace = if ask.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + ask.waits.unwrap_or_default();
         let terms = Terms { what: ask.what, shard: ask.shard, pace, due: Instant::now() + patience };
-        let said = exchange(&link, terms, message, read, leaders.deposed(owner)).await;
+        let unrepeatable = matches!(ask.repeat, Repeat::Twice).then_some(&*link);
+        let said = exchange(&link, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
         match &said {
             Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
             Err(Failed::NoAnswer(none)) => self.shared.note(&none.error, &link),
