@@ -305,7 +305,13 @@ impl Refusal {
 
     /// Nobody serves the shard here now; nothing was written.
     pub fn unavailable(reason: &'static str) -> Refusal {
-        let mut refusal = Refusal::new(ErrorCode::ShardUnavailable, "the shard is not available");
+        let message = match reason {
+            crate::route::OTHER_REGION => {
+                "the shard is not available in this region; connect to a broker in its own"
+            }
+            _ => "the shard is not available",
+        };
+        let mut refusal = Refusal::new(ErrorCode::ShardUnavailable, message);
         refusal.reason = Some(reason);
         refusal
     }

@@ -42,6 +42,7 @@ const KNOWN_OTHERS: &[&str] = &[
     "FELIX_DEV_FILE",
     "FELIX_EXCHANGE_TOKEN_TTL_SECONDS",
     "FELIX_NAMESPACE",
+    "FELIX_REGION_BRIDGES",
     "FELIX_SERVER_NAME",
 ];
 /// And those whose names begin so: the control plane's, and how others reach it.

@@ -171,13 +171,20 @@ fn the_owner_checks_the_token_itself() {
 }
 
 #[test]
-fn a_forward_travels_one_hop() {
-    let mut pair = Pair::cluster();
-    let stream = pair.publisher();
-    pair.assign(1..3, 2, 2);
-    pair.publish_all(stream, 0..1);
-    assert_eq!(pair.ack(stream), (0, Some(ErrorCode::NotLeader)));
-    assert_eq!(pair.broker(2).count(Counter::ForwardsReceived), 0);
+fn a_forward_for_a_shard_that_has_moved_waits_at_its_sender_for_the_new_owner() {
+    for new_owner in [0, 2] {
+        let mut pair = Pair::cluster();
+        let stream = pair.publisher();
+        pair.assign(1..3, new_owner, 2);
+        pair.publish_all(stream, 0..1);
+        pair.run(MS * 2_200);
+        assert_eq!(pair.ack(stream), (0, Some(ErrorCode::ShardUnavailable)));
+        pair.publish_all(stream, 1..4);
+        assert_eq!(pair.broker(2).count(Counter::ForwardsReceived), 0);
+        pair.assign(0..1, new_owner, 2);
+        pair.run(MS * 500);
+        (1..4).for_each(|request| assert_eq!(pair.ack(stream), (request, None)));
+    }
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn a_follower_gets_both_logs_on_one_core_and_volume_and_keeps_them_until_deletio
         assert_eq!(*owner, Owner::Here { core: *core, generation: Generation(6) });
     }
     let same_term = assign(&mut world, ["me", "other"], Some(quorum(6)));
-    assert_eq!((&route(&same_term, "q"), &same_term.cluster), (&stream, &leading.cluster));
+    assert_eq!(route(&same_term, "q"), stream);
     world.logs.ended(stream.resource, &stream.name, (stream.incarnation, 8), &mut orders);
     assert_eq!(orders.0.iter().filter(|(_, order)| matches!(order, LogOrder::Delete { .. })).count(), 16);
 }
