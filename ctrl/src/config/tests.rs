@@ -143,6 +143,7 @@ fn every_setting_has_one_key_and_one_variable() {
         bootstrap_token_previous: Some("t".into()),
         regrant_margin_ms: Some(1),
         shutdown_predrain_ms: Some(1),
+        region_bridges: Some("a>b".into()),
         ..Config::default()
     };
     let toml::Value::Table(table) = toml::Value::try_from(&all).unwrap() else { panic!("not a table") };

@@ -258,7 +258,8 @@ fn every_kind_of_leader_failure_spreads_all_its_shards_over_the_survivors_at_onc
         let mut world = World::serving(3, 100);
         fail(&mut world.brokers[0]);
         assert_eq!(world.step(), [cause; 100]);
-        assert_eq!((world.run(2), world.leaders()), (vec![], vec![0, 50, 50]), "{cause:?}");
+        let new_terms = world.run(2).into_iter().filter(|cause| cause.starts_term()).count();
+        assert_eq!((new_terms, world.leaders()), (0, vec![0, 50, 50]), "{cause:?}");
     };
     check(Cause::Unreachable, |leader| leader.running = false);
     check(Cause::Expired, |leader| leader.lifecycle = Lifecycle::Down);

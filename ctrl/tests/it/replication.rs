@@ -139,11 +139,11 @@ async fn a_registration_ends_a_wait_for_the_node_list() {
 }
 
 #[tokio::test]
-async fn fewer_replicas_than_requested_give_a_warning_and_a_patch_cannot_remove_any() {
+async fn fewer_replicas_than_requested_give_a_warning_and_a_replicated_stream_stays_durable() {
     let world = World::new().await.with_peers().await;
     for (field, value, copies, why) in [
         ("durable", json!(false), 1, "in-memory"),
-        ("consistency", json!("Leader"), 1, "needs `quorum`"),
+        ("consistency", json!("Leader"), 3, "can lose"),
         ("replication_factor", json!(5), 3, "too few brokers"),
     ] {
         let mut body = quorum_stream(field);
@@ -156,13 +156,12 @@ async fn fewer_replicas_than_requested_give_a_warning_and_a_patch_cannot_remove_
     world.assignments(24).await;
     for (patch, status) in [
         (json!({"durable": false}), 409),
-        (json!({"consistency": "Leader"}), 409),
+        (json!({"replication_factor": 0}), 400),
+        (json!({"consistency": "Leader", "replication_factor": 2}), 200),
         (json!({"retention": {"max_age_seconds": 9}}), 200),
     ] {
         assert_eq!(world.patch(STREAM, patch).await.status, status);
     }
-    let late = world.patch(&STREAM.replace("/q", "/consistency"), json!({"consistency": "Quorum"})).await;
-    assert!(late.json()["warnings"][0].as_str().unwrap().contains("fixed at creation"));
 }
 
 #[tokio::test]

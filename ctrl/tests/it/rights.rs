@@ -29,6 +29,8 @@ const CLUSTER_TENANTS: &[&str] = &["tenant.manage:cluster:*"];
 const NO_CLUSTER: &[&str] = &["tenant.manage:tenant:t", "node.manage:cluster:*", "node.view:cluster:*"];
 const VIEW: &[&str] = &["node.view:cluster:*"];
 const NO_VIEW: &[&str] = &["node.manage:cluster:*", "tenant.manage:cluster:*", "tenant.manage:tenant:t"];
+const MANAGE: &[&str] = &["node.manage:cluster:*"];
+const NO_MANAGE: &[&str] = &["node.manage:node:b", "node.view:cluster:*"];
 const NODE: &[&str] = &["node.manage:node:b", "node.manage:cluster:*"];
 const NO_NODE: &[&str] = &["node.manage:node:c", "node.view:cluster:*", "tenant.manage:tenant:t"];
 const NS: &[&str] = &["ns.manage:namespace:t/m", "ns.manage:namespace:t/*", "tenant.manage:tenant:t"];
@@ -87,6 +89,8 @@ fn tenant_routes() -> Vec<Route> {
 fn cluster_routes() -> Vec<Route> {
     let tenant = json!({"tenant_id": "z", "display_name": ""});
     let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7"});
+    let shard_move =
+        json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "destination": "b"});
     let mut routes = vec![
         route("GET", "/v1/tenants", None, CLUSTER_TENANTS, NO_CLUSTER),
         route("POST", "/v1/tenants", Some(tenant), CLUSTER_TENANTS, NO_CLUSTER),
@@ -101,7 +105,16 @@ fn cluster_routes() -> Vec<Route> {
         route("POST", "/v1/nodes/b/drain", None, NODE, NO_NODE),
         route("PATCH", "/v1/nodes/b", Some(json!({})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/deregister", None, NODE, NO_NODE),
-        route("DELETE", "/v1/nodes/b", None, &["node.manage:cluster:*"], &["node.manage:node:b"]),
+        route("DELETE", "/v1/nodes/b", None, MANAGE, NO_MANAGE),
+        route("GET", "/v1/nodes/b/drain", None, VIEW, NO_VIEW),
+        route("GET", "/v1/shard-moves", None, VIEW, NO_VIEW),
+        route("GET", "/v1/placement/plan", None, VIEW, NO_VIEW),
+        route("POST", "/v1/shard-moves", Some(shard_move), MANAGE, NO_MANAGE),
+        route("DELETE", "/v1/shard-moves/t/n/s/0", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/placement/pause", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/placement/resume", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/placement/promote/t/n/s/0", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/placement/abandon/t/n/s/0", None, MANAGE, NO_MANAGE),
     ];
     for path in [
         "/v1/tenants/snapshot",
@@ -249,8 +262,6 @@ async fn routes_that_are_not_built_are_not_found() {
         ("POST", "/v1/tenants/t/token/delegate"),
         ("GET", "/v1/tenants/t/signing-keys"),
         ("GET", "/v1/tenants/t/rbac/policies"),
-        ("GET", "/v1/shard-moves"),
-        ("POST", "/v1/placement/pause"),
         ("POST", "/v1/nodes/b/replica-status"),
         ("GET", "/v1/openapi.json"),
     ] {
