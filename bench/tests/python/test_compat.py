@@ -20,6 +20,7 @@ import pytest
 
 from processes import end, http, program
 from test_dev import Dev
+from waiting import until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"
 STOPS = ["clean", "killed"]
@@ -149,6 +150,29 @@ def test_a_released_stream_that_asked_for_three_replicas_keeps_serving(nodes, tm
             assert command(dev, "pub payments")[0] == 0
             read = run("felix", f"--dev={dev.ready_file}", "sub", "payments", "--from=earliest", "--until-end")
             assert read.stdout == LINES * copies, read.stderr
+
+
+@pytest.mark.parametrize("stop", STOPS)
+def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_path):
+    def replicated():
+        done = run("felix", f"--dev={dev.ready_file}", "cluster", "health", "-o", "json")
+        return done.returncode == 0 and json.loads(done.stdout)["under_replicated_shards"] == 0
+
+    with cluster(tmp_path, "--nodes=3", stored=stop) as dev:
+        assert command(dev, "cluster upgrade finish")[0] == 0
+        for name in ["stream set parcels", "stream set ledger", "cache set sessions"]:
+            assert command(dev, f"{name} --replication-factor 3 --consistency quorum")[0] == 0
+        until("every shard has three replicas", replicated, within=60)
+        dev.process.send_signal(signal.SIGSTOP)
+        os.kill(dev.ready["nodes"][0]["pid"], signal.SIGKILL)
+        try:
+            found = play(dev, "read")
+        finally:
+            dev.process.send_signal(signal.SIGCONT)
+    released = json.loads((COMPAT / f"{stop}.json").read_text())
+    # The settings have changed, and each new leader takes an offset.
+    moved = re.compile(r"(stream|cache) ls -o json/1/\d/(replication_factor|consistency)|commit .*/(offset|version)")
+    assert [line for line in differences(released, found) if not moved.search(line)] == []
 
 
 def test_the_comparison_allows_only_additions():

@@ -35,6 +35,21 @@ ip link add wire type veth peer name wire netns $machine
 ip link set lo up; ip address add 10.0.0.1/24 dev wire; ip link set wire up
 load_machine 'ip link set lo up; ip address add 10.0.0.2/24 dev wire; ip link set wire up'
 """
+# Three brokers in the regions r0, r1 and r2. The Python client sends its first publish to the broker that it is given.
+REGIONS = f'''
+felix stream create home --durable --shards 4 --region r0 --replication-factor 1
+felix cache create bridged --region r0 2>&1 | grep '2 of 3 replicas'
+[ "$(felix shard ls --name home --leader broker-0 | wc -l)" = 5 ]
+felix shard ls --name bridged | grep -E 'broker-0 +broker-1 '
+(felix shard move home 0 --to broker-2 2>&1 || true) | grep region
+publish() {{
+  {sys.executable} -c 'import felix, sys; token = open("app.token").read().strip()
+felix.Client(sys.argv[1], tenant_id="acme", token=token, ca_file="ca.pem").publish("acme", "default", "home", b"x")' $1
+}}
+publish 127.0.0.1:5002
+(publish 127.0.0.1:5004 2>&1 || true) | grep "in this region"
+[ "$(felix sub home --from earliest --until-end)" = x ]
+'''
 
 
 def commands(page):
@@ -107,9 +122,9 @@ def test_the_cluster_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("cluster")[:2], terminal)
 
 
-def test_three_brokers_started_by_hand_survive_a_kill(terminal):
+def test_three_brokers_started_by_hand_follow_the_runbooks(terminal):
     setup = itertools.takewhile(lambda block: "broker.toml" not in block, commands("operating"))
-    blocks = [*setup, *commands("cluster")[2:]]
+    blocks = [*setup, *commands("cluster")[2:], *commands("runbooks")]
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
 
 
@@ -140,8 +155,16 @@ def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(te
     assert cache["trials"][0]["ledger"]["sent"] > 0
 
 
+def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
+    setup = itertools.takewhile(lambda block: "broker.toml" not in block, commands("operating"))
+    brokers, connect = commands("cluster")[2:]
+    brokers = brokers.replace("do start_broker $node", "do FELIX_REGION_ID=r${node#broker-} start_broker $node")
+    blocks = ["export FELIX_REGION_BRIDGES='r0>r1'", *setup, brokers, connect.partition("felix stream")[0], REGIONS]
+    run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
+
+
 def test_every_page_with_commands_is_run():
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "campaign", "cluster"}
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "campaign", "cluster", "runbooks"}
 
 
 def test_every_rust_block_is_a_compiled_example():

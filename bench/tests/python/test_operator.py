@@ -68,17 +68,21 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster):
     cluster.wait_for("")
     for shard in cluster.table("shard ls --name c"):
         assert sorted(shard["IN_SYNC"].split(",")) == ["dev-0", "dev-1", "dev-2"]
-    cluster.felix(f"node drain {drained}")
+    assert "add a broker" in cluster.felix(f"node drain {drained}", check=False).stderr
+    cluster.felix(f"node drain {drained} --force")
+    cluster.wait_for(drained, "drain_stalled")
     cluster.signal(follower, signal.SIGSTOP)
     try:
         cluster.wait_for("/c", "under_replicated")
         assert cluster.felix("cache get c key").stdout == "value"
     finally:
         cluster.signal(follower, signal.SIGCONT)
-    assert "1 of 3 replicas" in cluster.felix("cache create weak --replication-factor 3").stderr
+    cluster.felix(f"node undrain {drained}")
+    assert "3 of 5 replicas" in cluster.felix("cache create wide --replication-factor 5").stderr
+    assert "can lose" in cluster.felix("cache create leased --consistency leader").stderr
     assert "needs 3" in cluster.felix("cache create pair --replication-factor 2 --consistency quorum").stderr
     copies = {cache["CACHE"]: cache["COPIES"] for cache in cluster.table("cache ls")}
-    assert (copies["c"], copies["weak"]) == ("3", "1/3")
+    assert (copies["c"], copies["wide"], copies["leased"]) == ("3", "3/5", "3")
 
 
 def test_replicas_survive_a_restart_of_everything(cluster):
@@ -94,11 +98,15 @@ def test_replicas_survive_a_restart_of_everything(cluster):
         again.stop()
 
 
-def test_the_original_catalog_resumes_the_shards_that_a_restored_one_froze(cluster):
+def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
     cluster.felix(f"cache create c {QUORUM}")
     cluster.felix("cache put c key value")
     backup, restored, log = (cluster.folder / name for name in ["backup.json", "restored", "restored.log"])
     cluster.felix(f"cluster backup {backup}")
+    # The voters change after the backup.
+    cluster.felix("cache set c --replication-factor 1")
+    until("one replica is left", lambda: cluster.table("shard ls --name c")[0]["REPLICAS"] == "-", within=60)
+    cluster.felix("cache put c key newer")
     assert start([program("felix-ctrl"), "restore", backup, f"--data-dir={restored}"], log).wait(60) == 0
     address = cluster.ready["controlplane_url"].removeprefix("http://").rstrip("/")
     # While `felix dev` is paused, it cannot restart the original.
@@ -108,14 +116,14 @@ def test_the_original_catalog_resumes_the_shards_that_a_restored_one_froze(clust
     arguments = [f"--data-dir={restored}", f"--bind={address}", "--metrics-bind=127.0.0.1:0"]
     replacement = start([program("felix-ctrl"), *arguments], log)
     try:
-        cluster.wait_for("/c", "voters_unverified")
-        until("the brokers stop serving", lambda: cluster.felix("cache get c key", check=False).returncode, within=60)
+        until("the voters are recovered", lambda: "voters_recovered" in cluster.felix("cluster events", False).stdout)
+        until("there are three again", lambda: cluster.table("shard ls --name c")[0]["IN_SYNC"].count(",") == 2)
+        cluster.wait_for("")
+        assert cluster.felix("cache get c key").stdout == "newer"
     finally:
         replacement.kill()
         replacement.wait()
         cluster.process.send_signal(signal.SIGCONT)
-    cluster.wait_for("")
-    assert cluster.felix("cache get c key").stdout == "value"
 
 
 def test_an_interrupted_pub_reports_the_records_in_doubt(cluster):
