@@ -364,6 +364,15 @@ impl Shared {
         Some(known.avoid_until.is_none_or(|until| until <= now).then(|| known.broker.clone()))
     }
 
+    /// A broker that has just been made a leader is running. If `address` is another name for it, every broker is retried.
+    pub(crate) fn stop_avoiding(&self, address: &HostPort) {
+        let known = &mut self.lock().known;
+        let named = known.iter().any(|known| known.broker.address() == address);
+        for known in known.iter_mut().filter(|known| !named || known.broker.address() == address) {
+            known.avoid_until = None;
+        }
+    }
+
     fn avoid(&self, broker: &Arc<Broker>) {
         self.set_avoided(broker, Some(Instant::now() + OWNER_PAUSE));
     }

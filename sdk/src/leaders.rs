@@ -100,6 +100,13 @@ impl Leaders {
         if route.owners.iter().any(|owner| owner.node_id.is_some()) {
             self.shared.discover_again();
         }
+        if let Some(seen) = self.seen().filter(|_| self.is_followed()) {
+            let appointed =
+                route.owners.iter().zip(&seen.owners).filter(|(new, old)| new.generation > old.generation);
+            appointed
+                .filter_map(|(new, _)| new.dialable())
+                .for_each(|address| self.shared.stop_avoiding(&address));
+        }
         let mut route = Arc::new(route);
         if route.shards.shards > 0 {
             self.view.send_if_modified(|view| {

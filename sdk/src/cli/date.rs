@@ -14,7 +14,7 @@ pub fn now_s() -> u64 {
 /// A time in seconds since 1970, and how far it is from `now_s`: `2026-12-23 12:50:04 UTC, in 14m`. Without the date when it
 /// is behind the year 9999.
 pub fn show(at_s: u64, now_s: u64) -> String {
-    let far = match at_s >= now_s {
+    let far = match at_s > now_s {
         true => format!("in {}", about(at_s - now_s)),
         false => format!("{} ago", about(now_s - at_s)),
     };
@@ -38,12 +38,12 @@ mod tests {
     #[test]
     fn dates_are_those_of_the_calendar() {
         // As `date -u -d @N` says.
-        assert_eq!(show(0, 0), "1970-01-01 00:00:00 UTC, in 0s");
+        assert_eq!(show(0, 0), "1970-01-01 00:00:00 UTC, 0s ago");
         assert_eq!(show(951_782_399, 951_782_400), "2000-02-28 23:59:59 UTC, 1s ago");
         assert_eq!(show(951_868_800, 951_782_400), "2000-03-01 00:00:00 UTC, in 1d");
         assert_eq!(show(1_798_030_204, 1_798_033_804), "2026-12-23 12:50:04 UTC, 1h ago");
         assert_eq!(show(4_107_542_399, 4_107_542_000), "2100-02-28 23:59:59 UTC, in 6m");
-        assert_eq!(show(4_107_542_400, 4_107_542_400), "2100-03-01 00:00:00 UTC, in 0s");
+        assert_eq!(show(4_107_542_400, 4_107_542_400), "2100-03-01 00:00:00 UTC, 0s ago");
         assert_eq!(show(u64::MAX, 0), "in 213503982334601d");
     }
 }

@@ -41,6 +41,9 @@ impl DrainArgs {
         if self.wait {
             self.follow(format, || api.get(&route))?;
             remark(&format!("{} has no shards and can be stopped", self.node_id));
+            if format == Format::Table {
+                return Ok(());
+            }
         } else if let Ok(status) = api.get::<DrainStatus>(&route)
             && let Some(item) = status.items.iter().find(|item| item.is_stuck())
         {
