@@ -138,7 +138,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 return Err(NodeError::CoreEnded);
             }
             self.take(event)?;
-            self.shutdown.handing_over = self.agent.reporter.is_handing_over();
+            self.shutdown.set_handing_over(self.agent.reporter.is_handing_over(), self.clock.now());
             self.shutdown.advance(self.clock.now());
             if self.shutdown.step() != told {
                 told = self.shutdown.step();
@@ -226,7 +226,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Signal(name) => {
                 tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "shutting down");
                 self.agent.reporter.leave();
-                self.shutdown.handing_over = self.agent.reporter.is_handing_over();
+                self.shutdown.set_handing_over(self.agent.reporter.is_handing_over(), now);
                 self.shutdown.signal(now);
             }
             Event::Time => {}

@@ -389,7 +389,8 @@ impl Agent {
             let volumes = storage.missing_volumes.join(",");
             tracing::warn!(
                 volumes,
-                "a volume is missing; unreplicated shards that were on it are unavailable"
+                accepted = self.volumes.lost.join(","),
+                "a volume is missing and --accept-lost-volume does not name it; its unreplicated shards are unavailable"
             );
         }
         (self.routes.id_mask, self.missing_below) = (self.volumes.id_mask, storage.missing_below);

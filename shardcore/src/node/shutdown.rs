@@ -13,6 +13,8 @@ use felix_runtime::Tick;
 const STOP_BUDGET: Duration = Duration::from_secs(12);
 /// The longest that handovers may prolong the predrain.
 const HANDOVER_BUDGET: Duration = Duration::from_secs(10);
+/// How long clients get to move to the new leaders. A request that arrives during the drain is never answered.
+const HANDOVER_LINGER: Duration = Duration::from_secs(1);
 /// Bound on the first signal to the last step, beside the drain budget and the predrain: what the steps around cost.
 const SLACK: Duration = Duration::from_secs(1);
 
@@ -35,7 +37,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Shutdown {
     /// While set, the predrain goes on.
-    pub handing_over: bool,
+    handing_over: bool,
     step: Step,
     predrain: Duration,
     drain: Duration,
@@ -71,6 +73,16 @@ impl Shutdown {
         match self.step {
             Step::Predrain if self.handing_over => self.deadline.max(self.began + HANDOVER_BUDGET),
             _ => self.deadline,
+        }
+    }
+
+    /// Notes whether leaderships are still being handed over.
+    pub fn set_handing_over(&mut self, handing_over: bool, now: Tick) {
+        if std::mem::replace(&mut self.handing_over, handing_over)
+            && !handing_over
+            && self.step == Step::Predrain
+        {
+            self.deadline = self.deadline.max((now + HANDOVER_LINGER).min(self.began + HANDOVER_BUDGET));
         }
     }
 
@@ -179,12 +191,12 @@ mod tests {
 
     #[test]
     fn handovers_delay_the_drain_for_at_most_ten_seconds() {
-        for (done, at) in [(true, 1), (false, 10)] {
+        for (done, at) in [(true, 2), (false, 10)] {
             let mut end = Shutdown { handing_over: true, ..shutdown(0) };
             end.signal(seconds(0));
+            end.set_handing_over(!done, seconds(1));
             end.advance(seconds(at - 1));
             assert_eq!(end.step(), Step::Predrain);
-            end.handing_over = !done;
             end.advance(seconds(at));
             assert_eq!(end.step(), Step::Drain);
         }

@@ -41,7 +41,7 @@ pub struct Volumes {
     roots: Vec<PathBuf>,
     data_dir: Option<PathBuf>,
     adopt_cluster: Option<String>,
-    lost: Vec<String>,
+    pub lost: Vec<String>,
     /// What each volume had stored at the start.
     counters: BTreeMap<PathBuf, Stored>,
     /// Has no volumes unless the broker replicates.
