@@ -203,7 +203,10 @@ fn apply(
         }
     }
     for (Transfer { cause, from, to }, shards) in group(&written) {
-        if let Some((kind, message)) = cause.event(&to, shards) {
+        if let Some((kind, mut message)) = cause.event(&to, shards) {
+            let matches =
+                |own: &&Decision| shards == 1 && (own.cause, &own.from, &own.to) == (cause, &from, &to);
+            message.extend(written.iter().find(matches).map(|only| format!(" ({})", only.row.key)));
             events::record(tx, now_ms, kind, if from.is_empty() { &to } else { &from }, message)?;
         }
     }

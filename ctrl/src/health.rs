@@ -147,7 +147,7 @@ const FEWER_REPLICAS: Kind = Kind {
     severity: INFO,
     code: "fewer_replicas",
     problem: "it has fewer replicas than requested",
-    action: "add brokers; `felix placement plan` shows what is missing",
+    action: "see `felix placement plan`; a shard has at most five replicas, and an in-memory one has one",
 };
 const NODE_DOWN: Kind = Kind {
     severity: WARNING,

@@ -74,7 +74,7 @@ impl Redundancy<'_> {
         let Redundancy { path: [.., name], factor, .. } = *self;
         Ok(match self.granted(tx, bridges)? {
             Some(Granted { replicas, why }) if replicas < factor => {
-                Some(format!("`{name}` gets {replicas} of {factor} replicas for now: {why}"))
+                Some(format!("`{name}` gets {replicas} of {factor} replicas: {why}"))
             }
             Some(Granted { replicas: 2, .. }) => Some(format!(
                 "`{name}` gets 2 replicas, so its shards are unavailable while either is down; a quorum needs 3 to \
@@ -118,7 +118,10 @@ impl Redundancy<'_> {
         } else if brokers > 1 && !Replication::read(tx)?.is_usable() {
             (1, "replication is not enabled; see `felix cluster upgrade`")
         } else if brokers < factor.min(VOTERS_MAX) as usize {
-            (brokers.max(1), "too few brokers with storage and a peer certificate are registered")
+            (
+                brokers.max(1),
+                "too few brokers with storage and a peer certificate are registered, so the rest follow when brokers join",
+            )
         } else {
             (factor.min(VOTERS_MAX) as usize, "a shard has at most 5")
         };

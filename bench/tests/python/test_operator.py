@@ -126,6 +126,34 @@ def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
         cluster.process.send_signal(signal.SIGCONT)
 
 
+def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluster):
+    cluster.felix("cache create solo --replication-factor 1")
+    cluster.felix("cache put solo key value")
+    node_id = cluster.table("shard ls --name solo")[0]["LEADER"]
+    data = next(node["data_dir"] for node in cluster.ready["nodes"] if node["node_id"] == node_id)
+
+    def restart(*renames):
+        cluster.process.send_signal(signal.SIGSTOP)
+        cluster.signal(node_id, signal.SIGKILL)
+        for old, new in renames:
+            os.rename(data + old, data + new)
+        cluster.process.send_signal(signal.SIGCONT)
+
+    restart(("", ".unmounted"))
+    cluster.wait_for("/solo", "log_lost")
+    cluster.wait_for("/orders")
+    assert "lose" in cluster.felix("placement abandon solo 0 --cache", check=False).stderr
+    restart(("", ".empty"), (".unmounted", ""))
+    cluster.wait_for("")
+    assert cluster.felix("placement abandon solo 0 --cache --yes", check=False).returncode == 4
+    assert cluster.felix("cache get solo key").stdout == "value"
+    restart(("", ".lost"))
+    cluster.wait_for("/solo", "log_lost")
+    cluster.felix("placement abandon solo 0 --cache --yes")
+    cluster.wait_for("")
+    until("the shard is served, empty", lambda: cluster.felix("cache get solo key", check=False).returncode == 5)
+
+
 def test_an_interrupted_pub_reports_the_records_in_doubt(cluster):
     cluster.felix(f"stream create s --durable {QUORUM}")
     publisher, _ = cluster.command("pub", "s", "-o", "json", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

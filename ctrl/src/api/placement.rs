@@ -150,8 +150,13 @@ async fn carry_out(
 ) -> Result<Json<MoveAnswer>, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         let stored: Option<Assignment> = plane.ledger.get(row::assignment(key))?;
-        // No stream has incarnation 0.
-        let shard = stored.map_or(ShardRef { incarnation: 0, index: 0 }, |row| row.shard_ref());
+        let Some(shard) = stored.as_ref().map(Assignment::shard_ref) else {
+            let message = format!(
+                "{:.300} does not exist or is not assigned yet; see `felix shard ls`, and pass --cache for a cache",
+                key.to_string()
+            );
+            return Err(Refusal { code: "unknown_shard", message }.into());
+        };
         let Order { decision, mut answer } =
             plane.supervise(|supervisor, now| decide(supervisor, shard, now))??;
         if dry_run {

@@ -6,6 +6,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use felix_wire::control::{
     Assignment, Cache, Lifecycle, Node, NodeIdentity, NodeStorage, NodeVolume, RandomId, RegisterNode,
     Registration, Rejection, ResourceKind, Stream, UNKNOWN_VOLUME,
@@ -27,9 +30,20 @@ struct Known {
     was_draining: bool,
     /// Volumes that the node runs without, and that the operator has not given up.
     #[serde(default)]
-    missing: Vec<NodeVolume>,
+    missing: Vec<Missing>,
+    /// By volume id, the lowest incarnation that can have an unreplicated log on it. While a volume is missing, the node
+    /// creates no such log for older streams.
+    #[serde(default)]
+    first_incarnations: BTreeMap<String, u64>,
     #[serde(default)]
     storage: NodeStorage,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Missing {
+    volume: NodeVolume,
+    /// The streams and caches that may have an unreplicated log on it.
+    incarnations: Range<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -101,7 +115,9 @@ fn note_storage(
     let presented = |id: &String| identity.volumes.iter().find(|volume| volume.id == *id);
     let rolled_back =
         |old: &&NodeVolume| presented(&old.id).is_some_and(|volume| volume.counter < old.counter);
-    if let Some(volume) = known.volumes.iter().chain(&known.missing).find(rolled_back) {
+    if let Some(volume) =
+        known.volumes.iter().chain(known.missing.iter().map(|missing| &missing.volume)).find(rolled_back)
+    {
         known.storage.id_mask = RandomId(known.storage.id_mask.0.max(now_millis) + 1);
         let message = format!(
             "volume {} is an older copy; its replicas vote again once they have caught up",
@@ -109,29 +125,42 @@ fn note_storage(
         );
         events::record(tx, now_millis, "volume_rolled_back", node_id, message)?;
     }
-    if let Some(volume) = lost.first() {
-        known.storage.missing_below = tx.counter(Counter::Incarnation)?;
-        known.storage.all_missing = known.volumes.iter().all(|volume| presented(&volume.id).is_none());
+    let first = |id: &String| known.first_incarnations.get(id).copied().unwrap_or(0);
+    for volume in lost {
         let message = format!("volume {} is gone; its replicated shards are rebuilt", volume.id);
         events::record(tx, now_millis, "volume_missing", node_id, message)?;
+        let incarnations = first(&volume.id)..tx.counter(Counter::Incarnation)?;
+        known.missing.insert(0, Missing { volume, incarnations });
     }
-    known.missing.extend(lost);
-    known
-        .missing
-        .retain(|volume| presented(&volume.id).is_none() && !identity.lost_volumes.contains(&volume.id));
+    known.missing.retain(|Missing { volume, .. }| {
+        presented(&volume.id).is_none() && !identity.lost_volumes.contains(&volume.id)
+    });
     known.missing.truncate(NODE_VOLUMES_MAX);
-    // A volume that held only replicas needs no operator.
-    if known.storage.missing_below > 0
-        && logged(tx, node_id)?
-            .iter()
-            .all(|row| row.quorum.is_some() || row.incarnation >= known.storage.missing_below)
-    {
-        known.storage.missing_below = 0;
+    let rows = if known.missing.is_empty() { Vec::new() } else { logged(tx, node_id)? };
+    let mut storage = NodeStorage { id_mask: known.storage.id_mask, ..NodeStorage::default() };
+    for Missing { volume, incarnations } in &mut known.missing {
+        // A volume that held only replicas needs no operator.
+        if rows.iter().any(|row| row.quorum.is_none() && incarnations.contains(&row.incarnation)) {
+            storage.missing_volumes.push(volume.id.clone());
+            storage.missing_below = storage.missing_below.max(incarnations.end);
+        } else {
+            *incarnations = 0..0;
+        }
     }
-    known.storage.missing_volumes = known.missing.iter().map(|volume| volume.id.clone()).collect();
-    if known.missing.is_empty() || known.storage.missing_below == 0 {
-        known.storage = NodeStorage { id_mask: known.storage.id_mask, ..NodeStorage::default() };
-    }
+    // A volume that the node has never presented is new, unless it was in use before it got its id.
+    let seen = |id: &String| {
+        known.volumes.iter().any(|old| old.id == *id) || known.storage.missing_volumes.contains(id)
+    };
+    let firsts = identity.volumes.iter().map(|NodeVolume { id, inherited, .. }| {
+        (
+            id.clone(),
+            if seen(id) || *inherited { first(id).min(storage.missing_below) } else { storage.missing_below },
+        )
+    });
+    known.first_incarnations = firsts.collect();
+    storage.all_missing = storage.missing_below > 0
+        && known.first_incarnations.values().all(|first| *first == storage.missing_below);
+    known.storage = storage;
     Ok(())
 }
 

@@ -129,7 +129,7 @@ impl Change {
 
 /// Gives an unreplicated shard to another broker, where it starts empty.
 pub(super) fn restart_on(old: &Assignment, leader: &str, cause: Cause) -> Decision {
-    let mut row = Assignment { leader: leader.to_owned(), state: AssignmentState::Assigning, ..old.clone() };
+    let mut row = Assignment { leader: leader.to_owned(), state: AssignmentState::Active, ..old.clone() };
     row.replicas.retain(|member| member != leader);
     Decision { row, cause, from: old.leader.clone(), to: leader.to_owned() }
 }

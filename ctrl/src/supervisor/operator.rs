@@ -172,9 +172,9 @@ impl Supervisor {
             .members()
             .filter(|id| self.may_lead(shard, id))
             .filter_map(|id| Some((self.working(shard, id, now)?, id)));
-        let Some((status, survivor)) =
-            survivors.max_by_key(|(status, id)| (!status.damaged, status.end, *id))
-        else {
+        let Some((status, survivor)) = survivors.max_by_key(|(status, id)| {
+            (!status.damaged, status.end, self.usable(shard, id, now).is_some(), *id)
+        }) else {
             return refuse(
                 "unplaceable",
                 "no replica of the shard is usable; start its brokers, or run `felix placement abandon`",
@@ -205,7 +205,9 @@ impl Supervisor {
         let able = |at: &usize| {
             let obstacle = hosts.obstacle(*at, shard, spec);
             (obstacle.is_none() || obstacle == Some(Obstacle::CannotReplicate) && row.quorum.is_none())
-                && (row.quorum.is_some() || hosts.name(*at) != row.leader)
+                && (row.quorum.is_some()
+                    || hosts.name(*at) != row.leader
+                        && row.incarnation >= hosts.all[*at].node.status.storage.missing_below)
         };
         let Some(to) = (0..hosts.all.len()).filter(able).min_by_key(|at| hosts.all[*at].leaders.count) else {
             return refuse(
