@@ -105,7 +105,7 @@ const SETTINGS: &[(&str, &str, Kind)] = &[
     ("reconcile_interval_ms", "FELIX_SHARD_RECONCILE_INTERVAL_MS", Kind::Number),
     ("shard_restore_after_ms", "FELIX_SHARD_RESTORE_AFTER_MS", Kind::Number),
     ("shard_restore_stall_ms", "FELIX_SHARD_RESTORE_STALL_MS", Kind::Number),
-    ("region_bridges", "FELIX_REGION_BRIDGES", Kind::Text),
+    ("region_bridges", "FELIX_REGION_BRIDGES", Kind::List),
     ("changes_limit", "FELIX_CONTROLPLANE_CHANGES_LIMIT", Kind::Number),
     ("change_retention_rows", "FELIX_CONTROLPLANE_CHANGE_RETENTION_MAX_ROWS", Kind::Number),
     ("shutdown_predrain_ms", "FELIX_SHUTDOWN_PREDRAIN_MS", Kind::Number),
