@@ -69,6 +69,12 @@ async fn a_replica_with_flipped_bits_is_rebuilt_and_survives_its_leaders() {
     cluster.heal().await;
     kill_all_but(&cluster, &load, node).await;
     load.check().await;
+
+    // Nothing reads the old segments of an idle broker but the scrub.
+    let other = (node + 1) % NODES;
+    flip(&cluster.node(other).data_dir);
+    cluster.event("rebuild_started", other).await;
+    cluster.heal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
