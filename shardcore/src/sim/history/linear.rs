@@ -64,6 +64,16 @@ impl Placed {
 pub fn search<S: Clone + Eq + Hash>(
     spans: &[Span],
     start: S,
+    steps: impl FnMut(&S, usize) -> Vec<S>,
+) -> Verdict {
+    search_pruned(spans, start, |_, _| false, steps)
+}
+
+/// Like [`search`], but skips the states that `is_dead_end` rejects, given which operations are placed.
+pub fn search_pruned<S: Clone + Eq + Hash>(
+    spans: &[Span],
+    start: S,
+    is_dead_end: impl Fn(&S, &dyn Fn(usize) -> bool) -> bool,
     mut steps: impl FnMut(&S, usize) -> Vec<S>,
 ) -> Verdict {
     let owed = spans.iter().filter(|span| span.ret.is_some()).count();
@@ -79,6 +89,9 @@ pub fn search<S: Clone + Eq + Hash>(
         }
         if looks >= LOOKS_MAX {
             return Verdict::Undecided;
+        }
+        if is_dead_end(&state, &|at| placed.has(at)) {
+            continue;
         }
         // Reaching the same state with more of the optional operations used up cannot help.
         let earlier = seen.entry((placed.intersection(&known), state.clone())).or_default();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use felix_runtime::clock::Tick;
 
-use super::linear::{Span, Verdict, search};
+use super::linear::{Span, Verdict, search, search_pruned};
 
 /// Clocks of cores are whole milliseconds.
 const CLOCK_MS: u64 = 1;
@@ -291,7 +291,16 @@ pub fn check_key(history: &[Entry<KeyAsk, KeyTold>]) -> Result<(), String> {
                 Outcome::Told(_, KeyTold::Value(None, _) | KeyTold::Condition { applied: false, .. })
             )
     });
-    let verdict = search(&spans, None, |held: &Option<usize>, at| {
+    let observed = |(reader, at): (usize, &usize)| match history[*at].outcome {
+        Outcome::Told(_, KeyTold::Value(Some(put), _)) => Some((reader, kept.binary_search(&put).ok()?)),
+        _ => None,
+    };
+    let observations: Vec<(usize, usize)> = kept.iter().enumerate().filter_map(observed).collect();
+    // A value never returns once it is replaced, so whatever saw it must be placed by then.
+    let is_dead_end = |held: &Option<usize>, placed: &dyn Fn(usize) -> bool| {
+        observations.iter().any(|&(reader, put)| placed(put) && !placed(reader) && *held != Some(kept[put]))
+    };
+    let verdict = search_pruned(&spans, None, is_dead_end, |held: &Option<usize>, at| {
         let entry = &history[kept[at]];
         let found = states(history, *held, entry).into_iter();
         found.flat_map(|held| step(&versions, (kept[at], entry), held)).collect()
