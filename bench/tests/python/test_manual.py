@@ -35,21 +35,21 @@ ip link add wire type veth peer name wire netns $machine
 ip link set lo up; ip address add 10.0.0.1/24 dev wire; ip link set wire up
 load_machine 'ip link set lo up; ip address add 10.0.0.2/24 dev wire; ip link set wire up'
 """
-# Three brokers in the regions r0, r1 and r2. The Python client sends its first publish to the broker that it is given.
-REGIONS = f'''
+# For brokers in the regions r0, r1 and r2. Unlike the clients, the load generator never switches to the leader.
+REGIONS = """
 felix stream create home --durable --shards 4 --region r0 --replication-factor 1
-felix cache create bridged --region r0 2>&1 | grep '2 of 3 replicas'
+[[ $(felix cache create bridged --region r0 2>&1) = *'2 of 3 replicas'* ]]
 [ "$(felix shard ls --name home --leader broker-0 | wc -l)" = 5 ]
-felix shard ls --name bridged | grep -E 'broker-0 +broker-1 '
-(felix shard move home 0 --to broker-2 2>&1 || true) | grep region
-publish() {{
-  {sys.executable} -c 'import felix, sys; token = open("app.token").read().strip()
-felix.Client(sys.argv[1], tenant_id="acme", token=token, ca_file="ca.pem").publish("acme", "default", "home", b"x")' $1
-}}
-publish 127.0.0.1:5002
-(publish 127.0.0.1:5004 2>&1 || true) | grep "in this region"
-[ "$(felix sub home --from earliest --until-end)" = x ]
-'''
+until felix shard ls --name bridged | grep -E 'broker-0 +broker-1 '; do sleep 0.1; done
+[[ $(felix shard move home 0 --to broker-2 2>&1) = *"outside the shard's region"* ]]
+publish() {
+  felix-bench load --addr $1 --ca ca.pem --token-file app.token --tenant acme --stream home \\
+    --size 64 --batch 1 --inflight 1 --warmup 0s --duration 0.3s
+}
+until publish 127.0.0.1:5002; do sleep 0.1; done
+[[ $(publish 127.0.0.1:5004 2>&1) =~ \\ ([0-9]+)\\ refused,\\ 0\\ unanswered\\ of\\ ([0-9]+) ]]
+[ "${BASH_REMATCH[1]}" = "${BASH_REMATCH[2]}" ]
+"""
 
 
 def commands(page):

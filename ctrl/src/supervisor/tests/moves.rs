@@ -319,7 +319,8 @@ fn only_a_shard_without_a_majority_can_be_promoted_by_force() {
 fn a_forced_promotion_prefers_the_voter_to_a_copy_of_it() {
     let mut world = World::uniform(3, 1);
     for (n, broker) in world.brokers.iter_mut().enumerate() {
-        (broker.end, broker.replica) = (9, if n == 0 { broker.replica } else { 7 });
+        (broker.end, broker.in_sync) = (9, false);
+        broker.replica = if n == 0 { broker.replica } else { 7 };
     }
     world.run(5);
     world.order(|supervisor, now| supervisor.promote(FIRST, now)).unwrap();
