@@ -50,7 +50,7 @@ fn main() {
 fn time(what: &str, plan: impl FnOnce() -> usize) {
     let started = Instant::now();
     let steps = plan();
-    println!("{what}: {steps} steps in {:.0?}", started.elapsed());
+    println!("{what}: {steps} steps in {} ms", started.elapsed().as_millis());
 }
 
 fn parse<T: DeserializeOwned>(document: Value) -> T {
