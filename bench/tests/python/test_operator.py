@@ -142,7 +142,7 @@ def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluste
     restart(("", ".unmounted"))
     cluster.wait_for("/solo", "log_lost")
     cluster.wait_for("/orders")
-    assert "lose" in cluster.felix("placement abandon solo 0 --cache", check=False).stderr
+    until("it asks first", lambda: "lose every" in cluster.felix("placement abandon solo 0 --cache", False).stderr)
     restart(("", ".empty"), (".unmounted", ""))
     cluster.wait_for("")
     assert cluster.felix("placement abandon solo 0 --cache --yes", check=False).returncode == 4
