@@ -392,6 +392,8 @@ pub enum LogOrder {
     Refuse { key: ShardKey, why: Arc<str> },
     /// It is to be given away; `LogReleased` follows.
     Release { key: ShardKey },
+    /// The log's replica is about to be deleted while its stream lives on, so its clients are told that the shard has moved.
+    Vacate { key: ShardKey },
     /// Its stream was deleted, by name and incarnation; `LogDeleted` follows when that is durable. `source` as far as it is
     /// not open.
     Delete { key: ShardKey, volume: u16, source: LogSource },

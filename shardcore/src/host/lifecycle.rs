@@ -109,6 +109,7 @@ impl Hosts {
                     self.admin.push_back(FromCore::LogReleased { key, volume, source });
                 }
             }
+            LogOrder::Vacate { key } => self.remove_replica(key, Ending::Moved, env),
             LogOrder::Delete { key, volume, source } => {
                 let source = self.shared.granted.remove(&key).map_or(source, |grant| grant.source);
                 let open = self.withdraw(key, Ending::Deleted, env);

@@ -544,7 +544,8 @@ impl Agent {
         self.process.peer_listener && self.phase == Phase::Joined
     }
 
-    /// Asks the control plane to move the leaderships that were not handed over. The call outlives `stop`. If it fails, peers notice the exit.
+    /// Asks the control plane to move the leaderships that were not handed over. The call outlives `stop`.
+    /// If it fails, peers notice the exit.
     pub fn announce_shutdown(&mut self) {
         if self.sends_reports() {
             let (api, node, report) =

@@ -281,6 +281,9 @@ impl LogBook {
             let source = LogSource::Recovered(Box::new(LogState::empty(key)));
             self.places.entry(key).or_insert(Place::Held { volume, source });
         }
+        if let Some(&Place::At { core, .. }) = self.places.get(&key) {
+            orders.order(core, LogOrder::Vacate { key });
+        }
         self.delete(key, orders);
         !self.places.contains_key(&key)
     }

@@ -1,6 +1,6 @@
 //! Relays publishes and cache requests to the broker that owns their shard. Sans-io. Scope: one per core.
-//! Invariants: a forward travels one hop and is sent at most once, so a link keeps each shard's order; it holds credit
-//! until its reply; if the link fails first, its outcome is unknown.
+//! Invariants: a publish travels one hop and is resent only if it was handed back, so each shard's order holds; a forward
+//! holds credit until its reply; if the link fails first, its outcome is unknown.
 //! Not here: the links (`peer`), waiting for a link or for credit (`publishes`, `pending`).
 
 mod frame;
