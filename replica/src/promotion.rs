@@ -7,7 +7,7 @@ use crate::copy::LogCopy;
 use crate::peer::Peer;
 use crate::planted::Defect;
 use crate::storage::Storage;
-use crate::{Assignment, Batch, Body, Content, Halt, LOGS, Output, Takeover, Vote};
+use crate::{Assignment, Batch, Body, Content, Halt, LOGS, Output, Takeover, Vote, Voter};
 
 /// Offsets that are skipped when the true ceiling is unknown.
 const LOSSY_SKIP: u64 = 1 << 32;
@@ -67,9 +67,14 @@ impl Promotion {
         // A leader that has voted has stopped serving. If it is also intact, the best log has all that it acknowledged.
         let heard_from_leaders = |counts: fn(&Vote) -> bool| {
             let Takeover::Leased { previous } = &assignment.takeover else { return true };
-            let heard = |node: &NodeId| vote_of(node).is_some_and(counts);
-            previous.as_ref().is_some_and(|node| heard(node) || Defect::HandoverWithoutReply.planted())
-                || assignment.sets().flat_map(|(_, set)| set).all(|voter| heard(&voter.node))
+            // A wiped broker may vote in the next set with a new replica, which knows nothing of what the old one did.
+            let heard = |voter: &Voter| {
+                vote_of(&voter.node).is_some_and(|vote| vote.replica == voter.replica && counts(vote))
+            };
+            let led =
+                |node: &NodeId| assignment.voters.iter().any(|voter| voter.node == *node && heard(voter));
+            previous.as_ref().is_some_and(|node| led(node) || Defect::HandoverWithoutReply.planted())
+                || assignment.sets().flat_map(|(_, set)| set).all(heard)
         };
         let margin = if assignment.takeover == Takeover::Lossy { LOSSY_SKIP } else { 0 };
         let skips = power_lost

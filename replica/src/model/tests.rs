@@ -17,7 +17,8 @@ fn committed_records_survive_every_schedule() {
     let seeds = setting("FELIX_MODEL_SEEDS").unwrap_or(2_000) as usize;
     let (mut served, mut confirmed, mut lost) = (0, 0, 0);
     let (mut released, mut changes, mut handovers) = (0, 0, 0);
-    for seed in 0..seeds as u64 {
+    // 18726: a wiped leader's new replica was taken for the old one, so offsets were reused.
+    for seed in (0..seeds as u64).chain([18_726]) {
         let world = run(seed).unwrap_or_else(|violation| panic!("{violation}; SEED={seed}"));
         served += world.served;
         confirmed += world.confirmed;
