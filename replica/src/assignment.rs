@@ -16,7 +16,7 @@ pub struct Voter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub node: NodeId,
-    /// Changes when the broker is told to start over with new files.
+    /// Changes when the broker is ordered to start over with new files.
     pub salt: u64,
 }
 

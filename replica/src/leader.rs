@@ -55,7 +55,7 @@ pub struct Leader {
     status: Status,
     /// When followers get a status that differs only in its commit offsets.
     status_at: Option<Tick>,
-    /// The latest round that the host waits for, and the latest that it was told of.
+    /// The latest round that the host waits for, and the latest reported to it.
     wanted: u64,
     confirmed: u64,
     lease: Lease,

@@ -392,7 +392,7 @@ pub enum LogOrder {
     Refuse { key: ShardKey, why: Arc<str> },
     /// It is to be given away; `LogReleased` follows.
     Release { key: ShardKey },
-    /// The log's replica is about to be deleted while its stream lives on, so its clients are told that the shard has moved.
+    /// The log's replica is about to be deleted while its stream lives on, so its clients are redirected.
     Vacate { key: ShardKey },
     /// Its stream was deleted, by name and incarnation; `LogDeleted` follows when that is durable. `source` as far as it is
     /// not open.

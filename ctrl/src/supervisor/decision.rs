@@ -1,4 +1,4 @@
-//! A change to an assignment row, and how operators are told of it. Scope: values.
+//! A change to an assignment row, and the event that reports it. Scope: values.
 
 use felix_wire::control::{Assignment, MoveReason};
 

@@ -197,7 +197,7 @@ impl<'a> Serving<'a> {
             let stuck = complete && leaving == Some(&row.leader) && row.successor.is_none();
             return stuck.then(|| self.hand_over(&mut supervisor.loads())).flatten();
         }
-        // Two voters tolerate no failure, so a shard on its way to three waits for both.
+        // Two voters tolerate no failure, so a shard that grows to three waits for both.
         let premature = !complete && next.len() == 2 && quorum.voters.len() == 1;
         (!premature && self.has_in_sync_majority(&next)).then(|| {
             let mut edit = self.edit();
