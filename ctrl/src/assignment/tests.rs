@@ -7,6 +7,7 @@ use crate::catalog::{create_namespace, create_stream, create_tenant, delete_stre
 use crate::feed;
 use crate::ledger::Ledger;
 use crate::store::MemoryStore;
+use crate::supervisor::{Cause, Decision};
 use crate::tokens::SigningKeys;
 
 async fn world() -> Arc<Ledger> {
@@ -89,6 +90,34 @@ async fn a_seat_is_written_only_on_the_generation_it_was_planned_on() {
     }
     assert_eq!(apply_one(&ledger, token, seat("b", incarnation, Some(1))).await.unwrap(), WRITTEN);
     assert_eq!(now(&ledger), Some(("b".into(), 2)));
+}
+
+#[tokio::test]
+async fn a_stale_decision_writes_nothing() {
+    let ledger = world().await;
+    let incarnation = create(&ledger).await;
+    let earlier = ledger.write(take_over).await.unwrap();
+    let token = ledger.write(take_over).await.unwrap();
+    apply_one(&ledger, token, seat("a", incarnation, None)).await.unwrap();
+    let current = || ledger.list::<Assignment>(&row::assignments()).unwrap().remove(0);
+    let decide = |token, row: Assignment, to: &str| {
+        let row = Assignment { leader: to.to_owned(), ..row };
+        let decision = Decision { row, cause: Cause::Progress, from: String::new(), to: to.to_owned() };
+        let written =
+            ledger.write_now(|tx| crate::failover::apply(tx, Some(token), std::slice::from_ref(&decision)));
+        written.map(|written| written.len())
+    };
+    let first = current();
+    assert!(matches!(decide(earlier, first.clone(), "b"), Err(ApplyError::Fenced)));
+    assert_eq!(decide(token, first.clone(), "b").unwrap(), 1);
+    assert_eq!(decide(token, first, "c").unwrap(), 0);
+    let last = current();
+    assert_eq!(last.leader, "b");
+    ledger.write(|tx| delete_stream(tx, "t", "n", "s")).await.unwrap();
+    assert_eq!(decide(token, last.clone(), "c").unwrap(), 0);
+    apply_one(&ledger, token, seat("a", create(&ledger).await, None)).await.unwrap();
+    assert_eq!(decide(token, last, "c").unwrap(), 0);
+    assert_eq!(current().leader, "a");
 }
 
 #[tokio::test]

@@ -37,6 +37,8 @@ pub struct Machine {
     pub index: u8,
     /// The real instant that stands for `Tick::ZERO`.
     pub zero: Instant,
+    /// It shares its name with a running broker, which keeps the usual addresses.
+    pub is_clone: bool,
 }
 
 impl Machine {
@@ -49,7 +51,7 @@ impl Machine {
     }
 
     pub fn peer_addr(self) -> SocketAddr {
-        SocketAddr::new(self.addr().ip(), 5_001)
+        SocketAddr::from(([10, self.index, u8::from(self.is_clone), 1], 5_001))
     }
 
     /// The random id of one of its processes.
@@ -69,6 +71,8 @@ pub struct Broker {
     pub member: Member,
     /// `None` for an in-memory plan.
     pub storage: Option<Storage>,
+    /// Changes whenever its volumes are replaced, as the real control plane sees from their counter.
+    pub id_mask: u64,
     plan: Plan,
     wall: WallClock,
     /// Empty while the process is down.
@@ -94,6 +98,7 @@ impl Broker {
             threads: (0..running).map(|id| CoreThread::new(id, plan, machine, 0, &mut rng)).collect(),
             catalog: Catalog::new(plan, &mut rng),
             storage: plan.storage.as_ref().map(|storage| Storage::new(storage, plan.cores)),
+            id_mask: 0,
             plan: plan.clone(),
             wall: WallClock::new(&plan.clock_errors_ms),
             past: vec![0; Counter::ALL.len()],
@@ -153,7 +158,9 @@ impl Broker {
             *past += self.threads.iter().map(|thread| thread.core.count(*counter)).sum::<u64>();
         }
         self.threads.clear();
+        let stored = std::mem::take(&mut self.member.reports.stored);
         self.member = Member { cut_off: self.member.cut_off, ..Member::default() };
+        self.member.reports.stored = stored;
         if let Some(storage) = &mut self.storage {
             storage.ended(how, until);
         }

@@ -10,12 +10,14 @@ use super::plan::Plan;
 use crate::id::{Resource, StreamUid};
 use crate::snapshot::{Owner, StreamName, StreamRoute};
 
+#[derive(Clone)]
 pub struct Placement {
     core: u16,
     pub generation: u64,
 }
 
 /// The latest incarnation of a stream or cache.
+#[derive(Clone)]
 pub struct Entry {
     pub shards: Vec<Placement>,
     /// Counts from 1.
@@ -43,6 +45,7 @@ pub enum Change {
     Recreate,
 }
 
+#[derive(Clone)]
 pub struct Catalog {
     pub streams: Vec<Entry>,
     pub caches: Vec<Entry>,

@@ -41,6 +41,17 @@ pub enum ClusterFault {
     Rebuild,
     Demote,
     HandOver,
+    /// Somebody copies its volumes.
+    Snapshot,
+    /// It restarts from that copy.
+    RollBack,
+    /// A second machine starts from that copy under the same name. The original keeps running without the control plane.
+    Clone,
+    /// The original is switched off, and the clone restarts at its address.
+    EndOriginal,
+    /// The control plane saves its assignments, or goes back to them. The broker does not matter.
+    Backup,
+    Restore,
 }
 
 /// Adds brokers and their faults, and spreads the workload over a longer run.
@@ -91,13 +102,33 @@ pub fn add(plan: &mut Plan) {
         };
         plan.happenings.push((before(rng, plan.heal_at), Happening::Cluster { broker, fault }));
     }
+    add_old_copies(plan, victim, synced);
+    // Only stream histories can judge the loss of acknowledged writes.
+    plan.leased = plan.seed % 16 == 6 || plan.seed % 32 == 0;
     if may_suspend_votes(plan) {
-        let costs_a_vote =
-            |fault| matches!(fault, ClusterFault::Wipe | ClusterFault::Rebuild | ClusterFault::Demote);
+        use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
+        let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
         plan.happenings
             .retain(|(_, what)| !matches!(*what, Happening::Cluster { fault, .. } if costs_a_vote(fault)));
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
+}
+
+/// Brings back an old copy of the victim's volumes, or of the catalog, in a quarter of the plans.
+fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool) {
+    let rng = &mut SimRng::new(plan.seed ^ 0x01d_c0b1e5);
+    let mut times: [Tick; 3] = std::array::from_fn(|_| before(rng, plan.heal_at));
+    times.sort();
+    let faults: &[ClusterFault] = match plan.seed / 2 % 8 {
+        0 | 1 if !synced || plan.brokers == 2 || chance(rng, 25) => {
+            &[ClusterFault::Backup, ClusterFault::Restore]
+        }
+        0 => &[ClusterFault::Snapshot, ClusterFault::RollBack],
+        1 => &[ClusterFault::Snapshot, ClusterFault::Clone, ClusterFault::EndOriginal],
+        _ => &[],
+    };
+    let happening = |fault: &ClusterFault| Happening::Cluster { broker: victim, fault: *fault };
+    plan.happenings.extend(times.into_iter().zip(faults.iter().map(happening)));
 }
 
 /// A failed sync, or a power loss that tears a slot header, suspends a vote. With a wiped disk, that can leave no majority.

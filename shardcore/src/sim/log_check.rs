@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use felix_logstore::id::Fsync;
 use felix_logstore::retention::Retention;
 use felix_runtime::clock::Tick;
 
@@ -25,9 +24,10 @@ pub struct Life {
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
     pub now: Tick,
-    pub policy: Fsync,
+    /// Whether acks come before the sync, or before the followers have the record.
+    pub early_acks: bool,
     pub retention: Retention,
-    /// When power was lost.
+    /// When power was lost, or a new leader took over under `leader` consistency.
     pub losses: &'a [Tick],
     /// By stream, oldest first.
     pub lives: &'a [Vec<Life>],
@@ -112,7 +112,7 @@ fn check_start(
     for (_, record, sent) in model.sent().filter(|(of, _, sent)| *of == shard && sent.at > agreed) {
         let young = facts.now.saturating_since(sent.at).as_millis() < u128::from(age_ms);
         // Retention may drop the empty offsets that a power loss left in place of unsynced records.
-        let lost = facts.policy != Fsync::OnCommit && facts.losses.iter().any(|loss| *loss > sent.at);
+        let lost = facts.early_acks && facts.losses.iter().any(|loss| *loss > sent.at);
         if young && !lost && sent.fate == Fate::Acked && sent.offset.is_some_and(|offset| offset < kept.start)
         {
             return Err(format!("{shard:?}: {record:?} was removed before it was {age_ms} ms old: {sent:?}"));
@@ -157,7 +157,7 @@ fn check_promised(
         }
         let told = format!("{shard:?}: {promise:?} is not there, but {found:?}");
         match promise.loss(facts.losses) {
-            _ if facts.policy == Fsync::OnCommit => return Err(format!("{told}; acks wait for the sync")),
+            _ if !facts.early_acks => return Err(format!("{told}; acks wait for the sync")),
             None => return Err(format!("{told}; no power was lost since")),
             // An offset that somebody saw is not given to another record.
             Some(_) if found.is_some() => return Err(told),
@@ -183,7 +183,7 @@ fn check_given(
     let held: std::collections::BTreeSet<RecordId> = kept.records.values().copied().collect();
     for (_, record, at) in model.given().filter(|(of, ..)| *of == shard) {
         let Some(sent) = model.sent_one(shard, record).map(|sent| sent.at) else { continue };
-        let lost = facts.policy != Fsync::OnCommit && facts.losses.iter().any(|loss| *loss > sent);
+        let lost = facts.early_acks && facts.losses.iter().any(|loss| *loss > sent);
         if sent > agreed && !lost && !held.contains(&record) {
             return Err(format!("{shard:?}: {record:?} was given to somebody at {at} and is not there"));
         }

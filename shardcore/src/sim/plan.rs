@@ -170,6 +170,8 @@ pub struct Plan {
     pub seed: u64,
     /// More than one form a cluster.
     pub brokers: u8,
+    /// The cluster's shards have `leader` consistency.
+    pub leased: bool,
     pub cores: u16,
     pub limits: CoreLimits,
     pub send_window: u64,
@@ -199,6 +201,7 @@ impl Plan {
         Plan {
             seed: 1,
             brokers: 1,
+            leased: false,
             cores: 1,
             limits: CoreLimits::default(),
             send_window: 1 << 20,

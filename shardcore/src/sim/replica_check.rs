@@ -9,6 +9,7 @@ use felix_logstore::record;
 use felix_replica::{Batch, Body, Content, DiskOp, LOGS, Message, Output, ReplicaId, Voter};
 use felix_wire::id::{Generation, NodeId, Offset};
 
+use super::broker::Broker;
 use crate::hash::HashState;
 use crate::host::ReplicaStep;
 
@@ -18,15 +19,25 @@ type Verdict = Result<(), &'static str>;
 #[derive(Default)]
 pub struct ReplicaCheck {
     shards: BTreeMap<ShardKey, Shard>,
+    /// Leaders commit alone, so a failover may lose committed records.
+    leased: bool,
 }
 
 #[derive(Default)]
 struct Shard {
     /// The process that wrote the batches of each term.
     authors: BTreeMap<Generation, u64>,
-    /// By node and salt, the id and term of the last vote, while the node has the disk that it voted with.
-    votes: BTreeMap<(NodeId, u64), (Option<ReplicaId>, Generation)>,
+    /// The id and term of each replica's last vote.
+    votes: BTreeMap<Place, (Option<ReplicaId>, Generation)>,
     logs: [Log; LOGS],
+}
+
+/// Where a replica's files are.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    node: NodeId,
+    id_mask: u64,
+    salt: u64,
 }
 
 #[derive(Default)]
@@ -54,19 +65,23 @@ struct Written {
 struct Actor<'a> {
     node: &'a NodeId,
     process: u64,
+    id_mask: u64,
+    leased: bool,
     step: &'a ReplicaStep,
 }
 
 impl ReplicaCheck {
-    /// A broker has lost its disks.
-    pub fn wiped(&mut self, node: &NodeId) {
-        self.shards.values_mut().for_each(|shard| shard.votes.retain(|(voter, _), _| voter != node));
+    pub fn new(leased: bool) -> ReplicaCheck {
+        ReplicaCheck { leased, ..ReplicaCheck::default() }
     }
 
     /// # Errors
     /// The invariant that the step violates.
-    pub fn step(&mut self, node: &NodeId, process: u64, step: &ReplicaStep) -> Result<(), String> {
-        let (shard, actor) = (self.shards.entry(step.shard).or_default(), Actor { node, process, step });
+    pub fn step(&mut self, broker: &Broker, step: &ReplicaStep) -> Result<(), String> {
+        let node = &broker.machine.node_id();
+        let actor =
+            Actor { node, process: broker.process(), id_mask: broker.id_mask, leased: self.leased, step };
+        let shard = self.shards.entry(step.shard).or_default();
         let ReplicaStep { stored, histories, outputs, .. } = step;
         shard
             .check_state(&actor)
@@ -79,14 +94,17 @@ impl ReplicaCheck {
 
 impl Shard {
     fn check_state(&mut self, actor: &Actor<'_>) -> Verdict {
-        if let Some((id, voted)) = self.votes.get(&(actor.node.clone(), actor.step.salt)) {
+        if let Some((id, voted)) = self.votes.get(&actor.place()) {
             require(actor.id() == *id, "a voter's replica was deleted")?;
             require(actor.term() >= *voted || !actor.is_intact(), "an intact voter forgot its ballot")?;
         }
         for (index, log) in self.logs.iter_mut().enumerate() {
             let now = [actor.step.histories[index].first().end, actor.step.committed[index]];
             let before = log.bounds.insert((actor.process, actor.step.salt), now).unwrap_or_default();
-            require(now[0] >= before[0] && now[1] >= before[1], "a log start or commit offset went back")?;
+            require(
+                now[0] >= before[0] && (now[1] >= before[1] || actor.leased),
+                "a log start or commit offset went back",
+            )?;
         }
         Ok(())
     }
@@ -95,6 +113,7 @@ impl Shard {
         match output {
             Output::Disk(DiskOp::Append { log, batch }) => self.appended(actor, *log, batch),
             Output::Send { message, .. } => self.sent(actor, message),
+            Output::Committed { .. } | Output::Serving if actor.leased => Ok(()),
             Output::Committed { log, end } => self.logs[*log].committed(actor, *log, *end),
             Output::Serving => (0..LOGS).try_for_each(|log| self.logs[log].serving(actor, log)),
             Output::PowerLost => {
@@ -132,12 +151,12 @@ impl Shard {
             actor.step.stored.iter().all(|stored| (stored.term, stored.process) == ballot),
             "a vote or ack lacks its stored ballot",
         )?;
-        self.votes.insert((actor.node.clone(), actor.step.salt), (actor.id(), session.ballot.term));
+        self.votes.insert(actor.place(), (actor.id(), session.ballot.term));
         if let Body::Ack(ack) = body
             && ack.intact
         {
             for (log, ack) in self.logs.iter_mut().zip(ack.logs) {
-                let acked = log.acked.entry((session.ballot.term, actor.step.stored[0].id)).or_default();
+                let acked = log.acked.entry((session.ballot.term, actor.id().map(|id| id.0))).or_default();
                 *acked = ack.stored.max(*acked);
             }
         }
@@ -186,6 +205,10 @@ impl Log {
 }
 
 impl Actor<'_> {
+    fn place(&self) -> Place {
+        Place { node: self.node.clone(), id_mask: self.id_mask, salt: self.step.salt }
+    }
+
     fn term(&self) -> Generation {
         self.step.stored.iter().map(|stored| stored.term).max().unwrap_or_default()
     }
@@ -195,7 +218,10 @@ impl Actor<'_> {
     }
 
     fn id(&self) -> Option<ReplicaId> {
-        self.step.stored[0].id.filter(|id| self.step.stored[1].id == Some(*id)).map(ReplicaId)
+        self.step.stored[0]
+            .id
+            .filter(|id| self.step.stored[1].id == Some(*id))
+            .map(|id| ReplicaId(id ^ self.id_mask))
     }
 }
 

@@ -7,8 +7,9 @@ mod durable;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use felix_replica::Output;
 use felix_runtime::clock::Tick;
-use felix_runtime::sim::{Delivery, Faults, SimNet, SimRng};
+use felix_runtime::sim::{Delivery, DiskImage, Faults, SimNet, SimRng};
 
 use self::cluster::Healing;
 use self::durable::Durable;
@@ -66,6 +67,11 @@ pub struct Scenario {
     /// Set by the world.
     pub now: Tick,
     pub brokers: Vec<Broker>,
+    /// A broker whose clone has taken its place in `brokers`.
+    original: Option<Broker>,
+    snapshot: Option<DiskImage>,
+    /// Starts from a snapshot.
+    rollbacks: u64,
     /// `None` for a single broker.
     control: Option<Control>,
     next_control: Option<Tick>,
@@ -91,8 +97,8 @@ impl Scenario {
             Broker::new(&own, machine, rng.fork())
         };
         let brokers = machine.cluster(&plan).zip(0..).map(start).collect();
-        let control =
-            (plan.brokers > 1).then(|| Control::new(machine.cluster(&plan).map(Machine::node_id).collect()));
+        let members = machine.cluster(&plan).map(Machine::node_id).collect();
+        let control = (plan.brokers > 1).then(|| Control::new(members, plan.leased));
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
         let caches = plan.asks.as_ref().map_or(Vec::new(), |asks| asks.caches.clone());
         let shared = Shared {
@@ -105,12 +111,15 @@ impl Scenario {
         };
         let (now, durable) = (Tick::ZERO, Durable::new(&plan));
         Scenario {
+            replica_check: ReplicaCheck::new(plan.leased),
             plan,
             now,
             brokers,
+            original: None,
+            snapshot: None,
+            rollbacks: 0,
             next_control: control.is_some().then_some(now),
             control,
-            replica_check: ReplicaCheck::default(),
             healing: None,
             clients,
             shared,
@@ -121,29 +130,36 @@ impl Scenario {
     }
 
     pub fn has_address(&self, addr: SocketAddr) -> bool {
-        self.broker_at(addr).is_some() || self.clients.iter().any(|client| client.addr == addr)
+        let has = |broker: &Broker| broker.machine.peer_addr().ip() == addr.ip();
+        self.machines().any(has) || self.clients.iter().any(|client| client.addr == addr)
     }
 
     pub fn receive(&mut self, delivery: Delivery) {
         if let Some(client) = self.clients.iter_mut().find(|client| client.addr == delivery.to) {
             return client.receive(self.now, delivery);
         }
-        match (self.broker_at(delivery.from), self.broker_at(delivery.to)) {
-            (Some(from), Some(to)) if self.brokers[to].is_down() => {
-                self.brokers[from].unreachable(delivery.to)
-            }
-            (_, Some(to)) => self.brokers[to].receive(delivery),
-            (_, None) => {}
+        let refused = self.broker_at(delivery.to).is_some_and(|to| to.is_down());
+        if refused && let Some(from) = self.broker_at(delivery.from) {
+            from.unreachable(delivery.to);
+        } else if let Some(to) = self.broker_at(delivery.to) {
+            to.receive(delivery);
         }
     }
 
-    fn broker_at(&self, addr: SocketAddr) -> Option<usize> {
-        self.brokers.iter().position(|broker| broker.machine.addr().ip() == addr.ip())
+    /// Every running broker.
+    fn machines(&self) -> impl Iterator<Item = &Broker> {
+        self.brokers.iter().chain(&self.original)
+    }
+
+    fn broker_at(&mut self, addr: SocketAddr) -> Option<&mut Broker> {
+        let mut all = self.brokers.iter_mut().chain(&mut self.original);
+        all.find(|broker| broker.machine.peer_addr().ip() == addr.ip())
     }
 
     /// Changes the catalog at every broker. Returns false if the change does not apply.
     fn change(&mut self, resource: Resource, index: usize, change: Change) -> bool {
-        self.brokers.iter_mut().all(|broker| broker.change(self.now, resource, index, change))
+        let mut all = self.brokers.iter_mut().chain(&mut self.original);
+        all.all(|broker| broker.change(self.now, resource, index, change))
     }
 
     fn count(&self, counter: Counter) -> u64 {
@@ -161,7 +177,7 @@ impl Scenario {
         [
             happening,
             clients,
-            self.brokers.iter().filter_map(Broker::next).min(),
+            self.machines().filter_map(Broker::next).min(),
             self.next_control,
             self.next_storage(),
         ]
@@ -194,14 +210,17 @@ impl Scenario {
     /// Runs the broker, then its clients. The datagrams they send suffer this plan's network faults.
     pub fn step(&mut self, net: &mut SimNet) -> Result<(), String> {
         net.set_faults(self.plan.faults);
-        for broker in &mut self.brokers {
+        for broker in self.brokers.iter_mut().chain(&mut self.original) {
             #[cfg(test)]
             let ran = super::cost::counted(|| broker.run(self.now, net, &mut self.shared.trace));
             #[cfg(not(test))]
             let ran = broker.run(self.now, net, &mut self.shared.trace);
             ran?;
             for step in std::mem::take(&mut broker.member.steps) {
-                self.replica_check.step(&broker.machine.node_id(), broker.process(), &step)?;
+                self.replica_check.step(broker, &step)?;
+                if self.plan.leased && step.outputs.iter().any(|output| matches!(output, Output::Serving)) {
+                    self.durable.losses.push(self.now);
+                }
             }
         }
         // Most of a cluster's steps concern no client.
@@ -210,7 +229,7 @@ impl Scenario {
             self.check_cluster()?;
         }
         self.run_control();
-        let moving = !self.brokers.iter().all(Broker::agrees);
+        let moving = !self.machines().all(Broker::agrees);
         let (rules, excuses) = (&mut self.shared.histories.rules, &self.shared.excuses);
         rules.attempts_max = self.plan.limits.groups.attempts_max;
         (rules.lossy, rules.unsteady, rules.unreadable) =

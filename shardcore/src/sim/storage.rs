@@ -11,7 +11,7 @@ use felix_logstore::driver::Driver;
 use felix_logstore::recovery::{Recovery, Refusal, Refused};
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{BufPool, VolumeId};
-use felix_runtime::sim::{DiskFaults, SimDisk, SimRng};
+use felix_runtime::sim::{DiskFaults, DiskImage, SimDisk, SimRng};
 use felix_wire::id::CoreId;
 
 use super::disks::Disks;
@@ -105,6 +105,22 @@ impl Storage {
             small: false,
             fails: false,
         }
+    }
+
+    /// What a copy of the volumes taken now would hold.
+    pub fn snapshot(&mut self) -> DiskImage {
+        self.disks.machine().image_after_power_loss(&mut self.rng)
+    }
+
+    /// The storage of a new machine with empty volumes or those of `image`.
+    pub fn replacement(&self, image: Option<DiskImage>) -> Storage {
+        let mut new = Storage::new(&self.plan, self.cores);
+        if let Some(image) = image {
+            *new.disks.machine() = SimDisk::from_image(new.rng.next_u64(), image, self.plan.sound);
+            (new.boots, new.rng) = (self.boots + 1, SimRng::new(self.entropy));
+            new.heal();
+        }
+        new
     }
 
     /// How far the process is.

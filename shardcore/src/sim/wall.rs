@@ -6,6 +6,7 @@ use super::broker::UNIX_S;
 use crate::turn::core::Core;
 
 /// Outlives the broker's processes.
+#[derive(Clone)]
 pub struct WallClock {
     errors_ms: Vec<(Tick, i64)>,
     timeline: Timeline,

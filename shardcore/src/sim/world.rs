@@ -63,7 +63,7 @@ impl World {
             next += usize::from(plan.brokers);
             let last = u8::try_from(next - 1).expect("at most 256 brokers");
             let index = last - (plan.brokers - 1);
-            Scenario::new(plan, Machine { index, zero })
+            Scenario::new(plan, Machine { index, zero, is_clone: false })
         };
         let mut scenarios: Vec<_> = plans.into_iter().map(start).collect();
         let net = SimNet::new(scenarios[0].shared.rng.next_u64(), scenarios[0].plan.faults);

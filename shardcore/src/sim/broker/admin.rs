@@ -41,7 +41,7 @@ impl Broker {
                     self.threads[id].admin.push_back(Delayed { at, message: ToCore::Keys(keys) });
                 }
                 FromCore::Drained { .. } => self.threads[id].drained = true,
-                FromCore::Ready { .. } | FromCore::Tenants(_) => {}
+                FromCore::Ready { .. } | FromCore::Tenants(_) | FromCore::Usage { .. } => {}
                 FromCore::Replicas(reports) => {
                     reports.into_iter().try_for_each(|report| self.take_report(report, now, trace))?
                 }
@@ -85,6 +85,7 @@ impl Broker {
         }
         let mut routes = Routes::new(self.version, streams.into_iter().map(Arc::new), [Arc::from(TENANT)]);
         routes.cluster = cluster.unwrap_or_default();
+        routes.cluster.id_mask = self.id_mask;
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
             if !storage.is_up() {

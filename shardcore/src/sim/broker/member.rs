@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use felix_replica::Halt;
 use felix_runtime::clock::Tick;
+use felix_runtime::sim::DiskImage;
 
-use super::Broker;
+use super::{Broker, Machine};
 use crate::cluster::{self, Phase, ReplicaReport};
 use crate::host::ReplicaStep;
 use crate::sim::control::{Control, Reports, View};
 use crate::sim::storage::Storage;
 use crate::sim::storage_plan::End;
 use crate::sim::trace::Trace;
+
+/// Above the bits in which the ids of one broker's replicas differ.
+const ID_MASK_STEP: u64 = 1 << 32;
 
 /// See the module.
 #[derive(Default)]
@@ -49,6 +53,9 @@ impl Broker {
         self.member.changed_phase |= self.member.unassigned;
         let view = if self.member.unassigned { &control.view.without_shards() } else { &control.view };
         if self.member.view.as_ref() != Some(view) {
+            let current = view.assignments.iter().filter(|(shard, _)| !view.frozen.contains(shard));
+            self.member.reports.stored.extend(current.map(|(shard, own)| (*shard, own.clone())));
+            self.member.changed_phase |= !view.frozen.is_empty();
             self.member.view = Some(view.clone());
             self.send_routes(now);
         }
@@ -72,10 +79,29 @@ impl Broker {
         }
     }
 
-    /// Restarts it with empty volumes.
-    pub fn wipe(&mut self, now: Tick) {
+    /// Restarts it with empty volumes, or with an old copy of them.
+    pub fn replace_disks(&mut self, now: Tick, image: Option<DiskImage>) {
         self.end(now, End::Kill, Duration::ZERO);
-        self.storage = self.storage.take().map(|old| Storage::new(&old.plan, self.plan.cores));
+        self.storage = self.storage.take().map(|old| old.replacement(image));
+        self.member.reports.stored.clear();
+        self.id_mask += ID_MASK_STEP;
+    }
+
+    /// Becomes a second machine that starts from `image`. Returns the original, which loses the control plane.
+    pub fn clone_from_image(&mut self, image: DiskImage) -> Broker {
+        let clone = Broker {
+            catalog: self.catalog.clone(),
+            storage: self.storage.as_ref().map(|own| own.replacement(Some(image))),
+            id_mask: self.id_mask + ID_MASK_STEP,
+            wall: self.wall.clone(),
+            past: self.past.clone(),
+            starts: self.starts,
+            version: self.version,
+            catalog_version: self.catalog_version,
+            ..Broker::new(&self.plan, Machine { is_clone: true, ..self.machine }, self.rng.fork())
+        };
+        self.member.cut_off = true;
+        std::mem::replace(self, clone)
     }
 
     pub(super) fn take_report(

@@ -12,8 +12,12 @@ use super::Scenario;
 use crate::cluster::{Phase, ReplicaReport};
 use crate::count::counters::Counter;
 use crate::id::ShardId;
+use crate::sim::broker::{Broker, Machine};
 use crate::sim::cluster_plan::ClusterFault;
+use crate::sim::control::Control;
 use crate::sim::plan::on;
+use crate::sim::storage::Storage;
+use crate::sim::storage_plan::End;
 
 /// How often brokers may exchange news with the control plane.
 const CONTROL_EVERY: Duration = Duration::from_millis(25);
@@ -68,7 +72,7 @@ impl Scenario {
     }
 
     pub(super) fn run_control(&mut self) {
-        for broker in &mut self.brokers {
+        for broker in self.brokers.iter_mut().chain(&mut self.original) {
             if std::mem::take(&mut broker.member.changed_phase) {
                 self.shared.histories.void_claims(self.now);
             }
@@ -85,18 +89,41 @@ impl Scenario {
     }
 
     pub(super) fn inject(&mut self, index: usize, fault: ClusterFault, net: &mut SimNet) {
-        let (now, machine) = (self.now, self.brokers[index].machine);
+        // Cuts apply to the usual addresses, whoever has them.
+        let usual = |broker: &Broker| Machine { is_clone: false, ..broker.machine };
+        let (now, machine) = (self.now, usual(&self.brokers[index]));
         match fault {
             ClusterFault::Restart { how, down } => self.restart(index, how, down),
-            ClusterFault::Wipe => {
-                self.brokers[index].wipe(now);
-                self.replica_check.wiped(&machine.node_id());
+            ClusterFault::Wipe => self.brokers[index].replace_disks(now, None),
+            ClusterFault::Snapshot => {
+                self.snapshot = self.brokers[index].storage.as_mut().map(Storage::snapshot)
             }
+            ClusterFault::RollBack | ClusterFault::Clone => {
+                let (broker, Some(image)) = (&mut self.brokers[index], self.snapshot.take()) else { return };
+                self.shared.trace.note(now, "starts from a snapshot", [index as u64, 0, 0]);
+                self.rollbacks += 1;
+                if fault == ClusterFault::Clone && broker.is_up() {
+                    self.original = Some(broker.clone_from_image(image));
+                } else {
+                    broker.replace_disks(now, Some(image));
+                }
+            }
+            ClusterFault::EndOriginal => {
+                if self.original.take().is_some() {
+                    self.restart(index, End::Kill, Duration::ZERO);
+                    self.brokers[index].machine = machine;
+                }
+            }
+            ClusterFault::Backup => self
+                .control
+                .iter_mut()
+                .for_each(|control| control.backup.clone_from(&control.view.assignments)),
+            ClusterFault::Restore => self.control.iter_mut().for_each(Control::restore),
             ClusterFault::Pause(time) => {
                 (0..=self.plan.cores).for_each(|core| self.brokers[index].pause(core, now + time))
             }
             ClusterFault::Cut { to } => {
-                net.cut(machine.peer_addr(), self.brokers[usize::from(to)].machine.peer_addr())
+                net.cut(machine.peer_addr(), usual(&self.brokers[usize::from(to)]).peer_addr())
             }
             ClusterFault::CutControl => self.brokers[index].member.cut_off = true,
             ClusterFault::Unassign => self.brokers[index].member.unassigned = true,
@@ -104,8 +131,8 @@ impl Scenario {
                 self.brokers[index].member.unassigned = false;
                 self.brokers[index].member.cut_off = false;
                 for other in &self.brokers {
-                    net.heal(machine.peer_addr(), other.machine.peer_addr());
-                    net.heal(other.machine.peer_addr(), machine.peer_addr());
+                    net.heal(machine.peer_addr(), usual(other).peer_addr());
+                    net.heal(usual(other).peer_addr(), machine.peer_addr());
                 }
             }
             ClusterFault::Appoint | ClusterFault::Rebuild | ClusterFault::Demote | ClusterFault::HandOver => {
@@ -147,6 +174,9 @@ impl Scenario {
             ("failovers", self.control.as_ref()?.failovers),
             ("handovers", self.control.as_ref()?.handovers),
             ("voter changes", self.control.as_ref()?.voter_changes),
+            ("voters recovered", self.control.as_ref()?.recoveries),
+            ("rollbacks and clones", self.rollbacks),
+            ("leases", u64::from(self.plan.leased)),
             ("quorum timeouts", self.count(Counter::QuorumTimeouts)),
             ("a majority lost power", self.count(Counter::QuorumLostPower)),
             ("compacted segments", self.count(Counter::LogCompactedSegments)),

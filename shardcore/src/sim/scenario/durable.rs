@@ -41,7 +41,7 @@ pub struct Excuses {
     pub unreadable: bool,
     /// Logs have failed, moved or ended: of some writes nobody may know the outcome.
     pub unsettled: bool,
-    /// Power was lost, and acked records need not be synced.
+    /// Acked records may be lost: power failed before a sync, or a leader acknowledges alone.
     pub lossy: bool,
     /// Retention removes records.
     pub retention: bool,
@@ -53,7 +53,7 @@ pub struct Durable {
     next: usize,
     /// Every life of every stream.
     pub lives: Vec<Vec<Life>>,
-    /// When power was lost.
+    /// When acked records may have been lost.
     pub losses: Vec<Tick>,
     lost_power: BTreeSet<usize>,
     /// Restarts because a log had failed.
@@ -88,6 +88,7 @@ impl Excuses {
             cluster,
             restarted: cluster,
             unsettled: cluster,
+            lossy: plan.leased,
             ..Excuses::default()
         }
     }
@@ -306,7 +307,7 @@ impl Scenario {
         let Some(storage) = &self.plan.storage else { return Ok(()) };
         let facts = Facts {
             now: self.now,
-            policy: storage.policy,
+            early_acks: storage.policy != Fsync::OnCommit || self.plan.leased,
             retention: storage.retention,
             losses: &self.durable.losses,
             lives: &self.durable.lives,
