@@ -5,6 +5,7 @@
 //! Not here: who may call what (felix-ctrl), signatures of tokens (the process that mints or checks them).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
+mod access;
 mod assignment;
 #[cfg(feature = "peer")]
 pub mod binary;
@@ -12,6 +13,7 @@ mod catalog;
 mod grants;
 mod health;
 mod identity;
+mod join;
 mod moves;
 mod name;
 mod node;
@@ -24,6 +26,11 @@ mod replication;
 mod retention;
 mod token;
 
+pub use access::{
+    Allowance, AuditEntry, AuthSnapshot, DelegateRequest, DelegatedToken, ExchangeRequest, IssuedToken,
+    KeyRequest, PerCore, Quota, QuotaView, RefreshRequest, RevokeRequest, Revoked, ServiceKey, SigningKeyIds,
+    TOKEN_EXCHANGE_GRANT, TenantAuth, Usage,
+};
 pub use assignment::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, AssignmentState, MoveReason, ResourceKind,
 };
@@ -37,6 +44,11 @@ pub use health::{
     ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, ReplicaView, ShardStatus, ShardView,
 };
 pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
+pub use join::{
+    Authorities, ClientCertificate, ClientCertificateRequest, Enrollment, Initialized, Instance, Invite,
+    InviteRequest, JoinRequest, JoinToken, MemberRemoval, MemberView, PRINCIPAL_URI, TENANT_URI,
+    percent_encode,
+};
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};
 pub use node::{

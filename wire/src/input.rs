@@ -18,7 +18,7 @@ mod text;
 mod value;
 
 pub use address::{host_port, socket_addr};
-pub use file::{FILE_BYTES_MAX, read_pem, read_text, read_text_from, read_token};
+pub use file::{FILE_BYTES_MAX, read_pem, read_text, read_text_from, read_token, sync_parent, write_private};
 pub use text::{escape, excerpt};
 #[cfg(feature = "input")]
 pub use value::{

@@ -6,6 +6,7 @@ use super::{KeyRouting, Quorum};
 
 /// What a shard belongs to. Absent in JSON means stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ResourceKind {
     Cache,
@@ -15,6 +16,7 @@ pub enum ResourceKind {
 
 /// Names one shard. `stream` is the stream's or the cache's name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AssignmentKey {
     pub tenant_id: String,
     pub namespace: String,
@@ -25,6 +27,7 @@ pub struct AssignmentKey {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum AssignmentState {
     Assigning,
@@ -33,6 +36,7 @@ pub enum AssignmentState {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum MoveReason {
     Drain,
@@ -55,6 +59,7 @@ impl MoveReason {
 
 /// The owner of one shard at one generation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Assignment {
     #[serde(flatten)]
     pub key: AssignmentKey,
@@ -87,6 +92,7 @@ pub struct Assignment {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub enum AssignmentOp {
     Assigned,
@@ -96,6 +102,7 @@ pub enum AssignmentOp {
 
 /// One entry of the assignment feed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AssignmentChange {
     pub seq: u64,
     pub op: AssignmentOp,

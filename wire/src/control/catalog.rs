@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Tenant {
     pub tenant_id: String,
     #[serde(default)]
@@ -13,6 +14,7 @@ pub struct Tenant {
 pub type TenantCreate = Tenant;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Namespace {
     pub tenant_id: String,
     pub namespace: String,
@@ -22,6 +24,7 @@ pub struct Namespace {
 
 /// Body of `POST /v1/tenants/{t}/namespaces`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NamespaceCreate {
     pub namespace: String,
     #[serde(default)]
@@ -30,6 +33,7 @@ pub struct NamespaceCreate {
 
 /// Recorded, not enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum StreamKind {
     Stream,
     Queue,
@@ -37,6 +41,7 @@ pub enum StreamKind {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum Consistency {
     #[default]
     Leader,
@@ -45,6 +50,7 @@ pub enum Consistency {
 
 /// Recorded, not enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum Delivery {
     AtMostOnce,
     AtLeastOnce,
@@ -52,6 +58,7 @@ pub enum Delivery {
 
 /// How a key's hash becomes a shard. Left out of answers when modulo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum KeyRouting {
     Modulo,
@@ -60,6 +67,7 @@ pub enum KeyRouting {
 
 /// None means the broker's default; 0 is refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Retention {
     #[serde(default)]
     pub max_age_seconds: Option<u64>,
@@ -68,6 +76,7 @@ pub struct Retention {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Stream {
     pub tenant_id: String,
     pub namespace: String,
@@ -92,6 +101,7 @@ pub struct Stream {
 
 /// Body of `POST .../streams`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamCreate {
     pub stream: String,
     pub kind: StreamKind,
@@ -111,6 +121,7 @@ pub struct StreamCreate {
 
 /// Body of `PATCH .../streams/{s}`; an absent member stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
@@ -125,6 +136,7 @@ pub struct StreamPatch {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Cache {
     pub tenant_id: String,
     pub namespace: String,
@@ -146,6 +158,7 @@ pub struct Cache {
 
 /// A cache as the REST API returns it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CacheView {
     #[serde(flatten)]
     pub cache: Cache,
@@ -156,6 +169,7 @@ pub struct CacheView {
 
 /// Body of `POST .../caches`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CacheCreate {
     pub cache: String,
     #[serde(default)]
@@ -172,6 +186,7 @@ pub struct CacheCreate {
 
 /// Body of `PATCH .../caches/{c}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CachePatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display_name: Option<String>,
@@ -182,6 +197,7 @@ pub struct CachePatch {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub enum CatalogOp {
     Created,
@@ -190,12 +206,14 @@ pub enum CatalogOp {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NamespaceKey {
     pub tenant_id: String,
     pub namespace: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamKey {
     pub tenant_id: String,
     pub namespace: String,
@@ -203,6 +221,7 @@ pub struct StreamKey {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CacheKey {
     pub tenant_id: String,
     pub namespace: String,
@@ -211,6 +230,7 @@ pub struct CacheKey {
 
 /// One entry of the tenant feed. `tenant` is None exactly for `deleted`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TenantChange {
     pub seq: u64,
     pub op: CatalogOp,
@@ -221,6 +241,7 @@ pub struct TenantChange {
 
 /// One entry of the namespace feed. `namespace` is None exactly for `deleted`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NamespaceChange {
     pub seq: u64,
     pub op: CatalogOp,
@@ -231,6 +252,7 @@ pub struct NamespaceChange {
 
 /// One entry of the stream feed. `stream` is None exactly for `deleted`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamChange {
     pub seq: u64,
     pub op: CatalogOp,
@@ -244,6 +266,7 @@ pub struct StreamChange {
 
 /// One entry of the cache feed. `cache` is None exactly for `deleted`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CacheChange {
     pub seq: u64,
     pub op: CatalogOp,

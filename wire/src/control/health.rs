@@ -7,6 +7,7 @@ use super::Assignment;
 
 /// An item of `GET /v1/shard-assignments`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ShardView {
     #[serde(flatten)]
     pub assignment: Assignment,
@@ -16,6 +17,7 @@ pub struct ShardView {
 
 /// A shard as its brokers last reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ShardStatus {
     /// `serving`, `creating`, `electing`, `unavailable` or `frozen`.
     pub state: String,
@@ -25,6 +27,7 @@ pub struct ShardStatus {
 
 /// One broker's replica of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReplicaView {
     pub node_id: String,
     /// `in_sync`, `catching_up`, `starting`, `rebuilding`, `down`, `lost`, `damaged`, `failed` or `diverged`.
@@ -35,6 +38,7 @@ pub struct ReplicaView {
 
 /// Response of `GET /v1/cluster/health`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
     /// No finding is a warning or critical.
     pub healthy: bool,
@@ -51,6 +55,7 @@ pub struct ClusterHealth {
 
 /// One problem, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Finding {
     /// `critical`, `warning` or `info`.
     pub severity: String,
@@ -62,6 +67,7 @@ pub struct Finding {
 
 /// An item of `GET /v1/cluster/events`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterEvent {
     pub at_millis: u64,
     pub kind: String,
@@ -71,6 +77,7 @@ pub struct ClusterEvent {
 
 /// Response of `GET /v1/fleet/features`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FleetFeatures {
     /// The features that every live or draining broker has.
     pub supported: Vec<String>,
@@ -81,6 +88,7 @@ pub struct FleetFeatures {
 
 /// One feature that this control plane knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FeatureView {
     pub feature: String,
     /// `enabled`, `automatic` (enabled on first use), `ready` or `blocked`.

@@ -11,6 +11,7 @@ pub const UNKNOWN_VOLUME: &str = "unknown";
 
 /// Body of `POST /v1/nodes`. Older brokers send no identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Registration {
     #[serde(flatten)]
     pub node: RegisterNode,
@@ -25,6 +26,7 @@ pub struct Registration {
 
 /// The process and the storage behind a node id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct NodeIdentity {
     /// Random, and different at every start.
@@ -54,6 +56,7 @@ impl NodeIdentity {
 
 /// One storage directory of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeVolume {
     pub id: String,
     /// For messages only: a volume may move.

@@ -6,6 +6,7 @@ use super::{Assignment, AssignmentKey, MoveReason, is_default};
 
 /// Body of `POST /v1/shard-moves`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MoveRequest {
     #[serde(flatten)]
     pub key: AssignmentKey,
@@ -17,6 +18,7 @@ pub struct MoveRequest {
 
 /// Response to starting or cancelling a move, and to promoting or abandoning a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MoveAnswer {
     /// `stage`, `fence`, `cancel`, `promote` or `discard`.
     pub step: String,
@@ -38,6 +40,7 @@ pub struct MoveAnswer {
 
 /// Response of `GET /v1/shard-moves` and `GET /v1/placement/plan`, and without items of pause and resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlacementList<T> {
     pub paused: bool,
     pub items: Vec<T>,
@@ -45,6 +48,7 @@ pub struct PlacementList<T> {
 
 /// A move in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MoveView {
     #[serde(flatten)]
     pub key: AssignmentKey,
@@ -69,6 +73,7 @@ pub struct MoveView {
 
 /// What placement does, or cannot do, about one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanItem {
     #[serde(flatten)]
     pub key: AssignmentKey,
@@ -83,6 +88,7 @@ pub struct PlanItem {
 
 /// Response of `GET /v1/nodes/{id}/drain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainStatus {
     pub draining: bool,
     /// Shards that still name the broker.

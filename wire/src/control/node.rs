@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{RandomId, RegionBridges, is_default};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Lifecycle {
     /// Registered and heard of.
@@ -32,6 +33,7 @@ impl Lifecycle {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Capacity {
     /// Hard cap on leaderships and copies; None is no cap.
     #[serde(default)]
@@ -48,6 +50,7 @@ impl Default for Capacity {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeSpec {
     /// `ip:port` of the broker-internal listener; unique, port not 0.
     pub advertise_addr: String,
@@ -67,6 +70,7 @@ pub struct NodeSpec {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeStatus {
     pub lifecycle: Lifecycle,
     /// The control plane's wall clock.
@@ -85,6 +89,7 @@ pub struct NodeStatus {
 
 /// What has happened to a broker's volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct NodeStorage {
     /// Mixed into all its replica ids. It changes when a volume was rolled back, which takes their votes away.
@@ -99,6 +104,7 @@ pub struct NodeStorage {
 
 /// The running process of a broker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeProcess {
     pub id: RandomId,
     pub cores: u16,
@@ -109,6 +115,7 @@ pub struct NodeProcess {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Node {
     pub node_id: String,
     pub spec: NodeSpec,
@@ -129,6 +136,7 @@ impl Node {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodePlacement {
     /// New shards may go there.
     pub eligible: bool,
@@ -142,6 +150,7 @@ pub struct NodePlacement {
 
 /// Answer of the GET routes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeView {
     pub node: Node,
     pub placement: NodePlacement,
@@ -151,6 +160,7 @@ pub struct NodeView {
 
 /// The shards of one broker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeLoad {
     pub leaders: usize,
     /// Includes the shards that it leads.
@@ -159,6 +169,7 @@ pub struct NodeLoad {
 
 /// Response of `GET /v1/nodes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodePage {
     pub items: Vec<NodeView>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -172,6 +183,7 @@ pub struct NodePage {
 
 /// Body of `POST /v1/nodes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RegisterNode {
     pub node_id: String,
     #[serde(flatten)]
@@ -181,6 +193,7 @@ pub struct RegisterNode {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RegisterAnswer {
     pub node: Node,
     pub heartbeat_interval_ms: u64,
@@ -192,6 +205,7 @@ pub struct RegisterAnswer {
 
 /// Body of `POST /v1/nodes/{id}/heartbeat`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Heartbeat {
     /// From the registration's answer; an older one is refused.
     pub incarnation: u64,
@@ -204,6 +218,7 @@ pub struct Heartbeat {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HeartbeatAnswer {
     pub node_id: String,
     /// `down` and `left` mean: register again.

@@ -9,6 +9,7 @@ pub const ORPHANS_MAX: usize = 10_000;
 
 /// The catalog entry that a set of logs belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Definition {
     Stream(Stream),
@@ -62,6 +63,7 @@ pub fn incarnation_id(kind: ResourceKind, path: [&str; 3], incarnation: u64) -> 
 
 /// One broker's logs of one incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Orphan {
     pub incarnation: u64,
     /// Absent if the broker cannot name the logs.
@@ -87,12 +89,14 @@ impl Orphan {
 
 /// Body of `POST /v1/nodes/{id}/orphans`. It replaces the broker's previous report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrphanReport {
     pub items: Vec<Orphan>,
 }
 
 /// Response to an [`OrphanReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrphanOrders {
     /// Ids of the reported orphans that have a tombstone.
     pub delete: Vec<String>,
@@ -100,6 +104,7 @@ pub struct OrphanOrders {
 
 /// An item of `GET /v1/cluster/orphans`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrphanView {
     pub id: String,
     pub node_id: String,
@@ -109,6 +114,7 @@ pub struct OrphanView {
 
 /// Body of `POST /v1/cluster/orphans/adopt` and `.../discard`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrphanRequest {
     pub id: String,
     /// Adopt even if some shards are on no running broker; those start empty.

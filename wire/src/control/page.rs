@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// One page of a listing. No `next_cursor` means it is the last one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Page<T> {
     pub items: Vec<T>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -12,6 +13,7 @@ pub struct Page<T> {
 
 /// Everything of one kind at one point; `next_seq` is that point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Snapshot<T> {
     pub items: Vec<T>,
     pub next_seq: u64,
@@ -22,6 +24,7 @@ pub struct Snapshot<T> {
 /// A consumer at `since` must take a new snapshot when the first `seq` is greater than `since`, when the page is empty
 /// and `next_seq` is greater than `since`, or when `next_seq` is smaller than `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Changes<T> {
     pub items: Vec<T>,
     pub next_seq: u64,
@@ -29,8 +32,9 @@ pub struct Changes<T> {
 
 /// Body of every answer that is not a success.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ErrorBody {
-    /// One of control-plane-api 1.2; for programs.
+    /// A stable code for programs, such as `not_found`.
     pub code: String,
     /// For people.
     pub message: String,
@@ -40,6 +44,7 @@ pub struct ErrorBody {
 
 /// Answer of `GET /v1/system/info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SystemInfo {
     pub region_id: String,
     pub api_version: String,
@@ -50,6 +55,7 @@ pub struct SystemInfo {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SystemFeatures {
     pub durable_storage: bool,
     pub tiered_storage: bool,
@@ -58,6 +64,7 @@ pub struct SystemFeatures {
 
 /// Answer of the health, live and ready routes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SystemHealth {
     pub status: String,
 }

@@ -6,6 +6,7 @@ use super::{Assignment, RandomId, ShardRef, is_default};
 
 /// The replication state in an assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Quorum {
     /// The generation at which the leader was appointed; 0 while there are no voters.
     pub term: u64,
@@ -54,6 +55,7 @@ pub struct Quorum {
 
 /// One vote in a shard's majority.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Voter {
     pub node_id: String,
     /// `None` if the vote is vacant: it counts towards the size of a majority, but nobody casts it.
@@ -62,6 +64,7 @@ pub struct Voter {
 
 /// One replica's logs on one broker. The salt is mixed into their keys, because a deleted key is never used again.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Salted {
     pub node_id: String,
     pub salt: u64,
@@ -69,6 +72,7 @@ pub struct Salted {
 
 /// What a new leader must assume about earlier terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Takeover {
     #[default]

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Pairs of a source and a destination region. A bridge is directional and not transitive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RegionBridges(Vec<(String, String)>);
 
 impl RegionBridges {

@@ -11,6 +11,7 @@ pub const REPORT_REPLICAS_MAX: usize = 2_048;
 
 /// The random id of a process or replica. JSON carries it as hex text, because many parsers round numbers above 2^53.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct RandomId(pub u64);
 
@@ -30,6 +31,7 @@ impl From<RandomId> for String {
 
 /// A shard. No two streams or caches of a catalog share an incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ShardRef {
     pub incarnation: u64,
     pub index: u32,
@@ -37,6 +39,7 @@ pub struct ShardRef {
 
 /// Body of `POST /v1/nodes/{id}/replicas`, sent on every important change and at least once a second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BrokerReport {
     pub process: RandomId,
     /// Rises with each report of a process, so that a delayed report is ignored.
@@ -60,6 +63,7 @@ pub struct BrokerReport {
 
 /// What a broker has stored about a shard's members, and which deletion orders it has carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Membership {
     pub shard: ShardRef,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -71,6 +75,7 @@ pub struct Membership {
 
 /// Response to a [`BrokerReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReportAck {
     /// Changes when the control plane restarts. The broker must then report all its replicas again.
     pub epoch: RandomId,
@@ -81,6 +86,7 @@ pub struct ReportAck {
 
 /// A broker process that does not answer pings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Suspect {
     pub node_id: String,
     pub process: RandomId,
@@ -88,6 +94,7 @@ pub struct Suspect {
 
 /// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReplicaStatus {
     pub shard: ShardRef,
     /// Absent if its logs cannot be opened.
@@ -121,6 +128,7 @@ pub struct ReplicaStatus {
 
 /// What a replica is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaPhase {
     Following,
@@ -141,6 +149,7 @@ pub enum ReplicaPhase {
 
 /// A follower's progress as its leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FollowerStatus {
     pub node_id: String,
     /// The replica that it is connected to.

@@ -22,6 +22,7 @@ impl Retention {
 
 /// A stream as the REST API returns it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct StreamView {
     #[serde(flatten)]

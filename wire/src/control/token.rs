@@ -7,6 +7,7 @@ pub const TOKEN_ISSUER: &str = "felix-auth";
 
 /// Who a token is for; a token is for exactly one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum Audience {
     #[default]
     #[serde(rename = "felix-broker")]
@@ -57,6 +58,7 @@ pub struct ActClaim {
 
 /// A public Ed25519 key (RFC 8037).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Jwk {
     pub kty: String,
     pub crv: String,
@@ -77,12 +79,14 @@ impl Jwk {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Jwks {
     pub keys: Vec<Jwk>,
 }
 
 /// An outside identity provider a tenant trusts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct IdpIssuer {
     pub issuer: String,
     #[serde(default)]
@@ -96,6 +100,7 @@ pub struct IdpIssuer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClaimMappings {
     #[serde(default = "sub")]
     pub subject_claim: String,
@@ -109,8 +114,9 @@ impl Default for ClaimMappings {
     }
 }
 
-/// A role's (or principal's) right.
+/// Gives a role or principal one permission.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PolicyRule {
     pub subject: String,
     pub object: String,
@@ -119,6 +125,7 @@ pub struct PolicyRule {
 
 /// Membership of a user or group in a role.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GroupingRule {
     pub user: String,
     pub role: String,
@@ -147,15 +154,16 @@ pub struct BootstrapAnswer {
     pub status: String,
 }
 
-/// Body of `POST /internal/bootstrap/tenants/{t}/dev-token`.
+/// Asks for a token with the given permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DevTokenRequest {
     /// `sub` of the token.
     pub principal: String,
-    /// Permission strings; what they imply is added (3.3).
+    /// Permission strings; the permissions that they imply are added.
     #[serde(default)]
     pub permissions: Vec<String>,
-    /// Life of the token; absent means the server's default.
+    /// The token's lifetime; absent means the server's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u64>,
     #[serde(default)]
@@ -163,6 +171,7 @@ pub struct DevTokenRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DevTokenAnswer {
     pub felix_token: String,
     /// Seconds from now.

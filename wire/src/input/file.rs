@@ -1,8 +1,8 @@
-//! Reads small text files (configuration, certificates, tokens), whichever editor saved them.
+//! Reads small text files (configuration, certificates, tokens), whichever editor saved them, and writes them safely.
 //! Errors never quote the contents, which may be secret. The caller adds the path.
 
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 
 /// The largest file accepted: several times a bundle of every public certificate authority.
@@ -61,6 +61,38 @@ pub fn read_token(path: impl AsRef<Path>) -> io::Result<String> {
         return Err(invalid("expected only a token: one line of at most 64 KiB, without spaces"));
     }
     Ok(token.to_owned())
+}
+
+/// Atomically and durably replaces a file. Only its owner can read it.
+///
+/// # Errors
+/// Writing, syncing or renaming failed. `path` is never left partly written.
+pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut staged = path.as_os_str().to_owned();
+    staged.push(format!(".{}.tmp", std::process::id()));
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let written = options.write(true).create(true).truncate(true).open(&staged).and_then(|mut file| {
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&staged, path)?;
+        sync_parent(path)
+    });
+    written.inspect_err(|_| _ = fs::remove_file(&staged))
+}
+
+/// Makes the name of `path` durable, where the parent directory allows it.
+///
+/// # Errors
+/// The directory cannot be opened or synced.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+    let Some(parent) = path.parent() else { return Ok(()) };
+    match File::open(Path::new(".").join(parent)).and_then(|parent| parent.sync_all()) {
+        Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | ReadOnlyFilesystem) => Ok(()),
+        synced => synced,
+    }
 }
 
 /// Reads up to the limit and converts UTF-16, which Windows PowerShell writes by default, to UTF-8.
