@@ -2,83 +2,119 @@
 //! Owns: the order of checks. Invariants: the credential is checked before anything is looked up, the right before
 //! existence; every answer that is not a success carries an `ErrorBody` and a request id.
 //! Not here: decisions (`catalog`, `registry`, `assignment`), sockets (`service`).
-//!
-//! Not served yet, and answered 404: token exchange, refresh and delegation, signing-key rotation, RBAC rules,
-//! the region list, the OpenAPI document.
 
 mod assignments;
 mod auth;
+pub(crate) mod author;
 mod backup;
 mod bootstrap;
 mod caches;
 mod cluster;
-mod error;
+mod credentials;
+pub(crate) mod error;
 mod feeds;
 mod fleet;
-mod jwks;
+mod join;
+mod members;
+mod mint;
 mod namespaces;
 mod nodes;
+mod openapi;
 mod orphans;
 mod page;
 mod placement;
-mod request;
+mod quotas;
+mod rbac;
+pub(crate) mod request;
 mod resources;
 mod retention;
 mod streams;
 mod system;
 mod tenants;
+mod tokens;
+mod trust;
 mod warnings;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{any, delete, get, post};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{any, get, post};
+use axum::{Json, Router};
 
+use self::openapi::Routes;
 use crate::limits::BODY_BYTES_MAX;
 use crate::plane::Plane;
 
 /// The public listener: everything under `/v1`.
 pub fn public(plane: Arc<Plane>) -> Router {
-    let namespace = "/v1/tenants/{tenant_id}/namespaces/{namespace}";
-    let streams = format!("{namespace}/streams");
-    let caches = format!("{namespace}/caches");
-    let router = Router::new()
-        .route("/v1/tenants", get(tenants::list).post(tenants::create))
-        .route("/v1/tenants/{tenant_id}", delete(tenants::delete))
-        .route("/v1/tenants/{tenant_id}/.well-known/jwks.json", get(jwks::key_set))
-        .route("/v1/tenants/{tenant_id}/namespaces", get(namespaces::list).post(namespaces::create))
-        .route(namespace, delete(namespaces::delete))
-        .route(&format!("{namespace}/resources"), post(resources::create))
-        .route(&streams, get(streams::list).post(streams::create))
-        .route(
-            &format!("{streams}/{{stream}}"),
-            get(streams::get).patch(streams::patch).delete(streams::delete),
-        )
-        .route(&caches, get(caches::list).post(caches::create))
-        .route(&format!("{caches}/{{cache}}"), get(caches::get).patch(caches::patch).delete(caches::delete))
-        .route("/v1/nodes", get(nodes::list).post(nodes::register))
-        .route("/v1/nodes/{node_id}", get(nodes::get).patch(nodes::patch).delete(nodes::delete))
-        .route("/v1/nodes/{node_id}/heartbeat", post(nodes::heartbeat))
-        .route("/v1/nodes/{node_id}/drain", get(nodes::drain_status).post(nodes::drain))
-        .route("/v1/nodes/{node_id}/deregister", post(nodes::deregister))
-        .route("/v1/shard-assignments", get(assignments::list))
-        .route("/v1/shard-assignments/snapshot", get(assignments::snapshot))
-        .route("/v1/shard-assignments/changes", get(assignments::changes))
-        .route("/v1/cluster/backup", get(backup::export))
-        .route("/v1/system/info", get(system::info))
-        .route("/v1/system/health", get(system::health))
-        .route("/v1/system/live", get(system::live))
-        .route("/v1/system/ready", get(system::ready))
-        .route("/internal/bootstrap/{*path}", any(bootstrap::not_here))
-        .route("/v1/fleet/features", get(fleet::list))
-        .route("/v1/fleet/features/{feature}/finalize", post(fleet::finalize))
-        .merge(cluster::routes())
-        .merge(placement::routes())
-        .merge(orphans::routes())
-        .merge(feeds::routes());
-    finished(router, plane)
+    finished(routes().router.route("/internal/bootstrap/{*path}", any(bootstrap::not_here)), plane)
+}
+
+fn routes() -> Routes {
+    let mut routes = Routes::default();
+    catalog_routes(&mut routes);
+    let others = [
+        assignments::routes,
+        cluster::routes,
+        credentials::routes,
+        feeds::routes,
+        join::routes,
+        members::routes,
+        nodes::routes,
+        orphans::routes,
+        placement::routes,
+        quotas::routes,
+        rbac::routes,
+        tokens::routes,
+        trust::routes,
+    ];
+    others.iter().for_each(|add| add(&mut routes));
+    routes.add("GET /v1/cluster/backup", "Export the catalog", backup::export);
+    routes.add("GET /v1/fleet/features", "List the features that brokers support", fleet::list);
+    routes.add(
+        "POST /v1/fleet/features/{feature}/finalize?dry_run",
+        "Enable a feature for good",
+        fleet::finalize,
+    );
+    routes.add("GET /v1/system/info", "Describe this deployment", system::info);
+    routes.add("GET /v1/system/health", "Check that the store works", system::health);
+    routes.add("GET /v1/system/live", "Check that the process runs", system::live);
+    routes.add("GET /v1/system/ready", "Check that requests are served", system::ready);
+    routes.add("GET /v1/openapi.json", "Get this document", document);
+    routes
+}
+
+async fn document() -> Json<serde_json::Value> {
+    static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| routes().document());
+    Json(DOCUMENT.clone())
+}
+
+fn catalog_routes(routes: &mut Routes) {
+    routes.add("GET /v1/tenants?limit&cursor", "List tenants", tenants::list);
+    routes.add("POST /v1/tenants", "Create a tenant", tenants::create);
+    routes.add("DELETE /v1/tenants/{tenant_id}", "Delete a tenant and everything in it", tenants::delete);
+    let all = "/v1/tenants/{tenant_id}/namespaces";
+    routes.add(&format!("GET {all}?limit&cursor"), "List namespaces", namespaces::list);
+    routes.add(&format!("POST {all}"), "Create a namespace", namespaces::create);
+    let namespace = format!("{all}/{{namespace}}");
+    routes.add(&format!("DELETE {namespace}"), "Delete a namespace and everything in it", namespaces::delete);
+    routes.add(
+        &format!("POST {namespace}/resources"),
+        "Create several streams and caches",
+        resources::create,
+    );
+    routes.add(&format!("GET {namespace}/streams?limit&cursor"), "List streams", streams::list);
+    routes.add(&format!("POST {namespace}/streams"), "Create a stream", streams::create);
+    routes.add(&format!("GET {namespace}/streams/{{stream}}"), "Get a stream", streams::get);
+    routes.add(&format!("PATCH {namespace}/streams/{{stream}}"), "Change a stream", streams::patch);
+    routes.add(&format!("DELETE {namespace}/streams/{{stream}}"), "Delete a stream", streams::delete);
+    routes.add(&format!("GET {namespace}/caches?limit&cursor"), "List caches", caches::list);
+    routes.add(&format!("POST {namespace}/caches"), "Create a cache", caches::create);
+    routes.add(&format!("GET {namespace}/caches/{{cache}}"), "Get a cache", caches::get);
+    routes.add(&format!("PATCH {namespace}/caches/{{cache}}"), "Change a cache", caches::patch);
+    routes.add(&format!("DELETE {namespace}/caches/{{cache}}"), "Delete a cache", caches::delete);
 }
 
 /// The bootstrap listener. Answers `not_enabled` to everything when bootstrap is off.
@@ -97,6 +133,11 @@ pub fn operations(plane: Arc<Plane>) -> Router {
         .route("/live", get(system::live))
         .route("/ready", get(system::ready));
     finished(router, plane)
+}
+
+/// The response to a probe that passes.
+pub(crate) fn status_ok() -> Response {
+    system::ok().into_response()
 }
 
 fn finished(router: Router<Arc<Plane>>, plane: Arc<Plane>) -> Router {

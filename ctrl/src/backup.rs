@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use felix_wire::control::Assignment;
 
+use crate::credentials::{Credential, Source};
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
 use crate::store::{MemoryStore, SledStore, StoreError, Want, dump};
@@ -42,18 +43,34 @@ pub fn export(ledger: &Ledger) -> Result<Vec<u8>, StoreError> {
 
 /// Creates a store in `data_dir` from a backup or a journal, and returns its cluster id.
 pub fn restore(backup: &Path, data_dir: &Path) -> Result<String, RestoreError> {
+    let Restored { rows, cluster_id } = load(backup)?;
+    SledStore::create_from(data_dir, &rows)?;
+    Ok(cluster_id)
+}
+
+/// A catalog that is safe to serve again.
+pub struct Restored {
+    pub rows: Arc<MemoryStore>,
+    pub cluster_id: String,
+}
+
+/// Reads a backup or a journal.
+pub fn load(backup: &Path) -> Result<Restored, RestoreError> {
     let unreadable = |why: String| RestoreError::Read(format!("{}: {why}", backup.display()));
     let bytes = read(backup).map_err(|error| unreadable(error.to_string()))?;
-    let store = Arc::new(MemoryStore::from_dump(&bytes).map_err(|error| match error {
+    prepare(MemoryStore::from_dump(&bytes).map_err(|error| match error {
         StoreError::Damaged(why) => unreadable(why),
         other => unreadable(other.to_string()),
-    })?);
-    let now_us = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
+    })?)
+}
+
+/// Prepares rows that may be older than what brokers have seen.
+pub fn prepare(rows: MemoryStore) -> Result<Restored, RestoreError> {
+    let (rows, now_us) = (Arc::new(rows), clock::wall_micros());
     // Retaining no changes empties the feeds, which makes every broker take a fresh snapshot.
-    let ledger = Ledger::open(store.clone(), 0, now_us)?;
+    let ledger = Ledger::open(rows.clone(), 0, now_us)?;
     ledger.write_now(|tx| advance(tx, now_us))?;
-    SledStore::create_from(data_dir, &store)?;
-    Ok(ledger.cluster_id().to_owned())
+    Ok(Restored { rows, cluster_id: ledger.cluster_id().to_owned() })
 }
 
 fn read(path: &Path) -> std::io::Result<Vec<u8>> {
@@ -72,6 +89,13 @@ fn advance(tx: &mut Tx<'_>, now_us: u64) -> Result<(), WriteError> {
     for key in Feed::ALL.map(feed::seq_key) {
         let next: u64 = tx.get(&key)?.unwrap_or(0);
         tx.put(key, &(next.max(now_us) + 1));
+    }
+    // These work only once, and may have been used since.
+    tx.delete_under(&row::invitations())?;
+    for (key, credential) in tx.list::<Credential>(&row::all_credentials())? {
+        if matches!(credential.source, Source::Exchange(_)) {
+            tx.delete(key);
+        }
     }
     let floor = tx.counter(Counter::GenerationFloor)?;
     for (key, mut assignment) in tx.list::<Assignment>(&row::assignments())? {

@@ -42,6 +42,8 @@ pub enum CatalogError {
     Differs(&'static str),
     #[error("{0}")]
     Conflict(String),
+    #[error("{0}")]
+    Quota(String),
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -101,7 +103,12 @@ pub fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> 
     }
     tx.delete(row::tenant(tenant));
     tx.delete(row::signing_keys(tenant));
-    tx.delete(row::bootstrap(tenant));
+    for key in [row::bootstrap, row::rules_imported, row::quota] {
+        tx.delete(key(tenant));
+    }
+    for prefix in [row::policies, row::groupings, row::issuers, row::credentials, row::revocations] {
+        tx.delete_under(&prefix(tenant))?;
+    }
     tx.append(Feed::Tenants, |seq| TenantChange {
         seq,
         op: CatalogOp::Deleted,

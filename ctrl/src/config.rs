@@ -4,6 +4,7 @@
 //! Not here: what the settings do.
 
 mod flags;
+mod production;
 mod validate;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,10 @@ pub enum StorageBackend {
     Memory,
     /// On disk, under `data_dir`.
     Sled,
+    /// Under `data_dir`, replicated among the instances.
+    Raft,
+    /// In the database at `postgres_url`.
+    Postgres,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -44,7 +49,7 @@ pub struct Config {
     pub metrics_bind: SocketAddr,
     /// Folder of the sled store; needed unless the backend is memory.
     pub data_dir: Option<PathBuf>,
-    /// Absent: sled when there is a `data_dir`.
+    /// Absent: see [`Config::backend`].
     pub storage_backend: Option<StorageBackend>,
     /// Written once everything listens, with the real addresses.
     pub ready_file: Option<PathBuf>,
@@ -77,6 +82,23 @@ pub struct Config {
     pub shutdown_predrain_ms: Option<u64>,
     /// After that: for requests that run.
     pub shutdown_drain_timeout_ms: u64,
+    pub peer_bind: Option<SocketAddr>,
+    pub advertise_host: Option<String>,
+    pub tls_cert: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
+    pub tls_auto: bool,
+    pub tls_names: Option<String>,
+    pub certificate_ttl_seconds: u64,
+    pub store_key_file: Option<PathBuf>,
+    pub join_token_file: Option<PathBuf>,
+    pub postgres_url: Option<String>,
+    pub postgres_ca: Option<PathBuf>,
+    pub refresh_token_ttl_seconds: u64,
+    pub token_requests_per_second: u64,
+    pub delegate_unbound_tokens: bool,
+    pub oidc_allowed_algorithms: String,
+    pub oidc_allow_private_addresses: bool,
+    pub oidc_ca: Option<PathBuf>,
 }
 
 /// Names the configuration file when `--config` is absent.
@@ -86,7 +108,11 @@ const SETTINGS: &[(&str, &str, Kind)] = &[
     ("bind", "FELIX_CONTROLPLANE_BIND", Kind::Address),
     ("metrics_bind", "FELIX_CONTROLPLANE_METRICS_BIND", Kind::Address),
     ("data_dir", "FELIX_CONTROLPLANE_DATA_DIR", Kind::Path),
-    ("storage_backend", "FELIX_CONTROLPLANE_STORAGE_BACKEND", Kind::Choice(&["memory", "sled"])),
+    (
+        "storage_backend",
+        "FELIX_CONTROLPLANE_STORAGE_BACKEND",
+        Kind::Choice(&["memory", "sled", "raft", "postgres"]),
+    ),
     ("ready_file", "FELIX_CONTROLPLANE_READY_FILE", Kind::Path),
     ("dev", "FELIX_CONTROLPLANE_DEV", Kind::Switch),
     ("region_id", "FELIX_REGION_ID", Kind::Text),
@@ -110,9 +136,26 @@ const SETTINGS: &[(&str, &str, Kind)] = &[
     ("change_retention_rows", "FELIX_CONTROLPLANE_CHANGE_RETENTION_MAX_ROWS", Kind::Number),
     ("shutdown_predrain_ms", "FELIX_SHUTDOWN_PREDRAIN_MS", Kind::Number),
     ("shutdown_drain_timeout_ms", "FELIX_SHUTDOWN_DRAIN_TIMEOUT_MS", Kind::Number),
+    ("peer_bind", "FELIX_CONTROLPLANE_PEER_BIND", Kind::Address),
+    ("advertise_host", "FELIX_CONTROLPLANE_ADVERTISE_HOST", Kind::Text),
+    ("tls_cert", "FELIX_CONTROLPLANE_TLS_CERT", Kind::Path),
+    ("tls_key", "FELIX_CONTROLPLANE_TLS_KEY", Kind::Path),
+    ("tls_auto", "FELIX_CONTROLPLANE_TLS_AUTO", Kind::Switch),
+    ("tls_names", "FELIX_CONTROLPLANE_TLS_NAMES", Kind::List),
+    ("certificate_ttl_seconds", "FELIX_CERTIFICATE_TTL_SECONDS", Kind::Number),
+    ("store_key_file", "FELIX_CONTROLPLANE_STORE_KEY_FILE", Kind::Path),
+    ("join_token_file", "FELIX_CONTROLPLANE_JOIN_TOKEN_FILE", Kind::Path),
+    ("postgres_url", "FELIX_CONTROLPLANE_POSTGRES_URL", Kind::Text),
+    ("postgres_ca", "FELIX_CONTROLPLANE_POSTGRES_CA", Kind::Path),
+    ("refresh_token_ttl_seconds", "FELIX_REFRESH_TOKEN_TTL_SECONDS", Kind::Number),
+    ("token_requests_per_second", "FELIX_CONTROLPLANE_TOKEN_REQUESTS_PER_SECOND", Kind::Number),
+    ("delegate_unbound_tokens", "FELIX_CONTROLPLANE_DELEGATE_UNBOUND_TOKENS", Kind::Switch),
+    ("oidc_allowed_algorithms", "FELIX_CONTROLPLANE_OIDC_ALLOWED_ALGORITHMS", Kind::List),
+    ("oidc_allow_private_addresses", "FELIX_CONTROLPLANE_OIDC_ALLOW_PRIVATE_ADDRESSES", Kind::Switch),
+    ("oidc_ca", "FELIX_CONTROLPLANE_OIDC_CA", Kind::Path),
 ];
 /// Keys whose values are never printed.
-const SECRETS: [&str; 2] = ["bootstrap_token", "bootstrap_token_previous"];
+const SECRETS: [&str; 3] = ["bootstrap_token", "bootstrap_token_previous", "postgres_url"];
 
 impl Default for Config {
     fn default() -> Config {
@@ -144,6 +187,23 @@ impl Default for Config {
             change_retention_rows: 10_000,
             shutdown_predrain_ms: None,
             shutdown_drain_timeout_ms: 25_000,
+            peer_bind: None,
+            advertise_host: None,
+            tls_cert: None,
+            tls_key: None,
+            tls_auto: false,
+            tls_names: None,
+            certificate_ttl_seconds: 604_800,
+            store_key_file: None,
+            join_token_file: None,
+            postgres_url: None,
+            postgres_ca: None,
+            refresh_token_ttl_seconds: 2_592_000,
+            token_requests_per_second: 20,
+            delegate_unbound_tokens: false,
+            oidc_allowed_algorithms: "ES256,RS256".to_owned(),
+            oidc_allow_private_addresses: false,
+            oidc_ca: None,
         }
     }
 }

@@ -127,46 +127,48 @@ struct Transfer {
 async fn pass(plane: &Plane, token: PlacementToken, next_plan: &mut Duration) -> Result<(), ApplyError> {
     let decisions = plane.supervise(Supervisor::decide)?;
     let began = clock::since_boot();
-    if write(plane, Some(token), decisions).await? > 0 {
+    if write(plane, token, decisions).await? > 0 {
         // The next step of a move may need no further report.
         plane.reported.notify_one();
     } else if began >= *next_plan {
         let moves = plane.supervise(|supervisor, now| supervisor.start_moves(now))?;
         *next_plan = began + PLAN_PAUSE_MIN.max(clock::since_boot().saturating_sub(began) * 10);
-        write(plane, Some(token), moves).await?;
+        write(plane, token, moves).await?;
     }
     Ok(())
 }
 
-/// Writes the decisions whose rows have not changed, and returns how many. An operator's order needs no `token`.
-pub(crate) async fn write(
-    plane: &Plane,
-    token: Option<PlacementToken>,
-    decisions: Vec<Decision>,
-) -> Result<usize, ApplyError> {
+/// Writes the decisions whose rows have not changed, and returns how many.
+async fn write(plane: &Plane, token: PlacementToken, decisions: Vec<Decision>) -> Result<usize, ApplyError> {
     let (began, mut count) = (clock::since_boot(), 0);
     for decisions in decisions.chunks(SEATS_PER_WRITE_MAX) {
         let decisions = decisions.to_vec();
-        let written = plane.ledger.write(move |tx| apply(tx, token, &decisions)).await?;
-        let took_ms = clock::since_boot().saturating_sub(began).as_millis();
-        for (Transfer { cause, from, to }, shards) in group(&written) {
-            let reason = cause.as_str();
-            if cause.starts_term() {
-                tracing::info!(shards, from, to, reason, took_ms, "started new terms");
-                plane.metrics.shard_terms.get_or_create(&ReasonLabel { reason }).inc_by(shards);
-            } else if cause != Cause::Progress {
-                tracing::info!(shards, from, to, reason, "changed shard members");
-                plane.metrics.shard_moves.get_or_create(&ReasonLabel { reason }).inc_by(shards);
-            }
-        }
-        if written.iter().any(|decision| decision.cause == Cause::Aborted) {
-            plane.supervise(|supervisor, now| {
-                written.iter().for_each(|decision| supervisor.written(decision, now))
-            })?;
-        }
+        let written = plane.ledger.write(move |tx| apply(tx, Some(token), &decisions)).await?;
+        announce(plane, &written, began)?;
         count += written.len();
     }
     Ok(count)
+}
+
+/// Logs and counts decisions that were made at `began` and have been written.
+pub(crate) fn announce(plane: &Plane, written: &[Decision], began: Duration) -> Result<(), StoreError> {
+    let took_ms = clock::since_boot().saturating_sub(began).as_millis();
+    for (Transfer { cause, from, to }, shards) in group(written) {
+        let reason = cause.as_str();
+        if cause.starts_term() {
+            tracing::info!(shards, from, to, reason, took_ms, "started new terms");
+            plane.metrics.shard_terms.get_or_create(&ReasonLabel { reason }).inc_by(shards);
+        } else if cause != Cause::Progress {
+            tracing::info!(shards, from, to, reason, "changed shard members");
+            plane.metrics.shard_moves.get_or_create(&ReasonLabel { reason }).inc_by(shards);
+        }
+    }
+    if written.iter().any(|decision| decision.cause == Cause::Aborted) {
+        plane.supervise(|supervisor, now| {
+            written.iter().for_each(|decision| supervisor.written(decision, now))
+        })?;
+    }
+    Ok(())
 }
 
 fn group(decisions: &[Decision]) -> BTreeMap<Transfer, u64> {
@@ -183,7 +185,8 @@ struct Stored {
     generation: u64,
 }
 
-fn apply(
+/// Writes the decisions whose rows have not changed, and returns them. An operator's order needs no `token`.
+pub(crate) fn apply(
     tx: &mut Tx<'_>,
     token: Option<PlacementToken>,
     decisions: &[Decision],

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Mutex, watch};
 
 use crate::feed::{self, Feed};
@@ -62,6 +62,8 @@ pub struct Ledger {
     next_seqs: [watch::Sender<u64>; Feed::ALL.len()],
     /// Changes with every write of a node row.
     nodes_version: watch::Sender<u64>,
+    /// Changes with every write that the auth feed depends on.
+    auth_version: watch::Sender<u64>,
     /// Entries a feed keeps.
     retention_rows: u64,
 }
@@ -112,6 +114,7 @@ impl Ledger {
             turn: Arc::new(Mutex::new(())),
             next_seqs,
             nodes_version,
+            auth_version: watch::Sender::new(birth),
             retention_rows,
         })
     }
@@ -178,6 +181,9 @@ impl Ledger {
                     if batch.writes.iter().any(|(key, _)| key.starts_with(&nodes)) {
                         self.nodes_version.send_modify(|version| *version += 1);
                     }
+                    if batch.writes.iter().any(|(key, _)| row::is_auth(key)) {
+                        self.auth_version.send_modify(|version| *version += 1);
+                    }
                     for (sender, next) in self.next_seqs.iter().zip(next_seqs) {
                         if let Some(next) = next {
                             sender.send_replace(next);
@@ -200,6 +206,11 @@ impl Ledger {
     /// A number that changes whenever a node row does, and at every start.
     pub fn watch_nodes(&self) -> watch::Receiver<u64> {
         self.nodes_version.subscribe()
+    }
+
+    /// The same for keys, revocations, quotas, the CAs and the list of instances.
+    pub fn watch_auth(&self) -> watch::Receiver<u64> {
+        self.auth_version.subscribe()
     }
 
     /// Tells the next sequence of a feed, now and after every change.
@@ -237,8 +248,39 @@ impl<'a> Tx<'a> {
 
     /// Every committed row under a prefix, with its key. Own writes are not seen.
     pub fn list<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<(Key, T)>, StoreError> {
-        let rows = self.store.read(&[Want::under(prefix, usize::MAX)])?.into_iter().flatten();
-        rows.map(|(key, row)| Ok((key, parse(&row)?))).collect()
+        self.range(Want::under(prefix, usize::MAX))
+    }
+
+    /// The committed rows in a range.
+    pub fn range<T: DeserializeOwned>(&self, want: Want) -> Result<Vec<(Key, T)>, StoreError> {
+        self.store.read(&[want])?.into_iter().flatten().map(|(key, row)| Ok((key, parse(&row)?))).collect()
+    }
+
+    /// Every row under a prefix as this transaction would leave it, in no particular order.
+    pub fn list_with_writes<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
+        let kept = self.list(prefix)?.into_iter().filter(|(key, _)| !self.writes.contains_key(key));
+        let new = self.written().filter(|(key, _)| key.starts_with(prefix)).filter_map(|(_, value)| value);
+        kept.map(|(_, item)| Ok(item)).chain(new.map(parse_value)).collect()
+    }
+
+    /// This transaction's writes so far. A missing value is a deletion.
+    pub fn written(&self) -> impl Iterator<Item = (&Key, Option<&[u8]>)> {
+        self.writes.iter().map(|(key, value)| (key, value.as_deref()))
+    }
+
+    pub fn exists(&mut self, key: &Key) -> Result<bool, StoreError> {
+        Ok(self.get::<IgnoredAny>(key)?.is_some())
+    }
+
+    /// Whether there are `max` committed rows under a prefix.
+    pub fn is_full(&self, prefix: &[u8], max: usize) -> Result<bool, StoreError> {
+        Ok(self.keys(Want::under(prefix, max))?.len() >= max)
+    }
+
+    /// Deletes the committed rows under a prefix.
+    pub fn delete_under(&mut self, prefix: &[u8]) -> Result<(), StoreError> {
+        self.keys(Want::under(prefix, usize::MAX))?.into_iter().for_each(|key| self.delete(key));
+        Ok(())
     }
 
     /// Keys of the committed rows in a range.

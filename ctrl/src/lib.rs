@@ -1,4 +1,4 @@
-//! felix-ctrl: who owns which shard. One process, plain tokio and axum; brokers and people reach it over HTTP.
+//! felix-ctrl: who owns which shard. Plain tokio and axum; brokers and people reach it over HTTP.
 //! Owns: tenants, namespaces, streams, caches, brokers, assignments, signing keys, and the order of their changes.
 //! Invariants: nothing is acknowledged before it is durable; generations and incarnations only rise; each placement
 //! write is conditional on the state it was planned on.
@@ -9,27 +9,46 @@
 
 pub mod api;
 pub mod assignment;
+mod audit;
+mod auth_feed;
 pub mod backup;
+pub mod ca;
 pub mod catalog;
 pub mod clock;
 pub mod config;
+mod credentials;
 mod events;
 mod failover;
 pub mod features;
 pub mod feed;
 pub mod health;
+pub mod idp;
+mod join;
 pub mod lease;
 pub mod ledger;
 pub mod limits;
 pub mod metrics;
+pub mod offline;
 pub mod placement;
 pub mod plane;
+mod quota;
+mod rbac;
 pub mod reconcile;
 mod redundancy;
 pub mod registry;
 pub mod row;
 pub mod service;
+pub mod setup;
 pub mod store;
 pub mod supervisor;
 pub mod tokens;
 pub mod tombstones;
+pub mod vault;
+
+/// The innermost cause of an error. The outer ones of an HTTP or database client only say that a request failed.
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}

@@ -14,6 +14,13 @@ pub const MEMBERS_MAX: usize = VOTERS_MAX as usize + 1;
 pub const REPLICA_REPORT_BYTES_MAX: usize = 16 << 20;
 /// Events that are kept. A failover records one for each new leader, not for each shard.
 pub const EVENTS_MAX: u64 = 10_000;
+/// Audit entries that are kept: about 30 MB.
+pub const AUDIT_ENTRIES_MAX: u64 = 100_000;
+/// Policies, role assignments, credentials or revocations of one tenant, and join tokens of the cluster.
+pub const RULES_MAX: usize = 10_000;
+/// Identity providers and signing keys of one tenant.
+pub const ISSUERS_MAX: usize = 64;
+pub const SIGNING_KEYS_MAX: usize = 16;
 /// Longest display name, region, zone, label, address or feature name, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Labels of a node, and feature names it may report.

@@ -1,22 +1,30 @@
-//! The running control plane: everything its routes and loops share. Scope: one per process.
+//! The running control plane: everything its routes and loops share. Scope: one for each period in which this
+//! instance is active, so that nothing cached outlives another instance's writes.
 //! Owns: the ledger, the leases, the supervisor, the metrics, and the two signals "something to place" and "draining".
 //! Not here: routes (`api`), sockets and loops (`service`, `reconcile`).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{OrphanView, RandomId};
+use felix_wire::control::{Instance, OrphanView, RandomId};
+use governor::{DefaultKeyedRateLimiter, RateLimiter};
 use tokio::sync::{Notify, watch};
 
-use crate::clock;
+use crate::auth_feed::Confirmed;
 use crate::failover::Tracker;
+use crate::idp::{IdpSettings, Providers};
 use crate::lease::{LeaseRules, Leases};
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, WriteError};
 use crate::metrics::Metrics;
-use crate::store::{Store, StoreError};
+use crate::quota::Meters;
+use crate::store::{Group, Store, StoreError};
 use crate::supervisor::{Policy, Supervisor};
+use crate::vault::Vault;
+use crate::{clock, setup};
 
 /// Settings that routes and loops read.
 #[derive(Clone, Debug)]
@@ -36,6 +44,15 @@ pub struct Settings {
     pub token_ttl: Duration,
     pub moves: Policy,
     pub bootstrap: Option<BootstrapSettings>,
+    pub vault: Vault,
+    /// Whether a listener uses certificates from the cluster's own CAs.
+    pub needs_authority: bool,
+    pub certificate_ttl: Duration,
+    pub refresh_ttl: Duration,
+    /// Exchanges, refreshes and joins from one address.
+    pub token_requests_per_second: NonZeroU32,
+    pub delegate_unbound_tokens: bool,
+    pub idp: IdpSettings,
 }
 
 /// Settings of the bootstrap listener.
@@ -69,6 +86,13 @@ impl Default for Settings {
             token_ttl: Duration::from_secs(900),
             moves: Policy::default(),
             bootstrap: None,
+            vault: Vault::default(),
+            needs_authority: false,
+            certificate_ttl: Duration::from_secs(7 * 86_400),
+            refresh_ttl: Duration::from_secs(30 * 86_400),
+            token_requests_per_second: const { NonZeroU32::new(20).unwrap() },
+            delegate_unbound_tokens: false,
+            idp: IdpSettings::default(),
         }
     }
 }
@@ -82,6 +106,14 @@ pub struct Plane {
     pub(crate) epoch: RandomId,
     /// Signals a report that may call for a new leader.
     pub(crate) reported: Notify,
+    /// The other instances, if the store is shared.
+    pub(crate) group: OnceLock<Group>,
+    /// Where this instance listens.
+    pub(crate) address: OnceLock<Instance>,
+    pub(crate) providers: Providers,
+    pub(crate) auth_confirmed: Confirmed,
+    pub(crate) token_requests: DefaultKeyedRateLimiter<IpAddr>,
+    meters: Mutex<Meters>,
     tracker: Mutex<Tracker>,
     leases: Mutex<Leases>,
     orphan_reports: Mutex<BTreeMap<String, Vec<OrphanView>>>,
@@ -93,8 +125,13 @@ pub struct Plane {
 impl Plane {
     /// Takes over a store.
     pub fn open(store: Arc<dyn Store>, settings: Settings) -> Result<Arc<Plane>, StoreError> {
-        let birth = u64::try_from(clock::wall().as_micros()).unwrap_or(0);
-        let ledger = Arc::new(Ledger::open(store, settings.change_retention_rows, birth)?);
+        let ledger = Arc::new(Ledger::open(store, settings.change_retention_rows, clock::wall_micros())?);
+        ledger.write_now(|tx| setup::update(tx, &settings)).map_err(|error| match error {
+            WriteError::Store(error) => error,
+            WriteError::Busy => StoreError::Open(error.to_string()),
+        })?;
+        let rate = settings.token_requests_per_second;
+        let burst = rate.saturating_mul(const { NonZeroU32::new(5).unwrap() });
         let tracker = Mutex::new(Tracker::new(settings.moves.clone(), clock::since_boot()));
         Ok(Arc::new(Plane {
             ledger,
@@ -103,6 +140,12 @@ impl Plane {
             metrics: Metrics::new(),
             epoch: RandomId(rand::random()),
             reported: Notify::new(),
+            group: OnceLock::new(),
+            address: OnceLock::new(),
+            providers: Providers::default(),
+            auth_confirmed: Confirmed::default(),
+            token_requests: RateLimiter::keyed(governor::Quota::per_second(rate).allow_burst(burst)),
+            meters: Mutex::default(),
             tracker,
             orphan_reports: Mutex::default(),
             to_place: Notify::new(),
@@ -113,6 +156,10 @@ impl Plane {
 
     pub fn leases(&self) -> MutexGuard<'_, Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn meters(&self) -> MutexGuard<'_, Meters> {
+        self.meters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Brings the supervisor up to date with the store, and passes it to `act` with the current time.
@@ -151,9 +198,12 @@ impl Plane {
         self.drain.subscribe()
     }
 
-    /// A store call failed: not ready until a restart.
+    /// A store call failed: not ready until a restart, or with a shared store until this instance has reloaded it.
     pub fn note_store_failure(&self, error: &StoreError) {
-        if !self.store_failed.swap(true, Ordering::AcqRel) {
+        if matches!(error, StoreError::Unavailable(_)) {
+            tracing::warn!(%error, "no longer acting as the active instance");
+            self.begin_drain();
+        } else if !self.store_failed.swap(true, Ordering::AcqRel) {
             tracing::error!(%error, "the store failed; not ready until a restart");
         }
     }

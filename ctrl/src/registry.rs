@@ -19,7 +19,7 @@ use serde::Deserialize;
 use crate::ledger::{Tx, WriteError};
 use crate::limits::{NODE_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::store::StoreError;
-use crate::{features, row};
+use crate::{features, join, row};
 
 /// Features every broker of this control plane has to know of; what is announced here is served here.
 pub const FLEET_FEATURES: [&str; 3] = ["jump_hash_routing", "stream_incarnations", "cache_incarnations"];
@@ -51,7 +51,7 @@ impl From<StoreError> for RegistryError {
 }
 
 /// Body of `PATCH /v1/nodes/{id}`; an absent member stays as it is.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, schemars::JsonSchema)]
 pub struct NodePatch {
     pub region: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
@@ -63,6 +63,7 @@ pub struct NodePatch {
 /// Registers a node, new or known: it is live from now on, with the next incarnation.
 pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result<Node, RegistryError> {
     check_node_id(&body.node_id)?;
+    join::check_not_evicted(tx, &body.node_id, now_millis / 1_000)?;
     check_spec(&body.spec)?;
     check_texts(body.features.iter(), "a feature name is too long, or there are too many")?;
     for (_, other) in tx.list::<Node>(&row::nodes())? {
@@ -171,6 +172,7 @@ pub fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
     tx.put(row::node_incarnation_floor(), &floor.max(node.status.incarnation));
     tx.delete(row::node_identity(node_id));
     tx.delete(row::node_retention(node_id));
+    tx.delete(row::enrolled(node_id));
     tx.delete(row::node(node_id));
     Ok(())
 }

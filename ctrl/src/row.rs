@@ -2,7 +2,7 @@
 //! Invariants: parts are joined by a zero byte, which no valid name holds, so byte order is the order of names part by
 //! part, and no name given in a request can reach the row of another resource.
 
-use felix_wire::control::{AssignmentKey, ResourceKind};
+use felix_wire::control::{AssignmentKey, GroupingRule, PolicyRule, ResourceKind};
 
 use crate::feed::Feed;
 use crate::store::Key;
@@ -128,6 +128,158 @@ pub fn signing_keys(tenant: &str) -> Key {
 /// What a tenant was bootstrapped with.
 pub fn bootstrap(tenant: &str) -> Key {
     key(&["bootstrap", tenant])
+}
+
+pub fn all_signing_keys() -> Key {
+    prefix(&["signing-keys"])
+}
+
+pub fn all_bootstraps() -> Key {
+    prefix(&["bootstrap"])
+}
+
+pub fn rules_imported(tenant: &str) -> Key {
+    key(&["rules-imported", tenant])
+}
+
+pub fn policies(tenant: &str) -> Key {
+    prefix(&["policy", tenant])
+}
+
+pub fn policies_of(tenant: &str, subject: &str) -> Key {
+    prefix(&["policy", tenant, subject])
+}
+
+pub fn policy(tenant: &str, rule: &PolicyRule) -> Key {
+    key(&["policy", tenant, &rule.subject, &rule.object, &rule.action])
+}
+
+pub fn groupings(tenant: &str) -> Key {
+    prefix(&["grouping", tenant])
+}
+
+pub fn groupings_of(tenant: &str, user: &str) -> Key {
+    prefix(&["grouping", tenant, user])
+}
+
+pub fn grouping(tenant: &str, rule: &GroupingRule) -> Key {
+    key(&["grouping", tenant, &rule.user, &rule.role])
+}
+
+pub fn issuers(tenant: &str) -> Key {
+    prefix(&["issuer", tenant])
+}
+
+pub fn issuer(tenant: &str, issuer: &str) -> Key {
+    key(&["issuer", tenant, issuer])
+}
+
+pub fn all_credentials() -> Key {
+    prefix(&["credential"])
+}
+
+pub fn credentials(tenant: &str) -> Key {
+    prefix(&["credential", tenant])
+}
+
+pub fn credential(tenant: &str, id: &str) -> Key {
+    key(&["credential", tenant, id])
+}
+
+pub fn all_revocations() -> Key {
+    prefix(&["revocation"])
+}
+
+pub fn revocations(tenant: &str) -> Key {
+    prefix(&["revocation", tenant])
+}
+
+pub fn revocation(tenant: &str, principal: &str) -> Key {
+    key(&["revocation", tenant, principal])
+}
+
+pub fn quota(tenant: &str) -> Key {
+    key(&["quota", tenant])
+}
+
+pub fn authority() -> Key {
+    key(&["cluster", "ca"])
+}
+
+pub fn instances() -> Key {
+    key(&["cluster", "instances"])
+}
+
+pub fn invitations() -> Key {
+    prefix(&["invitation"])
+}
+
+pub fn invitation(hash: &str) -> Key {
+    key(&["invitation", hash])
+}
+
+pub fn all_enrolled() -> Key {
+    prefix(&["enrolled"])
+}
+
+pub fn enrolled(node_id: &str) -> Key {
+    key(&["enrolled", node_id])
+}
+
+pub fn evictions() -> Key {
+    prefix(&["eviction"])
+}
+
+pub fn eviction(node_id: &str) -> Key {
+    key(&["eviction", node_id])
+}
+
+pub fn audit_entries() -> Key {
+    prefix(&["audit"])
+}
+
+pub fn audit_entry(seq: u64) -> Key {
+    [&audit_entries()[..], &seq.to_be_bytes()].concat()
+}
+
+pub fn next_audit_entry() -> Key {
+    counter("audit")
+}
+
+/// The only row of an embedded store whose catalog has moved into a Raft log. It makes the store format 2.
+pub fn moved_to_raft() -> Key {
+    key(&["feature", "raft"])
+}
+
+/// Whether the auth feed depends on this row.
+pub fn is_auth(key: &[u8]) -> bool {
+    let families =
+        [&b"signing-keys\0"[..], b"revocation\0", b"quota\0", b"cluster\0ca", b"cluster\0instances"];
+    families.iter().any(|family| key.starts_with(family))
+}
+
+/// The name at the end of a key.
+pub fn last_part(key: &[u8]) -> String {
+    String::from_utf8_lossy(key.rsplit(|byte| *byte == SEPARATOR).next().unwrap_or_default()).into_owned()
+}
+
+/// A row's name for the audit log, or `None` for bookkeeping and secrets.
+pub fn describe(key: &[u8]) -> Option<String> {
+    let (named, shard) = match key.split_last_chunk() {
+        Some((named, shard)) if key.starts_with(b"assignment\0") => {
+            (named, u32::from_be_bytes(*shard).to_string())
+        }
+        _ => (key, String::new()),
+    };
+    let text = String::from_utf8_lossy(named);
+    let (family, rest) = text.split_once('\0')?;
+    let hidden = matches!(
+        family,
+        "change" | "counter" | "event" | "credential" | "invitation" | "once-durable" | "rules-imported"
+    ) || family.starts_with("tombstone")
+        || family.starts_with("node-")
+        || matches!(rest, "next-tombstone-slot" | "retired-processes") && family == "cluster";
+    (!hidden).then(|| format!("{family} {}{shard}", rest.replace('\0', "/")))
 }
 
 pub fn cluster_id() -> Key {

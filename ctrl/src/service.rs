@@ -1,33 +1,32 @@
 //! The process: listeners, loops, ready file, ordered end. Scope: per process.
-//! Owns: sockets and tasks. Invariants: each listener holds a bounded number of connections, and a connection that is
-//! slow to send a request head is closed; after a signal the process ends within its budgets, whatever clients do; a
-//! second signal ends it at once.
+//! Owns: sockets and tasks. Invariants: after a signal the process ends within its budgets, whatever clients do; a second
+//! signal ends it at once.
+//! Not here: connections (`listener`), routing between instances (`front`), the role of this one (`duties`).
+
+mod backend;
+mod duties;
+mod front;
+mod listener;
+mod tls;
 
 use std::io;
-use std::net::SocketAddr;
-use std::path::Path;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::Router;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
-use hyper_util::service::TowerToHyperService;
+use felix_wire::input::write_private;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
-use tokio::net::TcpListener;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
-use crate::api;
+use self::backend::Backend;
+use self::front::{Active, Door, Front, LARGE_BODIES_MAX, Serving};
+use self::listener::Listening;
+use self::tls::Certificates;
 use crate::config::Config;
-use crate::limits::{CONNECTIONS_MAX, HEAD_TIMEOUT};
-use crate::plane::Plane;
-use crate::reconcile;
-use crate::store::{MemoryStore, SledStore, Store, StoreError};
-
-/// Pause after a failed accept (no file descriptor left), so that the loop does not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+use crate::plane::{Plane, Settings};
+use crate::store::StoreError;
 
 /// Why the process ended, or did not start.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +37,8 @@ pub enum ServiceError {
     ReadyFile(io::Error),
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
+    #[error("{0}")]
+    Other(String),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -49,86 +50,175 @@ pub struct Ready {
     pub metrics_url: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bootstrap_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_url: Option<String>,
     pub pid: u32,
 }
 
 /// Opens the store and serves until a signal. Returns once everything is closed.
 pub async fn run(config: &Config) -> Result<(), ServiceError> {
     let mut signals = Signals::listen()?;
-    let store: Arc<dyn Store> = match config.store_folder() {
-        Some(folder) => Arc::new(SledStore::open(&folder)?),
-        None => Arc::new(MemoryStore::default()),
+    // The usual soft limit is below what the listeners may hold together.
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let settings = config.settings_with_key().map_err(ServiceError::Other)?;
+    let mut running = tokio::select! {
+        running = launch(config, Backend::open(config, &settings)?, settings) => running?,
+        () = signals.next() => return Ok(()),
     };
-    let plane = Plane::open(store, config.settings())?;
-    let running = start(config, Arc::clone(&plane)).await?;
     if let Some(path) = &config.ready_file {
-        write_atomically(path, &running.ready).map_err(ServiceError::ReadyFile)?;
+        let json = serde_json::to_vec_pretty(&running.ready).map_err(io::Error::from);
+        json.and_then(|json| write_private(path, &json)).map_err(ServiceError::ReadyFile)?;
     }
     tracing::info!(url = running.ready.controlplane_url, "serving");
-    signals.next().await;
-    tracing::info!("draining");
-    tokio::select! {
-        () = end(config, plane, running) => {}
-        () = signals.next() => tracing::warn!("received a second signal; exiting immediately"),
+    let failure = tokio::select! {
+        () = signals.next() => None,
+        error = first_failure(&mut running.duties) => Some(error),
+    };
+    if failure.is_none() {
+        tracing::info!("draining");
+        tokio::select! {
+            () = shut_down(config, running) => {}
+            () = signals.next() => tracing::warn!("received a second signal; exiting immediately"),
+        }
     }
     if let Some(path) = &config.ready_file {
         // The addresses in it are nobody's any more; a file that is gone already is as good.
         let _ = std::fs::remove_file(path);
     }
-    Ok(())
+    failure.map_or(Ok(()), Err)
 }
 
 /// Listeners and loops that run.
 pub struct Running {
     pub ready: Ready,
-    public: Listening,
-    bootstrap: Option<Listening>,
+    front: Arc<Front>,
+    /// In the order in which they close.
+    listeners: Vec<Listening>,
     operations: Listening,
     loops: Vec<JoinHandle<()>>,
+    duties: JoinSet<ServiceError>,
+    _peers: PeerRuntime,
 }
 
-/// Binds every listener, then starts serving and the loops.
+/// Runs the peer listener and a shared store, if there are any.
+struct PeerRuntime(Option<Runtime>);
+
+impl PeerRuntime {
+    fn new(needed: bool) -> io::Result<PeerRuntime> {
+        let build = || {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .thread_name("peers")
+                .enable_all()
+                .build()
+        };
+        needed.then(build).transpose().map(PeerRuntime)
+    }
+
+    fn handle(&self) -> Handle {
+        self.0.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone())
+    }
+}
+
+impl Drop for PeerRuntime {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+/// Binds every listener of a standalone instance, then starts serving and the loops.
 pub async fn start(config: &Config, plane: Arc<Plane>) -> Result<Running, ServiceError> {
-    let public = bind(config.bind).await?;
-    let operations = bind(config.metrics_bind).await?;
-    let bootstrap = match config.bootstrap_listener() {
-        Some(addr) => Some(bind(addr).await?),
-        None => None,
-    };
-    for (name, (addr, _)) in [("API", &public), ("metrics", &operations)] {
-        if !addr.ip().is_loopback() {
-            tracing::warn!(%addr, "the {name} listener serves plain HTTP on a non-loopback address");
+    let settings = plane.settings.clone();
+    launch(config, Backend::Standalone(plane), settings).await
+}
+
+async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result<Running, ServiceError> {
+    let failed = |error: io::Error| ServiceError::Other(error.to_string());
+    let (certificates, tls) = Certificates::new(config).map_err(ServiceError::Other)?;
+    let (api, operations) = (Bound::to(config.bind)?, Bound::to(config.metrics_bind)?);
+    let bootstrap = config.bootstrap_listener().map(Bound::to).transpose()?;
+    let peers = config.peer_bind.map(Bound::to).transpose()?;
+    for (name, bound) in
+        [("API", &api), ("metrics", &operations)].into_iter().skip(config.serves_tls().into())
+    {
+        if !bound.addr.ip().is_loopback() {
+            tracing::warn!(addr = %bound.addr, "the {name} listener serves plain HTTP on a non-loopback address");
         }
     }
-    let url = |addr: SocketAddr| format!("http://{addr}");
+    let address = config.instance(api.addr, peers.as_ref().map(|peers| peers.addr));
     let ready = Ready {
-        controlplane_url: url(public.0),
-        metrics_url: url(operations.0),
-        bootstrap_url: bootstrap.as_ref().map(|(addr, _)| url(*addr)),
+        controlplane_url: address.url.clone(),
+        metrics_url: format!("http://{}", operations.addr),
+        bootstrap_url: bootstrap.as_ref().map(|bound| format!("http://{}", bound.addr)),
+        peer_url: peers.as_ref().map(|_| address.peer_url.clone()),
         pid: std::process::id(),
     };
-    let loops = vec![
-        tokio::spawn(reconcile::place_shards(Arc::clone(&plane))),
-        tokio::spawn(reconcile::sweep_leases(Arc::clone(&plane))),
-    ];
-    let serve = |(_, listener), router| Listening::begin(listener, router);
-    Ok(Running {
-        ready,
-        public: serve(public, api::public(Arc::clone(&plane))),
-        bootstrap: bootstrap.map(|bound| serve(bound, api::bootstrap(Arc::clone(&plane)))),
-        operations: serve(operations, api::operations(plane)),
-        loops,
-    })
+    let plane = if let Backend::Standalone(plane) = &backend { Some(Arc::clone(plane)) } else { None };
+    let runtime = PeerRuntime::new(peers.is_some() || plane.is_none()).map_err(failed)?;
+    let front = Arc::new(Front {
+        serving: watch::Sender::default(),
+        draining: watch::Sender::default(),
+        group: backend.start(config, &address, &tls, &runtime.handle()).await?,
+        tls,
+        main: Handle::current(),
+        large_bodies: Semaphore::new(LARGE_BODIES_MAX),
+    });
+    let (mut duties, mut loops) = (JoinSet::new(), Vec::new());
+    if let Some(plane) = plane {
+        _ = plane.address.set(address.clone());
+        duties::announce_instances(&plane, vec![address.clone()]).await;
+        loops = duties::start_loops(&plane);
+        front.serving.send_replace(Serving::Here(Active::new(plane, None)));
+    }
+    if let Some(group) = front.group.clone() {
+        duties.spawn(duties::follow_role(Arc::clone(&front), group, settings.clone(), address));
+    }
+    let begin = |bound: Bound, door| Listening::begin(bound.listener, door, &front).map_err(failed);
+    let mut listeners = vec![begin(api, Door::Api)?];
+    listeners.extend(bootstrap.map(|bound| begin(bound, Door::Bootstrap)).transpose()?);
+    if let Some(bound) = peers {
+        let handle = runtime.handle();
+        let _entered = handle.enter();
+        listeners.push(begin(bound, Door::Peers)?);
+    }
+    let (operations, mut http) = (begin(operations, Door::Operations)?, front.tls.http.clone());
+    let needs_certificate = settings.needs_authority;
+    duties.spawn(duties::keep_certificates(Arc::clone(&front), certificates, settings));
+    tokio::select! {
+        biased;
+        error = first_failure(&mut duties) => return Err(error),
+        Ok(_) = http.wait_for(|http| http.is_some() || !needs_certificate) => {}
+    }
+    Ok(Running { ready, front, listeners, operations, loops, duties, _peers: runtime })
 }
 
-/// The order of ending: not ready, a pause, no new requests, the running ones, the loops, probes and metrics last.
+async fn first_failure(duties: &mut JoinSet<ServiceError>) -> ServiceError {
+    match duties.join_next().await {
+        Some(ended) => ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())),
+        None => std::future::pending().await,
+    }
+}
+
+/// Shuts down what [`start`] started.
 pub async fn end(config: &Config, plane: Arc<Plane>, running: Running) {
     plane.begin_drain();
+    shut_down(config, running).await;
+}
+
+/// The order of ending: hand over, not ready, a pause, no new requests, the running ones, the loops, probes and metrics last.
+async fn shut_down(config: &Config, running: Running) {
+    if let Some(group) = &running.front.group {
+        group.resign().await;
+    }
+    running.front.draining.send_replace(true);
+    if let Serving::Here(active) = &*running.front.serving.borrow() {
+        active.plane.begin_drain();
+    }
     tokio::time::sleep(config.predrain()).await;
     let requests = async {
-        running.public.close().await;
-        if let Some(bootstrap) = running.bootstrap {
-            bootstrap.close().await;
+        for listener in running.listeners {
+            listener.close().await;
         }
         for task in running.loops {
             // A loop that panicked has said so.
@@ -141,72 +231,20 @@ pub async fn end(config: &Config, plane: Arc<Plane>, running: Running) {
     running.operations.stop();
 }
 
-async fn bind(addr: SocketAddr) -> Result<(SocketAddr, TcpListener), ServiceError> {
-    let failed = |error| ServiceError::Bind { addr, error };
-    let listener = TcpListener::bind(addr).await.map_err(failed)?;
-    Ok((listener.local_addr().map_err(failed)?, listener))
+struct Bound {
+    addr: SocketAddr,
+    listener: TcpListener,
 }
 
-/// One listener and its connections.
-struct Listening {
-    closing: watch::Sender<bool>,
-    task: JoinHandle<()>,
-}
-
-impl Listening {
-    fn begin(listener: TcpListener, router: Router) -> Listening {
-        let closing = watch::Sender::new(false);
-        let task = tokio::spawn(serve(listener, router, closing.subscribe()));
-        Listening { closing, task }
-    }
-
-    /// Takes no new connection or request, and waits for the running ones.
-    async fn close(self) {
-        self.closing.send_replace(true);
-        let _ = self.task.await;
-    }
-
-    /// Ends it without waiting.
-    fn stop(self) {
-        self.task.abort();
-    }
-}
-
-async fn serve(listener: TcpListener, router: Router, mut closing: watch::Receiver<bool>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let connections = GracefulShutdown::new();
-    loop {
-        let accepted = async {
-            let slot = Arc::clone(&slots).acquire_owned().await.expect("the semaphore is never closed");
-            (slot, listener.accept().await)
+impl Bound {
+    fn to(addr: SocketAddr) -> Result<Bound, ServiceError> {
+        let bind = || {
+            let listener = TcpListener::bind(addr)?;
+            listener.set_nonblocking(true)?;
+            Ok(Bound { addr: listener.local_addr()?, listener })
         };
-        let (slot, accepted) = tokio::select! {
-            accepted = accepted => accepted,
-            _ = closing.changed() => break,
-        };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        // Otherwise the end of a large feed response can wait 40 ms for an ACK, during a failover.
-        let _ = stream.set_nodelay(true);
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_TIMEOUT)
-            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
-        let connection = connections.watch(connection);
-        tokio::spawn(async move {
-            // A connection that breaks is the client's business.
-            let _ = connection.await;
-            drop(slot);
-        });
+        bind().map_err(|error| ServiceError::Bind { addr, error })
     }
-    drop(listener);
-    connections.shutdown().await;
 }
 
 /// SIGTERM and SIGINT.
@@ -230,18 +268,4 @@ impl Signals {
             _ = self.interrupt.recv() => {}
         }
     }
-}
-
-/// Writes a JSON file that is complete or absent, readable by its owner only.
-fn write_atomically(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
-    let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_os_string();
-    name.push(format!(".{}.tmp", std::process::id()));
-    let temporary = path.with_file_name(name);
-    let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(&serde_json::to_vec_pretty(value)?)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, path)
 }

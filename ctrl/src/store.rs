@@ -6,13 +6,19 @@
 
 mod directory;
 pub mod dump;
+mod group;
 mod journal;
 mod memory;
+mod postgres;
+mod raft;
 mod sled;
 
 use std::sync::Arc;
 
+pub use self::group::{Confirmer, Group, MemberError, NewMember, Role};
 pub use self::memory::MemoryStore;
+pub use self::postgres::{PostgresSettings, PostgresStore};
+pub use self::raft::{RaftFiles, RaftStore};
 pub use self::sled::SledStore;
 
 /// A key: a family and its parts, joined so that byte order is the order of listings.
@@ -22,10 +28,10 @@ pub type Key = Vec<u8>;
 const FORMAT: u32 = 2;
 
 /// The oldest format that can hold these rows. Format 2 has the layout of format 1, and only keeps out the releases that
-/// would drop voters from a row.
+/// would drop voters from a row or bypass a Raft log.
 fn format_for<'a>(mut keys: impl Iterator<Item = &'a Key>) -> u32 {
-    let marker = crate::row::replication_enabled();
-    if keys.any(|key| *key == marker) { 2 } else { 1 }
+    let markers = [crate::row::replication_enabled(), crate::row::moved_to_raft()];
+    if keys.any(|key| markers.contains(key)) { 2 } else { 1 }
 }
 
 /// One stored value and the commit that wrote it.
@@ -97,6 +103,9 @@ pub enum StoreError {
     Poisoned,
     #[error("I/O error: {0}")]
     Io(String),
+    /// This instance cannot use a shared store now. A write may or may not have been applied.
+    #[error("the store is unavailable: {0}")]
+    Unavailable(String),
 }
 
 /// Why a batch was not (knowingly) applied.

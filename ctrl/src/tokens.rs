@@ -9,11 +9,12 @@ use aws_lc_rs::digest;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use felix_wire::control::{Audience, Claims, Grants, Jwk, Jwks, TOKEN_ISSUER};
+use felix_wire::control::{Audience, Claims, Grants, Jwk, Jwks, SigningKeyIds, TOKEN_ISSUER};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::TOKEN_BYTES_MAX;
+use crate::limits::{SIGNING_KEYS_MAX, TOKEN_BYTES_MAX};
+use crate::vault::{Vault, VaultError};
 
 /// How far a verifier's clock may be off (architecture 7).
 pub const LEEWAY_SECONDS: u64 = 5;
@@ -25,13 +26,26 @@ pub struct SigningKeys {
     /// Keys that sign nothing and still verify.
     #[serde(default)]
     pub verify_only: Vec<VerifyKey>,
+    /// Keys that verify and can be activated.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub staged: Vec<StagedKey>,
+    /// The latest retired key ids, which brokers need to end open connections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retired: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StagedKey {
+    pub key: SigningKey,
+    /// Seconds since 1970.
+    pub staged_at: u64,
 }
 
 /// A key pair that signs.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SigningKey {
     pub kid: String,
-    /// PKCS #8 document, base64.
+    /// PKCS #8 document, base64; encrypted if there is a store key.
     private: String,
     /// 32 bytes, base64url without padding.
     public: String,
@@ -54,7 +68,19 @@ impl std::fmt::Debug for SigningKey {
 /// Why no key was made or nothing was signed: the crypto library failed, or the stored key is damaged.
 #[derive(Debug, thiserror::Error)]
 #[error("signing failed: {0}")]
-pub struct SigningError(String);
+pub struct SigningError(pub(crate) String);
+
+impl From<VaultError> for SigningError {
+    fn from(error: VaultError) -> SigningError {
+        SigningError(error.to_string())
+    }
+}
+
+impl From<rcgen::Error> for SigningError {
+    fn from(error: rcgen::Error) -> SigningError {
+        SigningError(error.to_string())
+    }
+}
 
 /// Why a token is not valid. For metrics and tests: clients get one message for all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +95,7 @@ pub enum TokenError {
     Expired,
     NotYetValid,
     Permission,
+    Revoked,
 }
 
 impl TokenError {
@@ -85,6 +112,7 @@ impl TokenError {
             TokenError::Expired => "expired",
             TokenError::NotYetValid => "not_yet_valid",
             TokenError::Permission => "permission",
+            TokenError::Revoked => "revoked",
         }
     }
 }
@@ -100,7 +128,50 @@ impl SigningKeys {
         let kid: String = hex::encode(fingerprint.as_ref()).chars().take(32).collect();
         let private = STANDARD.encode(document.as_ref());
         let current = SigningKey { kid, private, public: URL_SAFE_NO_PAD.encode(public) };
-        Ok(SigningKeys { current, verify_only: Vec::new() })
+        Ok(SigningKeys { current, verify_only: Vec::new(), staged: Vec::new(), retired: Vec::new() })
+    }
+
+    /// A fresh key pair in the form in which it is stored.
+    pub fn sealed(vault: &Vault) -> Result<SigningKeys, SigningError> {
+        let mut keys = SigningKeys::generate()?;
+        keys.seal(vault)?;
+        Ok(keys)
+    }
+
+    /// Encrypts the private keys. Returns whether any changed.
+    pub fn seal(&mut self, vault: &Vault) -> Result<bool, VaultError> {
+        let mut all = self.staged.iter_mut().map(|staged| &mut staged.key).chain([&mut self.current]);
+        all.try_fold(false, |changed, key| Ok(vault.seal(&mut key.private)? | changed))
+    }
+
+    /// Decrypts the current key, for [`SigningKeys::sign`].
+    pub fn opened(mut self, vault: &Vault) -> Result<SigningKeys, SigningError> {
+        self.current.private = vault.open(&self.current.private)?;
+        Ok(self)
+    }
+
+    /// Signs with a staged key from now on. Returns false if there is none with that id.
+    pub fn activate(&mut self, kid: &str) -> bool {
+        let Some(at) = self.staged.iter().position(|staged| staged.key.kid == kid) else { return false };
+        let SigningKey { kid, public, .. } = std::mem::replace(&mut self.current, self.staged.remove(at).key);
+        self.verify_only.push(VerifyKey { kid, public });
+        true
+    }
+
+    /// Stops accepting a key other than the current one.
+    pub fn retire(&mut self, kid: &str) {
+        self.staged.retain(|staged| staged.key.kid != kid);
+        self.verify_only.retain(|key| key.kid != kid);
+        self.retired.insert(0, kid.to_owned());
+        self.retired.truncate(4 * SIGNING_KEYS_MAX);
+    }
+
+    pub fn ids(&self) -> SigningKeyIds {
+        SigningKeyIds {
+            current: self.current.kid.clone(),
+            verify_only: self.verifying().skip(1).map(|(kid, _)| kid.to_owned()).collect(),
+            staged: self.staged.iter().map(|staged| staged.key.kid.clone()).collect(),
+        }
     }
 
     /// Signs the claims with the current key.
@@ -120,7 +191,8 @@ impl SigningKeys {
     fn verifying(&self) -> impl Iterator<Item = (&str, &str)> {
         let current = (self.current.kid.as_str(), self.current.public.as_str());
         let others = self.verify_only.iter().map(|key| (key.kid.as_str(), key.public.as_str()));
-        std::iter::once(current).chain(others)
+        let staged = self.staged.iter().map(|StagedKey { key, .. }| (key.kid.as_str(), key.public.as_str()));
+        std::iter::once(current).chain(others).chain(staged)
     }
 
     /// Checks a token of `tenant` for `audience` at `now` (seconds since the Unix epoch) and compiles what it grants.
@@ -157,14 +229,16 @@ impl SigningKeys {
 
 /// The tenant a token says it is of. It only selects the keys to verify the token with.
 pub fn unverified_tenant(token: &str) -> Result<String, TokenError> {
-    #[derive(Deserialize)]
-    struct Tid {
-        tid: String,
-    }
+    unverified_claim(token, "tid")
+}
+
+/// A text claim of any JWT.
+pub(crate) fn unverified_claim(token: &str, name: &str) -> Result<String, TokenError> {
     header_of(token)?;
     let payload = token.split('.').nth(1).ok_or(TokenError::Malformed)?;
     let payload = URL_SAFE_NO_PAD.decode(payload).map_err(|_| TokenError::Malformed)?;
-    serde_json::from_slice::<Tid>(&payload).map(|claims| claims.tid).map_err(|_| TokenError::Malformed)
+    let claims: serde_json::Value = serde_json::from_slice(&payload).map_err(|_| TokenError::Malformed)?;
+    claims.get(name).and_then(|value| value.as_str()).map(str::to_owned).ok_or(TokenError::Malformed)
 }
 
 fn header_of(token: &str) -> Result<Header, TokenError> {

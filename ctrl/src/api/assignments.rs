@@ -9,19 +9,32 @@ use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::binary::{self, MEDIA_TYPE};
-use felix_wire::control::{Action, Assignment, Object, Page, REPLICATION_FEATURE, ShardView};
+use felix_wire::control::{
+    Action, Assignment, AssignmentChange, Changes, Object, Page, REPLICATION_FEATURE, ShardView, Snapshot,
+};
 use serde_json::value::RawValue;
 
 use super::auth::Caller;
 use super::error::ApiError;
 use super::feeds::{changes_of, snapshot_of};
+use super::openapi::{Encoded, Routes};
 use super::page::Params;
 use crate::feed::Feed;
 use crate::plane::Plane;
 use crate::registry::BROKER_TOO_OLD;
 use crate::{features, row};
 
-pub async fn list(
+pub fn routes(routes: &mut Routes) {
+    routes.add("GET /v1/shard-assignments?limit&cursor&leader", "List shards and their brokers", list);
+    routes.add("GET /v1/shard-assignments/snapshot", "Get all assignments at one point", snapshot);
+    routes.add(
+        "GET /v1/shard-assignments/changes?since&wait_ms",
+        "Get or wait for changes to assignments",
+        changes,
+    );
+}
+
+async fn list(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     params: Params,
@@ -37,26 +50,26 @@ pub async fn list(
     Ok(Json(Page { items, next_cursor }))
 }
 
-pub async fn snapshot(
+async fn snapshot(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
+) -> Result<Encoded<Snapshot<Assignment>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let snapshot = snapshot_of::<Assignment>(Arc::clone(&plane), Feed::Assignments).await?;
     reject_old_broker(&plane, &headers)?;
-    Ok(match wants_binary(&headers) {
+    Ok(Encoded::new(match wants_binary(&headers) {
         true => binary_response(binary::encode_snapshot(&snapshot)),
         false => Json(snapshot).into_response(),
-    })
+    }))
 }
 
-pub async fn changes(
+async fn changes(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     headers: HeaderMap,
     params: Params,
-) -> Result<Response, ApiError> {
+) -> Result<Encoded<Changes<AssignmentChange>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let (shared, feed) = (Arc::clone(&plane), Feed::Assignments);
     let response = match wants_binary(&headers) {
@@ -65,7 +78,7 @@ pub async fn changes(
         false => Json(changes_of::<Box<RawValue>>(shared, feed, &params).await?).into_response(),
     };
     reject_old_broker(&plane, &headers)?;
-    Ok(response)
+    Ok(Encoded::new(response))
 }
 
 /// An older broker reads the feed even if it cannot register. It would ignore the voters and acknowledge writes alone.

@@ -1,55 +1,130 @@
-//! Who calls, and may they (control-plane-api 2.1 and 3.4).
+//! Who is calling, and what they may do.
 //! Invariants: a token is verified with the keys of the tenant in the path, or of its own tenant on other routes; a
-//! tenant that does not exist answers like a bad token.
+//! tenant that does not exist answers like a bad token; a broker's certificate counts only with the key that it joined with.
 
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, RawPathParams};
+use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use felix_wire::control::{Action, Audience, Grants, Object, ObjectKind};
+use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, Permission, PolicyRule};
 
+use super::author::{Author, Origin, Peer};
 use super::error::ApiError;
-use crate::clock;
+use crate::credentials::{self, Credential, Source};
+use crate::join::Enrolled;
 use crate::metrics::ReasonLabel;
 use crate::plane::Plane;
-use crate::row;
 use crate::tokens::{self, SigningKeys, TokenError};
+use crate::{clock, row};
 
 /// A caller with a valid token of the tenant in the path.
 pub struct TenantCaller(pub Caller);
 
-/// A caller with a valid token of any tenant.
+/// A caller with a valid token of any tenant, or a broker with its certificate.
 pub struct Caller {
     grants: Grants,
+    pub permissions: Vec<Permission>,
+    /// `None` for a broker's certificate.
+    pub tenant: Option<String>,
+    pub subject: String,
+    pub author: Author,
 }
+
+/// A caller whose credential the handler checks. Its address is within the rate limit.
+pub struct Anonymous(pub Author);
 
 impl Caller {
     /// Refuses unless the token grants the action on the object.
     pub fn require(&self, action: Action, object: Object<'_>) -> Result<(), ApiError> {
-        match self.allows(action, object) {
-            true => Ok(()),
-            false => Err(ApiError::forbidden(format_args!("{action} on {object}"))),
-        }
+        self.allows(action, object)
+            .then_some(())
+            .ok_or_else(|| self.deny(format_args!("{action} on {object}")))
     }
 
     /// Refuses unless the token grants the action on something of the family: what a filtered listing asks for.
     pub fn require_any(&self, action: Action, kind: ObjectKind) -> Result<(), ApiError> {
-        match self.grants.holds_any(action, kind) {
-            true => Ok(()),
-            false => Err(ApiError::forbidden(format_args!("{action} on anything"))),
-        }
+        self.grants
+            .holds_any(action, kind)
+            .then_some(())
+            .ok_or_else(|| self.deny(format_args!("{action} on anything")))
     }
 
     pub fn allows(&self, action: Action, object: Object<'_>) -> bool {
         self.grants.allows(action, object)
     }
 
+    pub fn manages_node(&self, node_id: &str) -> bool {
+        self.allows(Action::NodeManage, Object::Node { node_id })
+            || self.allows(Action::NodeManage, Object::Cluster)
+    }
+
     /// Refuses unless the token grants managing this node, or all of them.
     pub fn require_node(&self, node_id: &str) -> Result<(), ApiError> {
-        match self.allows(Action::NodeManage, Object::Node { node_id }) {
-            true => Ok(()),
-            false => self.require(Action::NodeManage, Object::Cluster),
+        if self.manages_node(node_id) { Ok(()) } else { self.require(Action::NodeManage, Object::Cluster) }
+    }
+
+    /// Whether the caller manages every tenant.
+    pub fn is_operator(&self) -> bool {
+        self.allows(Action::TenantManage, Object::Cluster)
+    }
+
+    /// For what gives access to private keys, and so to everything.
+    pub fn require_root(&self) -> Result<(), ApiError> {
+        self.require(Action::TenantManage, Object::Cluster)?;
+        self.require(Action::NodeManage, Object::Cluster)
+    }
+
+    /// Refuses unless the caller manages this tenant or all of them, and the tenant exists.
+    pub fn require_tenant(&self, plane: &Plane, tenant: &str) -> Result<(), ApiError> {
+        if !self.is_operator() {
+            self.require(Action::TenantManage, Object::Tenant { tenant })?;
+        }
+        let exists = plane.ledger.view(|tx| tx.exists(&row::tenant(tenant)))?;
+        exists.then_some(()).ok_or_else(|| ApiError::not_found("the tenant does not exist"))
+    }
+
+    /// The same for changing who can sign in. In a tenant with cluster-wide permissions, only an operator may do that.
+    pub fn require_trust(&self, plane: &Plane, tenant: &str) -> Result<(), ApiError> {
+        self.require_tenant(plane, tenant)?;
+        if self.is_operator() {
+            return Ok(());
+        }
+        let policies = plane.ledger.list::<PolicyRule>(&row::policies(tenant))?.into_iter();
+        let keys =
+            plane.ledger.list::<Credential>(&row::credentials(tenant))?.into_iter().flat_map(|own| match own
+                .source
+            {
+                Source::Key { permissions } => permissions,
+                Source::Exchange(_) => Vec::new(),
+            });
+        let mut all = policies.map(|rule| format!("{}:{}", rule.action, rule.object)).chain(keys);
+        match all.any(|text| Permission::parse(&text).is_ok_and(|own| own.object.tenant().is_none())) {
+            true => self.require(Action::TenantManage, Object::Cluster),
+            false => Ok(()),
+        }
+    }
+
+    /// Logs and returns the refusal for a missing permission.
+    pub fn deny(&self, permission: std::fmt::Arguments<'_>) -> ApiError {
+        let error = ApiError::forbidden(permission);
+        self.author.log_denial(&error.message);
+        error
+    }
+
+    fn new(parts: &Parts, tenant: Option<String>, subject: String, permissions: &[String]) -> Caller {
+        let permissions: Vec<Permission> =
+            permissions.iter().filter_map(|text| Permission::parse(text).ok()).collect();
+        let actor =
+            tenant.as_ref().map_or_else(|| format!("node:{subject}"), |tenant| format!("{tenant}/{subject}"));
+        Caller {
+            grants: Grants::from_permissions(permissions.clone()),
+            permissions,
+            tenant,
+            subject,
+            author: Author::new(parts, actor),
         }
     }
 }
@@ -58,7 +133,18 @@ impl FromRequestParts<Arc<Plane>> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<Caller, ApiError> {
-        authenticate(plane, parts, None)
+        let Some(Origin { peer: Peer::Broker { node_id, key, expires_at }, .. }) = parts.extensions.get()
+        else {
+            return authenticate(plane, parts, None);
+        };
+        let enrolled: Option<Enrolled> = plane.ledger.get(row::enrolled(node_id))?;
+        if enrolled.is_none_or(|own| own.key != *key) || *expires_at < clock::wall().as_secs() {
+            let message =
+                "the broker's certificate has expired, or the broker was evicted or replaced".to_owned();
+            return Err(ApiError { message, ..refuse(plane, "certificate") });
+        }
+        let permissions = [format!("node.manage:node:{node_id}"), "node.view:cluster:*".to_owned()];
+        Ok(Caller::new(parts, None, node_id.clone(), &permissions))
     }
 }
 
@@ -70,35 +156,55 @@ impl FromRequestParts<Arc<Plane>> for TenantCaller {
         let params = params.map_err(|_| ApiError::unauthorized())?;
         let tenant = params.iter().find(|(name, _)| *name == "tenant_id").map(|(_, value)| value.to_owned());
         let tenant = tenant.ok_or_else(ApiError::unauthorized)?;
-        authenticate(plane, parts, Some(&tenant)).map(TenantCaller)
+        authenticate(plane, parts, Some(tenant)).map(TenantCaller)
     }
 }
 
-fn authenticate(plane: &Plane, parts: &Parts, tenant: Option<&str>) -> Result<Caller, ApiError> {
-    let refuse = |reason: &'static str| {
-        plane.metrics.auth_rejected.get_or_create(&ReasonLabel { reason }).inc();
-        ApiError::unauthorized()
-    };
-    let token = bearer(parts).ok_or_else(|| refuse("missing"))?;
-    let own;
-    let tenant = match tenant {
-        Some(tenant) => tenant,
-        None => {
-            own = tokens::unverified_tenant(token).map_err(|e| refuse(e.as_str()))?;
-            &own
+impl FromRequestParts<Arc<Plane>> for Anonymous {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<Anonymous, ApiError> {
+        // One IPv6 host can use a whole /64.
+        let host = |address: IpAddr| match address.to_canonical() {
+            IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
+            v4 => v4,
+        };
+        match parts.extensions.get::<Origin>().and_then(|origin| origin.address) {
+            Some(address) if plane.token_requests.check_key(&host(address)).is_err() => {
+                Err(ApiError::rate_limited())
+            }
+            _ => Ok(Anonymous(Author::new(parts, "anonymous".to_owned()))),
         }
-    };
-    let keys: Option<SigningKeys> = plane.ledger.get(row::signing_keys(tenant))?;
-    let verified = match keys {
-        Some(keys) => keys.verify(token, tenant, Audience::ControlPlane, clock::wall().as_secs()),
-        None => Err(TokenError::UnknownKey),
-    };
-    let (_, grants) = verified.map_err(|e| refuse(e.as_str()))?;
-    Ok(Caller { grants })
+    }
 }
 
-fn bearer(parts: &Parts) -> Option<&str> {
-    let value = parts.headers.get(AUTHORIZATION)?.to_str().ok()?;
-    let (scheme, token) = value.split_once(' ')?;
+fn authenticate(plane: &Plane, parts: &Parts, tenant: Option<String>) -> Result<Caller, ApiError> {
+    let token = bearer(&parts.headers).ok_or_else(|| refuse(plane, "missing"))?;
+    let tenant =
+        tenant.map_or_else(|| tokens::unverified_tenant(token), Ok).map_err(|e| refuse(plane, e.as_str()))?;
+    let claims = verify(plane, token, &tenant, Audience::ControlPlane)?;
+    Ok(Caller::new(parts, Some(tenant), claims.sub, &claims.perms))
+}
+
+/// Checks a Felix token, and that it has not been revoked.
+pub fn verify(plane: &Plane, token: &str, tenant: &str, audience: Audience) -> Result<Claims, ApiError> {
+    let keys: Option<SigningKeys> = plane.ledger.get(row::signing_keys(tenant))?;
+    let verified = keys
+        .ok_or(TokenError::UnknownKey)
+        .and_then(|keys| keys.verify(token, tenant, audience, clock::wall().as_secs()));
+    let (claims, _) = verified.map_err(|e| refuse(plane, e.as_str()))?;
+    match plane.ledger.view(|tx| credentials::is_revoked(tx, tenant, &claims.sub, claims.iat))? {
+        true => Err(refuse(plane, TokenError::Revoked.as_str())),
+        false => Ok(claims),
+    }
+}
+
+fn refuse(plane: &Plane, reason: &'static str) -> ApiError {
+    plane.metrics.auth_rejected.get_or_create(&ReasonLabel { reason }).inc();
+    ApiError::unauthorized()
+}
+
+pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.trim_start())
 }

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use axum::response::IntoResponse;
-use felix_wire::control::{Action, Object};
+use serde_json::Value;
 
 use super::auth::Caller;
 use super::error::ApiError;
+use super::openapi::Encoded;
 use crate::backup;
 use crate::plane::Plane;
 
-pub async fn export(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<impl IntoResponse, ApiError> {
-    caller.require(Action::TenantManage, Object::Cluster)?;
-    caller.require(Action::NodeManage, Object::Cluster)?;
+pub async fn export(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Encoded<Value>, ApiError> {
+    caller.require_root()?;
     // Encoding a large catalog must not delay heartbeats.
     let export = tokio::task::spawn_blocking(move || backup::export(&plane.ledger));
     let body = export.await.map_err(|_| ApiError::internal())??;
-    tracing::info!(bytes = body.len(), "exported a catalog backup");
-    Ok(([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], body))
+    // Only logged, so that a store that cannot be written can still be backed up.
+    tracing::info!(target: "audit", actor = caller.subject, bytes = body.len(), "exported a catalog backup");
+    Ok(Encoded::new(([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], body)))
 }

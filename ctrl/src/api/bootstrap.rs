@@ -10,20 +10,21 @@ use axum::extract::{FromRequestParts, Path, State};
 use axum::http::HeaderName;
 use axum::http::request::Parts;
 use felix_wire::control::{
-    Action, BootstrapAnswer, BootstrapRequest, Claims, DevTokenAnswer, DevTokenRequest, GroupingRule,
-    ObjectPattern, Permission, PolicyRule, TOKEN_ISSUER, Tenant, expand_implied,
+    Action, BootstrapAnswer, BootstrapRequest, DevTokenAnswer, DevTokenRequest, GroupingRule, ObjectPattern,
+    PolicyRule, Tenant,
 };
 
+use super::author::Author;
 use super::error::ApiError;
+use super::mint;
 use super::request::Document;
 use crate::catalog::{self, CatalogError};
-use crate::clock;
 use crate::ledger::Tx;
-use crate::limits::{BOOTSTRAP_ITEMS_MAX, TEXT_BYTES_MAX, TOKEN_PERMISSIONS_MAX, TOKEN_TTL_MAX};
+use crate::limits::{BOOTSTRAP_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::metrics::OutcomeLabels;
 use crate::plane::{BootstrapSettings, Plane};
-use crate::row;
 use crate::tokens::SigningKeys;
+use crate::{rbac, row};
 
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-felix-bootstrap-token");
 /// Role of the principals a tenant begins with.
@@ -32,6 +33,7 @@ const ADMIN_ROLE: &str = "role:tenant-admin";
 /// A caller that holds the bootstrap token.
 pub struct Operator {
     settings: BootstrapSettings,
+    author: Author,
 }
 
 /// A caller that may be given development tokens.
@@ -64,7 +66,7 @@ impl FromRequestParts<Arc<Plane>> for Operator {
             count(plane, "refused", "token");
             return Err(ApiError::unauthorized());
         }
-        Ok(Operator { settings })
+        Ok(Operator { settings, author: Author::new(parts, "bootstrap".to_owned()) })
     }
 }
 
@@ -75,14 +77,14 @@ pub async fn not_here() -> ApiError {
 
 pub async fn initialize(
     State(plane): State<Arc<Plane>>,
-    _operator: Operator,
+    operator: Operator,
     Path(tenant): Path<String>,
     Document(body): Document<BootstrapRequest>,
 ) -> Result<Json<BootstrapAnswer>, ApiError> {
     check_bootstrap(&tenant, &body).inspect_err(|_| count(&plane, "refused", "invalid"))?;
-    let fresh = SigningKeys::generate()?;
+    let fresh = SigningKeys::sealed(&plane.settings.vault)?;
     let id = tenant.clone();
-    let written = plane.ledger.write(move |tx| seed(tx, &id, &body, &fresh)).await?;
+    let written = operator.author.write(&plane, move |tx| seed(tx, &id, &body, &fresh)).await?;
     let Some(kid) = written else {
         count(&plane, "refused", "already_initialized");
         return Err(ApiError::already_initialized());
@@ -103,47 +105,7 @@ pub async fn dev_token(
     Path(tenant): Path<String>,
     Document(body): Document<DevTokenRequest>,
 ) -> Result<Json<DevTokenAnswer>, ApiError> {
-    let perms = granted(&tenant, &body)?;
-    let ttl_seconds = body.ttl_seconds.unwrap_or(plane.settings.token_ttl.as_secs());
-    if !(1..=TOKEN_TTL_MAX.as_secs()).contains(&ttl_seconds) {
-        return Err(ApiError::invalid("ttl_seconds must be 1 second to 30 days"));
-    }
-    if body.principal.is_empty() || body.principal.len() > TEXT_BYTES_MAX {
-        return Err(ApiError::invalid("principal must be 1 to 512 bytes"));
-    }
-    let keys: Option<SigningKeys> = plane.ledger.get(row::signing_keys(&tenant))?;
-    let keys = keys.ok_or_else(|| ApiError::not_found("the tenant does not exist"))?;
-    let iat = clock::wall().as_secs();
-    let claims = Claims {
-        iss: TOKEN_ISSUER.to_owned(),
-        aud: body.audience.as_str().to_owned(),
-        sub: body.principal,
-        tid: tenant,
-        iat,
-        exp: iat + ttl_seconds,
-        nbf: None,
-        perms,
-        jti: Some(hex::encode(rand::random::<[u8; 16]>())),
-        act: None,
-        may_act: None,
-    };
-    let felix_token = keys.sign(&claims)?;
-    Ok(Json(DevTokenAnswer { felix_token, expires_in: ttl_seconds, token_type: "Bearer".to_owned() }))
-}
-
-/// The asked permissions with what they imply.
-fn granted(tenant: &str, body: &DevTokenRequest) -> Result<Vec<String>, ApiError> {
-    let mut permissions = Vec::with_capacity(body.permissions.len());
-    for text in body.permissions.iter().take(TOKEN_PERMISSIONS_MAX + 1) {
-        let permission = Permission::parse(text).map_err(|e| ApiError::invalid(e.to_string()))?;
-        check_tenant(tenant, &permission.object)?;
-        permissions.push(permission);
-    }
-    let expanded = expand_implied(&permissions);
-    if expanded.len() > TOKEN_PERMISSIONS_MAX {
-        return Err(ApiError::invalid("a token can have at most 256 permissions"));
-    }
-    Ok(expanded.iter().map(ToString::to_string).collect())
+    Ok(Json(plane.ledger.view(|tx| mint::requested(&plane, tx, &tenant, &body))?))
 }
 
 fn check_tenant(tenant: &str, object: &ObjectPattern) -> Result<(), ApiError> {
@@ -192,6 +154,7 @@ fn seed(
     seeded.groupings.sort();
     seeded.groupings.dedup();
     tx.put(row::bootstrap(tenant), &seeded);
+    rbac::import(tx, tenant, &seeded)?;
     Ok(Some(kid))
 }
 
@@ -215,9 +178,7 @@ fn check_bootstrap(tenant: &str, body: &BootstrapRequest) -> Result<(), ApiError
         return Err(ApiError::invalid("a principal or role must be 1 to 512 bytes"));
     }
     for rule in &body.policies {
-        let permission = Action::parse(&rule.action)
-            .and_then(|action| Permission::new(action, ObjectPattern::parse(&rule.object)?))
-            .map_err(|e| ApiError::invalid(e.to_string()))?;
+        let permission = rbac::permission_of(rule).map_err(|e| ApiError::invalid(e.to_string()))?;
         check_tenant(tenant, &permission.object)?;
         if !named(&rule.subject) {
             return Err(ApiError::invalid("the subject of a policy must be 1 to 512 bytes"));

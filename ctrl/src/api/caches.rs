@@ -46,7 +46,7 @@ pub async fn create(
 ) -> Result<(StatusCode, Json<CacheView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.cache)?;
     let creation =
-        plane.ledger.write(move |tx| catalog::create_cache(tx, &tenant, &namespace, &body)).await?;
+        caller.author.write(&plane, move |tx| catalog::create_cache(tx, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
     match creation {
@@ -77,8 +77,10 @@ pub async fn patch(
 ) -> Result<Json<CacheView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let warns = body.replication_factor.is_some() || body.consistency.is_some();
-    let patched =
-        plane.ledger.write(move |tx| catalog::patch_cache(tx, &tenant, &namespace, &name, &body)).await?;
+    let patched = caller
+        .author
+        .write(&plane, move |tx| catalog::patch_cache(tx, &tenant, &namespace, &name, &body))
+        .await?;
     if warns {
         warnings.check_replicas(&plane, &patched)?;
     }
@@ -91,7 +93,7 @@ pub async fn delete(
     Path((tenant, namespace, name)): CachePath,
 ) -> Result<StatusCode, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
-    plane.ledger.write(move |tx| catalog::delete_cache(tx, &tenant, &namespace, &name)).await?;
+    caller.author.write(&plane, move |tx| catalog::delete_cache(tx, &tenant, &namespace, &name)).await?;
     plane.wake_placement();
     Ok(StatusCode::NO_CONTENT)
 }

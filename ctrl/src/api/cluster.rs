@@ -1,40 +1,39 @@
-//! Brokers' replica reports, and `/v1/cluster/{health,events}`.
+//! Brokers' replica reports, `/v1/cluster/{health,events}` and `/v1/audit`.
 
 use std::sync::Arc;
 
-use axum::extract::{DefaultBodyLimit, FromRequest, Path, Request, State};
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::Json;
+use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, BrokerReport, ClusterEvent, ClusterHealth, NODE_ID_BYTES_MAX, Object, Page, Quorum,
+    Action, AuditEntry, BrokerReport, ClusterEvent, ClusterHealth, NODE_ID_BYTES_MAX, Object, Page, Quorum,
     REPORT_REPLICAS_MAX, ReplicaStatus, ReportAck, check_node_id,
 };
 
 use super::auth::Caller;
 use super::error::ApiError;
+use super::openapi::Routes;
 use super::page::Params;
-use super::request::Document;
+use super::request::Deferred;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::plane::Plane;
 use crate::{health, row};
 
-pub fn routes() -> Router<Arc<Plane>> {
-    let report = post(report).layer(DefaultBodyLimit::max(REPLICA_REPORT_BYTES_MAX));
-    Router::new()
-        .route("/v1/nodes/{node_id}/replicas", report)
-        .route("/v1/cluster/health", get(health))
-        .route("/v1/cluster/events", get(events))
+pub fn routes(routes: &mut Routes) {
+    routes.add("POST /v1/nodes/{node_id}/replicas", "Report the state of a broker's replicas", report);
+    routes.add("GET /v1/cluster/health", "List what is unavailable or degraded", health);
+    routes.add("GET /v1/cluster/events?limit&cursor", "List recent events", events);
+    routes.add("GET /v1/audit?limit&cursor", "List changes made through the API, oldest first", audit);
 }
 
 async fn report(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
-    request: Request,
+    body: Deferred<BrokerReport>,
 ) -> Result<Json<ReportAck>, ApiError> {
     // Before reading the body, which may be large.
     caller.require_node(&node_id)?;
-    let Document::<BrokerReport>(report) = Document::from_request(request, &()).await?;
+    let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     let oversized = |status: &ReplicaStatus| {
         status.followers.len() > MEMBERS_MAX
             || status.followers.iter().any(|follower| follower.node_id.len() > NODE_ID_BYTES_MAX)
@@ -78,7 +77,12 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     caller.require(Action::NodeView, Object::Cluster)?;
     let mut facts = plane.ledger.view(health::Facts::read)?;
     facts.orphans = super::orphans::unresolved(&plane, |_| true)?;
-    Ok(Json(plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))?))
+    let mut health = plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))?;
+    let lost = super::members::findings(&plane).await?;
+    health.healthy &= lost.is_empty();
+    let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");
+    health.findings.splice(after_critical..after_critical, lost);
+    Ok(Json(health))
 }
 
 async fn events(
@@ -88,4 +92,15 @@ async fn events(
 ) -> Result<Json<Page<ClusterEvent>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(params.page()?.read(&plane.ledger, &row::events(), |_| true)?))
+}
+
+/// An operator sees every entry, and a tenant's administrator sees those of the tenant.
+async fn audit(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    params: Params,
+) -> Result<Json<Page<AuditEntry>>, ApiError> {
+    caller.require_tenant(&plane, caller.tenant.as_deref().unwrap_or_default())?;
+    let visible = |entry: &AuditEntry| caller.is_operator() || entry.tenant_id == caller.tenant;
+    Ok(Json(params.page()?.read(&plane.ledger, &row::audit_entries(), visible)?))
 }

@@ -7,7 +7,7 @@ use crate::assignment::ApplyError;
 use crate::catalog::CatalogError;
 use crate::ledger::WriteError;
 use crate::registry::RegistryError;
-use crate::store::StoreError;
+use crate::store::{MemberError, StoreError};
 use crate::supervisor::Refusal;
 use crate::tokens::SigningError;
 
@@ -38,6 +38,19 @@ impl ApiError {
     /// `right`: an action, and the object that the request names.
     pub fn forbidden(right: std::fmt::Arguments<'_>) -> ApiError {
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", format!("the token does not grant {right}"))
+    }
+
+    /// A refusal for another reason than a missing permission.
+    pub fn denied(message: impl Into<String>) -> ApiError {
+        ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
+    }
+
+    pub fn rate_limited() -> ApiError {
+        ApiError::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "rate_limited",
+            "too many token requests from this address; retry later",
+        )
     }
 
     pub fn not_found(message: impl Into<String>) -> ApiError {
@@ -103,7 +116,23 @@ impl IntoResponse for ApiError {
 
 impl From<StoreError> for ApiError {
     fn from(e: StoreError) -> ApiError {
-        ApiError { store_failure: Some(std::sync::Arc::new(e)), ..ApiError::internal() }
+        let error = match e {
+            StoreError::Unavailable(_) => {
+                ApiError::not_ready("the store is unavailable; a write may have been applied")
+            }
+            _ => ApiError::internal(),
+        };
+        ApiError { store_failure: Some(std::sync::Arc::new(e)), ..error }
+    }
+}
+
+impl From<MemberError> for ApiError {
+    fn from(e: MemberError) -> ApiError {
+        match e {
+            MemberError::Unknown => ApiError::not_found(e.to_string()),
+            MemberError::Refused(why) => ApiError::conflict(why),
+            MemberError::Store(e) => e.into(),
+        }
     }
 }
 
@@ -123,6 +152,7 @@ impl From<CatalogError> for ApiError {
         match e {
             CatalogError::Write(e) => e.into(),
             CatalogError::Name(_) | CatalogError::Invalid(_) => ApiError::invalid(e.to_string()),
+            CatalogError::Quota(why) => ApiError::new(StatusCode::CONFLICT, "quota_exceeded", why),
             CatalogError::NotFound(_) => ApiError::not_found(e.to_string()),
             CatalogError::Exists(_) | CatalogError::Differs(_) | CatalogError::Conflict(_) => {
                 ApiError::conflict(e.to_string())

@@ -4,35 +4,35 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
 use felix_wire::control::{
     Action, Cache, CacheChange, Changes, Namespace, NamespaceChange, Object, Snapshot, Stream, StreamChange,
     Tenant, TenantChange,
 };
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::auth::Caller;
 use super::error::ApiError;
+use super::openapi::Routes;
 use super::page::Params;
 use crate::feed::{self, Feed};
 use crate::plane::Plane;
 
 /// Both routes of each catalog feed.
-pub fn routes() -> Router<Arc<Plane>> {
-    Router::new()
-        .merge(feed_routes::<Tenant, TenantChange>(Feed::Tenants))
-        .merge(feed_routes::<Namespace, NamespaceChange>(Feed::Namespaces))
-        .merge(feed_routes::<Stream, StreamChange>(Feed::Streams))
-        .merge(feed_routes::<Cache, CacheChange>(Feed::Caches))
+pub fn routes(routes: &mut Routes) {
+    feed_routes::<Tenant, TenantChange>(routes, Feed::Tenants);
+    feed_routes::<Namespace, NamespaceChange>(routes, Feed::Namespaces);
+    feed_routes::<Stream, StreamChange>(routes, Feed::Streams);
+    feed_routes::<Cache, CacheChange>(routes, Feed::Caches);
 }
 
-fn feed_routes<T, C>(feed: Feed) -> Router<Arc<Plane>>
+fn feed_routes<T, C>(routes: &mut Routes, feed: Feed)
 where
-    T: Serialize + DeserializeOwned + Send + 'static,
-    C: Serialize + DeserializeOwned + Send + 'static,
+    T: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
+    C: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
 {
     let snapshot = move |State(plane): State<Arc<Plane>>, caller: Caller| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
@@ -42,9 +42,13 @@ where
         caller.require(Action::NodeView, Object::Cluster)?;
         changes_of::<C>(plane, feed, &params).await.map(Json)
     };
-    Router::new()
-        .route(&format!("/v1/{}/snapshot", feed.name()), get(snapshot))
-        .route(&format!("/v1/{}/changes", feed.name()), get(changes))
+    let name = feed.name();
+    routes.add(&format!("GET /v1/{name}/snapshot"), &format!("Get all {name} at one point"), snapshot);
+    routes.add(
+        &format!("GET /v1/{name}/changes?since&wait_ms"),
+        &format!("Get or wait for changes to {name}"),
+        changes,
+    );
 }
 
 /// Reads the whole feed on a blocking thread: it may be long.

@@ -14,7 +14,7 @@ use crate::features;
 use crate::ledger::Tx;
 use crate::plane::Plane;
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub struct Finalized {
     feature: String,
     dry_run: bool,
@@ -37,7 +37,7 @@ pub async fn finalize(
 ) -> Result<Json<Finalized>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let dry_run = params.switch("dry_run")?;
-    plane.ledger.write(move |tx| enable(tx, feature.clone(), dry_run)).await.map(Json)
+    caller.author.write(&plane, move |tx| enable(tx, feature.clone(), dry_run)).await.map(Json)
 }
 
 fn enable(tx: &mut Tx<'_>, feature: String, dry_run: bool) -> Result<Finalized, ApiError> {

@@ -36,7 +36,8 @@ pub async fn create(
     Document(body): Document<NamespaceCreate>,
 ) -> Result<(StatusCode, Json<Namespace>), ApiError> {
     caller.require(Action::NsManage, Object::Namespace { tenant: &tenant, namespace: &body.namespace })?;
-    let namespace = plane.ledger.write(move |tx| catalog::create_namespace(tx, &tenant, &body)).await?;
+    let namespace =
+        caller.author.write(&plane, move |tx| catalog::create_namespace(tx, &tenant, &body)).await?;
     Ok((StatusCode::CREATED, Json(namespace)))
 }
 
@@ -46,6 +47,6 @@ pub async fn delete(
     Path((tenant, namespace)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
     caller.require(Action::NsManage, Object::Namespace { tenant: &tenant, namespace: &namespace })?;
-    plane.ledger.write(move |tx| catalog::delete_namespace(tx, &tenant, &namespace)).await?;
+    caller.author.write(&plane, move |tx| catalog::delete_namespace(tx, &tenant, &namespace)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -13,15 +13,28 @@ use felix_wire::control::{
 
 use super::auth::Caller;
 use super::error::ApiError;
+use super::openapi::Routes;
 use super::page::Params;
-use super::request::{Document, RawDocument};
+use super::request::{Deferred, Document};
 use crate::clock;
 use crate::lease::{Heard, Leases};
 use crate::plane::Plane;
 use crate::registry::{self, NodePatch, RegistryError};
 use crate::{features, feed, row};
 
-pub async fn list(
+pub fn routes(routes: &mut Routes) {
+    routes.add("GET /v1/nodes?limit&cursor&lifecycle&region&label&since&wait_ms", "List brokers", list);
+    routes.add("POST /v1/nodes", "Register a broker", register);
+    routes.add("GET /v1/nodes/{node_id}", "Get a broker", get);
+    routes.add("PATCH /v1/nodes/{node_id}", "Change a broker", patch);
+    routes.add("DELETE /v1/nodes/{node_id}", "Delete a broker that has left", delete);
+    routes.add("POST /v1/nodes/{node_id}/heartbeat", "Renew a broker's lease", heartbeat);
+    routes.add("GET /v1/nodes/{node_id}/drain", "Get the progress of a drain", drain_status);
+    routes.add("POST /v1/nodes/{node_id}/drain?strict&force", "Move a broker's shards away", drain);
+    routes.add("POST /v1/nodes/{node_id}/deregister", "Mark a broker as left", deregister);
+}
+
+async fn list(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     params: Params,
@@ -53,7 +66,7 @@ pub async fn list(
     }))
 }
 
-pub async fn get(
+async fn get(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
@@ -62,18 +75,19 @@ pub async fn get(
     Ok(Json(views(&plane, vec![find(&plane, &node_id)?])?.remove(0)))
 }
 
-pub async fn register(
+async fn register(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
-    document: RawDocument,
+    document: Deferred<Registration>,
 ) -> Result<Json<RegisterAnswer>, ApiError> {
+    let document = document.raw().await?;
     let body: Registration = document.parse(&[])?;
     // serde does not report the unknown fields of a flattened struct, so the spec is parsed again on its own.
     document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention", "process"])?;
     caller.require_node(&body.node.node_id)?;
     let wall = clock::wall_millis();
     let sharing = Arc::clone(&plane);
-    let written = plane.ledger.write(move |tx| {
+    let written = caller.author.write(&plane, move |tx| {
         let node = registry::admit(tx, &body, sharing.ledger.cluster_id(), wall)?;
         match body.default_retention {
             Some(defaults) => tx.put(row::node_retention(&node.node_id), &defaults),
@@ -96,7 +110,7 @@ pub async fn register(
     }))
 }
 
-pub async fn heartbeat(
+async fn heartbeat(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
@@ -133,7 +147,7 @@ pub async fn heartbeat(
     }))
 }
 
-pub async fn drain_status(
+async fn drain_status(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
@@ -144,7 +158,7 @@ pub async fn drain_status(
 }
 
 /// Refuses a drain that would strand a replicated shard or, with `strict`, any shard. Otherwise such shards stay.
-pub async fn drain(
+async fn drain(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
@@ -155,40 +169,41 @@ pub async fn drain(
     if !force && find(&plane, &node_id)?.status.lifecycle == Lifecycle::Live {
         plane.supervise(|supervisor, now| supervisor.check_drain(&node_id, strict, now))??;
     }
-    let node = plane.ledger.write(move |tx| registry::drain(tx, &node_id)).await?;
+    let node = caller.author.write(&plane, move |tx| registry::drain(tx, &node_id)).await?;
     Ok(changed(&plane, node))
 }
 
-pub async fn deregister(
+async fn deregister(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<Json<Node>, ApiError> {
     caller.require_node(&node_id)?;
-    let node = plane.ledger.write(move |tx| registry::deregister(tx, &node_id)).await?;
+    let node = caller.author.write(&plane, move |tx| registry::deregister(tx, &node_id)).await?;
     Ok(changed(&plane, node))
 }
 
-pub async fn patch(
+async fn patch(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<NodePatch>,
 ) -> Result<Json<Node>, ApiError> {
     caller.require_node(&node_id)?;
-    let node = plane.ledger.write(move |tx| registry::patch(tx, &node_id, &body)).await?;
+    let node = caller.author.write(&plane, move |tx| registry::patch(tx, &node_id, &body)).await?;
     Ok(changed(&plane, node))
 }
 
-pub async fn delete(
+async fn delete(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let id = node_id.clone();
-    plane.ledger.write(move |tx| registry::delete(tx, &id)).await?;
+    caller.author.write(&plane, move |tx| registry::delete(tx, &id)).await?;
     plane.leases().forget(&node_id);
+    plane.auth_confirmed.send_modify(|seen| _ = seen.remove(&node_id));
     plane.orphan_reports().remove(&node_id);
     Ok(StatusCode::NO_CONTENT)
 }

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{DefaultBodyLimit, FromRequest, Path, Request, State};
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::Json;
+use axum::extract::{Path, State};
 use felix_wire::control::{
     Action, Lifecycle, Node, ORPHANS_MAX, Object, Orphan, OrphanOrders, OrphanReport, OrphanRequest,
     OrphanView, Page,
@@ -13,7 +12,8 @@ use felix_wire::control::{
 
 use super::auth::Caller;
 use super::error::ApiError;
-use super::request::Document;
+use super::openapi::Routes;
+use super::request::{Deferred, Document};
 use crate::limits::ORPHAN_REPORT_BYTES_MAX;
 use crate::plane::Plane;
 use crate::tokens::SigningKeys;
@@ -23,24 +23,22 @@ use crate::{catalog, row, tombstones};
 const BROKER_WAIT: Duration = Duration::from_secs(5);
 const BROKER_POLL: Duration = Duration::from_millis(20);
 
-pub fn routes() -> Router<Arc<Plane>> {
-    let report = post(report).layer(DefaultBodyLimit::max(ORPHAN_REPORT_BYTES_MAX));
-    Router::new()
-        .route("/v1/nodes/{node_id}/orphans", report)
-        .route("/v1/cluster/orphans", get(list))
-        .route("/v1/cluster/orphans/adopt", post(adopt))
-        .route("/v1/cluster/orphans/discard", post(discard))
+pub fn routes(routes: &mut Routes) {
+    routes.add("POST /v1/nodes/{node_id}/orphans", "Report logs that the catalog lacks", report);
+    routes.add("GET /v1/cluster/orphans", "List orphaned logs", list);
+    routes.add("POST /v1/cluster/orphans/adopt", "Put orphaned logs back into the catalog", adopt);
+    routes.add("POST /v1/cluster/orphans/discard", "Delete orphaned logs", discard);
 }
 
 async fn report(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     Path(node_id): Path<String>,
-    request: Request,
+    body: Deferred<OrphanReport>,
 ) -> Result<Json<OrphanOrders>, ApiError> {
     // Before reading the body, which may be large.
     caller.require_node(&node_id)?;
-    let Document(OrphanReport { items }) = Document::from_request(request, &()).await?;
+    let OrphanReport { items } = body.read(ORPHAN_REPORT_BYTES_MAX).await?;
     let inconsistent = |o: &Orphan| o.definition.as_ref().is_some_and(|d| d.incarnation() != o.incarnation);
     if items.len() > ORPHANS_MAX || items.iter().any(inconsistent) {
         return Err(ApiError::invalid("too many orphans, or an orphan with two different incarnations"));
@@ -72,8 +70,11 @@ async fn adopt(
     Document(body): Document<OrphanRequest>,
 ) -> Result<Json<Page<OrphanView>>, ApiError> {
     let items = holders(&plane, &caller, &body.id)?;
-    let (holders, keys) = (items.clone(), SigningKeys::generate()?);
-    plane.ledger.write(move |tx| catalog::adopt_orphan(tx, &holders, body.accept_loss, &keys)).await?;
+    let (holders, keys) = (items.clone(), SigningKeys::sealed(&plane.settings.vault)?);
+    caller
+        .author
+        .write(&plane, move |tx| catalog::adopt_orphan(tx, &holders, body.accept_loss, &keys))
+        .await?;
     tracing::info!(id = body.id, "adopted orphaned logs");
     plane.wake_placement();
     wait_for_brokers(&plane, &items).await;
@@ -87,7 +88,11 @@ async fn discard(
 ) -> Result<Json<Page<OrphanView>>, ApiError> {
     let items = holders(&plane, &caller, &body.id)?;
     let orphan = items[0].orphan.clone();
-    plane.ledger.write(move |tx| catalog::discard_orphan(tx, &orphan)).await?;
+    caller
+        .author
+        .about(format!("-orphaned logs {}", body.id))
+        .write(&plane, move |tx| catalog::discard_orphan(tx, &orphan))
+        .await?;
     tracing::info!(id = body.id, "discarded orphaned logs");
     Ok(Json(Page { items, next_cursor: None }))
 }

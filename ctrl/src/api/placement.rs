@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::{Path, State};
-use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use felix_wire::control::{
     Action, Assignment, AssignmentKey, MoveAnswer, MoveRequest, MoveView, Object, PlacementList, PlanItem,
     ResourceKind, ShardRef,
@@ -14,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::auth::Caller;
 use super::error::ApiError;
+use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
 use crate::ledger::WriteError;
@@ -26,16 +26,20 @@ const ATTEMPTS_MAX: usize = 5;
 
 type ShardPath = Path<(String, String, String, u32)>;
 
-pub fn routes() -> Router<Arc<Plane>> {
-    let shard = "{tenant_id}/{namespace}/{name}/{shard}";
-    Router::new()
-        .route("/v1/shard-moves", get(list).post(start))
-        .route(&format!("/v1/shard-moves/{shard}"), delete(cancel))
-        .route("/v1/placement/plan", get(plan))
-        .route("/v1/placement/pause", post(async |plane, caller| set_paused(plane, caller, true).await))
-        .route("/v1/placement/resume", post(async |plane, caller| set_paused(plane, caller, false).await))
-        .route(&format!("/v1/placement/abandon/{shard}"), post(abandon))
-        .route(&format!("/v1/placement/promote/{shard}"), post(promote))
+pub fn routes(routes: &mut Routes) {
+    let shard = "{tenant_id}/{namespace}/{name}/{shard}?kind&dry_run";
+    routes.add("GET /v1/shard-moves", "List moves in progress", list);
+    routes.add("POST /v1/shard-moves", "Move a shard", start);
+    routes.add("GET /v1/placement/plan", "Show what placement would do", plan);
+    routes.add("POST /v1/placement/pause", "Pause drains and balancing", pause);
+    routes.add("POST /v1/placement/resume", "Resume drains and balancing", resume);
+    routes.add(&format!("DELETE /v1/shard-moves/{shard}"), "Cancel a move", cancel);
+    routes.add(&format!("POST /v1/placement/abandon/{shard}"), "Restart a lost shard empty", abandon);
+    routes.add(
+        &format!("POST /v1/placement/promote/{shard}"),
+        "Promote a replica, accepting data loss",
+        promote,
+    );
 }
 
 async fn list(
@@ -63,13 +67,17 @@ async fn plan(
     Ok(Json(PlacementList { paused, items }))
 }
 
-async fn set_paused(
-    State(plane): State<Arc<Plane>>,
-    caller: Caller,
-    paused: bool,
-) -> Result<Json<Value>, ApiError> {
+async fn pause(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
+    set_paused(plane, caller, true).await
+}
+
+async fn resume(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
+    set_paused(plane, caller, false).await
+}
+
+async fn set_paused(plane: Arc<Plane>, caller: Caller, paused: bool) -> Result<Json<Value>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    let written = plane.ledger.write(move |tx| {
+    let written = caller.author.write(&plane, move |tx| {
         if tx.get(&row::placement_paused())?.unwrap_or(false) != paused {
             tx.put(row::placement_paused(), &paused);
             let (kind, verb) =
@@ -94,8 +102,10 @@ async fn start(
     Document(MoveRequest { key, destination, dry_run }): Document<MoveRequest>,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    carry_out(&plane, &key, dry_run, |supervisor, shard, now| supervisor.start_move(shard, &destination, now))
-        .await
+    carry_out(&plane, &caller, &key, dry_run, |supervisor, shard, now| {
+        supervisor.start_move(shard, &destination, now)
+    })
+    .await
 }
 
 async fn cancel(
@@ -106,8 +116,10 @@ async fn cancel(
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let key = key_of(path, &params)?;
-    carry_out(&plane, &key, params.switch("dry_run")?, |supervisor, shard, _| supervisor.cancel_move(shard))
-        .await
+    carry_out(&plane, &caller, &key, params.switch("dry_run")?, |supervisor, shard, _| {
+        supervisor.cancel_move(shard)
+    })
+    .await
 }
 
 async fn abandon(
@@ -117,7 +129,7 @@ async fn abandon(
     params: Params,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    carry_out(&plane, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::abandon).await
+    carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::abandon).await
 }
 
 async fn promote(
@@ -127,7 +139,7 @@ async fn promote(
     params: Params,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    carry_out(&plane, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::promote).await
+    carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::promote).await
 }
 
 fn key_of(
@@ -144,6 +156,7 @@ fn key_of(
 
 async fn carry_out(
     plane: &Plane,
+    caller: &Caller,
     key: &AssignmentKey,
     dry_run: bool,
     decide: impl Fn(&Supervisor, ShardRef, Duration) -> Result<Order, Refusal>,
@@ -166,7 +179,13 @@ async fn carry_out(
                 ..answer
             }));
         }
-        if failover::write(plane, None, vec![decision]).await.map_err(ApiError::from)? > 0 {
+        let began = clock::since_boot();
+        let written = caller
+            .author
+            .write(plane, move |tx| failover::apply(tx, None, std::slice::from_ref(&decision)))
+            .await?;
+        if !written.is_empty() {
+            failover::announce(plane, &written, began)?;
             answer.assignment = plane.ledger.get(row::assignment(key))?.unwrap_or(answer.assignment);
             plane.reported.notify_one();
             return Ok(Json(answer));

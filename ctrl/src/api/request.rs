@@ -1,16 +1,19 @@
 //! What happens around every handler: request ids, time limit, error bodies, counting; and reading JSON bodies.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::{FromRequest, Request, State};
-use axum::http::header::{HeaderValue, WWW_AUTHENTICATE};
+use axum::extract::{DefaultBodyLimit, FromRequest, Request, State};
+use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::{CLUSTER_HEADER, ErrorBody};
+use felix_wire::input::excerpt;
 use serde::de::DeserializeOwned;
+use serde_path_to_error::Track;
 
 use super::error::ApiError;
 use super::warnings::{self, Warnings};
@@ -24,9 +27,14 @@ const NESTING_MAX: usize = 32;
 /// Longest request id taken over from a caller.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
+/// A request extension.
+#[derive(Clone)]
+pub struct RequestId(pub String);
+
 /// Runs the handler and finishes its answer.
-pub async fn finish(State(plane): State<Arc<Plane>>, request: Request, next: Next) -> Response {
+pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next: Next) -> Response {
     let id = request_id(request.headers());
+    request.extensions_mut().insert(RequestId(id.clone()));
     let inflight = Inflight::begin(&plane);
     let mut response = match tokio::time::timeout(REQUEST_TIMEOUT, warnings::report(request, next)).await {
         Ok(response) => response,
@@ -55,18 +63,21 @@ pub async fn finish(State(plane): State<Arc<Plane>>, request: Request, next: Nex
     response
 }
 
-fn error_response(error: ApiError, id: &str) -> Response {
+pub fn error_response(error: ApiError, id: &str) -> Response {
     let body =
         ErrorBody { code: error.code.to_owned(), message: error.message, request_id: Some(id.to_owned()) };
     let mut response = (error.status, Json(body)).into_response();
     if error.status == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
+    if error.status == StatusCode::TOO_MANY_REQUESTS {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    }
     response
 }
 
 /// The caller's id if it is short and plain, else a random one.
-fn request_id(headers: &HeaderMap) -> String {
+pub fn request_id(headers: &HeaderMap) -> String {
     let given = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok());
     match given {
         Some(id)
@@ -105,6 +116,38 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
     }
 }
 
+/// A JSON body that the handler reads after it has checked the caller.
+pub struct Deferred<T>(Request, PhantomData<fn() -> T>);
+
+impl<T: DeserializeOwned> Deferred<T> {
+    /// Reads a body that may be larger than usual.
+    pub async fn read(mut self, bytes_max: usize) -> Result<T, ApiError> {
+        DefaultBodyLimit::max(bytes_max).apply(&mut self.0);
+        self.raw().await?.parse(&[])
+    }
+
+    /// Reads a body that may be empty.
+    pub async fn read_or_default(self) -> Result<T, ApiError>
+    where
+        T: Default,
+    {
+        let raw = self.raw().await?;
+        if raw.bytes.is_empty() { Ok(T::default()) } else { raw.parse(&[]) }
+    }
+
+    pub async fn raw(self) -> Result<RawDocument, ApiError> {
+        RawDocument::from_request(self.0, &()).await
+    }
+}
+
+impl<T, S: Send + Sync> FromRequest<S> for Deferred<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Deferred<T>, ApiError> {
+        Ok(Deferred(request, PhantomData))
+    }
+}
+
 /// A JSON body that is within the limits but not parsed yet.
 pub struct RawDocument {
     bytes: Bytes,
@@ -114,7 +157,14 @@ pub struct RawDocument {
 impl RawDocument {
     /// Parses the body and warns about fields that are neither in `T` nor `known`.
     pub fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
-        self.fields.parse(&self.bytes, known).map_err(|e| ApiError::invalid(describe(&e)))
+        let mut track = Track::new();
+        self.fields.parse(&self.bytes, known, &mut track).map_err(|error| {
+            let field = match track.path() {
+                path if path.iter().next().is_none() || !error.is_data() => String::new(),
+                path => format!(" (field `{}`)", excerpt(&path.to_string())),
+            };
+            ApiError::invalid(describe(&error) + &field)
+        })
     }
 }
 

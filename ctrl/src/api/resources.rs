@@ -18,7 +18,7 @@ use crate::ledger::Tx;
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::plane::Plane;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 pub struct Resources {
     #[serde(default)]
     streams: Vec<StreamCreate>,
@@ -26,13 +26,13 @@ pub struct Resources {
     caches: Vec<CacheCreate>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 pub struct Outcomes {
     streams: Vec<Outcome<Stream>>,
     caches: Vec<Outcome<Cache>>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, schemars::JsonSchema)]
 struct Outcome<T> {
     status: &'static str,
     #[serde(flatten)]
@@ -56,7 +56,7 @@ pub async fn create(
         let object = Object::Cache { tenant: t, namespace: ns, cache: &item.cache };
         caller.require(Action::CacheManage, object)?;
     }
-    let outcomes = plane.ledger.write(move |tx| create_all(tx, &tenant, &namespace, &body)).await?;
+    let outcomes = caller.author.write(&plane, move |tx| create_all(tx, &tenant, &namespace, &body)).await?;
     outcomes.streams.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;
     outcomes.caches.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;
     let created = outcomes.streams.iter().any(|o| o.status == "created")

@@ -47,7 +47,7 @@ pub async fn create(
 ) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
     let creation =
-        plane.ledger.write(move |tx| catalog::create_stream(tx, &tenant, &namespace, &body)).await?;
+        caller.author.write(&plane, move |tx| catalog::create_stream(tx, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
     match creation {
@@ -78,8 +78,10 @@ pub async fn patch(
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let warns = body.replication_factor.is_some() || body.consistency.is_some() || body.durable.is_some();
-    let patched =
-        plane.ledger.write(move |tx| catalog::patch_stream(tx, &tenant, &namespace, &name, &body)).await?;
+    let patched = caller
+        .author
+        .write(&plane, move |tx| catalog::patch_stream(tx, &tenant, &namespace, &name, &body))
+        .await?;
     if warns {
         warnings.check_replicas(&plane, &patched)?;
     }
@@ -92,7 +94,7 @@ pub async fn delete(
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<StatusCode, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
-    plane.ledger.write(move |tx| catalog::delete_stream(tx, &tenant, &namespace, &name)).await?;
+    caller.author.write(&plane, move |tx| catalog::delete_stream(tx, &tenant, &namespace, &name)).await?;
     plane.wake_placement();
     Ok(StatusCode::NO_CONTENT)
 }

@@ -58,10 +58,9 @@ pub async fn metrics(State(plane): State<Arc<Plane>>) -> impl IntoResponse {
         Err(error) => plane.note_store_failure(&error),
     }
     plane.metrics.ready_state.set(i64::from(plane.is_ready()));
-    let media = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(CONTENT_TYPE, media)], plane.metrics.render())
+    ([(CONTENT_TYPE, crate::metrics::MEDIA_TYPE)], plane.metrics.render())
 }
 
-fn ok() -> Json<SystemHealth> {
+pub fn ok() -> Json<SystemHealth> {
     Json(SystemHealth { status: "ok".to_owned() })
 }

@@ -31,8 +31,8 @@ pub async fn create(
     Document(body): Document<TenantCreate>,
 ) -> Result<(StatusCode, Json<Tenant>), ApiError> {
     caller.require(Action::TenantManage, Object::Cluster)?;
-    let keys = SigningKeys::generate()?;
-    let tenant = plane.ledger.write(move |tx| catalog::create_tenant(tx, &body, &keys)).await?;
+    let keys = SigningKeys::sealed(&plane.settings.vault)?;
+    let tenant = caller.author.write(&plane, move |tx| catalog::create_tenant(tx, &body, &keys)).await?;
     Ok((StatusCode::CREATED, Json(tenant)))
 }
 
@@ -42,6 +42,6 @@ pub async fn delete(
     Path(tenant): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     caller.require(Action::TenantManage, Object::Cluster)?;
-    plane.ledger.write(move |tx| catalog::delete_tenant(tx, &tenant)).await?;
+    caller.author.write(&plane, move |tx| catalog::delete_tenant(tx, &tenant)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

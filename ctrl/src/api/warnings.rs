@@ -18,6 +18,7 @@ use axum::response::Response;
 use felix_wire::input::excerpt;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_path_to_error::{Deserializer, Track};
 
 const WARNINGS_MAX: usize = 16;
 
@@ -40,12 +41,17 @@ impl Warnings {
     }
 
     /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores,
-    /// except the `known` ones.
-    pub fn parse<T: DeserializeOwned>(&self, json: &[u8], known: &[&str]) -> serde_json::Result<T> {
+    /// except the `known` ones. After an error, `track` has the path of the bad field.
+    pub fn parse<T: DeserializeOwned>(
+        &self,
+        json: &[u8],
+        known: &[&str],
+        track: &mut Track,
+    ) -> serde_json::Result<T> {
         let mut parser =
             serde_json::Deserializer::from_slice(json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json));
         let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let document = serde_ignored::deserialize(&mut parser, |path| {
+        let document = serde_ignored::deserialize(Deserializer::new(&mut parser, track), |path| {
             if warnings.len() < WARNINGS_MAX && !known.contains(&path.to_string().as_str()) {
                 // The path has a `?` segment for each `Option`.
                 let path = path.to_string().replace("?.", "");

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use felix_ctrl::config::{self, Config, Flags, LogFormat};
-use felix_ctrl::service;
+use felix_ctrl::config::{self, Config, Flags, LogFormat, StorageBackend};
+use felix_ctrl::{offline, service};
 use felix_wire::input::command;
 use tracing_subscriber::EnvFilter;
 
@@ -30,10 +30,24 @@ enum Command {
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Load a catalog backup into a new --data-dir; stop the old control plane first
+    /// Load a catalog backup into a new --data-dir or an empty database; stop the old control plane first
     Restore {
         /// A file written by `felix cluster backup`, or the `journal` file of a store
         file: std::path::PathBuf,
+    },
+    /// Recover from a rolled-back database or a lost Raft majority; stop all instances first
+    Recover {
+        /// Leave the Raft group and keep this member's catalog; without it, only show the member's last entry
+        #[arg(long)]
+        alone: bool,
+    },
+    /// Create a catalog for `felix init`
+    #[command(hide = true)]
+    Init {
+        /// The first tenant
+        tenant: String,
+        /// The first broker
+        node_id: String,
     },
 }
 
@@ -66,19 +80,6 @@ fn main() -> ExitCode {
     ExitCode::from(status)
 }
 
-fn restore(file: &std::path::Path, config: &Config) -> Result<(), Failure> {
-    let Some(data_dir) = config.store_folder() else {
-        return Err(Failure::Configuration(anyhow::anyhow!("restore needs --data-dir and a durable store")));
-    };
-    let id = felix_ctrl::backup::restore(file, &data_dir).map_err(|error| Failure::Service(error.into()))?;
-    println!("Restored cluster {id} into {}.", data_dir.display());
-    println!(
-        "Repeat any deletions made since the backup. `felix cluster adopt` recovers newer streams and caches."
-    );
-    println!("Replicated shards, if any, stay unavailable. `felix cluster health` lists them.");
-    Ok(())
-}
-
 fn run(arguments: Arguments) -> Result<(), Failure> {
     let configuration = |error| Failure::Configuration(error);
     let environment = std::env::vars_os()
@@ -91,10 +92,11 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         print!("{}", loaded.print(origin));
         return Ok(());
     }
-    if let Some(Command::Restore { file }) = &arguments.command {
-        return restore(file, &loaded.config);
+    let config = &loaded.config;
+    if arguments.command.is_some() && config.backend() == StorageBackend::Memory {
+        return Err(configuration(anyhow::anyhow!("this command needs --data-dir and a durable store")));
     }
-    let _flushed_at_the_end = start_logs(&loaded.config).map_err(configuration)?;
+    let _flushed_at_the_end = start_logs(config).map_err(configuration)?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
@@ -102,14 +104,25 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::Service(error.into()))?;
-    let ended = runtime.block_on(service::run(&loaded.config));
+    let ended = runtime.block_on(async {
+        let report = match arguments.command {
+            Some(Command::Restore { file }) => offline::restore(config, &file).await?,
+            Some(Command::Recover { alone }) => offline::recover(config, alone).await?,
+            Some(Command::Init { tenant, node_id }) => offline::init(config, tenant, node_id).await?,
+            _ => return Ok(service::run(config).await?),
+        };
+        println!("{report}");
+        Ok(())
+    });
     // Blocking calls that still run belong to requests nobody waits for.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    ended.map_err(|error| Failure::Service(error.into()))
+    ended.map_err(Failure::Service)
 }
 
 fn start_logs(config: &Config) -> anyhow::Result<tracing_appender::non_blocking::WorkerGuard> {
-    let filter = EnvFilter::try_new(&config.log_level).context("log_level is not a valid filter")?;
+    // openraft logs every heartbeat that fails. Its fatal errors end the process with their own message.
+    let filter = EnvFilter::try_new(format!("openraft=off,{}", config.log_level))
+        .context("log_level is not a valid filter")?;
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
     match config.log_format {

@@ -100,4 +100,58 @@ pub struct Flags {
     /// How long to wait for requests in flight at shutdown
     #[arg(long, global = true, value_name = "TIME")]
     pub shutdown_drain_timeout_ms: Option<String>,
+    /// Listen address for joined brokers and other instances (mutual TLS)
+    #[arg(long, global = true, value_name = "HOST:PORT", value_parser = socket_addr)]
+    pub peer_bind: Option<SocketAddr>,
+    /// Name or address at which others reach this instance; the bound address by default
+    #[arg(long, global = true, value_name = "HOST")]
+    pub advertise_host: Option<String>,
+    /// Certificate chain of the API (PEM); reloaded when it changes
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_key: Option<PathBuf>,
+    /// Serve the API with a certificate from the cluster's own CA
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tls_auto: bool,
+    /// More names for that certificate, such as a load balancer's
+    #[arg(long, global = true, value_name = "LIST")]
+    pub tls_names: Option<String>,
+    /// Lifetime of the certificates of brokers and instances, which are renewed halfway
+    #[arg(long, global = true, value_name = "TIME")]
+    pub certificate_ttl_seconds: Option<String>,
+    /// File with a random secret that encrypts the private keys in the catalog
+    #[arg(long, global = true, value_name = "FILE")]
+    pub store_key_file: Option<PathBuf>,
+    /// File with a token from `felix cluster invite`, to join a Raft group
+    #[arg(long, global = true, value_name = "FILE")]
+    pub join_token_file: Option<PathBuf>,
+    /// Store the catalog in this PostgreSQL database
+    #[arg(long, global = true, value_name = "URL")]
+    pub postgres_url: Option<String>,
+    /// CA to trust for PostgreSQL (PEM) instead of the system's
+    #[arg(long, global = true, value_name = "FILE")]
+    pub postgres_ca: Option<PathBuf>,
+    /// How long after an exchange its token can be refreshed
+    #[arg(long, global = true, value_name = "TIME")]
+    pub refresh_token_ttl_seconds: Option<String>,
+    /// Exchanges, refreshes and joins allowed from one address, in bursts of five seconds' worth
+    #[arg(long, global = true, value_name = "NUMBER")]
+    pub token_requests_per_second: Option<String>,
+    /// Let gateways delegate tokens that do not name them in `may_act`
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub delegate_unbound_tokens: bool,
+    /// Signature algorithms accepted from identity providers
+    #[arg(long, global = true, value_name = "LIST")]
+    pub oidc_allowed_algorithms: Option<String>,
+    /// Allow identity providers at private and loopback addresses
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub oidc_allow_private_addresses: bool,
+    /// Another CA to trust for identity providers (PEM)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub oidc_ca: Option<PathBuf>,
 }

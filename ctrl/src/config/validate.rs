@@ -1,6 +1,7 @@
 //! Settings that do not go together, and their conversion into what the running process uses.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use felix_wire::control::RegionBridges;
 use felix_wire::input::excerpt;
 
 use super::{Config, StorageBackend};
+use crate::idp::IdpSettings;
 use crate::lease::LeaseRules;
 use crate::plane::{BootstrapSettings, Settings};
 use crate::supervisor::Policy;
+use crate::vault::Vault;
 
 /// Brokers report once a second, so a shorter time would mistake a working replica for a lost one.
 const RESTORE_MS_MIN: u64 = 3_000;
@@ -58,7 +61,9 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     }
     if config.dev {
         let binds = [("bind", config.bind), ("metrics_bind", config.metrics_bind)];
-        for (name, addr) in binds.into_iter().chain([("bootstrap_bind", config.bootstrap_bind)]) {
+        let peers = config.peer_bind.map(|addr| ("peer_bind", addr));
+        for (name, addr) in binds.into_iter().chain([("bootstrap_bind", config.bootstrap_bind)]).chain(peers)
+        {
             if !addr.ip().is_loopback() {
                 return refuse(format!("dev allows loopback addresses only, and {name} is {addr}"));
             }
@@ -78,15 +83,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     if config.bootstrap_dev_tokens && !config.bootstrap_bind.ip().is_loopback() {
         return refuse("bootstrap_dev_tokens needs a loopback bootstrap_bind".to_owned());
     }
-    match (config.storage_backend, &config.data_dir) {
-        (None | Some(StorageBackend::Sled), None) => {
-            return refuse("set data_dir, or set storage_backend = \"memory\"".to_owned());
-        }
-        (Some(StorageBackend::Memory), Some(_)) => {
-            return refuse("storage_backend = \"memory\" uses no data_dir; set only one of them".to_owned());
-        }
-        _ => {}
-    }
+    super::production::check(config).map_err(ConfigError::Pair)?;
     check_numbers(config)
 }
 
@@ -99,6 +96,8 @@ fn check_numbers(config: &Config) -> Result<(), ConfigError> {
         ("expiry_sweep_interval_ms", config.expiry_sweep_interval_ms),
         ("reconcile_interval_ms", config.reconcile_interval_ms),
         ("changes_limit", config.changes_limit),
+        ("refresh_token_ttl_seconds", config.refresh_token_ttl_seconds),
+        ("token_requests_per_second", config.token_requests_per_second),
         ("change_retention_rows", config.change_retention_rows),
     ];
     if let Some((name, _)) = positive.into_iter().find(|(_, value)| *value == 0) {
@@ -118,12 +117,11 @@ fn check_numbers(config: &Config) -> Result<(), ConfigError> {
 }
 
 impl Config {
-    /// Where rows are kept: the folder of the durable store, or None for memory.
+    /// Where rows are kept: the folder of the durable store, or None for memory and PostgreSQL.
     pub fn store_folder(&self) -> Option<PathBuf> {
-        match self.storage_backend {
-            Some(StorageBackend::Memory) => None,
-            _ => self.data_dir.clone(),
-        }
+        self.data_dir
+            .clone()
+            .filter(|_| matches!(self.backend(), StorageBackend::Sled | StorageBackend::Raft))
     }
 
     /// From the signal to draining.
@@ -142,13 +140,13 @@ impl Config {
         self.bootstrap_enabled.then_some(self.bootstrap_bind)
     }
 
-    /// What routes and loops read.
+    /// What routes and loops read, without the store key.
     pub fn settings(&self) -> Settings {
         let margin = self.regrant_margin_ms.unwrap_or(self.expiry_timeout_ms.div_ceil(4));
         let bootstrap = self.bootstrap_token.clone().filter(|_| self.bootstrap_enabled);
         Settings {
             region_id: self.region_id.clone(),
-            durable_storage: self.store_folder().is_some(),
+            durable_storage: self.backend() != StorageBackend::Memory,
             heartbeat_interval: Duration::from_millis(self.heartbeat_interval_ms),
             lease: LeaseRules {
                 expiry: Duration::from_millis(self.expiry_timeout_ms),
@@ -174,6 +172,18 @@ impl Config {
                 token_previous: self.bootstrap_token_previous.clone(),
                 dev_tokens: self.bootstrap_dev_tokens,
             }),
+            vault: Vault::default(),
+            needs_authority: self.peer_bind.is_some() || self.serves_tls() && self.tls_cert.is_none(),
+            certificate_ttl: Duration::from_secs(self.certificate_ttl_seconds),
+            refresh_ttl: Duration::from_secs(self.refresh_token_ttl_seconds),
+            token_requests_per_second: NonZeroU32::new(self.token_requests_per_second.min(1_000_000) as u32)
+                .unwrap_or(NonZeroU32::MIN),
+            delegate_unbound_tokens: self.delegate_unbound_tokens,
+            idp: IdpSettings {
+                algorithms: self.oidc_algorithms().unwrap_or_default(),
+                allow_private_addresses: self.oidc_allow_private_addresses,
+                ca_file: self.oidc_ca.clone(),
+            },
         }
     }
 }

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::memory::Image;
+use super::memory::{Image, MemoryStore};
 use super::{Batch, FORMAT, Key, Row, StoreError, format_for};
 
 #[derive(Serialize, Deserialize)]
@@ -42,6 +42,16 @@ pub fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -
 pub(super) fn encode_commit(commit: u64, batch: &Batch) -> Vec<u8> {
     let writes = batch.writes.iter().map(|(key, value)| Write::new(key, commit, value.as_deref()));
     Line::encode(format_for(batch.writes.iter().map(|(key, _)| key)), false, commit, writes.collect())
+}
+
+/// Applies a line of [`encode_commit`] if it is the next commit, and returns whether it was.
+pub(super) fn apply_commit(rows: &MemoryStore, line: &str) -> Result<bool, StoreError> {
+    let line: Line = serde_json::from_str(line).map_err(|error| StoreError::Damaged(error.to_string()))?;
+    if line.format > FORMAT {
+        return Err(StoreError::NewerFormat { found: line.format, known: FORMAT });
+    }
+    let mut image = rows.image_mut();
+    if line.commit == image.version + 1 { line.apply(&mut image).map(|()| true) } else { Ok(false) }
 }
 
 /// Decodes a file. A bad last line is a commit torn by a crash and is ignored; any other bad line is damage.

@@ -1,12 +1,12 @@
 //! Rows in memory only: lost with the process. Also the image of the durable rows that `SledStore` reads from.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want};
 
 /// The rows of a store at one point.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Image {
     pub(super) rows: BTreeMap<Key, Row>,
     /// Number of the newest commit.
@@ -64,15 +64,38 @@ impl MemoryStore {
     pub fn from_dump(bytes: &[u8]) -> Result<MemoryStore, StoreError> {
         Ok(MemoryStore { image: RwLock::new(super::dump::decode(bytes)?) })
     }
+
+    pub(super) fn image(&self) -> RwLockReadGuard<'_, Image> {
+        self.image.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn image_mut(&self) -> RwLockWriteGuard<'_, Image> {
+        self.image.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The batch that turns the rows of `old` into these.
+    pub(super) fn replacing(&self, old: &MemoryStore) -> Batch {
+        let (new, old) = (self.image(), old.image());
+        let deleted =
+            old.rows.keys().filter(|key| !new.rows.contains_key(*key)).map(|key| (key.clone(), None));
+        let written = new.rows.iter().map(|(key, row)| (key.clone(), Some(Arc::clone(&row.value))));
+        Batch { expect: Vec::new(), writes: deleted.chain(written).collect() }
+    }
+}
+
+impl From<Image> for MemoryStore {
+    fn from(image: Image) -> MemoryStore {
+        MemoryStore { image: RwLock::new(image) }
+    }
 }
 
 impl Store for MemoryStore {
     fn read(&self, wants: &[Want]) -> Result<Vec<Vec<(Key, Row)>>, StoreError> {
-        Ok(self.image.read().unwrap_or_else(PoisonError::into_inner).read(wants))
+        Ok(self.image().read(wants))
     }
 
     fn commit(&self, batch: &Batch) -> Result<(), CommitError> {
-        let mut image = self.image.write().unwrap_or_else(PoisonError::into_inner);
+        let mut image = self.image_mut();
         if !image.holds(batch) {
             return Err(CommitError::Conflict);
         }

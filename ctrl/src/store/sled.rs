@@ -39,7 +39,7 @@ struct Disk {
     journal: Journal,
     /// A write failed, so the state of the files is unknown.
     poisoned: bool,
-    _directory: Directory,
+    directory: Directory,
 }
 
 struct Tree {
@@ -81,7 +81,7 @@ impl SledStore {
         directory.remove_partial_snapshots().map_err(io_error)?;
         let (tree, image) = recover(&directory)?;
         let journal = Journal::create(&directory.path, &image).map_err(io_error)?;
-        let disk = Disk { tree, journal, poisoned: false, _directory: directory };
+        let disk = Disk { tree, journal, poisoned: false, directory };
         Ok(SledStore { disk: Mutex::new(disk), image: RwLock::new(image) })
     }
 
@@ -95,6 +95,20 @@ impl SledStore {
         let image = source.image.read().unwrap_or_else(PoisonError::into_inner);
         Journal::create(&directory.path, &image).map_err(io_error)?;
         recover(&directory).map(drop)
+    }
+
+    /// The directory with the store's files.
+    pub(super) fn path(&self) -> PathBuf {
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner).directory.path.clone()
+    }
+
+    pub(super) fn copy(&self) -> MemoryStore {
+        self.image.read().unwrap_or_else(PoisonError::into_inner).clone().into()
+    }
+
+    /// Replaces every row in one commit.
+    pub(super) fn replace(&self, rows: &MemoryStore) -> Result<(), StoreError> {
+        self.commit(&rows.replacing(&self.copy())).map_err(|error| StoreError::Io(error.to_string()))
     }
 }
 

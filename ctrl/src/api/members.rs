@@ -1,0 +1,99 @@
+//! `/v1/cluster/members`: the instances of the control plane.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use felix_wire::control::{Action, Finding, MemberRemoval, MemberView, Object, Page};
+
+use super::auth::{Anonymous, Caller};
+use super::error::ApiError;
+use super::openapi::Routes;
+use super::request::{Deferred, Document};
+use crate::ca::Authority;
+use crate::plane::Plane;
+use crate::store::{Group, MemberError, NewMember};
+use crate::{clock, join};
+
+pub fn routes(routes: &mut Routes) {
+    routes.add("GET /v1/cluster/members", "List the control plane's instances", list);
+    routes.add("POST /v1/cluster/members", "Join the Raft group with a join token", add);
+    routes.add("DELETE /v1/cluster/members/{id}", "Remove or replace an instance", remove);
+}
+
+/// Every instance. A standalone control plane is its only member.
+pub async fn all(plane: &Plane) -> Result<Vec<MemberView>, ApiError> {
+    let Some(group) = plane.group.get() else {
+        let instance = plane.address.get().cloned().unwrap_or_default();
+        return Ok(vec![MemberView {
+            id: "standalone".to_owned(),
+            instance,
+            role: "active".to_owned(),
+            reachable: true,
+            lag: None,
+        }]);
+    };
+    Ok(group.members().await?)
+}
+
+/// A health finding for each instance that is down.
+pub async fn findings(plane: &Plane) -> Result<Vec<Finding>, ApiError> {
+    let finding = |member: MemberView| Finding {
+        severity: "warning".to_owned(),
+        code: "member_lost".to_owned(),
+        problem: format!("the control plane instance at {} does not respond", member.instance.url),
+        action: format!(
+            "start it, or run `felix cluster member replace {0} NEW` or `felix cluster member rm {0}`",
+            member.id
+        ),
+        subject: member.id,
+    };
+    Ok(all(plane).await?.into_iter().filter(|member| !member.reachable).map(finding).collect())
+}
+
+async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<MemberView>>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    Ok(Json(Page { items: all(&plane).await?, next_cursor: None }))
+}
+
+async fn add(
+    State(plane): State<Arc<Plane>>,
+    Anonymous(author): Anonymous,
+    Document(NewMember { secret, id, instance }): Document<NewMember>,
+) -> Result<Json<Authority>, ApiError> {
+    let refused = || {
+        ApiError::denied("the join token is unknown, expired or used; create one with `felix cluster invite`")
+    };
+    let Some(Group::Raft(raft)) = plane.group.get() else { return Err(refused()) };
+    super::mint::check_name("url", &instance.url)?;
+    super::mint::check_name("peer_url", &instance.peer_url)?;
+    let name = String::from(id);
+    let author =
+        author.acting_as(format!("instance:{name}")).about(format!("+member at {}", instance.peer_url));
+    let redeemed = author.write(&plane, move |tx| {
+        match join::redeem(tx, &secret, None, &name, clock::wall().as_secs())? {
+            true => super::join::authority(tx),
+            false => Err(refused()),
+        }
+    });
+    let authority = redeemed.await?;
+    raft.add_learner(id.0, instance).await?;
+    Ok(Json(authority))
+}
+
+async fn remove(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: Deferred<MemberRemoval>,
+) -> Result<StatusCode, ApiError> {
+    caller.require_root()?;
+    let MemberRemoval { replacement } = body.read_or_default().await?;
+    let group = plane.group.get().ok_or(MemberError::Unknown)?;
+    let removal = group.plan_removal(&id, replacement.as_deref()).await?;
+    // First, because an instance that removes itself cannot write afterwards.
+    caller.author.about(format!("-member {id}")).record(&plane).await?;
+    group.remove(removal).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,188 @@
+//! The route table of the public API. A route's OpenAPI operation is derived from the types of its handler, so the two
+//! cannot drift apart.
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::handler::Handler;
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, on};
+use axum::{Extension, Json, Router};
+use felix_wire::control::ErrorBody;
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Value, json};
+
+use super::auth::{Anonymous, Caller, TenantCaller};
+use super::error::ApiError;
+use super::page::Params;
+use super::request::{Deferred, Document};
+use crate::limits::PAGE_ITEMS_MAX;
+use crate::plane::Plane;
+
+/// Routes and their descriptions.
+#[derive(Default)]
+pub struct Routes {
+    pub router: Router<Arc<Plane>>,
+    entries: Vec<Entry>,
+}
+
+struct Entry {
+    method: String,
+    path: String,
+    query: String,
+    summary: String,
+    describe: fn(&mut Operation<'_>),
+}
+
+impl Routes {
+    /// `route` is a method, a path and the names of its query parameters: `GET /v1/tenants?limit&cursor`.
+    pub fn add<H, T, A>(&mut self, route: &str, summary: &str, handler: H)
+    where
+        H: Handler<T, Arc<Plane>> + Signature<A>,
+        T: 'static,
+    {
+        let (method, target) = route.split_once(' ').expect("a route starts with its method");
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let filter = method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
+        self.router =
+            std::mem::take(&mut self.router).route(path, on(filter.expect("a known method"), handler));
+        let [method, path, query, summary] = [method, path, query, summary].map(str::to_owned);
+        self.entries.push(Entry { method, path, query, summary, describe: H::describe });
+    }
+
+    /// The OpenAPI 3.1 document.
+    pub fn document(&self) -> Value {
+        let settings =
+            SchemaSettings::draft2020_12().with(|own| own.definitions_path = "/components/schemas".into());
+        let (mut schemas, mut paths) = (settings.into_generator(), json!({}));
+        for Entry { method, path, query, summary, describe } in &self.entries {
+            let in_path = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+            let in_query =
+                query.split('&').filter(|name| !name.is_empty()).map(|name| parameter(name, "query"));
+            let parameters: Vec<Value> =
+                in_path.map(|name| parameter(name, "path")).chain(in_query).collect();
+            let responses = json!({"default": {"$ref": "#/components/responses/Error"}});
+            let json = json!({"summary": summary, "parameters": parameters, "responses": responses});
+            let mut operation = Operation { json, schemas: &mut schemas };
+            describe(&mut operation);
+            paths[path][method.to_lowercase()] = operation.json;
+        }
+        let error = json!({"description": "An error", "content": content::<ErrorBody>(&mut schemas)});
+        json!({
+            "openapi": "3.1.0",
+            "info": {"title": "Felix control plane", "version": "v1"},
+            "paths": paths,
+            "components": {
+                "schemas": schemas.take_definitions(true),
+                "responses": {"Error": error},
+                "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}},
+            },
+        })
+    }
+}
+
+fn parameter(name: &str, place: &str) -> Value {
+    let schema = match name {
+        "limit" => json!({"type": "integer", "minimum": 1, "maximum": PAGE_ITEMS_MAX}),
+        "since" | "wait_ms" | "shard" => json!({"type": "integer", "minimum": 0}),
+        "dry_run" | "force" | "strict" => json!({"type": "boolean"}),
+        "kind" => json!({"enum": ["stream", "cache"]}),
+        _ => json!({"type": "string"}),
+    };
+    json!({"name": name, "in": place, "required": place == "path", "schema": schema})
+}
+
+fn content<T: JsonSchema>(schemas: &mut SchemaGenerator) -> Value {
+    json!({"application/json": {"schema": schemas.subschema_for::<T>()}})
+}
+
+/// An operation that is being described.
+pub struct Operation<'a> {
+    json: Value,
+    schemas: &'a mut SchemaGenerator,
+}
+
+impl Operation<'_> {
+    fn takes<T: JsonSchema>(&mut self) {
+        self.json["requestBody"] = json!({"required": true, "content": content::<T>(self.schemas)});
+    }
+
+    fn returns<T: JsonSchema>(&mut self, status: &str) {
+        self.json["responses"][status] =
+            json!({"description": "Success", "content": content::<T>(self.schemas)});
+    }
+}
+
+/// A response that its handler has encoded, and whose JSON form is a `T`.
+pub struct Encoded<T>(Response, PhantomData<fn() -> T>);
+
+impl<T> Encoded<T> {
+    pub fn new(response: impl IntoResponse) -> Encoded<T> {
+        Encoded(response.into_response(), PhantomData)
+    }
+}
+
+impl<T> IntoResponse for Encoded<T> {
+    fn into_response(self) -> Response {
+        self.0
+    }
+}
+
+/// What an extractor or a response adds to an operation.
+pub trait Part {
+    fn describe(_: &mut Operation<'_>) {}
+}
+
+impl<T> Part for State<T> {}
+impl<T> Part for Path<T> {}
+impl<T> Part for Extension<T> {}
+impl Part for Params {}
+impl Part for HeaderMap {}
+impl Part for Anonymous {}
+
+macro_rules! parts {
+    ($($(<$t:ident: $bound:path>)? for $part:ty, $operation:ident => $body:expr;)*) => {$(
+        impl$(<$t: $bound>)? Part for $part {
+            fn describe($operation: &mut Operation<'_>) {
+                $body
+            }
+        }
+    )*};
+}
+
+parts! {
+    for Caller, operation => operation.json["security"] = json!([{"bearer": []}]);
+    for TenantCaller, operation => Caller::describe(operation);
+    <T: JsonSchema> for Document<T>, operation => operation.takes::<T>();
+    <T: JsonSchema> for Deferred<T>, operation => operation.takes::<T>();
+    <T: JsonSchema> for Json<T>, operation => operation.returns::<T>("200");
+    <T: JsonSchema> for Encoded<T>, operation => operation.returns::<T>("200");
+    <T: JsonSchema> for (StatusCode, Json<T>), operation => operation.returns::<T>("2XX");
+    for StatusCode, operation => operation.json["responses"]["204"] = json!({"description": "Success"});
+    <T: Part> for Result<T, ApiError>, operation => T::describe(operation);
+}
+
+/// A handler with the arguments `A`.
+pub trait Signature<A> {
+    fn describe(operation: &mut Operation<'_>);
+}
+
+macro_rules! signatures {
+    ($(($($argument:ident),*))*) => {$(
+        impl<H, R, $($argument: Part),*> Signature<($($argument,)*)> for H
+        where
+            H: FnOnce($($argument),*) -> R,
+            R: Future<Output: Part>,
+        {
+            fn describe(operation: &mut Operation<'_>) {
+                $($argument::describe(operation);)*
+                <R::Output as Part>::describe(operation);
+            }
+        }
+    )*};
+}
+
+signatures! { () (A) (A, B) (A, B, C) (A, B, C, D) (A, B, C, D, E) }

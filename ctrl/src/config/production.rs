@@ -1,0 +1,139 @@
+//! The settings for stores, TLS and several instances: which go together, and what follows from them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use felix_wire::control::Instance;
+use felix_wire::input::excerpt;
+use jsonwebtoken::Algorithm;
+use rustls_pki_types::ServerName;
+
+use super::{Config, StorageBackend};
+use crate::plane::Settings;
+use crate::store::PostgresSettings;
+use crate::vault::Vault;
+
+/// Half of the lifetime must leave time to renew and reload.
+const CERTIFICATE_TTL_S: std::ops::RangeInclusive<u64> = 10..=365 * 86_400;
+
+pub(super) fn check(config: &Config) -> Result<(), String> {
+    use StorageBackend::{Memory, Postgres, Raft, Sled};
+    let (backend, has_directory) = (config.backend(), config.data_dir.is_some());
+    let is_wildcard = |addr: SocketAddr| addr.ip().is_unspecified() && config.advertise_host.is_none();
+    let problems = [
+        (backend == Sled && !has_directory, "set data_dir, or set storage_backend = \"memory\""),
+        (
+            backend == Memory && has_directory,
+            "storage_backend = \"memory\" uses no data_dir; set only one of them",
+        ),
+        (
+            backend == Raft && (!has_directory || config.peer_bind.is_none()),
+            "a Raft member needs data_dir and peer_bind",
+        ),
+        (
+            backend == Postgres && has_directory,
+            "PostgreSQL needs no data_dir; move an existing catalog with a backup, and unset it",
+        ),
+        (
+            (backend == Postgres) != config.postgres_url.is_some(),
+            "postgres_url and storage_backend = \"postgres\" go together",
+        ),
+        (backend != Raft && config.join_token_file.is_some(), "join_token_file is only for Raft members"),
+        (config.tls_cert.is_some() != config.tls_key.is_some(), "tls_cert and tls_key must be set together"),
+        (config.peer_bind.is_some_and(is_wildcard), "peer_bind is a wildcard address, so set advertise_host"),
+        (
+            backend == Postgres && is_wildcard(config.bind),
+            "bind is a wildcard address, so PostgreSQL instances need advertise_host",
+        ),
+        (
+            matches!(backend, Raft | Postgres)
+                && config.bootstrap_listener().is_some_and(|addr| !addr.ip().is_loopback()),
+            "with Raft or PostgreSQL, bootstrap_bind must be a loopback address",
+        ),
+        (
+            !CERTIFICATE_TTL_S.contains(&config.certificate_ttl_seconds),
+            "certificate_ttl_seconds must be 10 seconds to 365 days",
+        ),
+        (
+            config.oidc_algorithms().is_none(),
+            "oidc_allowed_algorithms: choose from ES256, ES384, RS256, RS384, RS512, PS256, PS384 and PS512",
+        ),
+    ];
+    if let Some((_, problem)) = problems.iter().find(|(applies, _)| *applies) {
+        return Err((*problem).to_owned());
+    }
+    match config.certificate_names().iter().find(|name| ServerName::try_from(name.as_str()).is_err()) {
+        Some(name) => Err(format!(
+            "advertise_host or tls_names: `{}` is not a DNS name or an IP address",
+            excerpt(name)
+        )),
+        None => Ok(()),
+    }
+}
+
+impl Config {
+    /// The store that is set, or else the one that the other settings imply. A `data_dir` of a Raft member overrides sled.
+    pub fn backend(&self) -> StorageBackend {
+        self.storage_backend.unwrap_or(match (&self.postgres_url, &self.join_token_file) {
+            (Some(_), _) => StorageBackend::Postgres,
+            (_, Some(_)) => StorageBackend::Raft,
+            _ => StorageBackend::Sled,
+        })
+    }
+
+    pub fn postgres(&self) -> Option<PostgresSettings> {
+        self.postgres_url.clone().map(|url| PostgresSettings { url, ca_file: self.postgres_ca.clone() })
+    }
+
+    /// [`Config::settings`] with the store key.
+    pub fn settings_with_key(&self) -> Result<Settings, String> {
+        Ok(Settings { vault: Vault::read(self.store_key_file.as_deref())?, ..self.settings() })
+    }
+
+    pub fn serves_tls(&self) -> bool {
+        self.tls_auto || self.tls_cert.is_some() || self.join_token_file.is_some()
+    }
+
+    /// The URLs of an instance with these bound addresses.
+    pub fn instance(&self, api: SocketAddr, peers: Option<SocketAddr>) -> Instance {
+        let host = |addr: SocketAddr| match self
+            .advertise_host
+            .as_deref()
+            .map(|host| (host, host.parse::<IpAddr>()))
+        {
+            Some((_, Ok(ip))) => SocketAddr::new(ip, addr.port()).to_string(),
+            Some((name, _)) => format!("{name}:{}", addr.port()),
+            None => addr.to_string(),
+        };
+        let api = match peers {
+            Some(peers) if api.ip().is_unspecified() => SocketAddr::new(peers.ip(), api.port()),
+            _ => api,
+        };
+        Instance {
+            url: format!("{}://{}", if self.serves_tls() { "https" } else { "http" }, host(api)),
+            peer_url: peers.map(|addr| format!("https://{}", host(addr))).unwrap_or_default(),
+        }
+    }
+
+    /// The names in the instance's own certificate.
+    pub fn certificate_names(&self) -> Vec<String> {
+        let bound =
+            self.peer_bind.iter().chain([&self.bind]).map(SocketAddr::ip).filter(|ip| !ip.is_unspecified());
+        let listed = self
+            .tls_names
+            .iter()
+            .flat_map(|names| names.split(','))
+            .map(str::trim)
+            .filter(|name| !name.is_empty());
+        let named = listed.chain(self.advertise_host.as_deref()).chain(["localhost", "127.0.0.1", "::1"]);
+        let mut names = Vec::from_iter(named.map(str::to_owned).chain(bound.map(|ip| ip.to_string())));
+        names.sort();
+        names.dedup();
+        names
+    }
+
+    /// `None` if one of them is unknown or symmetric.
+    pub(super) fn oidc_algorithms(&self) -> Option<Vec<Algorithm>> {
+        let parse = |name: &str| name.parse().ok().filter(|_| !name.starts_with("HS") && name != "EdDSA");
+        self.oidc_allowed_algorithms.split(',').map(|name| parse(name.trim())).collect()
+    }
+}

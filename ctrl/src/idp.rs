@@ -1,0 +1,280 @@
+//! Verifies the tokens of OpenID Connect providers. Scope: one per active instance.
+//! Owns: the providers' cached keys. Invariants: a provider is contacted over HTTPS, without redirects, and at a private
+//! address only if the operator allows it, because tenants choose the URLs.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use felix_wire::control::IdpIssuer;
+use felix_wire::input::excerpt;
+use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey, Validation};
+use reqwest::Url;
+use serde_json::Value;
+
+use crate::clock;
+use crate::tokens::LEEWAY_SECONDS;
+use crate::vault::fingerprint;
+
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const DOCUMENT_BYTES_MAX: usize = 64 << 10;
+/// The least time from one fetch to the next, after a success and after a failure.
+const REFETCH_GAP: Duration = Duration::from_secs(30);
+const RETRY_GAP: Duration = Duration::from_secs(5);
+/// Keys are fetched again at this age, and keep working through an outage up to the second.
+const KEYS_FRESH: Duration = Duration::from_secs(300);
+const KEYS_USABLE: Duration = Duration::from_secs(24 * 3_600);
+const PROVIDERS_MAX: usize = 4_096;
+const GROUPS_MAX: usize = 256;
+
+/// The operator's limits on providers.
+#[derive(Clone, Debug)]
+pub struct IdpSettings {
+    pub algorithms: Vec<Algorithm>,
+    pub allow_private_addresses: bool,
+    pub ca_file: Option<PathBuf>,
+}
+
+impl Default for IdpSettings {
+    fn default() -> IdpSettings {
+        IdpSettings {
+            algorithms: vec![Algorithm::ES256, Algorithm::RS256],
+            allow_private_addresses: false,
+            ca_file: None,
+        }
+    }
+}
+
+/// Why a provider's token was not accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum IdpError {
+    #[error("the identity token is not valid: {0}")]
+    Invalid(String),
+    #[error("cannot get the identity provider's keys; see the felix-ctrl log")]
+    Unreachable,
+}
+
+/// Who a provider vouches for.
+pub struct Identity {
+    pub principal: String,
+    pub groups: Vec<String>,
+    pub issued_at: u64,
+}
+
+/// The key sets of all providers.
+#[derive(Default)]
+pub struct Providers(Mutex<HashMap<String, Arc<Provider>>>);
+
+#[derive(Default)]
+struct Provider {
+    keys: Mutex<Keys>,
+    /// Held during a fetch.
+    next_fetch: tokio::sync::Mutex<Duration>,
+}
+
+#[derive(Default)]
+struct Keys {
+    all: Vec<Jwk>,
+    fetched_at: Duration,
+    failing: bool,
+}
+
+impl Providers {
+    pub async fn verify(
+        &self,
+        settings: &IdpSettings,
+        idp: &IdpIssuer,
+        token: &str,
+    ) -> Result<Identity, IdpError> {
+        let invalid = |why: &str| IdpError::Invalid(excerpt(why));
+        let header = jsonwebtoken::decode_header(token).map_err(|_| invalid("malformed"))?;
+        if !settings.algorithms.contains(&header.alg) {
+            return Err(invalid("its algorithm is not allowed"));
+        }
+        let provider = self.provider(idp);
+        let refresh = Arc::clone(&provider).refresh(settings.clone(), idp.clone());
+        if provider.find(header.kid.as_deref()).is_none() {
+            // In a task, so that a caller who gives up does not cancel it.
+            _ = tokio::spawn(refresh).await;
+        } else if clock::since_boot() > provider.keys().fetched_at + KEYS_FRESH
+            && provider.next_fetch.try_lock().is_ok()
+        {
+            tokio::spawn(refresh);
+        }
+        let Some(key) = provider.find(header.kid.as_deref()) else {
+            return Err(if provider.keys().failing {
+                IdpError::Unreachable
+            } else {
+                invalid("unknown signing key")
+            });
+        };
+        let mut validation = Validation::new(header.alg);
+        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
+        validation.set_issuer(&[&idp.issuer]);
+        validation.set_audience(&idp.audiences);
+        (validation.leeway, validation.validate_nbf) = (LEEWAY_SECONDS, true);
+        let claims = jsonwebtoken::decode::<Value>(token, &key, &validation)
+            .map_err(|e| invalid(&e.to_string()))?
+            .claims;
+        let subject =
+            claims[&idp.claim_mappings.subject_claim].as_str().filter(|subject| !subject.is_empty());
+        let subject = subject.ok_or_else(|| invalid("the subject claim is missing"))?;
+        let groups = match idp.claim_mappings.groups_claim.as_ref().map(|name| &claims[name]) {
+            Some(Value::Array(all)) => &all[..],
+            one => one.map_or(&[][..], std::slice::from_ref),
+        };
+        let groups = groups.iter().filter_map(Value::as_str).take(GROUPS_MAX);
+        Ok(Identity {
+            principal: fingerprint(format!("{}|{subject}", idp.issuer)),
+            groups: groups.map(|group| format!("group:{}#{group}", idp.issuer)).collect(),
+            issued_at: claims["iat"].as_u64().unwrap_or(0),
+        })
+    }
+
+    fn provider(&self, idp: &IdpIssuer) -> Arc<Provider> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= PROVIDERS_MAX {
+            all.clear();
+        }
+        Arc::clone(all.entry(format!("{:?}", (&idp.issuer, &idp.discovery_url, &idp.jwks_url))).or_default())
+    }
+}
+
+impl Provider {
+    fn keys(&self) -> MutexGuard<'_, Keys> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A token may omit the key id if the provider has one key.
+    fn find(&self, kid: Option<&str>) -> Option<DecodingKey> {
+        let keys = self.keys();
+        let is_named =
+            |key: &&Jwk| kid.map_or(keys.all.len() == 1, |kid| key.common.key_id.as_deref() == Some(kid));
+        let key =
+            keys.all.iter().find(is_named).filter(|_| clock::since_boot() < keys.fetched_at + KEYS_USABLE)?;
+        DecodingKey::from_jwk(key).ok()
+    }
+
+    async fn refresh(self: Arc<Self>, settings: IdpSettings, idp: IdpIssuer) {
+        let mut next_fetch = self.next_fetch.lock().await;
+        if clock::since_boot() < *next_fetch {
+            return;
+        }
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch_keys(&settings, &idp)).await;
+        let now = clock::since_boot();
+        match fetched.unwrap_or_else(|_| Err("timed out".to_owned())) {
+            Ok(all) => {
+                (*self.keys(), *next_fetch) =
+                    (Keys { all, fetched_at: now, failing: false }, now + REFETCH_GAP)
+            }
+            Err(error) => {
+                tracing::warn!(issuer = idp.issuer, error, "cannot get an identity provider's keys");
+                (self.keys().failing, *next_fetch) = (true, now + RETRY_GAP);
+            }
+        }
+    }
+}
+
+/// Checks what can be checked of a provider's URL without resolving it.
+pub fn check_url(settings: &IdpSettings, text: &str) -> Result<Url, &'static str> {
+    let url = Url::parse(text).map_err(|_| "expected an https:// URL")?;
+    let address = match url.host_str().ok_or("expected an https:// URL")? {
+        "localhost" => Some(IpAddr::from([127, 0, 0, 1])),
+        host => host.trim_matches(['[', ']']).parse().ok(),
+    };
+    match url.scheme() {
+        _ if address.is_some_and(is_private) && !settings.allow_private_addresses => Err(PRIVATE),
+        "https" => Ok(url),
+        "http" if address.is_some_and(|address| address.is_loopback()) => Ok(url),
+        _ => Err("expected an https:// URL"),
+    }
+}
+
+const PRIVATE: &str = "the address is private; an operator can allow that with oidc_allow_private_addresses";
+
+async fn fetch_keys(settings: &IdpSettings, idp: &IdpIssuer) -> Result<Vec<Jwk>, String> {
+    let mut jwks_url = idp.jwks_url.clone().unwrap_or_default();
+    if jwks_url.is_empty() {
+        let standard = format!("{}/.well-known/openid-configuration", idp.issuer.trim_end_matches('/'));
+        let discovery = fetch(settings, idp.discovery_url.as_ref().unwrap_or(&standard)).await?;
+        if discovery["issuer"] != idp.issuer {
+            return Err("the discovery document names another issuer".to_owned());
+        }
+        jwks_url.push_str(discovery["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?);
+    }
+    let set = fetch(settings, &jwks_url).await?;
+    let keys = set["keys"].as_array().ok_or("the response is not a key set")?;
+    let keys = keys.iter().filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
+    Ok(keys.filter(|key| key.common.public_key_use != Some(PublicKeyUse::Encryption)).collect())
+}
+
+async fn fetch(settings: &IdpSettings, url: &str) -> Result<Value, String> {
+    let url = check_url(settings, url)?;
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let resolved = tokio::net::lookup_host((host.as_str(), url.port_or_known_default().unwrap_or(443))).await;
+    let addresses: Vec<SocketAddr> = resolved.map_err(|error| error.to_string())?.collect();
+    if !settings.allow_private_addresses && addresses.iter().any(|address| is_private(address.ip())) {
+        return Err(PRIVATE.to_owned());
+    }
+    // The client must use the addresses that were checked, not resolve the name again.
+    let mut client = reqwest::Client::builder()
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .resolve_to_addrs(&host, &addresses);
+    let failed = |error: reqwest::Error| crate::root_cause(&error);
+    if let Some(path) = &settings.ca_file {
+        let pem = felix_wire::input::read_pem(path).map_err(|error| format!("oidc_ca: {error}"))?;
+        client = client.tls_certs_merge(reqwest::Certificate::from_pem_bundle(&pem).map_err(failed)?);
+    } else if url.scheme() == "http" {
+        client = client.tls_certs_only([]);
+    }
+    let mut response = client.build().map_err(failed)?.get(url).send().await.map_err(failed)?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(failed)? {
+        body.extend_from_slice(&chunk);
+        if body.len() > DOCUMENT_BYTES_MAX {
+            return Err("the response is larger than 64 KiB".to_owned());
+        }
+    }
+    let document = serde_json::from_slice(&body).ok().filter(|_| response.status().is_success());
+    document.ok_or_else(|| format!("expected JSON, but the response was {}", response.status()))
+}
+
+fn is_private(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(v4) => {
+            let [first, second, ..] = v4.octets();
+            let shared = first == 100 && second & 0xc0 == 64;
+            v4.is_private() || v4.is_loopback() || v4.is_link_local() || first == 0 || first >= 224 || shared
+        }
+        // Only 2000::/3 is global.
+        IpAddr::V6(v6) => v6.segments()[0] & 0xe000 != 0x2000,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_addresses_need_the_setting_and_plain_http_needs_loopback() {
+        let open = IdpSettings { allow_private_addresses: true, ..IdpSettings::default() };
+        let allowed = |url| [&IdpSettings::default(), &open].map(|settings| check_url(settings, url).is_ok());
+        assert_eq!(allowed("https://login.example/realm"), [true, true]);
+        for private in [
+            "https://10.1.2.3",
+            "https://[fd00::1]",
+            "https://[::ffff:192.168.0.1]",
+            "http://localhost:1",
+            "http://0x7f.1",
+        ] {
+            assert_eq!(allowed(private), [false, true], "{private}");
+        }
+        for never in ["http://login.example", "http://10.1.2.3", "file:///keys", "keys"] {
+            assert_eq!(allowed(never), [false, false], "{never}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The commands that work on a store while no instance runs: `init`, `restore` and `recover`. Each returns what to print.
+
+use std::path::Path;
+
+use anyhow::{Context, anyhow, bail};
+use felix_wire::control::RandomId;
+
+use crate::backup::{self, Restored};
+use crate::config::Config;
+use crate::setup::{self, First};
+use crate::store::{MemoryStore, PostgresStore, RaftFiles, SledStore};
+
+const AFTER_RESTORE: &str = "\
+Repeat any deletions, revocations and evictions made since the backup. `felix cluster adopt` recovers newer streams and caches.
+Replicated shards are unavailable until their brokers have reported. `felix cluster health` lists them.";
+
+/// Creates the catalog of a new cluster, and returns its credentials as JSON.
+pub async fn init(config: &Config, tenant: String, node_id: String) -> anyhow::Result<String> {
+    let instance = config.instance(config.bind, Some(config.peer_bind.context("init needs peer_bind")?));
+    let settings = config.settings_with_key().map_err(|why| anyhow!(why))?;
+    let (rows, initialized) =
+        setup::initialize(&settings, &First { tenant, node_id, instance }).map_err(|error| anyhow!(error))?;
+    create(config, &rows).await?;
+    Ok(serde_json::to_string(&initialized)?)
+}
+
+/// Loads a backup into an empty store.
+pub async fn restore(config: &Config, file: &Path) -> anyhow::Result<String> {
+    let Restored { rows, cluster_id } = backup::load(file)?;
+    create(config, &rows).await?;
+    let place =
+        config.store_folder().map_or_else(|| "PostgreSQL".to_owned(), |path| path.display().to_string());
+    Ok(format!("Restored cluster {cluster_id} into {place}.\n{AFTER_RESTORE}"))
+}
+
+/// Makes a rolled-back database, or with `alone` one member of a Raft group, safe to serve from.
+pub async fn recover(config: &Config, alone: bool) -> anyhow::Result<String> {
+    if let Some(settings) = config.postgres() {
+        let database = PostgresStore::open(&settings).await?;
+        let Restored { rows, cluster_id } = backup::prepare(database.export().await?)?;
+        database.import(&rows, true).await?;
+        return Ok(format!("Recovered cluster {cluster_id}.\n{AFTER_RESTORE}"));
+    }
+    let directory = config
+        .store_folder()
+        .filter(|directory| directory.is_dir())
+        .context("recover needs an existing data_dir")?;
+    let sled = SledStore::open(&directory)?;
+    if !RaftFiles::exist(&sled)? {
+        bail!("{} does not belong to a Raft member; there is nothing to recover", directory.display());
+    }
+    let files = RaftFiles::open(sled, None)?;
+    let [term, index] =
+        files.last_entry().context("this member never received the catalog; recover from another one")?;
+    if !alone {
+        return Ok(format!(
+            "Member {}: the last entry has term {term} and index {index}.\n\
+             If most members are lost for good, add --alone on the one with the highest term, and then index.",
+            String::from(RandomId(files.member()))
+        ));
+    }
+    let Restored { rows, cluster_id } = backup::prepare(files.replay()?)?;
+    let aside = files.leave(&rows)?;
+    Ok(format!(
+        "Recovered cluster {cluster_id}. The old Raft files are in {}.\n\
+         Start this instance with --storage-backend raft --tls-auto and no join token, then invite new members.\n{AFTER_RESTORE}",
+        aside.display()
+    ))
+}
+
+async fn create(config: &Config, rows: &MemoryStore) -> anyhow::Result<()> {
+    match (config.postgres(), config.store_folder()) {
+        (Some(settings), _) => Ok(PostgresStore::open(&settings).await?.import(rows, false).await?),
+        (_, Some(directory)) => Ok(SledStore::create_from(&directory, rows)?),
+        _ => bail!("this command needs a durable store; set data_dir or postgres_url"),
+    }
+}

@@ -1,0 +1,166 @@
+//! The Raft log and vote: an append-only file, with a copy in memory for reading.
+//! Invariants: a change is synced before it is acknowledged; only the last line can be torn, and any other bad line is
+//! damage; the file is replaced only by renaming a complete one over it.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::RangeBounds;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use felix_wire::input::write_private;
+use openraft::storage::{LogFlushed, RaftLogStorage};
+use openraft::{LogId, LogState, RaftLogReader, Vote};
+
+use super::record::{self, FORMAT, Record};
+use super::{Entry, RaftResult, Types, on_disk};
+use crate::store::StoreError;
+
+const FILE_NAME: &str = "log";
+
+#[derive(Clone)]
+pub struct Log {
+    path: PathBuf,
+    contents: Arc<Mutex<Contents>>,
+}
+
+#[derive(Default)]
+pub struct Contents {
+    pub member: u64,
+    vote: Option<Vote<u64>>,
+    purged: Option<LogId<u64>>,
+    pub entries: BTreeMap<u64, Entry>,
+}
+
+impl Log {
+    /// Writes the log of a new member. A founder's first entry is in its snapshot.
+    pub fn create(directory: &Path, member: u64, first: Option<LogId<u64>>) -> io::Result<()> {
+        let vote = first.map(|first| Vote::new(first.leader_id.term, member));
+        write_private(
+            &directory.join(FILE_NAME),
+            &Contents { member, vote, purged: first, ..Contents::default() }.encode(),
+        )
+    }
+
+    pub fn open(directory: &Path) -> Result<Log, StoreError> {
+        let path = directory.join(FILE_NAME);
+        let failed = |error: io::Error| StoreError::Open(format!("{}: {error}", path.display()));
+        let bytes = fs::read(&path).map_err(failed)?;
+        let (mut contents, mut lines) = (Contents::default(), bytes.split_inclusive(|byte| *byte == b'\n'));
+        match lines.next().and_then(record::decode) {
+            Some(Record::Header { format: found @ 2.., .. }) => {
+                return Err(StoreError::NewerFormat { found, known: FORMAT });
+            }
+            Some(Record::Header { member, .. }) => contents.member = member,
+            _ => return Err(super::damaged(&path)),
+        }
+        for line in lines {
+            match record::decode(line) {
+                Some(record) => contents.apply(record),
+                None if line.ends_with(b"\n") => return Err(super::damaged(&path)),
+                None => write_private(&path, &contents.encode()).map_err(failed)?,
+            }
+        }
+        Ok(Log { path, contents: Arc::new(Mutex::new(contents)) })
+    }
+
+    pub fn contents(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn write(&self, records: Vec<Record>) -> RaftResult<()> {
+        let log = self.clone();
+        on_disk(move || {
+            let mut file = File::options().append(true).open(&log.path)?;
+            file.write_all(&records.iter().flat_map(record::encode).collect::<Vec<u8>>())?;
+            file.sync_data()?;
+            records.into_iter().for_each(|record| log.contents().apply(record));
+            Ok(())
+        })
+        .await
+    }
+}
+
+impl Contents {
+    pub fn last(&self) -> Option<LogId<u64>> {
+        self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
+    }
+
+    fn apply(&mut self, record: Record) {
+        match record {
+            Record::Vote { term, member, committed } => {
+                self.vote = Some(Vote { committed, ..Vote::new(term, member) })
+            }
+            Record::Purged(at) => {
+                self.entries = self.entries.split_off(&(self.purged.insert(at.into()).index + 1))
+            }
+            Record::Truncated(index) => drop(self.entries.split_off(&index)),
+            other => self.entries.extend(other.into_entry().map(|entry| (entry.log_id.index, entry))),
+        }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let header = [Record::Header { format: FORMAT, member: self.member }].into_iter();
+        let state = self.vote.iter().map(Record::from).chain(self.purged.map(|id| Record::Purged(id.into())));
+        header
+            .chain(state)
+            .chain(self.entries.values().map(Record::from))
+            .flat_map(|record| record::encode(&record))
+            .collect()
+    }
+}
+
+impl RaftLogReader<Types> for Log {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: R,
+    ) -> RaftResult<Vec<Entry>> {
+        Ok(self.contents().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+}
+
+impl RaftLogStorage<Types> for Log {
+    type LogReader = Log;
+
+    async fn get_log_state(&mut self) -> RaftResult<LogState<Types>> {
+        let contents = self.contents();
+        Ok(LogState { last_purged_log_id: contents.purged, last_log_id: contents.last() })
+    }
+
+    async fn get_log_reader(&mut self) -> Log {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote<u64>) -> RaftResult<()> {
+        self.write(vec![vote.into()]).await
+    }
+
+    async fn read_vote(&mut self) -> RaftResult<Option<Vote<u64>>> {
+        Ok(self.contents().vote)
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> RaftResult<()>
+    where
+        I: IntoIterator<Item = Entry, IntoIter: Send> + Send,
+    {
+        self.write(entries.into_iter().map(|entry| Record::from(&entry)).collect()).await?;
+        callback.log_io_completed(Ok(()));
+        Ok(())
+    }
+
+    async fn truncate(&mut self, from: LogId<u64>) -> RaftResult<()> {
+        self.write(vec![Record::Truncated(from.index)]).await
+    }
+
+    async fn purge(&mut self, up_to: LogId<u64>) -> RaftResult<()> {
+        self.contents().apply(Record::Purged(up_to.into()));
+        let log = self.clone();
+        on_disk(move || {
+            let bytes = log.contents().encode();
+            write_private(&log.path, &bytes)
+        })
+        .await
+    }
+}

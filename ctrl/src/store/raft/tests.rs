@@ -1,0 +1,67 @@
+use std::fs;
+
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
+use openraft::{StoredMembership, Vote};
+use tempfile::TempDir;
+
+use super::log::Log;
+use super::state::{self, Machine};
+use super::*;
+
+struct Empty;
+
+impl StoreBuilder<Types, Log, Machine, TempDir> for Empty {
+    async fn build(&self) -> RaftResult<(TempDir, Log, Machine)> {
+        let directory = tempfile::tempdir().unwrap();
+        state::create(directory.path(), &state::meta(None, StoredMembership::default()), &Default::default())
+            .unwrap();
+        Log::create(directory.path(), 7, None).unwrap();
+        let (log, machine) = (Log::open(directory.path()).unwrap(), Machine::open(directory.path()).unwrap());
+        Ok((directory, log, machine))
+    }
+}
+
+#[test]
+fn the_storage_passes_the_suite_of_openraft() {
+    Suite::test_all(Empty).unwrap();
+}
+
+#[tokio::test]
+async fn a_torn_log_keeps_its_complete_lines_and_any_other_damage_is_refused() {
+    let (directory, mut log, _) = Empty.build().await.unwrap();
+    let path = directory.path().join("log");
+    log.save_vote(&Vote::new(2, 7)).await.unwrap();
+    log.blocking_append((1..=3).map(|index| blank_ent::<Types>(1, 7, index))).await.unwrap();
+    log.truncate(log_id(1, 7, 3)).await.unwrap();
+    let before = fs::read(&path).unwrap().len();
+    log.blocking_append([blank_ent::<Types>(2, 7, 3)]).await.unwrap();
+    let whole = fs::read(&path).unwrap();
+    for length in before..=whole.len() {
+        fs::write(&path, &whole[..length]).unwrap();
+        let mut log = Log::open(directory.path()).unwrap();
+        assert_eq!(
+            log.contents().last(),
+            Some(if length == whole.len() { log_id(2, 7, 3) } else { log_id(1, 7, 2) })
+        );
+        log.save_vote(&Vote::new(3, 7)).await.unwrap();
+        assert_eq!(Log::open(directory.path()).unwrap().read_vote().await.unwrap(), Some(Vote::new(3, 7)));
+    }
+    for at in (0..whole.len() - 1).filter(|at| whole[*at] != b' ') {
+        let mut flipped = whole.clone();
+        flipped[at] ^= 1;
+        fs::write(&path, flipped).unwrap();
+        assert!(matches!(Log::open(directory.path()), Err(StoreError::Damaged(_))), "byte {at}");
+    }
+}
+
+#[test]
+fn the_golden_files_of_format_1_open() {
+    let directory = tempfile::tempdir().unwrap();
+    let sled = SledStore::open(directory.path()).unwrap();
+    fs::create_dir(directory.path().join("raft")).unwrap();
+    fs::write(directory.path().join("raft/log"), include_bytes!("golden/log")).unwrap();
+    fs::write(directory.path().join("raft/snapshot"), include_bytes!("golden/snapshot")).unwrap();
+    let rows = RaftFiles::open(sled, None).unwrap().replay().unwrap();
+    assert_eq!(rows.read(&[Want::one(row::namespace("t", "golden"))]).unwrap()[0].len(), 1);
+}
