@@ -4,6 +4,7 @@
 //! tenant and times were checked; every refusal of a token is the same message.
 //! Not here: where a granted request goes (`route`), when an identity ends (`session`).
 
+pub mod certificate;
 #[cfg(test)]
 mod tests;
 
@@ -53,6 +54,27 @@ pub struct Principal {
     pub expires_s: u64,
     /// Kept so that the owner of a forwarded request can check it too.
     pub token: Arc<str>,
+    pub issue: Issue,
+}
+
+/// When and how a token was issued, which decides whether a revocation applies to it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Issue {
+    at_s: u64,
+    key_id: String,
+    /// The gateway that presents a delegated token.
+    actor: Option<Arc<str>>,
+}
+
+impl Principal {
+    /// Whether its subject or gateway was revoked, or its signing key retired, after the token was issued.
+    pub fn is_revoked(&self, keys: &Keys) -> bool {
+        let Some(tenant) = keys.auth.tenants.get(&*self.tenant) else { return false };
+        let is_void = |name: &Arc<str>| tenant.revoked.get(&**name).is_some_and(|at| self.issue.at_s <= *at);
+        tenant.retired.contains(&self.issue.key_id)
+            || is_void(&self.subject)
+            || self.issue.actor.iter().any(is_void)
+    }
 }
 
 /// Outcome of looking at a token.
@@ -309,7 +331,8 @@ fn verify(tenant: &str, token: &str, clock: TokenClock, keys: &Keys, final_try: 
     let Some(key) = key else {
         return if final_try { refused("unknown key") } else { Verdict::NeedKeys { kid: kid.into() } };
     };
-    match check_claims(tenant, token, clock, key) {
+    match check_claims(tenant, token, clock, key, kid) {
+        Ok(principal) if principal.is_revoked(keys) => refused("revoked"),
         Ok(principal) => Verdict::Accepted(Arc::new(principal)),
         Err(why) => refused(why),
     }
@@ -320,6 +343,7 @@ fn check_claims(
     token: &str,
     clock: TokenClock,
     key: &DecodingKey,
+    key_id: String,
 ) -> Result<Principal, &'static str> {
     // Times are checked below against our own clock; the library would read the system's.
     let mut validation = Validation::new(Algorithm::EdDSA);
@@ -350,5 +374,6 @@ fn check_claims(
         grants,
         expires_s: claims.exp,
         token: token.into(),
+        issue: Issue { at_s: claims.iat, key_id, actor: claims.act.map(|act| act.sub.into()) },
     })
 }

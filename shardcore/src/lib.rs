@@ -11,6 +11,7 @@ pub mod id;
 pub mod node;
 pub mod peer;
 pub mod projection;
+mod quota;
 pub mod route;
 pub mod session;
 pub mod shard;

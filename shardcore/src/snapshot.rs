@@ -3,7 +3,7 @@
 //! Invariants: a core serves a shard only at the generation its newest `Routes` names for it.
 //! Not here: how the snapshots are made (`node::agent`), what a core does with them (`turn`).
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use felix_logstore::retention::Retention;
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
+use felix_wire::control::{Allowance, AuthSnapshot, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
@@ -217,6 +218,8 @@ pub struct Keys {
     /// Rises with every snapshot.
     pub version: u64,
     pub tenants: HashMap<Arc<str>, TenantKeys, foldhash::fast::RandomState>,
+    /// Revocations and retired keys.
+    pub auth: Arc<AuthSnapshot>,
 }
 
 impl Keys {
@@ -250,6 +253,8 @@ pub struct CoreLimits {
     pub streams_max: u32,
     /// From the handshake to the first successful `auth` of a connection.
     pub auth_timeout: Duration,
+    /// A token must name the principal in the client certificate.
+    pub bind_subject: bool,
     /// Connections of this core, and from one address.
     pub connections_max: u32,
     pub connections_per_ip_max: u32,
@@ -337,6 +342,7 @@ impl Default for CoreLimits {
             preauth_frame_bytes_max: 64 << 10,
             preauth_streams_max: 16,
             streams_max: 1_024,
+            bind_subject: false,
             auth_timeout: Duration::from_secs(10),
             connections_max: 8_192,
             connections_per_ip_max: 512,
@@ -428,6 +434,8 @@ pub struct PeerTls {
 pub enum ToCore {
     Routes(Arc<Routes>),
     Keys(Arc<Keys>),
+    /// This core's share of each tenant's quota.
+    Allowances(BTreeMap<String, Allowance>),
     /// New connections use this configuration; live ones stay.
     Tls(Arc<rustls::ServerConfig>),
     /// The same for connections between brokers.
@@ -460,6 +468,8 @@ pub enum FromCore {
     NeedKeys { tenant: Arc<str>, kid: Arc<str> },
     /// What was counted for each tenant; at most once per second.
     Tenants(TenantReport),
+    /// What the tenants with a quota used; once per second.
+    Usage { core: CoreId, tenants: BTreeMap<String, Usage> },
     /// Replicas whose state changed.
     Replicas(Vec<ReplicaReport>),
     /// A peer stopped or resumed answering.

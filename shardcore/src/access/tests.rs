@@ -179,6 +179,7 @@ fn a_missing_right_is_named_as_a_permission_spells_it() {
         grants,
         token: "".into(),
         expires_s: 0,
+        issue: Issue::default(),
     });
     let name = ("t", "n", "s");
     let read = Action::CacheRead;

@@ -12,6 +12,7 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::CoreId;
 
 use crate::hash::HashState;
+use crate::quota::Quotas;
 
 /// Shortest time between two reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -68,6 +69,7 @@ pub struct TenantReport {
 /// See the module.
 #[derive(Debug)]
 pub struct Tenants {
+    pub quotas: Quotas,
     labels_max: usize,
     slots: HashMap<Arc<str>, TenantSlot, HashState>,
     rows: Vec<TenantRow>,
@@ -83,6 +85,7 @@ impl Tenants {
     pub fn new(labels_max: u32) -> Tenants {
         let shared = TenantRow { tenant: Arc::from(SHARED_LABEL), counts: [0; TENANT_COUNTS] };
         Tenants {
+            quotas: Quotas::default(),
             labels_max: labels_max as usize,
             slots: HashMap::default(),
             rows: vec![shared],

@@ -54,7 +54,8 @@ impl EndSignals {
         })
     }
 
-    async fn next(&mut self) -> &'static str {
+    /// The name of the next signal.
+    pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
@@ -193,6 +194,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
+            Event::Core(FromCore::Usage { core, tenants }) => self.agent.auth.take_usage(core, tenants),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {
                 let starts = self.logs.recovered(volumes, self.status.cores(), rand::random);
                 self.links.volumes(starts);

@@ -7,11 +7,13 @@
 //! Not here: the loop that drives it (`admin`).
 
 mod api;
+mod auth;
 mod backoff;
 mod catalog;
 mod cores;
 mod credential;
 mod definitions;
+mod endpoints;
 mod feed;
 mod keys;
 mod membership;
@@ -32,13 +34,14 @@ use std::time::Duration;
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
 use felix_wire::control::{
-    Heartbeat, Jwks, NodeProcess, NodeStorage, OrphanOrders, RandomId, RegisterNode, Registration, Rejection,
-    ReportAck, Retention,
+    Allowance, AuthSnapshot, Heartbeat, Jwks, NodeProcess, NodeStorage, OrphanOrders, PerCore, RandomId,
+    RegisterNode, Registration, Rejection, ReportAck, Retention,
 };
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
 
 use self::api::Admission;
+use self::auth::AuthFeed;
 use self::catalog::{Answer, Catalog, FeedAnswer, Kind};
 use self::definitions::Definitions;
 use self::keys::{KeyCache, Request};
@@ -59,6 +62,7 @@ use crate::snapshot::StreamName;
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
+pub use self::endpoints::{Endpoints, Route};
 
 /// Least time between two key snapshots: tokens with made-up key ids must not cost a snapshot each.
 const KEYS_GAP: Duration = Duration::from_millis(20);
@@ -90,6 +94,8 @@ pub enum Done {
     Heartbeat(Result<Said, ApiError>, Option<u64>),
     Memberships(std::io::Result<()>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
+    Auth(Result<Option<AuthSnapshot>, ApiError>),
+    Usage(Result<PerCore<Allowance>, ApiError>),
 }
 
 /// How far the start has come.
@@ -115,6 +121,8 @@ pub struct Agent {
     catalog: Catalog,
     membership: Membership,
     keys: KeyCache,
+    pub auth: AuthFeed,
+    auth_trouble: Trouble,
     routes: RouteMaker,
     calls: JoinSet<Done>,
     /// Requests from before the first reading: which tenants exist is not known yet.
@@ -163,6 +171,8 @@ impl Agent {
             catalog: Catalog::new(settings.sync_interval),
             membership: Membership::default(),
             keys: KeyCache::default(),
+            auth: AuthFeed::new(settings.cores),
+            auth_trouble: Trouble::new("reading revocations"),
             routes: RouteMaker::new(settings.node, settings.cores, settings.shards_per_core),
             calls: JoinSet::new(),
             early: BTreeSet::new(),
@@ -255,7 +265,21 @@ impl Agent {
             let api = Arc::clone(&self.api);
             self.calls.spawn(async move { Done::Catalog(fetch.kind(), api.fetch(fetch).await) });
         }
-        while let Some(tenant) = self.keys.next_fetch(now) {
+        self.ask_auth(now);
+    }
+
+    fn ask_auth(&mut self, now: Tick) {
+        if let Some(since) = self.auth.next_poll(now) {
+            let (api, node) = (Arc::clone(&self.api), self.node.clone());
+            self.calls.spawn(async move { Done::Auth(api.auth(node.as_str(), since).await) });
+        }
+        if let Some(usage) = self.auth.next_usage(now) {
+            let (api, node) = (Arc::clone(&self.api), self.node.clone());
+            self.calls.spawn(async move { Done::Usage(api.usage(node.as_str(), &usage).await) });
+        }
+        while self.auth.is_loaded()
+            && let Some(tenant) = self.keys.next_fetch(now)
+        {
             let api = Arc::clone(&self.api);
             self.calls.spawn(async move {
                 let jwks = api.jwks(&tenant).await;
@@ -313,6 +337,15 @@ impl Agent {
                 // Not earlier, so that the control plane can list the orphans of every ready broker.
                 self.status.set_synced();
             }
+            Done::Auth(Ok(snapshot)) => {
+                self.auth_trouble.over();
+                self.auth.polled(snapshot, now).into_iter().for_each(|new| self.keys.set_auth(new));
+            }
+            Done::Auth(Err(error)) => {
+                self.auth_trouble.note(&error);
+                self.auth.poll_failed(now);
+            }
+            Done::Usage(outcome) => self.auth.usage_reported(outcome.ok(), now),
             Done::Keys(tenant, Ok(jwks)) => {
                 self.keys_trouble.over();
                 self.keys.fetched(&tenant, Some(&jwks), now);
@@ -414,6 +447,7 @@ impl Agent {
             self.catalog = Catalog::new(self.sync_interval);
             self.orphans = Orphans::new(self.sync_interval);
             self.keys = KeyCache::default();
+            self.auth.restart();
             self.answer_keys = true;
         }
         Arc::make_mut(&mut self.api).cluster = cluster.map(str::to_owned);
@@ -512,6 +546,9 @@ impl Agent {
             self.reporter.set_memberships(reports);
         }
         self.names.write();
+        if let Some(shares) = self.auth.shares.take() {
+            links.allowances(&shares);
+        }
         self.answer_keys |= self.keys.take_changed();
         if self.answer_keys && now >= self.keys_told_at + KEYS_GAP {
             self.answer_keys = false;
@@ -532,6 +569,7 @@ impl Agent {
             report,
             self.orphans.next_due(),
             self.keys.next_due(),
+            self.auth.next_due().filter(|_| self.phase == Phase::Joined),
             self.routes.memberships.next_due().filter(|_| self.phase == Phase::Joined),
             told,
         ]

@@ -5,10 +5,11 @@
 //! to drain or stop comes after every snapshot that was sent before it.
 //! Not here: what is in a snapshot.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use felix_runtime::mailbox::{LaneError, LaneSender};
+use felix_wire::control::{Allowance, PerCore};
 use felix_wire::id::CoreId;
 
 use super::storage::CarriesOrders;
@@ -31,6 +32,7 @@ struct Link {
     tls: Option<Arc<rustls::ServerConfig>>,
     peer_tls: Option<PeerTls>,
     keys: Option<Arc<Keys>>,
+    allowances: Option<BTreeMap<String, Allowance>>,
     routes: Option<Arc<Routes>>,
     volumes: Option<Vec<VolumeStart>>,
     /// About logs, in order; none is replaced.
@@ -53,6 +55,7 @@ impl Links {
             tls: None,
             peer_tls: None,
             keys: None,
+            allowances: None,
             routes: None,
             volumes: None,
             logs: VecDeque::new(),
@@ -78,6 +81,16 @@ impl Links {
     /// New keys for every core.
     pub fn keys(&mut self, keys: &Arc<Keys>) {
         self.each(|link| link.keys = Some(Arc::clone(keys)));
+    }
+
+    /// Each core's share of the quotas.
+    pub fn allowances(&mut self, shares: &PerCore<Allowance>) {
+        for (core, link) in self.links.iter_mut().enumerate().filter(|(_, link)| !link.closed) {
+            let own =
+                shares.tenants.iter().filter_map(|(tenant, cores)| Some((tenant.clone(), *cores.get(core)?)));
+            link.allowances = Some(own.collect());
+            link.flush();
+        }
     }
 
     /// A new certificate for every core.
@@ -138,7 +151,11 @@ impl Link {
     fn is_empty(&self) -> bool {
         let snapshots =
             self.tls.is_none() && self.peer_tls.is_none() && self.keys.is_none() && self.routes.is_none();
-        snapshots && self.volumes.is_none() && self.logs.is_empty() && self.order.is_none()
+        snapshots
+            && self.allowances.is_none()
+            && self.volumes.is_none()
+            && self.logs.is_empty()
+            && self.order.is_none()
     }
 
     fn flush(&mut self) {
@@ -152,7 +169,7 @@ impl Link {
                 Err(LaneError::Closed(_)) => {
                     self.closed = true;
                     (self.tls, self.keys, self.routes, self.order) = (None, None, None, None);
-                    (self.volumes, self.peer_tls) = (None, None);
+                    (self.volumes, self.peer_tls, self.allowances) = (None, None, None);
                     self.logs.clear();
                     return;
                 }
@@ -169,6 +186,9 @@ impl Link {
         }
         if let Some(keys) = self.keys.take() {
             return Some(ToCore::Keys(keys));
+        }
+        if let Some(allowances) = self.allowances.take() {
+            return Some(ToCore::Allowances(allowances));
         }
         if let Some(volumes) = self.volumes.take() {
             return Some(ToCore::Volumes(volumes));
@@ -191,6 +211,7 @@ impl Link {
             ToCore::Tls(tls) => self.tls = Some(tls),
             ToCore::PeerTls(tls) => self.peer_tls = Some(tls),
             ToCore::Keys(keys) => self.keys = Some(keys),
+            ToCore::Allowances(allowances) => self.allowances = Some(allowances),
             ToCore::Routes(routes) => self.routes = Some(routes),
             ToCore::Volumes(volumes) => self.volumes = Some(volumes),
             ToCore::Logs(orders) => self.logs = orders,

@@ -8,6 +8,7 @@ mod admin;
 mod agent;
 mod args;
 pub mod config;
+mod enrollment;
 mod http;
 mod identity;
 mod inspect;
@@ -45,6 +46,7 @@ use self::admin::{Admin, Certificate, EndSignals};
 use self::agent::{Agent, AgentSettings, ApiError, ControlPlane, Credential};
 pub use self::args::{ArgsError, Invocation, parse};
 use self::config::{Config, ConfigError, Settings};
+use self::enrollment::Enroller;
 pub use self::inspect::{InspectLog, Shown};
 use self::logs::LogError;
 use self::metrics::Metrics;
@@ -89,6 +91,9 @@ pub enum NodeError {
     /// The peer listener or its certificate cannot be used.
     #[error("{0}")]
     Peers(String),
+    /// The join token or the stored certificates cannot be used.
+    #[error("{0}")]
+    Enrollment(String),
     /// The logs cannot be used.
     #[error("durable storage: {0}")]
     Storage(String),
@@ -131,7 +136,7 @@ impl Node {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let ended = runtime.map_err(NodeError::io("admin thread")).and_then(|runtime| {
-            let ended = runtime.block_on(serve(&config.settings));
+            let ended = runtime.block_on(enroll_and_serve(&config.settings));
             // A blocking call, such as name resolution, must not delay the exit.
             runtime.shutdown_background();
             ended
@@ -149,16 +154,28 @@ impl Node {
     }
 }
 
-async fn serve(settings: &Settings) -> Result<(), NodeError> {
+async fn enroll_and_serve(settings: &Settings) -> Result<(), NodeError> {
+    let mut signals = EndSignals::install().map_err(NodeError::io("signals"))?;
+    let Some(directory) = enrollment::directory(settings) else {
+        return serve(settings, control_plane(settings)?, signals).await;
+    };
+    let enroller = tokio::select! {
+        enroller = Enroller::open(settings, directory) => enroller?,
+        _ = signals.next() => return Ok(()),
+    };
+    let settings = enroller.settings();
+    settings.check()?;
+    serve(&settings, enroller.start()?, signals).await
+}
+
+async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> Result<(), NodeError> {
     let clock = Clock::start();
-    let signals = EndSignals::install().map_err(NodeError::io("signals"))?;
     let node_id = settings.node_id.as_deref().unwrap_or_default();
     let node = NodeId::new(node_id)
         .map_err(|error| NodeError::Config(ConfigError::Refused(vec![format!("node_id: {error}")])))?;
     let machine = Machine::look(settings)?;
     let cores = machine.cores();
     let (certificate, tls) = certificate(settings)?;
-    let api = control_plane(settings)?;
     let group = machine.bind(settings)?;
     let peers = PeerSetup::open(settings, &node, cores)?;
     let listener = TcpListener::bind(settings.metrics_bind).await;
@@ -239,7 +256,11 @@ fn agent_settings(
 /// The certificate to start with, and what to watch for its replacement.
 fn certificate(settings: &Settings) -> Result<(Option<Certificate>, Arc<rustls::ServerConfig>), NodeError> {
     if let (Some(cert), Some(key)) = (&settings.tls_cert, &settings.tls_key) {
-        let (files, tls) = CertificateFiles::load(Path::new(cert), Path::new(key))?;
+        let (files, tls) = CertificateFiles::load(
+            Path::new(cert),
+            Path::new(key),
+            settings.tls_client_ca.as_deref().map(Path::new),
+        )?;
         let watch = FileWatch::start(&files.folders());
         return Ok((Some(Certificate { files, watch }), tls));
     }

@@ -2,11 +2,11 @@
 //! Invariants: the file is complete or absent, mode 0600, and gone again before an orderly end.
 //! Not here: when the broker counts as serving (`node`).
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use felix_wire::input::sync_parent;
+pub use felix_wire::input::write_private;
 use serde::Serialize;
 
 /// What the file says.
@@ -42,28 +42,6 @@ impl ReadyFile {
     }
 }
 
-/// Puts `bytes` at `path` whole, readable by the owner only, through a file beside it.
-///
-/// # Errors
-/// Any failure of writing, syncing or renaming.
-pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{}.tmp", std::process::id()));
-    let beside = PathBuf::from(name);
-    let written = (|| {
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&beside, path)?;
-        sync_parent(path)
-    })();
-    if written.is_err() {
-        let _ = fs::remove_file(&beside);
-    }
-    written
-}
-
 /// Creates `dir` and its missing ancestors so that they survive a power loss.
 ///
 /// # Errors
@@ -73,16 +51,6 @@ pub fn create_dirs(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     // `dir` is always synced: the process that created it may not have done so.
     dir.ancestors().take(1 + missing_parents).try_for_each(sync_parent)
-}
-
-/// Makes the name of `path` durable, where the parent directory allows it.
-fn sync_parent(path: &Path) -> io::Result<()> {
-    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
-    let Some(parent) = path.parent() else { return Ok(()) };
-    match fs::File::open(Path::new(".").join(parent)).and_then(|parent| parent.sync_all()) {
-        Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | ReadOnlyFilesystem) => Ok(()),
-        synced => synced,
-    }
 }
 
 #[cfg(test)]

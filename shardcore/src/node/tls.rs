@@ -13,9 +13,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use felix_runtime::quic::server_tls;
+use felix_runtime::quic::{crypto_provider, harden_server, server_tls};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
-use rustls::ServerConfig;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 
@@ -69,9 +70,18 @@ pub fn generate() -> Result<Generated, TlsError> {
 pub struct CertificateFiles {
     cert: PathBuf,
     key: PathBuf,
+    /// Clients must present a certificate from one of these CAs.
+    client_ca: Option<PathBuf>,
     /// Content of the last reading, usable or not.
-    seen: Option<(Vec<u8>, Vec<u8>)>,
+    seen: Option<Pems>,
     expires_at: u64,
+}
+
+#[derive(PartialEq)]
+struct Pems {
+    chain: Vec<u8>,
+    key: Vec<u8>,
+    client_ca: Vec<u8>,
 }
 
 impl CertificateFiles {
@@ -79,12 +89,21 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// A file that cannot be read, holds no certificate or key, or a key of another certificate.
-    pub fn load(cert: &Path, key: &Path) -> Result<(CertificateFiles, Arc<ServerConfig>), TlsError> {
-        let mut files =
-            CertificateFiles { cert: cert.to_owned(), key: key.to_owned(), seen: None, expires_at: 0 };
-        let (chain_pem, key_pem) = files.read()?;
-        let config = files.configure(&chain_pem, &key_pem)?;
-        files.seen = Some((chain_pem, key_pem));
+    pub fn load(
+        cert: &Path,
+        key: &Path,
+        client_ca: Option<&Path>,
+    ) -> Result<(CertificateFiles, Arc<ServerConfig>), TlsError> {
+        let mut files = CertificateFiles {
+            cert: cert.to_owned(),
+            key: key.to_owned(),
+            client_ca: client_ca.map(Path::to_owned),
+            seen: None,
+            expires_at: 0,
+        };
+        let pems = files.read()?;
+        let config = files.configure(&pems)?;
+        files.seen = Some(pems);
         Ok((files, config))
     }
 
@@ -93,14 +112,14 @@ impl CertificateFiles {
     /// # Errors
     /// As `load`; a pair reported as bad is not reported again until it changes. What is in use stays in use.
     pub fn reload(&mut self) -> Result<Option<Arc<ServerConfig>>, TlsError> {
-        let (chain_pem, key_pem) = self.read()?;
-        if self.seen.as_ref().is_some_and(|(chain, key)| *chain == chain_pem && *key == key_pem) {
+        let pems = self.read()?;
+        if self.seen.as_ref() == Some(&pems) {
             return Ok(None);
         }
-        let config = self.configure(&chain_pem, &key_pem);
+        let config = self.configure(&pems);
         // A certificate that is installed early is retried until it becomes valid.
         if !matches!(config, Err(TlsError::Leaf { error: LeafError::NotYetValid(_), .. })) {
-            self.seen = Some((chain_pem, key_pem));
+            self.seen = Some(pems);
         }
         config.map(Some)
     }
@@ -112,24 +131,52 @@ impl CertificateFiles {
 
     /// The folders to watch: of both files, as a mounted secret replaces a link beside them.
     pub fn folders(&self) -> Vec<PathBuf> {
-        let mut folders: Vec<PathBuf> = [&self.cert, &self.key].map(|path| parent(path)).to_vec();
+        let mut folders: Vec<PathBuf> =
+            [&self.cert, &self.key].into_iter().chain(&self.client_ca).map(|path| parent(path)).collect();
         folders.dedup();
         folders
     }
 
-    fn read(&self) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
-        Ok((read_bounded(&self.cert)?, read_bounded(&self.key)?))
+    fn read(&self) -> Result<Pems, TlsError> {
+        let client_ca = self.client_ca.as_deref().map(read_bounded).transpose()?.unwrap_or_default();
+        Ok(Pems { chain: read_bounded(&self.cert)?, key: read_bounded(&self.key)?, client_ca })
     }
 
-    fn configure(&mut self, chain_pem: &[u8], key_pem: &[u8]) -> Result<Arc<ServerConfig>, TlsError> {
-        let chain = parse_chain(&self.cert, chain_pem)?;
-        let key = parse_key(&self.key, key_pem)?;
+    fn configure(&mut self, pems: &Pems) -> Result<Arc<ServerConfig>, TlsError> {
+        let chain = parse_chain(&self.cert, &pems.chain)?;
+        let key = parse_key(&self.key, &pems.key)?;
         let expires_at = leaf::check(&chain[0], UnixTime::now().as_secs())
             .map_err(|error| TlsError::Leaf { path: self.cert.clone(), error })?;
-        let config = server_tls(chain, key)?;
+        let mut config = server_tls(chain, key)?;
+        if let Some(path) = &self.client_ca {
+            config = require_client_certificates(&config, path, &pems.client_ca)?;
+        }
         self.expires_at = expires_at;
         Ok(Arc::new(config))
     }
+}
+
+fn require_client_certificates(
+    open: &ServerConfig,
+    path: &Path,
+    pem: &[u8],
+) -> Result<ServerConfig, TlsError> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(parse_chain(path, pem)?);
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), crypto_provider())
+        .build()
+        .map_err(|error| TlsError::Pem {
+            path: path.to_owned(),
+            what: "CA certificate",
+            reason: error.to_string(),
+        })?;
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::clone(&open.cert_resolver));
+    harden_server(&mut config);
+    config.alpn_protocols.clone_from(&open.alpn_protocols);
+    Ok(config)
 }
 
 /// The certificates in the content of a PEM file; at least one.

@@ -15,9 +15,11 @@ use super::acks::AckDialect;
 use super::refusal::Refusal;
 use super::stream::{ClientWords, Phase};
 use super::{Cx, IDENTITIES_MAX, Identity, KEYS_WAIT, STREAMS_FIRST, Session, write_error};
+use crate::access::certificate::names_presenter;
 use crate::access::{Principal, TokenClock, Verdict};
 use crate::count::counters::Counter;
 use crate::count::tenants::Tenants;
+use crate::snapshot::Keys;
 
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x1fff);
@@ -142,6 +144,18 @@ impl Session {
         }
     }
 
+    /// Marks the identities whose tokens have been revoked.
+    pub fn apply_revocations(&mut self, keys: &Keys) {
+        self.identities
+            .iter_mut()
+            .for_each(|identity| identity.revoked |= identity.principal.is_revoked(keys));
+    }
+
+    /// Whether a stream of this connection has authenticated for the tenant.
+    pub fn has_tenant(&self, tenant: &str) -> bool {
+        self.identities.iter().any(|identity| *identity.principal.tenant == *tenant)
+    }
+
     /// Whether a stream waits for keys.
     pub fn waits_for_keys(&self) -> bool {
         self.streams.values().any(|s| matches!(s.phase, Phase::WaitingKeys { .. }))
@@ -160,6 +174,23 @@ impl Session {
         let asks = !cx.routes.is_known() || cx.routes.has_tenant(tenant);
         let answered = asked.is_some_and(|since| cx.keys.answers(tenant, since));
         match cx.access.verify(tenant, token, clock, cx.keys, answered || !asks) {
+            Verdict::Accepted(principal)
+                if cx.limits.bind_subject
+                    && !names_presenter(
+                        &cx.quic.peer_certificates(self.key).unwrap_or_default(),
+                        &principal,
+                    ) =>
+            {
+                self.refuse_auth(id, &Refusal::unauthenticated(), "another client certificate", cx);
+            }
+            Verdict::Accepted(_) if !self.has_tenant(tenant) && !cx.tenants.quotas.admit(tenant) => {
+                self.refuse_auth(
+                    id,
+                    &Refusal::limit("the tenant has reached its connection quota"),
+                    "quota",
+                    cx,
+                );
+            }
             Verdict::Accepted(principal) => self.accept(id, principal, words, cx),
             Verdict::Refused { why } => self.refuse_auth(id, &Refusal::unauthenticated(), why, cx),
             Verdict::NeedKeys { kid } => {
@@ -263,23 +294,25 @@ impl Session {
                 return None;
             }
             let tenant = tenants.slot(&principal.tenant);
-            self.identities.push(Identity { principal, tenant, expired: false });
+            self.identities.push(Identity { principal, tenant, expired: false, revoked: false });
             return Some(self.identities.len() - 1);
         };
         let held = &mut self.identities[at];
-        if principal.expires_s >= held.principal.expires_s {
+        if std::mem::take(&mut held.revoked) || principal.expires_s >= held.principal.expires_s {
             held.principal = principal;
         }
         held.expired = false;
         Some(at)
     }
 
-    /// Marks identities whose last token has run out, and returns them.
+    /// Marks identities whose last token has expired or been revoked, and returns them.
     pub(super) fn expire_identities(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
         let leeway = cx.limits.token_leeway.as_secs();
         let mut ended = Vec::new();
         for (at, identity) in self.identities.iter_mut().enumerate() {
-            if !identity.expired && identity.principal.expires_s.saturating_add(leeway) <= cx.now_s {
+            if !identity.expired
+                && (identity.revoked || identity.principal.expires_s.saturating_add(leeway) <= cx.now_s)
+            {
                 identity.expired = true;
                 ended.push(at);
             }

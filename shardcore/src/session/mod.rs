@@ -228,6 +228,8 @@ struct Identity {
     /// Where its tenant is counted.
     tenant: TenantSlot,
     expired: bool,
+    /// It expires at the next sweep.
+    revoked: bool,
 }
 
 /// What a pump of a stream came to.
@@ -454,6 +456,11 @@ impl Session {
         let unread = Refusal::unread_answers();
         let answer = answer.and_then(|reply| if self.has_room_for(reply) { Ok(reply) } else { Err(&unread) });
         let Some(stream) = self.streams.get_mut(&id) else { return };
+        // A poll may have waited since before the revocation.
+        let (void, revoked) =
+            (Refusal::unauthenticated(), stream.identity.is_some_and(|at| self.identities[at].revoked));
+        let answer = answer
+            .and_then(|reply| if revoked && reply.read_bytes().is_some() { Err(&void) } else { Ok(reply) });
         let wording = Wording { codes: stream.dialect.codes, form: slot.form };
         match answer {
             Ok(reply) => stream.answer(slot, |out| write_answer(answering, reply, wording, out)),
@@ -525,7 +532,7 @@ impl Session {
         let auth = (!self.is_authenticated()).then(|| self.opened + limits.auth_timeout);
         let expiry = self.identities.iter().filter(|i| !i.expired).map(|i| {
             let end_s = i.principal.expires_s.saturating_add(limits.token_leeway.as_secs());
-            now + Duration::from_secs(end_s.saturating_sub(now_s))
+            now + Duration::from_secs(if i.revoked { 0 } else { end_s.saturating_sub(now_s) })
         });
         let closing = self.no_identity_since.filter(|_| !self.closing).map(|t| t + NO_IDENTITY_GRACE);
         auth.into_iter().chain(expiry).chain(self.next_check).chain(self.keys_due).chain(closing).min()
@@ -748,6 +755,7 @@ fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
         || stream.acks.unanswered() >= limits.publish_window as usize
         || stream.asked.len() >= limits.asks_per_stream as usize
         || stream.out_bytes() >= OUT_BYTES_MAX
+        || stream.paused
 }
 
 /// Writes an `error` with as much as the client reads, in the form of the request that was read last, after the answers of the requests before it.

@@ -27,6 +27,7 @@ use super::{Action, Cx, Identity, Part, Publish, PublishRun, Session, is_full, w
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
+use crate::quota::Quotas;
 use crate::route::{ELSEWHERE, Place, Placing, RouteError, place_or_forward};
 
 /// Twice as long as the Python client avoids an owner that refused a publish.
@@ -96,6 +97,10 @@ impl Session {
         match decided {
             Ok(place) => {
                 stream.begin_publish(records.encoded_len());
+                stream.paused = cx
+                    .tenants
+                    .quotas
+                    .charge(&self.identities[identity].principal.tenant, records.payload_bytes());
                 cx.actions.push(Action::Publish(Publish {
                     stream: id,
                     tenant,
@@ -114,6 +119,18 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Lets paused streams continue if their tenant is out of debt, and returns them.
+    pub fn unpause(&mut self, quotas: &mut Quotas) -> Vec<StreamId> {
+        let mut resumed = Vec::new();
+        for stream in self.streams.values_mut().filter(|stream| stream.paused) {
+            stream.paused =
+                stream.identity.is_some_and(|at| quotas.is_in_debt(&self.identities[at].principal.tenant));
+            quotas.paused |= stream.paused;
+            resumed.extend((!stream.paused).then_some(stream.id));
+        }
+        resumed
     }
 
     /// The declaration of the width that keyed batches are routed by (client-protocol 10.6). Never answered.
@@ -238,6 +255,7 @@ pub(super) fn take_in_place(
         let ack = publish.request_id.map(|request_id| (request_id, AckForm::Binary));
         let ack = receive(stream, ack, publish.count, records.payload_bytes(), cx);
         stream.begin_publish(records.encoded_len());
+        stream.paused = cx.tenants.quotas.charge(&identity.principal.tenant, records.payload_bytes());
         if memo.granted.get().is_durable() && place.get().core != ELSEWHERE {
             // A log copies what it takes, and stores each publish as its own batch.
             let records = records.shared(piece);

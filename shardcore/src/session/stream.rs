@@ -149,6 +149,8 @@ pub struct Stream {
     pub read_done: bool,
     /// Reading stopped because something of this stream is not settled, answered or read.
     pub held: bool,
+    /// Its tenant is over the publish quota.
+    pub paused: bool,
     /// Since when a frame is incomplete, and what has arrived since.
     pub frame_since: Option<Tick>,
     pub frame_bytes: u64,
@@ -193,6 +195,7 @@ impl Stream {
             publishes: false,
             read_done: false,
             held: false,
+            paused: false,
             frame_since: None,
             frame_bytes: 0,
             unread_counted: 0,

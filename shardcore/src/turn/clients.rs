@@ -197,6 +197,9 @@ impl Clients {
 
     /// Replaces the verification keys. Call `retry_auth` next.
     pub fn set_keys(&mut self, keys: Arc<Keys>) {
+        if !Arc::ptr_eq(&keys.auth, &self.keys.auth) {
+            self.sessions.values_mut().for_each(|session| session.apply_revocations(&keys));
+        }
         self.keys = keys;
         self.access.forget_all();
     }
@@ -233,6 +236,7 @@ impl Clients {
             self.resume(conn, env);
         }
         self.bound_partial_frames(hosts, env);
+        self.meter(env);
         expired
     }
 
@@ -304,6 +308,21 @@ impl Clients {
     fn resume(&mut self, conn: ConnKey, env: &Env) {
         for stream in self.get(conn).map(|s| s.take_waiting(&env.limits, env.now)).unwrap_or_default() {
             self.make_ready(conn, stream);
+        }
+    }
+
+    /// Resumes the publishers whose tenant is within its quota again, and reports usage.
+    fn meter(&mut self, env: &Env) {
+        let (quotas, sessions) = (&mut self.tenants.quotas, &mut self.sessions);
+        quotas.refill(env.now);
+        let connections =
+            |tenant: &str| sessions.values().filter(|session| session.has_tenant(tenant)).count();
+        let usage = quotas.poll_report(env.now, connections);
+        self.admin.extend(usage.map(|tenants| FromCore::Usage { core: env.core, tenants }));
+        if std::mem::take(&mut quotas.paused) {
+            for (conn, session) in sessions {
+                self.touched.extend(session.unpause(quotas).into_iter().map(|stream| (*conn, stream)));
+            }
         }
     }
 

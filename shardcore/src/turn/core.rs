@@ -152,6 +152,7 @@ impl Core {
             || self.drain != Drain::No
             // Stale metrics count as work, since nothing else may ever wake a core without connections.
             || self.cx.clients.tenants().is_untold()
+            || !self.cx.clients.tenants().quotas.is_empty()
             || self.gauges().into_iter().any(|(gauge, value)| self.cx.env.counters.get(gauge) != value);
         let due = [
             self.cx.clients.quic().next_timeout(),

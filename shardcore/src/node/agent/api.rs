@@ -1,21 +1,26 @@
 //! The control plane over HTTP: one function for each route a broker uses. Scope: per process, on the admin thread.
-//! Owns: the connection pool and the credential.
+//! Owns: the credential.
 //! Invariants: every call ends by its deadline; an answer is read only up to `ANSWER_BYTES_MAX`; a 401 is tried once
 //! more with the token read again; only a registration accepts a response from another cluster.
-//! Not here: when to call, and what an answer means (`catalog`, `membership`, `keys`).
+//! Not here: when to call, and what an answer means (`catalog`, `membership`, `keys`), which instance (`endpoints`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
 use felix_wire::control::{
-    BrokerReport, CLUSTER_HEADER, ErrorBody, Heartbeat, HeartbeatAnswer, Jwks, NodePage, OrphanOrders,
-    OrphanReport, REPLICATION_FEATURE, RegisterAnswer, Registration, Rejection, ReportAck, Snapshot,
+    Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Enrollment, ErrorBody, Heartbeat, HeartbeatAnswer,
+    Instance, JoinRequest, Jwks, NodePage, OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration,
+    Rejection, ReportAck, Snapshot, Usage, percent_encode,
 };
-use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Client, Response, StatusCode};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 
 use super::catalog::{Answer, FeedAnswer, Fetch, Kind, LONG_POLL};
 use super::credential::Credential;
+use super::endpoints::{Endpoints, Route};
 use super::feed::FeedItem;
 
 /// Deadline of a call that does not wait for anything.
@@ -43,8 +48,8 @@ pub enum ApiError {
     Refused { status: u16, message: String },
     #[error("invalid response from the control plane: {0}")]
     Answer(String),
-    #[error("the node token has expired; {remedy}")]
-    TokenExpired { remedy: String },
+    #[error("the node {what} has expired; {remedy}")]
+    TokenExpired { what: &'static str, remedy: String },
     #[error("the control plane belongs to cluster {0}, which this broker has not joined")]
     OtherCluster(String),
     #[error("{1}")]
@@ -71,42 +76,123 @@ pub struct Admission {
     pub cluster: Option<String>,
 }
 
+/// What the control plane's responses say about the broker's certificates.
+#[derive(Default)]
+pub struct Renewal {
+    rejected: bool,
+    /// 0 until the auth feed has been read.
+    ca_version: u64,
+    instances: Vec<Instance>,
+}
+
+impl Renewal {
+    pub fn is_due(&self, held: &Enrollment) -> bool {
+        self.rejected
+            || self.ca_version > 0
+                && (self.ca_version != held.authorities.version || self.instances != held.instances)
+    }
+}
+
+/// One request. A body makes it a POST.
+struct Call {
+    path: String,
+    body: Option<Vec<u8>>,
+    deadline: Duration,
+    long_poll: bool,
+}
+
+impl Call {
+    fn get(path: String, deadline: Duration) -> Call {
+        Call { path, body: None, deadline, long_poll: false }
+    }
+
+    /// `path` has a query already.
+    fn poll(path: &str, wait: Duration) -> Call {
+        let path =
+            if wait.is_zero() { path.to_owned() } else { format!("{path}&wait_ms={}", wait.as_millis()) };
+        Call { long_poll: !wait.is_zero(), ..Call::get(path, wait + POLL_SLACK) }
+    }
+
+    fn post(path: String, body: &impl Serialize) -> Call {
+        Call {
+            body: Some(serde_json::to_vec(body).expect("documents have string keys")),
+            ..Call::get(path, CALL)
+        }
+    }
+}
+
 /// The control plane.
 #[derive(Clone)]
 pub struct ControlPlane {
-    http: Client,
-    base: String,
+    endpoints: Endpoints,
     credential: Arc<Credential>,
+    pub renewal: watch::Sender<Renewal>,
     /// The cluster that the broker has joined.
     pub cluster: Option<String>,
 }
 
 impl ControlPlane {
-    /// A client for `url`. `ca_pem` replaces the system's authorities.
+    /// A client for comma-separated `urls`. `ca_pem` replaces the system's authorities.
     ///
     /// # Errors
     /// A certificate authority that does not parse, or no usable TLS setup.
-    pub fn new(url: &str, ca_pem: Option<&[u8]>, credential: Credential) -> Result<ControlPlane, ApiError> {
-        let setup = |error: reqwest::Error| ApiError::Setup(describe(&error));
-        let mut builder = Client::builder()
-            .connect_timeout(CALL)
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .pool_max_idle_per_host(8)
-            .user_agent(format!("felix-broker/{} ({REPLICATION_FEATURE})", env!("CARGO_PKG_VERSION")));
-        if let Some(pem) = ca_pem {
-            builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(pem).map_err(setup)?);
-        } else if url.starts_with("http://") {
-            // No TLS, so a machine without certificate authorities is fine.
-            builder = builder.tls_certs_only([]);
-        }
-        let http = builder.build().map_err(setup)?;
-        Ok(ControlPlane {
-            http,
-            base: url.trim_end_matches('/').to_owned(),
+    pub fn new(urls: &str, ca_pem: Option<&[u8]>, credential: Credential) -> Result<ControlPlane, ApiError> {
+        let route = Route::new(urls.split(',').map(|url| url.trim().to_owned()).collect(), ca_pem, None)?;
+        Ok(ControlPlane::over(Endpoints::new(route), credential))
+    }
+
+    pub fn over(endpoints: Endpoints, credential: Credential) -> ControlPlane {
+        ControlPlane {
+            endpoints,
             credential: Arc::new(credential),
+            renewal: watch::Sender::default(),
             cluster: None,
-        })
+        }
+    }
+
+    /// The instance in use.
+    pub fn url(&self) -> String {
+        self.endpoints.url()
+    }
+
+    /// Uses a new client certificate.
+    pub fn renewed(&self, route: Route, expires_at: u64) {
+        self.endpoints.replace(route);
+        self.renewal.send_modify(|renewal| renewal.rejected = false);
+        if let Credential::Certificate(end) = &*self.credential {
+            end.store(expires_at, Relaxed);
+        }
+    }
+
+    /// `POST /v1/join`.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn join(&self, request: &JoinRequest) -> Result<Enrollment, ApiError> {
+        read(self.send(&Call::post("/v1/join".to_owned(), request)).await?).await
+    }
+
+    /// Waits for the auth feed to pass `since`, and confirms that version. An older control plane has no feed.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn auth(&self, node_id: &str, since: u64) -> Result<Option<AuthSnapshot>, ApiError> {
+        let call = Call::poll(&format!("/v1/auth/snapshot?node_id={node_id}&since={since}"), LONG_POLL);
+        let snapshot: AuthSnapshot = match self.call(call).await {
+            Err(ApiError::Refused { status: 404, .. }) => return Ok(None),
+            outcome => outcome?,
+        };
+        let (ca_version, instances) = (snapshot.ca_version, snapshot.instances.clone());
+        self.renewal.send_replace(Renewal { rejected: false, ca_version, instances });
+        Ok(Some(snapshot))
+    }
+
+    /// `POST /v1/nodes/{id}/usage`.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn usage(&self, node_id: &str, usage: &PerCore<Usage>) -> Result<PerCore<Allowance>, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/usage"), usage)).await
     }
 
     /// Seconds since 1970 when the credential ends, if it says so.
@@ -120,10 +206,10 @@ impl ControlPlane {
     /// As every call here: not reached, refused, or not understood.
     pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
         let mut body = body.clone();
-        crate::node::identity::resolve(&mut body.node.spec, &self.base)
+        crate::node::identity::resolve(&mut body.node.spec, &self.url())
             .await
             .map_err(ApiError::Unreachable)?;
-        let response = self.send(CALL, || Ok(self.request(Method::POST, "/v1/nodes").json(&body))).await?;
+        let response = self.send(&Call::post("/v1/nodes".to_owned(), &body)).await?;
         let cluster = cluster_of(&response).map(str::to_owned);
         let answer = self.read(response).await;
         if let Some(cluster) = &cluster {
@@ -143,7 +229,7 @@ impl ControlPlane {
              Nothing was deleted. Check --controlplane-url and the control plane's data directory, or restore its \
              backup. If the catalog is lost, bootstrap the tenants again and issue new tokens, start with \
              `--adopt-cluster {cluster}`, then run `felix cluster adopt`",
-            self.base
+            self.url()
         );
         ApiError::Rejected(Rejection::ClusterMismatch, message)
     }
@@ -158,7 +244,7 @@ impl ControlPlane {
         report: &OrphanReport,
     ) -> Result<OrphanOrders, ApiError> {
         let path = format!("/v1/nodes/{node_id}/orphans");
-        match self.call(CALL, || Ok(self.request(Method::POST, &path).json(report))).await {
+        match self.call(Call::post(path, report)).await {
             Err(ApiError::Refused { status: 404, .. }) => Ok(OrphanOrders::default()),
             outcome => outcome,
         }
@@ -170,7 +256,7 @@ impl ControlPlane {
     /// As `register`.
     pub async fn report(&self, node_id: &str, report: &BrokerReport) -> Result<ReportAck, ApiError> {
         let path = format!("/v1/nodes/{node_id}/replicas");
-        self.call(CALL, || Ok(self.request(Method::POST, &path).json(report))).await
+        self.call(Call::post(path, report)).await
     }
 
     /// `POST /v1/nodes/{id}/heartbeat`.
@@ -180,21 +266,16 @@ impl ControlPlane {
     pub async fn heartbeat(&self, node_id: &str, heartbeat: &Heartbeat) -> Result<HeartbeatAnswer, ApiError> {
         // A node id needs no escaping in a path.
         let path = format!("/v1/nodes/{node_id}/heartbeat");
-        self.call(CALL, || Ok(self.request(Method::POST, &path).json(heartbeat))).await
+        self.call(Call::post(path, heartbeat)).await
     }
 
-    /// The key set of a tenant; the route asks for no credential.
+    /// The key set of a tenant.
     ///
     /// # Errors
     /// As `register`.
     pub async fn jwks(&self, tenant: &str) -> Result<Jwks, ApiError> {
-        let mut url = reqwest::Url::parse(&self.base).map_err(|e| ApiError::Setup(e.to_string()))?;
-        url.path_segments_mut()
-            .map_err(|()| ApiError::Setup("controlplane_url is not a valid base URL".to_owned()))?
-            .pop_if_empty()
-            .extend(["v1", "tenants", tenant, ".well-known", "jwks.json"]);
-        let answer = self.http.get(url).timeout(CALL).send().await;
-        read(self.check_cluster(answer.map_err(unreachable)?)?).await
+        self.call(Call::get(format!("/v1/tenants/{}/.well-known/jwks.json", percent_encode(tenant)), CALL))
+            .await
     }
 
     /// Asks what the catalog wants to know. A failure is an answer too.
@@ -216,14 +297,10 @@ impl ControlPlane {
     {
         let Fetch::Changes { since, wait, .. } = fetch else {
             let path = format!("/v1/{name}/snapshot");
-            let snapshot: Snapshot<T> = self.call(SNAPSHOT, || Ok(self.request(Method::GET, &path))).await?;
+            let snapshot: Snapshot<T> = self.call(Call::get(path, SNAPSHOT)).await?;
             return Ok(FeedAnswer::Snapshot(snapshot));
         };
-        let mut path = format!("/v1/{name}/changes?since={since}");
-        if !wait.is_zero() {
-            path.push_str(&format!("&wait_ms={}", wait.as_millis()));
-        }
-        let changes = self.call(wait + POLL_SLACK, || Ok(self.request(Method::GET, &path))).await?;
+        let changes = self.call(Call::poll(&format!("/v1/{name}/changes?since={since}"), wait)).await?;
         Ok(FeedAnswer::Changes { since, changes })
     }
 
@@ -231,16 +308,13 @@ impl ControlPlane {
         let mut nodes = NodePage::default();
         let mut cursor: Option<String> = None;
         for _ in 0..NODE_PAGES_MAX {
-            let mut url = reqwest::Url::parse(&format!("{}/v1/nodes?limit={NODES_PER_PAGE}", self.base))
-                .map_err(|e| ApiError::Setup(e.to_string()))?;
-            if let Some(cursor) = &cursor {
-                url.query_pairs_mut().append_pair("cursor", cursor);
-            } else if let Fetch::Nodes { since } = fetch {
-                url.query_pairs_mut()
-                    .append_pair("since", &since.to_string())
-                    .append_pair("wait_ms", &LONG_POLL.as_millis().to_string());
-            }
-            let page: NodePage = self.call(LONG_POLL + POLL_SLACK, || Ok(self.http.get(url.clone()))).await?;
+            let path = format!("/v1/nodes?limit={NODES_PER_PAGE}");
+            let call = match (&cursor, fetch) {
+                (Some(cursor), _) => Call::get(format!("{path}&cursor={}", percent_encode(cursor)), SNAPSHOT),
+                (None, Fetch::Nodes { since }) => Call::poll(&format!("{path}&since={since}"), LONG_POLL),
+                (None, _) => Call::get(path, SNAPSHOT),
+            };
+            let page: NodePage = self.call(call).await?;
             nodes.items.extend(page.items);
             nodes.region_bridges = page.region_bridges;
             nodes.version = nodes.version.or(page.version);
@@ -252,16 +326,8 @@ impl ControlPlane {
         Ok(nodes)
     }
 
-    fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("{}{path}", self.base))
-    }
-
-    async fn call<T: DeserializeOwned>(
-        &self,
-        deadline: Duration,
-        request: impl Fn() -> Result<RequestBuilder, ApiError>,
-    ) -> Result<T, ApiError> {
-        let response = self.send(deadline, request).await?;
+    async fn call<T: DeserializeOwned>(&self, call: Call) -> Result<T, ApiError> {
+        let response = self.send(&call).await?;
         self.read(self.check_cluster(response)?).await
     }
 
@@ -277,24 +343,32 @@ impl ControlPlane {
         let is_past = |end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() >= end);
         if response.status() == StatusCode::UNAUTHORIZED && self.credential.expires_at().is_some_and(is_past)
         {
-            return Err(ApiError::TokenExpired { remedy: self.credential.remedy() });
+            let what =
+                if matches!(*self.credential, Credential::Certificate(_)) { "certificate" } else { "token" };
+            return Err(ApiError::TokenExpired { what, remedy: self.credential.remedy() });
         }
         read(response).await
     }
 
     /// Sends with the token, and once more after a 401 if the token has changed.
-    async fn send(
-        &self,
-        deadline: Duration,
-        request: impl Fn() -> Result<RequestBuilder, ApiError>,
-    ) -> Result<Response, ApiError> {
+    async fn send(&self, call: &Call) -> Result<Response, ApiError> {
         let send = async |token: &str| {
-            let request = request()?.bearer_auth(token).timeout(deadline);
-            request.send().await.map_err(unreachable)
+            let build = |http: &Client, base: &str| {
+                let url = format!("{base}{}", call.path);
+                let request = match &call.body {
+                    Some(body) => {
+                        http.post(url).header("content-type", "application/json").body(body.clone())
+                    }
+                    None => http.get(url),
+                };
+                if token.is_empty() { request } else { request.bearer_auth(token) }.timeout(call.deadline)
+            };
+            self.endpoints.send(call.long_poll, build).await
         };
         let token = self.credential.bearer()?;
         let mut answer = send(&token).await?;
         if answer.status() == StatusCode::UNAUTHORIZED {
+            self.renewal.send_modify(|renewal| renewal.rejected = true);
             let renewed = self.credential.bearer()?;
             if renewed != token {
                 answer = send(&renewed).await?;
@@ -329,12 +403,12 @@ async fn read<T: DeserializeOwned>(mut answer: Response) -> Result<T, ApiError> 
     serde_json::from_slice(&body).map_err(|error| ApiError::Answer(error.to_string()))
 }
 
-fn unreachable(error: reqwest::Error) -> ApiError {
+pub(super) fn unreachable(error: reqwest::Error) -> ApiError {
     ApiError::Unreachable(describe(&error))
 }
 
 /// The innermost reason: the outer ones only repeat the address.
-fn describe(error: &reqwest::Error) -> String {
+pub(super) fn describe(error: &reqwest::Error) -> String {
     let mut reason: &dyn std::error::Error = error;
     while let Some(source) = reason.source() {
         reason = source;

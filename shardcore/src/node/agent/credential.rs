@@ -5,18 +5,21 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use felix_wire::input::read_token;
 use jsonwebtoken::dangerous;
 
-/// A bearer token or the file that holds one.
+/// A bearer token, the file that holds one, or the expiry time of a client certificate.
 pub enum Credential {
     Fixed(String),
     File(PathBuf),
+    Certificate(AtomicU64),
 }
 
 impl Credential {
-    /// The token to present now.
+    /// The token to present now; empty with a certificate.
     ///
     /// # Errors
     /// A file that cannot be read, is too large or is empty.
@@ -24,6 +27,7 @@ impl Credential {
         match self {
             Credential::Fixed(token) => Ok(token.clone()),
             Credential::File(path) => read_token(path),
+            Credential::Certificate(_) => Ok(String::new()),
         }
     }
 
@@ -32,6 +36,9 @@ impl Credential {
         match self {
             Credential::Fixed(_) => "restart the broker with a new --node-token".to_owned(),
             Credential::File(path) => format!("write a new one to {}", path.display()),
+            Credential::Certificate(_) => {
+                "it is renewed as soon as the control plane accepts this broker".to_owned()
+            }
         }
     }
 
@@ -40,6 +47,9 @@ impl Credential {
         #[derive(serde::Deserialize)]
         struct Expiry {
             exp: u64,
+        }
+        if let Credential::Certificate(expires_at) = self {
+            return Some(expires_at.load(Relaxed));
         }
         let token = self.bearer().ok()?;
         dangerous::insecure_decode_claims::<Expiry>(token).ok().map(|claims| claims.exp)

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_runtime::Tick;
-use felix_wire::control::Jwks;
+use felix_wire::control::{AuthSnapshot, Jwks};
 use jsonwebtoken::DecodingKey;
 
 use crate::snapshot::{KEYS_STAND_FOR, Keys, TenantKeys};
 
-/// A key set is asked again after this long: a retired key verifies at most that much longer.
+/// A key set is asked again after this long, in case the control plane has no auth feed.
 const FRESH_FOR: Duration = Duration::from_secs(3_600);
 /// An outcome, good or bad, stands for this long before an unknown key id leads to a new question.
 const RETRY_AFTER: Duration = KEYS_STAND_FOR;
@@ -62,6 +62,7 @@ pub struct KeyCache {
     in_flight: usize,
     version: u64,
     changed: bool,
+    auth: Arc<AuthSnapshot>,
 }
 
 impl KeyCache {
@@ -131,6 +132,14 @@ impl KeyCache {
         }
     }
 
+    /// Takes new revocations, and the current keys of the tenants that are in use.
+    pub fn set_auth(&mut self, auth: Arc<AuthSnapshot>) {
+        for (tenant, entry) in self.tenants.iter_mut().filter(|(_, entry)| entry.keys.is_some()) {
+            entry.keys = auth.tenants.get(&**tenant).map(|own| usable(&own.jwks)).or(entry.keys.take());
+        }
+        (self.auth, self.changed) = (auth, true);
+    }
+
     /// Forgets tenants that the catalog no longer holds.
     pub fn retain(&mut self, known: impl Fn(&str) -> bool) {
         let before = self.tenants.len();
@@ -164,7 +173,7 @@ impl KeyCache {
             .filter(|(_, entry)| entry.asked_at.is_some())
             .map(|(tenant, entry)| (Arc::clone(tenant), entry.snapshot()))
             .collect();
-        Keys { version: self.version, tenants }
+        Keys { version: self.version, tenants, auth: Arc::clone(&self.auth) }
     }
 
     fn stale(&self, now: Tick) -> Option<Arc<str>> {

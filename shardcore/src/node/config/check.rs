@@ -1,4 +1,4 @@
-//! Which values go together. Scope: pure function over the settings.
+//! Which values go together. Scope: functions of the settings.
 //! Owns: the refused pairs (semantics 12, those that exist here) and the ranges of single values.
 //! Invariants: every problem is reported, not only the first, and each names the settings by their keys.
 //! Not here: whether files exist or addresses can be bound; the start finds that out.
@@ -51,6 +51,11 @@ impl Settings {
             problems.push(error.to_string());
         }
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Refused(problems)) }
+    }
+
+    /// Whether the broker gets its identity from the control plane.
+    fn joins(&self) -> bool {
+        self.join_token_file.is_some() || crate::node::enrollment::directory(self).is_some()
     }
 
     fn check_frames(&self, problems: &mut Vec<String>) {
@@ -276,14 +281,19 @@ impl Settings {
                 problems.push(text.to_owned())
             }
         };
-        let own = self.tls_cert.is_some() && self.tls_key.is_some();
+        let own = self.tls_cert.is_some() && self.tls_key.is_some() || self.joins();
+        refuse(self.tls_client_ca.is_some() && !own, "tls_client_ca needs tls_cert and tls_key");
+        refuse(
+            self.tls_client_cert_bind_subject && self.tls_client_ca.is_none() && !self.joins(),
+            "tls_client_cert_bind_subject needs tls_client_ca",
+        );
         refuse(
             self.tls_cert.is_some() != self.tls_key.is_some(),
             "tls_cert and tls_key must be set together",
         );
         refuse(self.tls_require_cert && !own, "tls_require_cert is on and tls_cert, tls_key are not set");
         refuse(
-            self.tls_cert.is_none() && !self.is_loopback(),
+            self.tls_cert.is_none() && !self.is_loopback() && !self.joins(),
             "quic_bind is not a loopback address: set tls_cert and tls_key (a certificate is generated on loopback only)",
         );
         refuse(
@@ -310,27 +320,37 @@ impl Settings {
             }
         };
         match &self.node_id {
-            None => refuse(true, "node_id is required, for example --node-id broker-0".to_owned()),
+            None => refuse(!self.joins(), "node_id is required, for example --node-id broker-0".to_owned()),
             Some(id) => {
                 if let Err(error) = check_node_id(id) {
                     refuse(true, format!("node_id: {error}"));
                 }
             }
         }
-        match &self.controlplane_url {
-            None => refuse(true, "controlplane_url is required".to_owned()),
-            Some(url) => refuse(
+        let has_token = self.node_token.is_some() || self.node_token_file.is_some();
+        refuse(
+            self.join_token_file.is_some() && self.data_dir.is_none(),
+            "join_token_file needs data_dir".to_owned(),
+        );
+        refuse(
+            self.joins() && (has_token || self.controlplane_url.is_some()),
+            "a broker with a join token uses neither controlplane_url nor a node token; unset them"
+                .to_owned(),
+        );
+        refuse(self.controlplane_url.is_none() && !self.joins(), "controlplane_url is required".to_owned());
+        for url in self.controlplane_url.iter().flat_map(|urls| urls.split(',')).map(str::trim) {
+            refuse(
                 !(url.starts_with("http://") || url.starts_with("https://")),
                 format!("controlplane_url is `{}`; it must start with http:// or https://", excerpt(url)),
-            ),
+            );
         }
         refuse(
             self.node_token.is_some() && self.node_token_file.is_some(),
             "node_token and node_token_file are both set; keep one".to_owned(),
         );
         refuse(
-            self.node_token.is_none() && self.node_token_file.is_none(),
-            "node_token_file (or node_token) is required to authenticate with the control plane".to_owned(),
+            !has_token && !self.joins(),
+            "node_token_file (or node_token) is required to authenticate with the control plane, unless join_token_file is set".to_owned(),
         );
         if let Some(addr) = &self.node_advertise_addr {
             refuse(
@@ -354,7 +374,7 @@ impl Settings {
                 );
             }
         }
-        if !self.has_peers() && self.peer_bind != Settings::default().peer_bind {
+        if !self.has_peers() && !self.joins() && self.peer_bind != Settings::default().peer_bind {
             doubts.push("peer_bind has no effect without peer_cert, peer_key and peer_ca".to_owned());
         }
         if self.shed {

@@ -128,6 +128,10 @@ settings! {
     tls_require_cert: bool = false, "FELIX_TLS_REQUIRE_CERT";
     /// File to write the generated certificate to, so that clients can trust it.
     tls_cert_export: Option<String> = None, "FELIX_TLS_CERT_EXPORT", Path;
+    /// Require clients to present a certificate from this CA (PEM).
+    tls_client_ca: Option<String> = None, "FELIX_TLS_CLIENT_CA", Path;
+    /// Accept a token only with a client certificate that names its principal. A joined broker uses the cluster's CA.
+    tls_client_cert_bind_subject: bool = false, "FELIX_TLS_CLIENT_CERT_BIND_SUBJECT";
 
     /// Listen address for other brokers (QUIC). It is bound only if `peer_cert` is set.
     peer_bind: SocketAddr = SocketAddr::from(([0u16; 8], 5_001)), "FELIX_INTERNAL_BIND";
@@ -138,14 +142,16 @@ settings! {
     /// Certificate authority (PEM) that issues the peer certificates, and no others.
     peer_ca: Option<String> = None, "FELIX_INTERNAL_TLS_CA", Path;
 
-    /// Base address of the control plane, `http://` or `https://`. Required.
+    /// File with a token from `felix node invite`. It replaces the node id, control plane, token and certificate settings.
+    join_token_file: Option<String> = None, "FELIX_JOIN_TOKEN_FILE", Path;
+    /// Comma-separated addresses of the control plane, `http://` or `https://`. Required without a join token.
     controlplane_url: Option<String> = None, "FELIX_CONTROLPLANE_URL";
     /// Certificate authority to trust for the control plane (PEM) instead of the system's.
     controlplane_ca: Option<String> = None, "FELIX_CONTROLPLANE_CA", Path;
     /// How often to poll the control plane for catalog changes.
     controlplane_sync_interval_ms: u64 = 2_000, "FELIX_CONTROLPLANE_SYNC_INTERVAL_MS";
 
-    /// Name of this node: 1 to 253 of `a-z 0-9 - . _`. Required, and the same at every start.
+    /// Name of this node: 1 to 253 of `a-z 0-9 - . _`. Required without a join token, and the same at every start.
     node_id: Option<String> = None, "FELIX_NODE_ID";
     /// Id of a cluster that may take over this broker's logs after their catalog was lost.
     adopt_cluster: Option<String> = None, "FELIX_ADOPT_CLUSTER";

@@ -42,7 +42,7 @@ impl Folder {
 #[test]
 fn a_changed_pair_gives_a_new_configuration_once() {
     let folder = Folder::with(&pair());
-    let (mut files, first) = CertificateFiles::load(&folder.cert, &folder.key).unwrap();
+    let (mut files, first) = CertificateFiles::load(&folder.cert, &folder.key, None).unwrap();
     assert!(files.reload().unwrap().is_none());
     let other = pair();
     folder.put(&other.cert, &other.key);
@@ -55,7 +55,7 @@ fn a_changed_pair_gives_a_new_configuration_once() {
 fn a_half_written_pair_is_refused_once_and_the_next_whole_one_is_taken() {
     let old = pair();
     let folder = Folder::with(&old);
-    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key).unwrap();
+    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key, None).unwrap();
     let new = pair();
     folder.put(&new.cert, &old.key);
     assert!(matches!(files.reload(), Err(TlsError::Pair(_))));
@@ -69,12 +69,13 @@ fn files_without_what_is_needed_are_named() {
     let good = pair();
     let folder = Folder::with(&good);
     folder.put("nothing", &good.key);
-    let error = CertificateFiles::load(&folder.cert, &folder.key).err().unwrap().to_string();
+    let error = CertificateFiles::load(&folder.cert, &folder.key, None).err().unwrap().to_string();
     assert!(error.contains("cert.pem") && error.contains("certificate"), "{error}");
     folder.put(&good.cert, "nothing");
-    let error = CertificateFiles::load(&folder.cert, &folder.key).err().unwrap().to_string();
+    let error = CertificateFiles::load(&folder.cert, &folder.key, None).err().unwrap().to_string();
     assert!(error.contains("key.pem") && error.contains("private key"), "{error}");
-    let error = CertificateFiles::load(Path::new("/nowhere/c.pem"), &folder.key).err().unwrap().to_string();
+    let error =
+        CertificateFiles::load(Path::new("/nowhere/c.pem"), &folder.key, None).err().unwrap().to_string();
     assert!(error.contains("/nowhere/c.pem"), "{error}");
 }
 
@@ -125,7 +126,7 @@ fn handshake(
 #[tokio::test]
 async fn a_change_in_the_folder_ends_the_wait() {
     let folder = Folder::with(&pair());
-    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key).unwrap();
+    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key, None).unwrap();
     let mut watch = FileWatch::start(&files.folders());
     let other = pair();
     folder.put(&other.cert, &other.key);
@@ -143,7 +144,7 @@ async fn a_change_in_the_folder_ends_the_wait() {
 #[test]
 fn a_certificate_that_clients_reject_never_replaces_a_good_one() {
     let folder = Folder::with(&pair_with(|params| params.not_after = rcgen::date_time_ymd(2100, 1, 1)));
-    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key).unwrap();
+    let (mut files, _) = CertificateFiles::load(&folder.cert, &folder.key, None).unwrap();
     for (bad, cause) in [
         (pair_with(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1)), "expired"),
         (pair_with(|params| params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained)), "CA:FALSE"),
@@ -157,7 +158,7 @@ fn a_certificate_that_clients_reject_never_replaces_a_good_one() {
         let error = files.reload().unwrap_err().to_string();
         assert!(error.contains(cause) && error.contains("cert.pem"), "{error}");
         assert_eq!(files.expires_at(), 4_102_444_800);
-        assert!(CertificateFiles::load(&folder.cert, &folder.key).is_err());
+        assert!(CertificateFiles::load(&folder.cert, &folder.key, None).is_err());
     }
     assert!(files.reload().is_err(), "a certificate that is not valid yet is retried");
 }
@@ -166,5 +167,5 @@ fn a_certificate_that_clients_reject_never_replaces_a_good_one() {
 fn a_byte_order_mark_is_ignored() {
     let Pair { cert, key } = pair();
     let folder = Folder::with(&Pair { cert: format!("\u{feff}{cert}"), key: format!("\u{feff}{key}") });
-    assert!(CertificateFiles::load(&folder.cert, &folder.key).is_ok());
+    assert!(CertificateFiles::load(&folder.cert, &folder.key, None).is_ok());
 }

@@ -163,7 +163,11 @@ fn the_owner_checks_the_token_itself() {
     };
     pair.admin(
         1,
-        ToCore::Keys(Arc::new(Keys { version: 2, tenants: [(TENANT.into(), wrong)].into_iter().collect() })),
+        ToCore::Keys(Arc::new(Keys {
+            version: 2,
+            tenants: [(TENANT.into(), wrong)].into_iter().collect(),
+            ..Keys::default()
+        })),
     );
     let stream = pair.publisher();
     pair.publish_all(stream, 0..1);

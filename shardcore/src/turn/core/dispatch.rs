@@ -80,6 +80,7 @@ impl Core {
                 clients.retry_auth(hosts, env);
                 self.retry_forwards();
             }
+            ToCore::Allowances(allowances) => clients.tenants().quotas.set(allowances),
             ToCore::Logs(orders) => orders.into_iter().for_each(|order| hosts.apply_order(order, env)),
             ToCore::Tls(tls) => {
                 if let Err(error) = clients.quic().set_server_tls(&tls) {

@@ -78,8 +78,14 @@ pub(super) fn granted(place: Place) -> Granted<Place> {
         may_act: None,
     };
     let grants = Grants::from_claims(&claims).unwrap();
-    let principal =
-        Principal { tenant: "t".into(), subject: "s".into(), grants, token: "".into(), expires_s: u64::MAX };
+    let principal = Principal {
+        tenant: "t".into(),
+        subject: "s".into(),
+        grants,
+        token: "".into(),
+        expires_s: u64::MAX,
+        issue: Default::default(),
+    };
     principal.stream(Action::StreamPublish, ("t", "n", "x"), place).unwrap()
 }
 

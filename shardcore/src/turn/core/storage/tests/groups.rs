@@ -295,6 +295,7 @@ fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>,
         grants,
         token: "".into(),
         expires_s: u64::MAX,
+        issue: Default::default(),
     });
     let managed = who.managed_groups(("t", "n", "s")).unwrap().get().clone();
     let ask = GroupRequest { group: after.into(), lease: None, what: GroupWhat::List(managed) };
