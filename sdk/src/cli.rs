@@ -8,11 +8,13 @@ mod api;
 mod argument;
 mod claims;
 mod connect;
+mod context;
 mod date;
 mod dev;
 mod dev_file;
 mod failure;
 mod front;
+mod init;
 mod inspect;
 mod interrupt;
 mod keys;
@@ -34,7 +36,8 @@ use clap::{Parser, Subcommand};
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
 use self::nouns::{
-    Context, cache, cluster, commit, counter, group, namespace, node, placement, shard, stream, tenant, token,
+    Context, cache, cluster, commit, counter, group, idp, key, namespace, node, placement, rbac, shard,
+    signing_key, stream, tenant, token,
 };
 use self::output::Format;
 use self::settings::{Settings, TargetArgs};
@@ -60,6 +63,11 @@ const EXIT_STATUSES: &str = "Exit status: 0 done, 1 failed, 2 wrong usage or set
 enum Command {
     /// Run a control plane and a broker on this machine
     Dev(dev::DevArgs),
+    /// Set up a production cluster: configuration, CAs, a tenant and an admin context
+    Init(init::InitArgs),
+    /// Save and select connection settings
+    #[command(subcommand)]
+    Context(context::Verb),
     /// Publish standard input or files
     Pub(publish::PubArgs),
     /// Subscribe to a stream and print its records
@@ -98,12 +106,24 @@ enum Command {
     /// Manage brokers
     #[command(subcommand)]
     Node(node::Verb),
-    /// Check health, finish upgrades, and back up or recover the catalog
+    /// Check health, manage the control plane, and back up or recover the catalog
     #[command(subcommand)]
     Cluster(cluster::Verb),
-    /// Create and inspect tokens
+    /// Create, exchange, inspect and revoke tokens
     #[command(subcommand)]
     Token(token::Verb),
+    /// Manage service keys, the long-lived credentials of applications
+    #[command(subcommand)]
+    Key(key::Verb),
+    /// Manage the identity providers that users sign in with
+    #[command(subcommand)]
+    Idp(idp::Verb),
+    /// Manage what those users may do
+    #[command(subcommand)]
+    Rbac(rbac::Verb),
+    /// Rotate the keys that sign tokens
+    #[command(subcommand)]
+    SigningKey(signing_key::Verb),
     #[command(name = tied::COMMAND, hide = true)]
     Tied(tied::TiedArgs),
 }
@@ -134,10 +154,12 @@ impl Line {
 impl Command {
     fn run(self, target: TargetArgs) -> Outcome {
         let format = self.format();
-        let settings = || Settings::resolve(target, &variable);
+        let settings = || Settings::resolve(target.clone(), &variable);
         let context = |settings: Settings| Context { settings, format };
         match self {
             Command::Dev(args) => args.run(&variable),
+            Command::Init(args) => args.run(&target),
+            Command::Context(verb) => verb.run(target),
             Command::Tied(args) => args.run(),
             Command::Inspect(args) => args.run(),
             Command::Pub(args) => {
@@ -161,6 +183,10 @@ impl Command {
             Command::Node(verb) => verb.run(&context(settings()?)),
             Command::Cluster(verb) => verb.run(&context(settings()?)),
             Command::Token(verb) => verb.run(&context(settings()?)),
+            Command::Key(verb) => verb.run(&context(settings()?)),
+            Command::Idp(verb) => verb.run(&context(settings()?)),
+            Command::Rbac(verb) => verb.run(&context(settings()?)),
+            Command::SigningKey(verb) => verb.run(&context(settings()?)),
         }
     }
 
@@ -179,7 +205,13 @@ impl Command {
             Command::Placement(verb) => verb.output().output,
             Command::Node(verb) => verb.output().output,
             Command::Cluster(verb) => verb.output().output,
+            Command::Init(args) => args.output.output,
             Command::Token(verb) => verb.output().output,
+            Command::Context(verb) => verb.output().output,
+            Command::Key(verb) => verb.output().output,
+            Command::Idp(verb) => verb.output().output,
+            Command::Rbac(verb) => verb.output().output,
+            Command::SigningKey(verb) => verb.output().output,
             Command::Dev(_) | Command::Sub(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
         }
     }

@@ -39,6 +39,8 @@
 #![warn(missing_debug_implementations)]
 
 mod address;
+#[cfg(feature = "admin")]
+pub mod admin;
 mod backoff;
 mod broker;
 mod cache;
@@ -47,9 +49,13 @@ pub mod cli;
 mod client;
 mod connection;
 mod counter;
+#[cfg(feature = "refresh")]
+mod credential;
 mod debug;
 mod error;
 mod group;
+#[cfg(feature = "refresh")]
+mod http;
 mod leaders;
 pub mod limits;
 mod log;
@@ -70,6 +76,8 @@ pub use cache::{Cache, Condition, Conditional, Entry};
 pub use client::{Client, ClientBuilder};
 pub use connection::Deadlines;
 pub use counter::Counters;
+#[cfg(feature = "refresh")]
+pub use credential::Credential;
 pub use error::{CursorReason, Error, ProducerEnd, PublishError, Refusal, SubscribeError, TryPublishError};
 pub use felix_wire::error_code::{ErrorCode, RetryClass};
 pub use felix_wire::id::{CoreId, LeaseId, Offset};

@@ -3,6 +3,7 @@
 //! Invariants: the broker's certificate is always verified; TLS 1.3 only; `felix/1` is always offered.
 //! Not here: dialling (`connection::dial`).
 
+mod certificate;
 mod verifier;
 
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use rustls_pki_types::pem::PemObject;
 
 use crate::error::Error;
 use crate::limits;
+pub(crate) use certificate::ClientCertificate;
 use verifier::AddressOrLocalhost;
 
 /// The client protocol's ALPN id.
@@ -74,6 +76,7 @@ impl Transport {
     /// [`Error::Config`] when the anchors cannot be read or hold no certificate.
     pub(crate) fn new(
         trust: &Trust,
+        certificate: Option<&ClientCertificate>,
         name_is_configured: bool,
         congestion: CongestionControl,
     ) -> Result<Self, Error> {
@@ -85,7 +88,14 @@ impl Transport {
         if !name_is_configured {
             verifier = Arc::new(AddressOrLocalhost(verifier));
         }
-        let mut tls = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+        let mut tls = match certificate {
+            Some(files) => {
+                files.load().map_err(Error::config)?;
+                builder.with_client_cert_resolver(Arc::new(files.clone()))
+            }
+            None => builder.with_no_client_auth(),
+        };
         tls.alpn_protocols = vec![ALPN.to_vec()];
         let crypto =
             QuicClientConfig::try_from(tls).map_err(|e| Error::config(format!("QUIC over TLS: {e}")))?;

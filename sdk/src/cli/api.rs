@@ -1,33 +1,22 @@
 //! Requests to the control plane over HTTP, blocking. Scope: per command.
-//! Owns: addresses, the bearer token, paging, and what an answer means for the exit status.
-//! Invariants: a write that may have happened is never reported as refused; `busy` alone is tried again.
-//! Not here: the documents (`felix_wire::control`).
+//! Owns: the bearer token, paging, and what an answer means for the exit status.
+//! Invariants: a write that may have happened is never reported as refused.
+//! Not here: the documents (`felix_wire::control`), connections and retries (`crate::http`).
 
-use std::io;
-use std::time::Duration;
-
+pub use felix_wire::control::percent_encode as encode;
 use felix_wire::control::{ErrorBody, Page};
-use felix_wire::input::{excerpt, host_port};
+use felix_wire::input::excerpt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::Method;
-use ureq::{Agent, Timeout};
 
 use super::claims::explain;
 use super::failure::{Failure, Kind, Outcome, silent};
 use super::output::remark;
 use super::settings::{Secret, Settings};
+use crate::http::{Http, NoResponse, Response, path};
 
-/// Connecting to the API.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// One request from its start to the end of its answer.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// An answer larger than this is not one.
-const ANSWER_BYTES_MAX: u64 = 64 << 20;
-/// Waits before a request that was answered `busy` is sent again.
-const BUSY_PAUSES: [Duration; 3] =
-    [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1)];
 /// Entries of one page.
 const PAGE_LIMIT: &str = "limit=1000";
 const BOOTSTRAP_HEADER: &str = "X-Felix-Bootstrap-Token";
@@ -43,8 +32,7 @@ enum Credential {
 /// One control plane, or its bootstrap listener.
 #[derive(Clone, Debug)]
 pub struct Api {
-    agent: Agent,
-    base: String,
+    http: Http,
     credential: Credential,
 }
 
@@ -59,16 +47,24 @@ impl Api {
     /// The API that the settings name.
     ///
     /// # Errors
-    /// `Usage` when they name none, or one that is not plain HTTP.
+    /// `Usage` when they name none, or an invalid one.
     pub fn of(settings: &Settings) -> Outcome<Api> {
         let credential = settings.controlplane_token().cloned().map_or(Credential::None, Credential::Bearer);
-        Api::new(settings.controlplane_url()?, credential)
+        Api::with(settings, credential)
+    }
+
+    /// The same API with another bearer token.
+    ///
+    /// # Errors
+    /// As [`Api::of`].
+    pub fn of_bearer(settings: &Settings, token: Secret) -> Outcome<Api> {
+        Api::with(settings, Credential::Bearer(token))
     }
 
     /// The API at `url` with a bearer token.
     ///
     /// # Errors
-    /// `Usage` when it is not plain HTTP.
+    /// `Usage` when the URL is invalid.
     pub fn bearer(url: &str, token: Secret) -> Outcome<Api> {
         Api::new(url, Credential::Bearer(token))
     }
@@ -76,29 +72,18 @@ impl Api {
     /// The bootstrap listener at `url`.
     ///
     /// # Errors
-    /// `Usage` when it is not plain HTTP.
+    /// `Usage` when the URL is invalid.
     pub fn bootstrap(url: &str, secret: Secret) -> Outcome<Api> {
         Api::new(url, Credential::Bootstrap(secret))
     }
 
     fn new(url: &str, credential: Credential) -> Outcome<Api> {
-        let url = url.trim();
-        let url = if host_port(url, None).is_ok() { &format!("http://{url}") } else { url };
-        if !url.starts_with("http://") {
-            return Err(Failure::usage(format!(
-                "`{url}` is not supported: --controlplane-url must start with http://"
-            )));
-        }
-        let agent = Agent::config_builder()
-            .http_status_as_error(false)
-            .proxy(None)
-            // ureq would follow a redirect with a GET, and a login page would then pass for success.
-            .max_redirects(0)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .build()
-            .new_agent();
-        Ok(Api { agent, base: url.trim_end_matches('/').to_owned(), credential })
+        Ok(Api { http: Http::new(url, None).map_err(Failure::usage)?, credential })
+    }
+
+    fn with(settings: &Settings, credential: Credential) -> Outcome<Api> {
+        let http = Http::new(settings.controlplane_url()?, settings.controlplane_ca_file());
+        Ok(Api { http: http.map_err(Failure::usage)?, credential })
     }
 
     /// # Errors
@@ -158,106 +143,99 @@ impl Api {
     /// # Errors
     /// As [`Api::post`].
     pub fn patch<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<T> {
-        confirmation(&self.exchange(&Method::PATCH, &path(segments), Some(json(body)?))?.1)
+        self.send(&Method::PATCH, segments, body)
+    }
+
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn send<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        segments: &[&str],
+        body: &impl Serialize,
+    ) -> Outcome<T> {
+        confirmation(&self.exchange(method, &path(segments), Some(json(body)?))?.1)
+    }
+
+    /// A write whose response has no body.
+    ///
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn change(&self, method: &Method, segments: &[&str], body: &impl Serialize) -> Outcome {
+        no_content(self.exchange(method, &path(segments), Some(json(body)?))?)
     }
 
     /// # Errors
     /// As [`Api::post`].
     pub fn delete(&self, segments: &[&str]) -> Outcome {
-        match self.exchange(&Method::DELETE, &path(segments), None)? {
-            (204, _) => Ok(()),
-            (status, body) => Err(Failure::new(Kind::OutcomeUnknown, unexpected(status, &body))),
-        }
+        no_content(self.exchange(&Method::DELETE, &path(segments), None)?)
     }
 
     fn exchange(&self, method: &Method, target: &str, body: Option<Vec<u8>>) -> Outcome<(u16, Vec<u8>)> {
-        let mut pauses = BUSY_PAUSES.into_iter();
-        loop {
-            let (status, answer) = self.send(method, target, body.clone())?;
-            if (200..300).contains(&status) {
-                return Ok((status, answer));
-            }
-            let error = serde_json::from_slice::<ErrorBody>(&answer).ok();
-            if error.as_ref().is_some_and(|error| error.code == "busy")
-                && let Some(pause) = pauses.next()
-            {
-                std::thread::sleep(pause);
-                continue;
-            }
-            let refusal = refused(method, status, error, &answer);
-            return Err(match &self.credential {
-                Credential::Bearer(secret) if status == 401 => explain(refusal, &secret.read()?),
-                Credential::None if status == 401 => Failure::new(
-                    refusal.kind,
-                    "the control plane requires a token; pass --controlplane-token-file (--token-file is for brokers)",
-                ),
-                _ => refusal,
-            });
-        }
-    }
-
-    fn send(&self, method: &Method, target: &str, body: Option<Vec<u8>>) -> Outcome<(u16, Vec<u8>)> {
-        let mut request = ureq::http::Request::builder().method(method).uri(format!("{}{target}", self.base));
-        request = match &self.credential {
-            Credential::None => request,
+        let send = |header: Option<(&str, &str)>| {
+            self.http
+                .send(method, target, header, body.as_deref())
+                .map_err(|failure| unanswered(method, &failure))
+        };
+        let bearer = |token: &str| send(Some(("Authorization", &format!("Bearer {token}"))));
+        let mut token = String::new();
+        let response = match &self.credential {
+            Credential::None => send(None)?,
+            Credential::Bootstrap(secret) => send(Some((BOOTSTRAP_HEADER, &secret.read()?)))?,
             Credential::Bearer(secret) => {
-                request.header("Authorization", format!("Bearer {}", secret.read()?))
+                token = secret.read()?;
+                match bearer(&token)? {
+                    Response { status: 401, .. } if matches!(secret, Secret::Credential(..)) => {
+                        bearer(&secret.replace(Some(&token))?)?
+                    }
+                    response => response,
+                }
             }
-            Credential::Bootstrap(secret) => request.header(BOOTSTRAP_HEADER, secret.read()?),
         };
-        let wrong = |error: ureq::http::Error| Failure::usage(format!("{}: {error}", self.base));
-        let sent = match body {
-            Some(body) => {
-                let request = request.header("Content-Type", "application/json").body(body).map_err(wrong)?;
-                self.agent.run(request)
-            }
-            None => self.agent.run(request.body(()).map_err(wrong)?),
-        };
-        let mut response = sent.map_err(|error| self.unanswered(method, &error))?;
-        if response.status().is_redirection() {
-            let location = response.headers().get("Location").and_then(|value| value.to_str().ok());
-            return Err(Failure::new(
-                Kind::Refused,
-                format!(
-                    "{} redirected the request to `{}`; set --controlplane-url to the control plane itself",
-                    self.base,
-                    excerpt(location.unwrap_or_default())
-                ),
-            ));
+        if response.is_success() {
+            return Ok((response.status, response.body));
         }
-        let answer = response
-            .body_mut()
-            .with_config()
-            .limit(ANSWER_BYTES_MAX)
-            .read_to_vec()
-            .map_err(|error| self.unanswered(method, &error))?;
-        Ok((response.status().as_u16(), answer))
-    }
-
-    /// No answer: nothing was sent, or a write may have been applied.
-    fn unanswered(&self, method: &Method, error: &ureq::Error) -> Failure {
-        let never_sent = match error {
-            ureq::Error::HostNotFound | ureq::Error::ConnectionFailed => true,
-            ureq::Error::BadUri(_) | ureq::Error::Http(_) => {
-                return Failure::usage(format!("{}: {error}", self.base));
+        let refusal = refused(method, response.status, response.error(), &response.body);
+        Err(match (response.status, &self.credential) {
+            (300..=399, _) => {
+                let (url, location) = (self.http.url(), excerpt(&response.location.unwrap_or_default()));
+                let why = format!(
+                    "{url} redirected the request to `{location}`; set --controlplane-url to the control plane itself"
+                );
+                Failure::new(Kind::Refused, why)
             }
-            ureq::Error::Timeout(Timeout::Connect | Timeout::Resolve) => true,
-            ureq::Error::Io(error) => is_connect_error(error),
-            _ => false,
-        };
-        let kind =
-            if never_sent || *method == Method::GET { Kind::Unreachable } else { Kind::OutcomeUnknown };
-        let said = format!("no answer from the control plane at {}: {error}", self.base);
-        Failure::new(kind, if never_sent { silent(&self.base, &said) } else { said })
+            (401, Credential::Bearer(_)) => explain(refusal, &token),
+            (401, Credential::None) => Failure::new(
+                refusal.kind,
+                "the control plane requires a token; pass --controlplane-token-file (--token-file is for brokers)",
+            ),
+            _ => refusal,
+        })
     }
 }
 
-/// Whether the error occurred before a connection was established.
-fn is_connect_error(error: &io::Error) -> bool {
-    use io::ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
-    // The standard library gives DNS failures no error kind of their own.
-    matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | AddrNotAvailable)
-        || error.to_string().starts_with("failed to lookup address")
+fn no_content(response: (u16, Vec<u8>)) -> Outcome {
+    match response {
+        (204, _) => Ok(()),
+        (status, body) => Err(Failure::new(Kind::OutcomeUnknown, unexpected(status, &body))),
+    }
+}
+
+/// No answer: nothing was sent, or a write may have been applied.
+fn unanswered(method: &Method, failure: &NoResponse) -> Failure {
+    match &failure.error {
+        error @ (ureq::Error::BadUri(_) | ureq::Error::Http(_)) => {
+            Failure::usage(format!("{}: {error}", failure.url))
+        }
+        _ if failure.tls_error().is_some() => Failure::new(Kind::Unreachable, failure.to_string()),
+        _ if failure.was_never_sent() => {
+            Failure::new(Kind::Unreachable, silent(&failure.url, &failure.to_string()))
+        }
+        _ => Failure::new(
+            if method == Method::GET { Kind::Unreachable } else { Kind::OutcomeUnknown },
+            failure.to_string(),
+        ),
+    }
 }
 
 fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]) -> Failure {
@@ -311,25 +289,6 @@ fn document<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
             format!("cannot parse the response ({}); check --controlplane-url", excerpt(&error.to_string())),
         )
     })
-}
-
-/// `/` and each segment, percent-encoded.
-fn path(segments: &[&str]) -> String {
-    segments.iter().flat_map(|segment| ["/".to_owned(), encode(segment)]).collect()
-}
-
-/// Everything but the unreserved characters becomes `%XX`.
-pub fn encode(text: &str) -> String {
-    use std::fmt::Write;
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            write!(encoded, "%{byte:02X}").expect("a String takes everything");
-        }
-    }
-    encoded
 }
 
 #[cfg(test)]

@@ -55,11 +55,17 @@ async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -
     let token = settings.token()?.read()?;
     builder = match settings.token()? {
         Secret::File(path) if path.is_file() => builder.token_file(path),
+        Secret::Credential(credential, _) => {
+            builder.credential(credential.clone()).tenant(settings.tenant()?)
+        }
         // What came through a pipe is not there again.
         _ => builder.token(&token),
     };
     if let Some(path) = settings.ca_file() {
         builder = builder.ca_file(path);
+    }
+    if let Some([chain, key]) = settings.client_certificate() {
+        builder = builder.client_certificate(chain, key);
     }
     if let Some(name) = settings.server_name() {
         builder = builder.server_name(name);

@@ -24,7 +24,7 @@ use self::cluster::{BrokerKiller, Cluster};
 pub use self::plan::DevArgs;
 use self::plan::Plan;
 use self::seed::Seed;
-pub use self::server::find_program;
+pub use self::server::{find_program, forget_settings};
 use super::dev_file::{DEFAULT_CONTEXT, DevFile, DevNode, context_path, find_context, running_path};
 use super::failure::{Failure, Outcome};
 use super::interrupt::Signals;
@@ -50,6 +50,12 @@ impl DevArgs {
         let plan = Plan::new(self)?;
         // A demonstration is over before anybody could use its context, and must not take that of a running cluster.
         let context = context_path(DEFAULT_CONTEXT, variable).filter(|_| plan.demo.is_none());
+        let selected = crate::client::env::current_context(variable);
+        if context.is_some() && selected != DEFAULT_CONTEXT {
+            super::output::remark(&format!(
+                "note: commands use the context `{selected}`; run `felix context use dev` for this cluster"
+            ));
+        }
         // Servers are tied to the thread that starts them: this one, which ends with the process.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

@@ -62,6 +62,17 @@ impl Format {
         }
     }
 
+    /// Prints `value` alone, so that it can be redirected into a file, and `hint` on standard error. As JSON, prints `item`.
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn secret<T: Serialize>(self, item: &T, value: &str, hint: &str) -> Outcome {
+        match self {
+            Format::Json => print_json(item),
+            Format::Table => print_text(&escape(value)).map(|()| remark(hint)),
+        }
+    }
+
     /// One item: its members, inner ones with dots.
     ///
     /// # Errors

@@ -1,33 +1,19 @@
 //! Files that hold secrets, or that others read while we write. Invariants: a file is complete or absent, whoever looks
 //! and whenever; only its owner may read it (0600), and folders made here only theirs (0700).
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 
-/// Puts `bytes` at `path`, whole, through a file beside it.
-///
-/// # Errors
-/// Any failure of writing, syncing or renaming; `path` is never left partly written.
-pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(format!(".{}.tmp", std::process::id()));
-    let beside = PathBuf::from(beside);
-    let written = (|| {
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&beside, path)?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
-    })();
-    if written.is_err() {
-        // The error that is returned says more than one about the left-over file.
-        let _ = fs::remove_file(&beside);
-    }
-    written
+pub use felix_wire::input::write_private as write;
+
+use super::failure::{Failure, Outcome};
+
+/// [`write()`], with an error that names the file.
+pub fn save(path: &Path, text: impl AsRef<[u8]>) -> Outcome {
+    write(path, text.as_ref())
+        .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Makes the folder and those above it, for the owner only. One that exists stays as it is.
@@ -40,6 +26,7 @@ pub fn make_folder(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -8,10 +8,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use felix_wire::control::Audience;
 use felix_wire::input::host_port;
 
+use super::context::Saved;
 use super::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context};
 use super::failure::{Failure, Kind, NO_CLUSTER, Outcome};
+use crate::client::env::current_context;
+use crate::credential::{Credential, CredentialError};
 use crate::token::one_token;
 
 /// Namespace when none is named.
@@ -25,13 +29,13 @@ pub struct TargetArgs {
     /// Connect to the `felix dev` cluster that wrote this ready file [env: FELIX_DEV_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub dev: Option<PathBuf>,
-    /// Saved context to use, `dev` by default [env: FELIX_CONTEXT]
+    /// Saved context to use, instead of the one from `felix context use` [env: FELIX_CONTEXT]
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
     /// Comma-separated brokers, each `host` or `host:port`; the default port is 5000 [env: FELIX_BROKERS]
     #[arg(long, global = true, value_name = "LIST", value_delimiter = ',')]
     pub brokers: Option<Vec<String>>,
-    /// Base URL of the control plane [env: FELIX_CONTROLPLANE_URL]
+    /// URL of the control plane, or of each instance separated by commas [env: FELIX_CONTROLPLANE_URL]
     #[arg(long, global = true, value_name = "URL")]
     pub controlplane_url: Option<String>,
     /// Tenant to authenticate as [env: FELIX_AUTH_TENANT]
@@ -58,10 +62,22 @@ pub struct TargetArgs {
     /// Name the broker's certificate must have [env: FELIX_SERVER_NAME]
     #[arg(long, global = true, value_name = "NAME")]
     pub server_name: Option<String>,
+    /// Certificates to trust for the control plane (PEM) instead of the system's [env: FELIX_CONTROLPLANE_CA]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub controlplane_ca_file: Option<PathBuf>,
+    /// File with a service key or refresh token, to get tokens with [env: FELIX_CREDENTIAL_FILE]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub credential_file: Option<PathBuf>,
+    /// Certificate to present to brokers (PEM) [env: FELIX_CLIENT_CERT_FILE]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub client_cert_file: Option<PathBuf>,
+    /// Its private key, if that is in another file [env: FELIX_CLIENT_KEY_FILE]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub client_key_file: Option<PathBuf>,
 }
 
 /// Splits a comma-separated list and adds the default port where it is missing.
-fn broker_list(list: &str) -> Vec<String> {
+pub fn broker_list(list: &str) -> Vec<String> {
     let with_port =
         |broker: &str| match (host_port(broker, None), host_port(broker, Some(DEFAULT_BROKER_PORT))) {
             (Err(_), Ok((_, port))) => format!("{broker}:{port}"),
@@ -70,11 +86,12 @@ fn broker_list(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|broker| !broker.is_empty()).map(with_port).collect()
 }
 
-/// A secret given as text or as a file.
+/// A secret given as text or as a file, or a credential that gets tokens for an audience.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Secret {
     Text(String),
     File(PathBuf),
+    Credential(Credential, Audience),
 }
 
 impl Secret {
@@ -82,20 +99,44 @@ impl Secret {
         text.map(Secret::Text).or(file.map(Secret::File))
     }
 
+    /// A credential whose control plane and tenant are still to be filled in.
+    fn credential(file: Option<&PathBuf>, audience: Audience) -> Option<Secret> {
+        file.map(|file| Secret::Credential(Credential::new("", "", file), audience))
+    }
+
     /// The secret now.
     ///
     /// # Errors
     /// `Usage` when the file cannot be read, or the text is no token.
     pub fn read(&self) -> Outcome<String> {
-        let text = match self {
-            Secret::Text(text) => text.clone(),
-            Secret::File(path) => felix_wire::input::read_text(path)
-                .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?,
-        };
-        one_token(&text).map(str::to_owned).map_err(|why| match self {
-            Secret::Text(_) => Failure::usage(why),
-            Secret::File(path) => Failure::usage(format!("{}: {why}", path.display())),
-        })
+        self.replace(None)
+    }
+
+    /// The same, but a credential gets a token other than `spent`.
+    ///
+    /// # Errors
+    /// As `read`, or what the control plane said.
+    pub fn replace(&self, spent: Option<&str>) -> Outcome<String> {
+        match self {
+            Secret::Text(text) => one_token(text).map(str::to_owned).map_err(Failure::usage),
+            Secret::File(path) => {
+                let text = felix_wire::input::read_text(path).map_err(|error| error.to_string());
+                let token = text.and_then(|text| Ok(one_token(&text)?.to_owned()));
+                token.map_err(|why| Failure::usage(format!("{}: {why}", path.display())))
+            }
+            Secret::Credential(credential, _)
+                if credential.controlplane_url.is_empty() || credential.tenant.is_empty() =>
+            {
+                Err(Failure::usage("a credential file needs --controlplane-url and --tenant"))
+            }
+            Secret::Credential(credential, audience) => {
+                credential.token(*audience, spent).map_err(|error| match error {
+                    CredentialError::Unusable(why) => Failure::usage(why),
+                    CredentialError::Unreachable(why) => Failure::new(Kind::Unreachable, why),
+                    CredentialError::Refused(why) => Failure::new(Kind::Refused, why),
+                })
+            }
+        }
     }
 }
 
@@ -110,6 +151,11 @@ pub struct Settings {
     controlplane_token: Option<Secret>,
     ca_file: Option<PathBuf>,
     server_name: Option<String>,
+    controlplane_ca_file: Option<PathBuf>,
+    client_cert_file: Option<PathBuf>,
+    client_key_file: Option<PathBuf>,
+    /// It includes a saved context, which is complete: no other context fills its gaps.
+    has_context: bool,
     bootstrap_url: Option<String>,
     bootstrap_token: Option<Secret>,
     /// Data folder of the `felix dev` that was named or saved last, and runs no more: its addresses are nobody's.
@@ -122,6 +168,10 @@ impl Settings {
     /// # Errors
     /// `Usage` for a file that was named and cannot be read. A context that nobody named may be absent.
     pub fn resolve(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
+        Settings::merge(flags, variable).map(Settings::with_credentials_completed)
+    }
+
+    fn merge(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
         let set = |name: &str| variable(name).filter(|value| !value.is_empty());
         let named_by_flag = flags.dev.as_deref().map(DevFile::read).transpose()?;
         let named_context = flags.context.clone();
@@ -132,10 +182,16 @@ impl Settings {
             settings = settings.over(Settings::from_context(&name, variable)?);
         }
         settings = settings.over(Settings::from_environment(&set));
+        if settings.has_context {
+            return Ok(settings);
+        }
         if let Some(path) = set("FELIX_DEV_FILE") {
             return Ok(settings.over(Settings::from_dev_file(DevFile::read(path.as_ref())?)));
         }
-        let saved = match set("FELIX_CONTEXT") {
+        // A `felix dev` that was named must not inherit anything from the selected context.
+        let selected = Some(current_context(variable))
+            .filter(|name| name != DEFAULT_CONTEXT && settings.bootstrap_token.is_none());
+        let saved = match set("FELIX_CONTEXT").or(selected) {
             Some(name) => Settings::from_context(&name, variable)?,
             None => {
                 let path = context_path(DEFAULT_CONTEXT, variable);
@@ -147,13 +203,19 @@ impl Settings {
     }
 
     fn from_flags(flags: TargetArgs) -> Settings {
+        let credential = flags.credential_file.as_ref();
         Settings {
             brokers: flags.brokers.map(|list| broker_list(&list.join(","))),
             controlplane_url: flags.controlplane_url,
             tenant: flags.tenant,
             namespace: flags.namespace,
-            token: Secret::of(flags.token, flags.token_file),
-            controlplane_token: Secret::of(flags.controlplane_token, flags.controlplane_token_file),
+            token: Secret::of(flags.token, flags.token_file)
+                .or(Secret::credential(credential, Audience::Broker)),
+            controlplane_token: Secret::of(flags.controlplane_token, flags.controlplane_token_file)
+                .or(Secret::credential(credential, Audience::ControlPlane)),
+            controlplane_ca_file: flags.controlplane_ca_file,
+            client_cert_file: flags.client_cert_file,
+            client_key_file: flags.client_key_file,
             ca_file: flags.ca_file,
             server_name: flags.server_name,
             ..Settings::default()
@@ -162,26 +224,75 @@ impl Settings {
 
     fn from_environment(set: &dyn Fn(&str) -> Option<String>) -> Settings {
         let file = |name: &str| set(name).map(PathBuf::from);
-        let brokers = set("FELIX_BROKERS").map(|list| broker_list(&list));
-        Settings {
-            brokers,
+        Settings::from_flags(TargetArgs {
+            brokers: set("FELIX_BROKERS").map(|list| vec![list]),
             controlplane_url: set("FELIX_CONTROLPLANE_URL"),
             tenant: set("FELIX_AUTH_TENANT"),
             namespace: set("FELIX_NAMESPACE"),
-            token: Secret::of(set("FELIX_AUTH_TOKEN"), file("FELIX_AUTH_TOKEN_FILE")),
-            controlplane_token: Secret::of(
-                set("FELIX_CONTROLPLANE_TOKEN"),
-                file("FELIX_CONTROLPLANE_TOKEN_FILE"),
-            ),
+            token: set("FELIX_AUTH_TOKEN"),
+            token_file: file("FELIX_AUTH_TOKEN_FILE"),
+            controlplane_token: set("FELIX_CONTROLPLANE_TOKEN"),
+            controlplane_token_file: file("FELIX_CONTROLPLANE_TOKEN_FILE"),
             ca_file: file("FELIX_CA_FILE"),
             server_name: set("FELIX_SERVER_NAME"),
+            controlplane_ca_file: file("FELIX_CONTROLPLANE_CA"),
+            credential_file: file("FELIX_CREDENTIAL_FILE"),
+            client_cert_file: file("FELIX_CLIENT_CERT_FILE"),
+            client_key_file: file("FELIX_CLIENT_KEY_FILE"),
+            ..TargetArgs::default()
+        })
+    }
+
+    /// A context's credentials go only to its own control plane, whatever the flags say.
+    pub fn from_saved(saved: Saved) -> Settings {
+        let settings = Settings {
+            brokers: saved.brokers,
+            controlplane_url: saved.controlplane_url,
+            tenant: saved.tenant,
+            namespace: saved.namespace,
+            token: Secret::of(None, saved.token_file)
+                .or(Secret::credential(saved.credential_file.as_ref(), Audience::Broker)),
+            controlplane_token: Secret::of(None, saved.controlplane_token_file)
+                .or(Secret::credential(saved.controlplane_credential_file.as_ref(), Audience::ControlPlane)),
+            ca_file: saved.ca_file,
+            server_name: saved.server_name,
+            controlplane_ca_file: saved.controlplane_ca_file,
+            client_cert_file: saved.client_cert_file,
+            client_key_file: saved.client_key_file,
+            has_context: true,
             ..Settings::default()
+        };
+        settings.with_credentials_completed()
+    }
+
+    fn with_credentials_completed(mut self) -> Settings {
+        for secret in self.token.iter_mut().chain(&mut self.controlplane_token) {
+            if let Secret::Credential(credential, _) = secret {
+                if credential.controlplane_url.is_empty() {
+                    credential.controlplane_url = self.controlplane_url.clone().unwrap_or_default();
+                    credential.ca_file.clone_from(&self.controlplane_ca_file);
+                }
+                if credential.tenant.is_empty() {
+                    credential.tenant = self.tenant.clone().unwrap_or_default();
+                }
+            }
         }
+        self
     }
 
     fn from_context(name: &str, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
         let path = context_path(name, variable)
             .ok_or_else(|| Failure::usage("no directory for contexts; set FELIX_CONTEXT_DIR or HOME"))?;
+        if name != DEFAULT_CONTEXT {
+            if let Some(saved) = Saved::read(&path)? {
+                return Ok(Settings::from_saved(saved));
+            } else if !path.exists() {
+                return Err(Failure::new(
+                    Kind::Unreachable,
+                    format!("there is no context `{name}`; see `felix context ls`"),
+                ));
+            }
+        }
         let found = if name == DEFAULT_CONTEXT { find_context(&path)? } else { None };
         found.map_or_else(|| DevFile::read(&path), Ok).map(Settings::from_dev_file)
     }
@@ -198,9 +309,9 @@ impl Settings {
             token: Some(Secret::File(file.token_file)),
             controlplane_token: Some(Secret::File(file.controlplane_token_file)),
             ca_file: Some(file.ca_file),
-            server_name: None,
             bootstrap_url: runs.then_some(file.bootstrap_url),
             bootstrap_token: Some(Secret::File(file.bootstrap_token_file)),
+            ..Settings::default()
         }
     }
 
@@ -216,7 +327,15 @@ impl Settings {
             true => Settings { token: None, controlplane_token: None, ..below },
             false => below,
         };
+        let is_elsewhere = is_somebody
+            && self.controlplane_url.as_ref().is_some_and(|url| below.controlplane_url.as_ref() != Some(url));
         Settings {
+            controlplane_ca_file: self.controlplane_ca_file.or(below.controlplane_ca_file),
+            client_key_file: self
+                .client_key_file
+                .or(below.client_key_file.filter(|_| self.client_cert_file.is_none())),
+            client_cert_file: self.client_cert_file.or(below.client_cert_file),
+            has_context: self.has_context || below.has_context,
             brokers: self.brokers.or(below.brokers),
             controlplane_url: self.controlplane_url.or(below.controlplane_url),
             tenant: self.tenant.or(below.tenant),
@@ -225,7 +344,7 @@ impl Settings {
             controlplane_token: self.controlplane_token.or(below.controlplane_token),
             ca_file: self.ca_file.or(below.ca_file),
             server_name: self.server_name.or(below.server_name),
-            bootstrap_url: self.bootstrap_url.or(below.bootstrap_url),
+            bootstrap_url: self.bootstrap_url.or(below.bootstrap_url.filter(|_| !is_elsewhere)),
             bootstrap_token: self.bootstrap_token.or(below.bootstrap_token),
             ended: self.ended.or(below.ended),
         }
@@ -275,21 +394,22 @@ impl Settings {
         self.ca_file.as_ref()
     }
 
+    pub fn controlplane_ca_file(&self) -> Option<&Path> {
+        self.controlplane_ca_file.as_deref()
+    }
+
+    /// The files of the client certificate and its key.
+    pub fn client_certificate(&self) -> Option<[&PathBuf; 2]> {
+        self.client_cert_file.as_ref().map(|chain| [chain, self.client_key_file.as_ref().unwrap_or(chain)])
+    }
+
     pub fn server_name(&self) -> Option<&str> {
         self.server_name.as_deref()
     }
 
-    /// Where development tokens are minted, and the secret for it.
-    ///
-    /// # Errors
-    /// `Usage` without a `felix dev`.
-    pub fn bootstrap(&self) -> Outcome<(&str, &Secret)> {
-        self.bootstrap_url.as_deref().zip(self.bootstrap_token.as_ref()).ok_or_else(|| match &self.ended {
-            Some(data_dir) => has_ended(data_dir),
-            None => Failure::usage(
-                "this command needs a running `felix dev`; start one, or pass its ready file with --dev",
-            ),
-        })
+    /// Where a running `felix dev` mints tokens, and the secret for it.
+    pub fn bootstrap(&self) -> Option<(&str, &Secret)> {
+        self.bootstrap_url.as_deref().zip(self.bootstrap_token.as_ref())
     }
 
     fn missing(&self, what: &str, flag: &str) -> Failure {
@@ -314,117 +434,4 @@ fn has_ended(data_dir: &Path) -> Failure {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cli::dev_file::Pids;
-
-    fn dev_file(tenant: &str) -> DevFile {
-        DevFile {
-            broker_addr: "127.0.0.1:5000".to_owned(),
-            controlplane_url: "http://127.0.0.1:5000".to_owned(),
-            metrics_url: "http://127.0.0.1:5001".to_owned(),
-            ca_file: "/d/ca.pem".into(),
-            token_file: "/d/broker.token".into(),
-            controlplane_token_file: "/d/ctrl.token".into(),
-            tenant: tenant.to_owned(),
-            namespace: "default".to_owned(),
-            stream: "events".to_owned(),
-            bootstrap_url: "http://127.0.0.1:5002".to_owned(),
-            bootstrap_token_file: "/d/bootstrap.token".into(),
-            data_dir: "/d".into(),
-            pids: Pids { ctrl: 1, broker: 2 },
-            nodes: Vec::new(),
-        }
-    }
-
-    #[test]
-    fn a_broker_without_a_port_gets_the_default() {
-        let brokers = Some(["localhost", " [::1]", "b:7", ""].map(str::to_owned).to_vec());
-        let settings = Settings::from_flags(TargetArgs { brokers, ..TargetArgs::default() });
-        assert_eq!(settings.brokers().unwrap(), ["localhost:5000", "[::1]:5000", "b:7"]);
-    }
-
-    #[test]
-    fn a_flag_beats_the_dev_file_which_beats_the_environment_which_beats_the_context() {
-        let folder = tempfile::tempdir().unwrap();
-        let named = folder.path().join("named.json");
-        dev_file("from-file").write(&named).unwrap();
-        dev_file("from-context").write(&folder.path().join("dev.json")).unwrap();
-        let contexts = folder.path().display().to_string();
-        let variable = |name: &str| match name {
-            "FELIX_CONTEXT_DIR" => Some(contexts.clone()),
-            "FELIX_AUTH_TENANT" => Some("from-environment".to_owned()),
-            "FELIX_AUTH_TOKEN" => Some("text".to_owned()),
-            _ => None,
-        };
-        let tenant = |flags: TargetArgs| {
-            Settings::resolve(flags, &variable).unwrap().tenant().map(str::to_owned).unwrap()
-        };
-        let by_flag = TargetArgs {
-            tenant: Some("from-flag".to_owned()),
-            dev: Some(named.clone()),
-            ..TargetArgs::default()
-        };
-        assert_eq!(tenant(by_flag), "from-flag");
-        assert_eq!(tenant(TargetArgs { dev: Some(named), ..TargetArgs::default() }), "from-file");
-        assert_eq!(tenant(TargetArgs::default()), "from-environment");
-        let settings = Settings::resolve(TargetArgs::default(), &variable).unwrap();
-        assert_eq!(settings.brokers().unwrap(), ["127.0.0.1:5000"]);
-        assert_eq!(settings.token().unwrap(), &Secret::Text("text".to_owned()));
-        assert_eq!(settings.controlplane_token(), None, "that of the context is somebody else's");
-        let contexts_alone = |name: &str| variable(name).filter(|_| name == "FELIX_CONTEXT_DIR");
-        let settings = Settings::resolve(TargetArgs::default(), &contexts_alone).unwrap();
-        assert_eq!(settings.controlplane_token(), Some(&Secret::File("/d/ctrl.token".into())));
-    }
-
-    #[test]
-    fn what_is_missing_is_a_usage_error_that_names_the_flag() {
-        let settings = Settings::resolve(TargetArgs::default(), &|_| None).unwrap();
-        let failure = settings.brokers().unwrap_err();
-        assert_eq!(failure.kind, Kind::Unreachable, "nothing is known at all");
-        assert!(failure.message.contains("--brokers"));
-        let url = Some("http://127.0.0.1:1".to_owned());
-        let flags = TargetArgs { controlplane_url: url, ..TargetArgs::default() };
-        let failure = Settings::resolve(flags, &|_| None).unwrap().brokers().unwrap_err();
-        assert_eq!(failure.kind, Kind::Usage);
-        assert!(failure.message.contains("--brokers"));
-        assert_eq!(settings.namespace(), "default");
-        assert!(settings.bootstrap().is_err());
-    }
-
-    #[test]
-    fn a_file_that_was_named_must_be_there_and_be_one() {
-        let flags = TargetArgs { dev: Some("/nowhere/f.json".into()), ..TargetArgs::default() };
-        assert_eq!(Settings::resolve(flags, &|_| None).unwrap_err().kind, Kind::Unreachable);
-        let flags = TargetArgs { context: Some("other".to_owned()), ..TargetArgs::default() };
-        let variable = |name: &str| (name == "FELIX_CONTEXT_DIR").then(|| "/nowhere".to_owned());
-        assert_eq!(Settings::resolve(flags, &variable).unwrap_err().kind, Kind::Unreachable);
-        let flags = TargetArgs { dev: Some("/dev/null".into()), ..TargetArgs::default() };
-        assert_eq!(Settings::resolve(flags, &|_| None).unwrap_err().kind, Kind::Usage);
-    }
-
-    #[test]
-    fn a_cluster_that_has_ended_is_not_looked_for() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ready.json");
-        let file = DevFile { data_dir: folder.path().to_owned(), ..dev_file("t") };
-        file.write(&path).unwrap();
-        let lock = std::fs::File::create(folder.path().join("lock")).unwrap();
-        let brokers = || {
-            let flags = TargetArgs { dev: Some(path.clone()), ..TargetArgs::default() };
-            Settings::resolve(flags, &|_| None).unwrap().brokers().map(<[String]>::to_vec)
-        };
-        lock.lock().unwrap();
-        assert_eq!(brokers().unwrap(), ["127.0.0.1:5000"]);
-        lock.unlock().unwrap();
-        let failure = brokers().unwrap_err();
-        assert_eq!(failure.kind, Kind::Unreachable);
-        assert!(failure.message.starts_with(NO_CLUSTER), "{failure}");
-        // Nothing is asked of another cluster instead.
-        let flags = TargetArgs { dev: Some(path.clone()), ..TargetArgs::default() };
-        let variable = |name: &str| (name == "FELIX_BROKERS").then(|| "127.0.0.1:6000".to_owned());
-        assert!(Settings::resolve(flags.clone(), &variable).unwrap().brokers().is_err());
-        let flags = TargetArgs { brokers: Some(vec!["127.0.0.1:6000".to_owned()]), ..flags };
-        assert!(Settings::resolve(flags, &variable).unwrap().brokers().is_ok());
-    }
-}
+mod tests;

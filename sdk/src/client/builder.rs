@@ -13,7 +13,7 @@ use crate::connection::{Deadlines, Identity};
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::retry::{OnRetry, Retry};
-use crate::tls::{Transport, Trust};
+use crate::tls::{ClientCertificate, Transport, Trust};
 use crate::token::{TokenResult, TokenSource, Tokens};
 
 /// Settings of a client. At least a broker, a tenant and a token are needed.
@@ -22,6 +22,7 @@ use crate::token::{TokenResult, TokenSource, Tokens};
 pub struct ClientBuilder {
     brokers: Vec<String>,
     trust: Option<Trust>,
+    certificate: Option<ClientCertificate>,
     server_name: Option<String>,
     tenant: Option<String>,
     namespace: Option<String>,
@@ -50,6 +51,12 @@ impl ClientBuilder {
     /// Trusts these PEM certificates instead of the system's.
     pub fn ca_pem(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.trust = Some(Trust::Pem(pem.into()));
+        self
+    }
+
+    /// Presents this certificate (PEM) to brokers that ask for one. Both paths may name the same file.
+    pub fn client_certificate(mut self, chain: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.certificate = Some(ClientCertificate { chain: chain.into(), key: key.into() });
         self
     }
 
@@ -133,10 +140,11 @@ impl ClientBuilder {
         let token = self.token.ok_or_else(|| missing("token", "FELIX_AUTH_TOKEN"))?;
         let trust = self.trust.unwrap_or(Trust::System);
         let (name_is_configured, congestion) = (self.server_name.is_some(), self.congestion_control);
-        let transport =
-            tokio::task::spawn_blocking(move || Transport::new(&trust, name_is_configured, congestion))
-                .await
-                .map_err(|e| Error::config(e.to_string()))??;
+        let transport = tokio::task::spawn_blocking(move || {
+            Transport::new(&trust, self.certificate.as_ref(), name_is_configured, congestion)
+        })
+        .await
+        .map_err(|e| Error::config(e.to_string()))??;
         let identity = Identity {
             tenant: tenant.into(),
             tokens: Tokens::new(token),

@@ -9,7 +9,7 @@ use crate::error::Error;
 
 /// The variable that names the directory of saved contexts.
 pub(crate) const CONTEXT_DIR_ENV: &str = "FELIX_CONTEXT_DIR";
-/// The context that `felix dev` saves, used when none is named.
+/// The context that `felix dev` saves, used when none is named or selected.
 pub(crate) const DEFAULT_CONTEXT: &str = "dev";
 
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -33,50 +33,114 @@ impl ClientBuilder {
     /// | `FELIX_AUTH_TENANT` | tenant |
     /// | `FELIX_NAMESPACE` | namespace; `default` if unset |
     /// | `FELIX_AUTH_TOKEN`, `FELIX_AUTH_TOKEN_FILE` | the token, or a file that holds it |
+    /// | `FELIX_CREDENTIAL_FILE` | instead, a service key or refresh token; needs the `refresh` feature |
+    /// | `FELIX_CONTROLPLANE_URL`, `FELIX_CONTROLPLANE_CA` | where to use that credential |
+    /// | `FELIX_CLIENT_CERT_FILE`, `FELIX_CLIENT_KEY_FILE` | see [`ClientBuilder::client_certificate`] |
     /// | `FELIX_CA_FILE` | CA certificates; the system's if unset |
     /// | `FELIX_SERVER_NAME` | see [`ClientBuilder::server_name`] |
     /// | `FELIX_DEV_FILE`, `FELIX_CONTEXT` | a ready file of `felix dev`, or a saved context, for what is not set above |
     ///
-    /// If no brokers, ready file or context are named, the context saved by a running `felix dev` is used.
+    /// If no brokers, ready file or context are named, the one from `felix context use` applies, or else that of a
+    /// running `felix dev`.
     ///
     /// # Errors
     /// [`Error::Config`] if the ready file or context cannot be read.
     pub fn from_env() -> Result<Self, Error> {
-        from_variables(&|name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+        from_variables(&variable)
+    }
+}
+
+pub(crate) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The environment variables, over a saved context.
+pub(crate) struct Environment<'a> {
+    pub variable: Variables<'a>,
+    saved: Value,
+}
+
+impl<'a> Environment<'a> {
+    /// The default context does not apply if the variable `server` names a server.
+    pub(crate) fn read(variable: Variables<'a>, server: &str) -> Result<Environment<'a>, Error> {
+        let saved = saved_path(variable, server)?.as_deref().map(read_saved).transpose()?.unwrap_or_default();
+        Ok(Environment { variable, saved })
+    }
+
+    pub(crate) fn get(&self, name: &str, field: &str) -> Option<String> {
+        (self.variable)(name).or_else(|| self.saved(field))
+    }
+
+    pub(crate) fn saved(&self, field: &str) -> Option<String> {
+        self.saved[field].as_str().map(str::to_owned)
+    }
+
+    pub(crate) fn namespace(&self) -> String {
+        self.get("FELIX_NAMESPACE", "namespace").unwrap_or_else(|| "default".to_owned())
+    }
+
+    #[cfg(feature = "refresh")]
+    pub(crate) fn credential(&self, file: PathBuf) -> Result<crate::Credential, Error> {
+        let required =
+            |name, field| self.get(name, field).ok_or_else(|| Error::config(format!("{name} is not set")));
+        Ok(crate::Credential {
+            controlplane_url: required("FELIX_CONTROLPLANE_URL", "controlplane_url")?,
+            ca_file: self.get("FELIX_CONTROLPLANE_CA", "controlplane_ca_file").map(PathBuf::from),
+            tenant: required("FELIX_AUTH_TENANT", "tenant")?,
+            file,
+        })
+    }
+
+    fn brokers(&self) -> Vec<String> {
+        let list = |field: &str| self.saved[field].as_array().into_iter().flatten();
+        let others = list("nodes").skip(1).map(|node| &node["broker_addr"]).chain(list("brokers"));
+        let saved =
+            Vec::from_iter([&self.saved["broker_addr"]].into_iter().chain(others).filter_map(Value::as_str));
+        let all = (self.variable)("FELIX_BROKERS").unwrap_or_else(|| saved.join(","));
+        all.split(',').map(str::trim).filter(|broker| !broker.is_empty()).map(str::to_owned).collect()
+    }
+
+    fn with_token(&self, builder: ClientBuilder) -> Result<ClientBuilder, Error> {
+        let credential = self
+            .get("FELIX_CREDENTIAL_FILE", "credential_file")
+            .filter(|_| (self.variable)("FELIX_AUTH_TOKEN_FILE").is_none());
+        match ((self.variable)("FELIX_AUTH_TOKEN"), credential) {
+            (Some(token), _) => Ok(builder.token(token.trim())),
+            #[cfg(feature = "refresh")]
+            (_, Some(file)) => Ok(builder.credential(self.credential(file.into())?)),
+            #[cfg(not(feature = "refresh"))]
+            (_, Some(_)) => Err(Error::config("a credential file needs the `refresh` feature of felix-sdk")),
+            _ => Ok(self
+                .get("FELIX_AUTH_TOKEN_FILE", "token_file")
+                .into_iter()
+                .fold(builder, ClientBuilder::token_file)),
+        }
     }
 }
 
 fn from_variables(variable: Variables<'_>) -> Result<ClientBuilder, Error> {
-    let saved = saved_path(variable)?.as_deref().map(read_saved).transpose()?.unwrap_or_default();
-    let setting = |name, field: &str| variable(name).or_else(|| saved[field].as_str().map(str::to_owned));
-    let namespace = setting("FELIX_NAMESPACE", "namespace");
-    let mut builder = Client::builder().namespace(namespace.as_deref().unwrap_or("default"));
-    let brokers = setting("FELIX_BROKERS", "broker_addr").unwrap_or_default();
-    for broker in brokers.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
-        builder = builder.broker(broker);
-    }
-    let nodes = saved["nodes"].as_array().filter(|_| variable("FELIX_BROKERS").is_none());
-    for broker in nodes.into_iter().flatten().skip(1).filter_map(|node| node["broker_addr"].as_str()) {
-        builder = builder.broker(broker);
-    }
-    if let Some(tenant) = setting("FELIX_AUTH_TENANT", "tenant") {
+    let environment = Environment::read(variable, "FELIX_BROKERS")?;
+    let mut builder = environment.with_token(Client::builder().namespace(environment.namespace()))?;
+    builder = environment.brokers().into_iter().fold(builder, ClientBuilder::broker);
+    if let Some(tenant) = environment.get("FELIX_AUTH_TENANT", "tenant") {
         builder = builder.tenant(tenant);
     }
-    if let Some(token) = variable("FELIX_AUTH_TOKEN") {
-        builder = builder.token(token.trim());
-    } else if let Some(path) = setting("FELIX_AUTH_TOKEN_FILE", "token_file") {
-        builder = builder.token_file(path);
-    }
-    if let Some(path) = setting("FELIX_CA_FILE", "ca_file") {
+    if let Some(path) = environment.get("FELIX_CA_FILE", "ca_file") {
         builder = builder.ca_file(path);
     }
-    if let Some(name) = variable("FELIX_SERVER_NAME") {
+    if let Some(name) = environment.get("FELIX_SERVER_NAME", "server_name") {
         builder = builder.server_name(name);
+    }
+    if let Some(chain) = environment.get("FELIX_CLIENT_CERT_FILE", "client_cert_file") {
+        builder = builder.client_certificate(
+            &chain,
+            environment.get("FELIX_CLIENT_KEY_FILE", "client_key_file").unwrap_or(chain.clone()),
+        );
     }
     Ok(builder)
 }
 
-fn saved_path(variable: Variables<'_>) -> Result<Option<PathBuf>, Error> {
+fn saved_path(variable: Variables<'_>, server: &str) -> Result<Option<PathBuf>, Error> {
     if let Some(path) = variable("FELIX_DEV_FILE") {
         return Ok(Some(path.into()));
     }
@@ -84,17 +148,28 @@ fn saved_path(variable: Variables<'_>) -> Result<Option<PathBuf>, Error> {
         let missing = || Error::config("no directory for contexts; set FELIX_CONTEXT_DIR or HOME");
         return context_path(&name, variable).map(Some).ok_or_else(missing);
     }
-    // The token and CA of a local `felix dev` must not be applied to other brokers unasked.
-    let local = variable("FELIX_BROKERS").is_none();
-    Ok(context_path(DEFAULT_CONTEXT, variable).filter(|path| local && path.exists()))
+    // The token and CA of the default context must not be applied to other servers unasked.
+    Ok(context_path(&current_context(variable), variable)
+        .filter(|path| variable(server).is_none() && path.exists()))
 }
 
 fn read_saved(path: &Path) -> Result<Value, Error> {
     let shown = path.display();
     let text = felix_wire::input::read_text(path)
         .map_err(|error| Error::config(format!("{shown}: {error}; is `felix dev` running?")))?;
-    serde_json::from_str(&text)
-        .map_err(|error| Error::config(format!("{shown} is not a ready file of `felix dev`: {error}")))
+    serde_json::from_str(&text).map_err(|error| {
+        Error::config(format!("{shown} is not a context or a ready file of `felix dev`: {error}"))
+    })
+}
+
+/// The name that `felix context use` selected.
+pub(crate) fn current_context(variable: Variables<'_>) -> String {
+    let selected = current_context_path(variable).and_then(|path| felix_wire::input::read_token(path).ok());
+    selected.unwrap_or_else(|| DEFAULT_CONTEXT.to_owned())
+}
+
+pub(crate) fn current_context_path(variable: Variables<'_>) -> Option<PathBuf> {
+    Some(context_path(DEFAULT_CONTEXT, variable)?.with_file_name("current"))
 }
 
 /// The file of the saved context `name`, or `None` if the environment names no directory for contexts.

@@ -101,8 +101,8 @@ fn nobody_listening_is_unreachable_and_an_answer_that_never_comes_to_a_write_is_
 }
 
 #[test]
-fn https_is_refused_with_a_reason() {
-    let failure = Api::bearer("https://x", Secret::Text("t".to_owned())).unwrap_err();
+fn another_scheme_is_refused_with_a_reason() {
+    let failure = Api::bearer("ftp://x", Secret::Text("t".to_owned())).unwrap_err();
     assert_eq!(failure.kind, Kind::Usage);
     assert!(failure.message.contains("http://"));
 }

@@ -85,7 +85,7 @@ pub fn find_program(name: &str) -> Outcome<PathBuf> {
 }
 
 /// Takes settings in the environment away from a server: they are those of our commands.
-fn forget_settings(command: &mut std::process::Command) {
+pub fn forget_settings(command: &mut std::process::Command) {
     for (name, _) in std::env::vars_os() {
         let ours = name.to_string_lossy().starts_with("FELIX_");
         if ours && !PASSED_ON.iter().any(|passed| name == *passed) {

@@ -1,5 +1,6 @@
 //! `felix cluster`: operations on the cluster as a whole.
 
+pub mod members;
 pub mod orphans;
 mod status;
 
@@ -23,6 +24,18 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// List who changed what, oldest first
+    Audit(#[command(flatten)] OutputArgs),
+    /// List the control plane's instances
+    Members(#[command(flatten)] OutputArgs),
+    /// Print a token with which a new instance joins the control plane's Raft group
+    Invite(members::InviteArgs),
+    /// Replace or remove an instance of the control plane
+    #[command(subcommand)]
+    Member(members::MemberVerb),
+    /// Export and rotate the cluster's certificate authorities
+    #[command(subcommand)]
+    Ca(members::CaVerb),
     /// Show which features are enabled, and which brokers lack them
     Upgrade {
         /// Step to run [default: only show the features]
@@ -74,10 +87,15 @@ impl Verb {
             Verb::Backup { output, .. }
             | Verb::Orphans(output)
             | Verb::Health(output)
+            | Verb::Audit(output)
+            | Verb::Members(output)
             | Verb::Events { output, .. }
             | Verb::Upgrade { output, .. }
             | Verb::Adopt { output, .. }
             | Verb::Discard { output, .. } => *output,
+            Verb::Invite(args) => args.output,
+            Verb::Ca(verb) => verb.output(),
+            Verb::Member(_) => OutputArgs::default(),
         }
     }
 
@@ -88,6 +106,11 @@ impl Verb {
         match self {
             Verb::Health(_) => status::health(context.format, &api),
             Verb::Events { follow, .. } => status::events(context.format, &api, follow),
+            Verb::Audit(_) => status::audit(context.format, &api),
+            Verb::Members(_) => members::list(context.format, &api),
+            Verb::Invite(args) => args.run(&api, None),
+            Verb::Member(verb) => verb.run(&api),
+            Verb::Ca(verb) => verb.run(&api),
             Verb::Upgrade { step, .. } => status::upgrade(context.format, &api, step.is_some()),
             Verb::Backup { file, .. } => backup(context, &api, &file),
             Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),
@@ -109,8 +132,7 @@ fn backup(context: &Context, api: &Api, file: &Path) -> Outcome {
     let Some(rows) = backup["rows"].as_array().filter(|_| backup["sha256"].is_string()) else {
         return Err(Failure::other("the response is not a catalog backup; check --controlplane-url"));
     };
-    private_file::write(file, format!("{backup}\n").as_bytes())
-        .map_err(|error| Failure::other(format!("cannot write {}: {error}", file.display())))?;
+    private_file::save(file, format!("{backup}\n"))?;
     remark("the backup contains signing keys; keep it secret");
     context
         .format

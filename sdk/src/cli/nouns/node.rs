@@ -38,6 +38,21 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Print a token with which a new broker joins the cluster
+    Invite {
+        /// Id for the broker, such as broker-2
+        node_id: String,
+        #[command(flatten)]
+        args: super::cluster::members::InviteArgs,
+    },
+    /// Cut off a compromised broker at once; its id stays unusable until its certificates have expired
+    Evict {
+        /// Broker id, as shown by `felix node ls`
+        node_id: String,
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
+    },
     /// Forget a broker that has left
     Rm {
         /// Broker id, as shown by `felix node ls`
@@ -56,7 +71,8 @@ impl Verb {
             | Verb::Undrain { output, .. }
             | Verb::Deregister { output, .. } => *output,
             Verb::Drain(args) => args.output,
-            Verb::Rm { .. } => OutputArgs::default(),
+            Verb::Invite { args, .. } => args.output,
+            Verb::Rm { .. } | Verb::Evict { .. } => OutputArgs::default(),
         }
     }
 
@@ -93,6 +109,12 @@ impl Verb {
             Verb::Deregister { node_id, yes, .. } => {
                 confirm(&format!("take the broker `{node_id}` out of the cluster"), yes)?;
                 context.format.one(&api.post_empty::<Node>(&["v1", "nodes", &node_id, "deregister"])?)
+            }
+            Verb::Invite { node_id, args } => args.run(&api, Some(node_id)),
+            Verb::Evict { node_id, yes } => {
+                confirm(&format!("evict `{node_id}`; its unreplicated shards become unavailable"), yes)?;
+                api.change(&ureq::http::Method::POST, &["v1", "nodes", &node_id, "evict"], &json!({}))
+                    .map(|()| remark("evicted"))
             }
             Verb::Rm { node_id, yes } => {
                 confirm(&format!("forget the broker `{node_id}`"), yes)?;

@@ -27,6 +27,8 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Show or change a tenant's quota
+    Quota(super::quota::QuotaArgs),
     /// Delete a tenant with everything in it
     Rm {
         /// Tenant id
@@ -41,6 +43,7 @@ impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
             Verb::Ls(output) | Verb::Info { output, .. } | Verb::Create { output, .. } => *output,
+            Verb::Quota(args) => args.output,
             Verb::Rm { .. } => OutputArgs::default(),
         }
     }
@@ -65,6 +68,7 @@ impl Verb {
                 let body = TenantCreate { tenant_id, display_name };
                 show_created(context.format, &api.post::<Tenant>(&all, &body)?)
             }
+            Verb::Quota(args) => args.run(context, &api),
             Verb::Rm { tenant_id, yes } => {
                 confirm(&format!("delete the tenant `{tenant_id}` and everything in it"), yes)?;
                 let gone = api.delete(&["v1", "tenants", &tenant_id]);

@@ -1,17 +1,23 @@
-//! `felix token`: development tokens from a running `felix dev`, and what a token says.
+//! `felix token`: creating, exchanging, inspecting and revoking tokens.
 
-use std::io::{self, Write};
-use std::path::PathBuf;
+mod certificate;
+
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use felix_wire::control::{Audience, Claims, DevTokenAnswer, DevTokenRequest, Permission};
+use felix_wire::control::{
+    Audience, Claims, DelegateRequest, DelegatedToken, DevTokenAnswer, DevTokenRequest, ExchangeRequest,
+    IssuedToken, Permission, RevokeRequest, Revoked, TOKEN_EXCHANGE_GRANT,
+};
 use felix_wire::input;
 
-use super::{Api, Context, Failure, Format, Outcome, OutputArgs, remark};
+use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm};
 use crate::cli::claims::claims;
 use crate::cli::date;
-use crate::cli::failure::output_failed;
+use crate::cli::private_file;
+use crate::cli::settings::{Secret, Settings};
 use crate::token::one_token;
 
 /// Who a token is for.
@@ -22,8 +28,17 @@ pub enum AudienceArg {
     Controlplane,
 }
 
+impl From<AudienceArg> for Audience {
+    fn from(audience: AudienceArg) -> Audience {
+        match audience {
+            AudienceArg::Broker => Audience::Broker,
+            AudienceArg::Controlplane => Audience::ControlPlane,
+        }
+    }
+}
+
 /// Every action, with the objects that it is about and what it lets do.
-const RIGHTS: &str = "\
+pub const RIGHTS: &str = "\
 A permission is ACTION:OBJECT. A * matches a whole name and everything below it.
 
 For brokers:
@@ -42,12 +57,12 @@ For the control plane (--audience controlplane):
   tenant.manage     tenant:TENANT                    everything in the tenant; cluster:* for tenants themselves
   node.view         cluster:*                        brokers and who serves which shard
   node.manage       cluster:*, or node:NODE          drain and remove brokers; be that broker
-
-Known and used by nothing yet: rbac.view, rbac.policy.manage, rbac.assignment.manage, token.delegate";
+  rbac.view, rbac.policy.manage, rbac.assignment.manage   any object   the rules on what it contains
+  token.delegate    tenant:TENANT                    act for users, as a gateway";
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
-    /// Create and print a token for a `felix dev` cluster
+    /// Create and print a token; for one that renews itself, see `felix key create`
     #[command(after_help = RIGHTS)]
     Create {
         /// Permission to grant, such as stream.publish:stream:demo/default/* (see below); repeatable
@@ -65,6 +80,55 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Exchange an identity provider's token, and print the Felix token
+    Exchange {
+        /// File with the OIDC token, or - for standard input (the default)
+        file: Option<PathBuf>,
+        /// Keep only this permission; repeatable
+        #[arg(long, value_name = "ACTION:OBJECT", value_parser = permission)]
+        permission: Option<Vec<String>>,
+        /// Server that will accept the token
+        #[arg(long, value_enum, default_value = "broker")]
+        audience: AudienceArg,
+        /// Save the refresh token here, for --credential-file
+        #[arg(long, value_name = "FILE")]
+        save: Option<PathBuf>,
+        /// Let the gateway with this control-plane token delegate the new token
+        #[arg(long, value_name = "FILE")]
+        actor_token_file: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Print a current token of your context or --credential-file, for other tools
+    Refresh {
+        /// Server that will accept the token
+        #[arg(long, value_enum, default_value = "broker")]
+        audience: AudienceArg,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// As a gateway, print a token for acting on behalf of a user
+    Delegate {
+        /// File with the user's broker token, or - for standard input (the default)
+        file: Option<PathBuf>,
+        /// Keep only this permission; repeatable
+        #[arg(long, value_name = "ACTION:OBJECT", value_parser = permission)]
+        permission: Option<Vec<String>>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Void all tokens, refresh tokens and keys of a principal, on open connections too
+    Revoke {
+        /// The `sub` claim of its tokens
+        principal: String,
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Issue a client certificate, for brokers that bind tokens to certificates
+    Certificate(certificate::CertificateArgs),
     /// Show a token's claims without verifying them
     Info {
         /// Token file, or - for standard input (the default)
@@ -77,37 +141,83 @@ pub enum Verb {
 impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
-            Verb::Create { output, .. } | Verb::Info { output, .. } => *output,
+            Verb::Create { output, .. }
+            | Verb::Info { output, .. }
+            | Verb::Exchange { output, .. }
+            | Verb::Refresh { output, .. }
+            | Verb::Delegate { output, .. }
+            | Verb::Revoke { output, .. } => *output,
+            Verb::Certificate(_) => OutputArgs::default(),
         }
     }
 
     /// # Errors
-    /// `Usage` without a `felix dev` or for what is no token, else what the control plane said.
+    /// `Usage` for what is no token, else what the control plane said.
     pub fn run(self, context: &Context) -> Outcome {
+        let settings = &context.settings;
         match self {
             Verb::Create { permission, ttl, audience, principal, .. } => {
-                let (url, secret) = context.settings.bootstrap()?;
-                let api = Api::bootstrap(url, secret.clone())?;
                 let request = DevTokenRequest {
                     principal,
                     permissions: permission,
                     ttl_seconds: Some(ttl.as_secs()),
-                    audience: match audience {
-                        AudienceArg::Broker => Audience::Broker,
-                        AudienceArg::Controlplane => Audience::ControlPlane,
-                    },
+                    audience: audience.into(),
                 };
-                show(context, &mint(&api, context.settings.tenant()?, &request)?)
+                let answer = match settings.bootstrap() {
+                    Some((url, secret)) => {
+                        mint(&Api::bootstrap(url, secret.clone())?, settings.tenant()?, &request)?
+                    }
+                    None => {
+                        Api::of(settings)?
+                            .post(&["v1", "tenants", settings.tenant()?, "tokens"], &request)?
+                            .document
+                    }
+                };
+                show(context, &answer, &answer.felix_token)
             }
-            Verb::Info { file, .. } => {
-                let text = match file.filter(|path| path.as_os_str() != "-") {
-                    Some(path) => input::read_text(&path)
-                        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?,
-                    None => input::read_text_from(io::stdin())
-                        .map_err(|error| Failure::usage(format!("standard input: {error}")))?,
+            Verb::Exchange { file, permission: permissions, audience, save, actor_token_file, .. } => {
+                let actor_token = actor_token_file.map(|file| read(Some(&file))).transpose()?;
+                let request = ExchangeRequest {
+                    permissions,
+                    audience: audience.into(),
+                    actor_token,
+                    ..ExchangeRequest::default()
                 };
-                let text = one_token(&text).map_err(Failure::usage)?;
-                let claims = claims(text).ok_or_else(|| Failure::usage("this is not a token"))?;
+                let issued = exchange(settings, &Secret::Text(read(file.as_deref())?), &request)?;
+                save.iter().try_for_each(|file| private_file::save(file, &issued.refresh_token))?;
+                show(context, &issued, &issued.felix_token)
+            }
+            Verb::Refresh { audience, .. } => {
+                let secret = match audience {
+                    AudienceArg::Broker => settings.token()?,
+                    AudienceArg::Controlplane => settings
+                        .controlplane_token()
+                        .ok_or_else(|| Failure::usage("pass --credential-file"))?,
+                };
+                let token = secret.read()?;
+                show(context, &serde_json::json!({"felix_token": token}), &token)
+            }
+            Verb::Delegate { file, permission: permissions, .. } => {
+                let (grant_type, subject_token) = (TOKEN_EXCHANGE_GRANT.to_owned(), read(file.as_deref())?);
+                let request =
+                    DelegateRequest { grant_type, subject_token, subject_token_type: None, permissions };
+                let path = ["v1", "tenants", settings.tenant()?, "token", "delegate"];
+                let delegated: DelegatedToken = Api::of(settings)?.post(&path, &request)?.document;
+                show(context, &delegated, &delegated.access_token)
+            }
+            Verb::Revoke { principal, yes, .. } => {
+                confirm(&format!("void every credential of `{principal}`"), yes)?;
+                let path = ["v1", "tenants", settings.tenant()?, "refresh-tokens", "revoke"];
+                context.format.one(
+                    &Api::of(settings)?
+                        .post::<Revoked>(&path, &RevokeRequest { principal_id: principal })?
+                        .document,
+                )
+            }
+            Verb::Certificate(args) => args.run(settings),
+            Verb::Info { file, .. } => {
+                let claims =
+                    claims(&read(file.as_deref())?).ok_or_else(|| Failure::usage("this is not a token"))?;
                 match context.format {
                     Format::Json => context.format.one(&claims),
                     Format::Table => context.format.one(&readable(&claims, date::now_s())?),
@@ -126,17 +236,33 @@ pub fn mint(api: &Api, tenant: &str, request: &DevTokenRequest) -> Outcome<DevTo
     api.post(&path, request).map(|answer| answer.document)
 }
 
-fn show(context: &Context, answer: &DevTokenAnswer) -> Outcome {
-    if context.format == Format::Json {
-        return context.format.one(answer);
-    }
-    // Alone on standard output, so that it can be redirected into a token file.
-    writeln!(io::stdout(), "{}", answer.felix_token).map_err(|error| output_failed(&error))?;
-    remark(&format!("valid for {} s", answer.expires_in));
-    Ok(())
+/// Exchanges an identity provider's token.
+///
+/// # Errors
+/// What the control plane said.
+pub fn exchange(settings: &Settings, id_token: &Secret, request: &ExchangeRequest) -> Outcome<IssuedToken> {
+    let api = Api::of_bearer(settings, id_token.clone())?;
+    Ok(api.post(&["v1", "tenants", settings.tenant()?, "token", "exchange"], request)?.document)
 }
 
-fn permission(text: &str) -> Result<String, String> {
+/// Reads a token from a file or standard input.
+///
+/// # Errors
+/// `Usage` when that holds anything else.
+pub fn read(file: Option<&Path>) -> Outcome<String> {
+    let text = match file.filter(|path| path.as_os_str() != "-") {
+        Some(path) => input::read_text(path).map_err(|error| format!("{}: {error}", path.display())),
+        None => input::read_text_from(io::stdin()).map_err(|error| format!("standard input: {error}")),
+    };
+    text.and_then(|text| Ok(one_token(&text)?.to_owned())).map_err(Failure::usage)
+}
+
+fn show(context: &Context, answer: &impl serde::Serialize, token: &str) -> Outcome {
+    let seconds = claims(token).map_or(0, |claims| claims.exp.saturating_sub(date::now_s()));
+    context.format.secret(answer, token, &format!("valid for {seconds} s"))
+}
+
+pub fn permission(text: &str) -> Result<String, String> {
     Permission::parse(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 

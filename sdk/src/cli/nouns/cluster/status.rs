@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{ClusterEvent, ClusterHealth, FleetFeatures};
+use felix_wire::control::{AuditEntry, ClusterEvent, ClusterHealth, FleetFeatures};
 use felix_wire::input::escape;
 use serde_json::{Value, json};
 
@@ -64,6 +64,14 @@ pub(super) fn events(format: Format, api: &Api, follow: bool) -> Outcome {
             events => events?,
         };
     }
+}
+
+pub(super) fn audit(format: Format, api: &Api) -> Outcome {
+    let entries: Vec<AuditEntry> = api.list(&["v1", "audit"], "").map_err(too_old)?;
+    format.rows(&entries, &["TIME", "ACTOR", "ADDRESS", "ACTION", "OBJECT"], |entry| {
+        let time = date::show(entry.at_millis / 1_000, date::now_s());
+        vec![time, entry.actor.clone(), entry.address.clone(), entry.action.clone(), entry.object.clone()]
+    })
 }
 
 pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {

@@ -1,0 +1,189 @@
+//! `felix init`: the configuration, CAs, first tenant and admin context of a production cluster.
+//! Invariants: it writes only into a new or empty directory, and never replaces a context; after a failure it can be run again.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use clap::Args;
+use felix_wire::control::{Initialized, NameKind, check_name};
+use rustls_pki_types::ServerName;
+use serde_json::{Value, json};
+
+use super::context::{self, Saved};
+use super::dev::{find_program, forget_settings};
+use super::failure::{Failure, Outcome};
+use super::nouns::cluster::members::export_authorities;
+use super::output::{Format, OutputArgs, print_line};
+use super::private_file;
+use super::settings::TargetArgs;
+
+/// The tenant and the context, unless `--tenant` and `--context` name them.
+const DEFAULT_NAME: &str = "main";
+const NODE_ID: &str = "broker-1";
+
+#[derive(Clone, Debug, Args)]
+#[command(
+    after_help = "The tenant and the new context are named `main`, unless you pass --tenant or --context."
+)]
+pub struct InitArgs {
+    /// New or empty directory for the configuration, keys and data
+    dir: PathBuf,
+    /// Name or address at which other machines reach this one
+    #[arg(long, default_value = "127.0.0.1")]
+    host: String,
+    /// TCP port of the API; the next two are for brokers and for metrics
+    #[arg(long, default_value_t = 8443, value_parser = clap::value_parser!(u16).range(1..65_534))]
+    port: u16,
+    /// UDP port of the first broker; the next two are for other brokers and for metrics
+    #[arg(long, default_value_t = 5000, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65_534))]
+    broker_port: u16,
+    /// Start as a Raft group of one, which more instances can join
+    #[arg(long, conflicts_with = "postgres_url")]
+    raft: bool,
+    /// Keep the catalog in this empty PostgreSQL database
+    #[arg(long, value_name = "URL", env = "FELIX_CONTROLPLANE_POSTGRES_URL", hide_env_values = true)]
+    postgres_url: Option<String>,
+    /// CA to trust for PostgreSQL (PEM) instead of the system's
+    #[arg(long, value_name = "FILE", requires = "postgres_url")]
+    postgres_ca: Option<PathBuf>,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+impl InitArgs {
+    pub fn run(self, flags: &TargetArgs) -> Outcome {
+        let [tenant, name] =
+            [&flags.tenant, &flags.context].map(|flag| flag.as_deref().unwrap_or(DEFAULT_NAME));
+        check_name(NameKind::Tenant, tenant).map_err(|error| Failure::usage(error.to_string()))?;
+        if ServerName::try_from(self.host.as_str()).is_err()
+            || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+        {
+            return Err(Failure::usage(
+                "--host must be a DNS name or an IP address of this machine, without a port",
+            ));
+        }
+        let (program, context_file) = (find_program("felix-ctrl")?, context::path_for(name)?);
+        let dir = self.new_directory()?;
+        if context_file.exists() {
+            return Err(Failure::usage(format!(
+                "the context `{name}` exists; pass --context NAME, or run `felix context rm {name}`"
+            )));
+        }
+        let created = self.create_catalog(&program, &dir, tenant).inspect_err(|_| {
+            ["store.key", "ctrl.toml"].iter().for_each(|file| _ = std::fs::remove_file(dir.join(file)));
+        })?;
+        private_file::save(&dir.join("admin.key"), created.admin_key + "\n")?;
+        private_file::save(&dir.join("broker.token"), created.join_token + "\n")?;
+        private_file::save(&dir.join("broker.toml"), self.broker_config(&dir))?;
+        let [ca_file, controlplane_ca_file, _] = export_authorities(&created.authorities, &dir)?.map(Some);
+        let saved = Saved {
+            brokers: Some(vec![self.address(self.broker_port)]),
+            controlplane_url: Some(format!("https://{}", self.address(self.port))),
+            tenant: Some(tenant.to_owned()),
+            ca_file,
+            controlplane_ca_file,
+            credential_file: Some(dir.join("admin.key")),
+            controlplane_credential_file: Some(dir.join("admin.key")),
+            ..Saved::default()
+        };
+        saved.write(&context_file)?;
+        context::make_current(name)?;
+        let (cluster_id, shown) = (created.cluster_id, self.dir.display());
+        match self.output.output {
+            Format::Json => Format::Json
+                .one(&json!({"cluster_id": cluster_id, "dir": dir, "context": name, "tenant": tenant})),
+            Format::Table => print_line(&format!(
+                "Created cluster {cluster_id} with tenant {tenant}. Start it with:\n\n  \
+                 felix-ctrl --config {shown}/ctrl.toml\n  felix-broker --config {shown}/broker.toml\n\n\
+                 Keep a copy of store.key and admin.key: backups are useless without them.{}",
+                if self.is_local() {
+                    "\nOnly this machine can reach the cluster; --host changes that."
+                } else {
+                    ""
+                }
+            )),
+        }
+    }
+
+    fn new_directory(&self) -> Outcome<PathBuf> {
+        let invalid = |why: String| Failure::usage(format!("{}: {why}", self.dir.display()));
+        let dir = std::path::absolute(&self.dir).map_err(|error| invalid(error.to_string()))?;
+        let entries = private_file::make_folder(&dir)
+            .and_then(|()| dir.read_dir())
+            .map_err(|error| invalid(error.to_string()))?;
+        match entries.flatten().any(|entry| entry.file_name() != "lost+found") {
+            true => Err(invalid("the directory is not empty; choose a new one".to_owned())),
+            false if dir.to_str().is_none() => Err(invalid("the path is not UTF-8".to_owned())),
+            false => Ok(dir),
+        }
+    }
+
+    fn create_catalog(&self, program: &Path, dir: &Path, tenant: &str) -> Outcome<Initialized> {
+        let store_key: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
+        private_file::save(&dir.join("store.key"), store_key + "\n")?;
+        private_file::save(&dir.join("ctrl.toml"), self.ctrl_config(dir))?;
+        let mut command = Command::new(program);
+        forget_settings(command.arg("--config").arg(dir.join("ctrl.toml")).args(["init", tenant, NODE_ID]));
+        let output =
+            command.output().map_err(|error| Failure::other(format!("{}: {error}", program.display())))?;
+        serde_json::from_slice(&output.stdout)
+            .map_err(|_| Failure::other(String::from_utf8_lossy(&output.stderr).trim()))
+    }
+
+    fn ctrl_config(&self, dir: &Path) -> String {
+        let postgres_ca = self.postgres_ca.as_ref().and_then(|path| std::path::absolute(path).ok());
+        toml(&[
+            ("bind", json!(self.bind(self.port))),
+            ("peer_bind", json!(self.bind(self.port + 1))),
+            ("metrics_bind", json!(format!("127.0.0.1:{}", self.port + 2))),
+            ("advertise_host", json!(self.host)),
+            ("tls_auto", json!(true)),
+            ("store_key_file", json!(dir.join("store.key"))),
+            ("data_dir", json!(self.postgres_url.is_none().then(|| dir.join("ctrl")))),
+            ("storage_backend", json!(self.raft.then_some("raft"))),
+            ("postgres_url", json!(self.postgres_url)),
+            ("postgres_ca", json!(postgres_ca.map(|path| path.to_string_lossy().into_owned()))),
+        ])
+    }
+
+    fn broker_config(&self, dir: &Path) -> String {
+        toml(&[
+            ("join_token_file", json!(dir.join("broker.token"))),
+            ("data_dir", json!(dir.join("broker"))),
+            ("quic_bind", json!(self.bind(self.broker_port))),
+            ("peer_bind", json!(self.bind(self.broker_port + 1))),
+            ("metrics_bind", json!(format!("127.0.0.1:{}", self.broker_port + 2))),
+            ("client_advertise_addr", json!(self.address(self.broker_port))),
+        ])
+    }
+
+    fn is_local(&self) -> bool {
+        self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    }
+
+    fn bind(&self, port: u16) -> SocketAddr {
+        let ip = match self.host.parse() {
+            Ok(ip) if self.is_local() => ip,
+            Ok(IpAddr::V6(_)) => IpAddr::from([0u16; 8]),
+            _ if self.is_local() => IpAddr::from([127, 0, 0, 1]),
+            _ => IpAddr::from([0, 0, 0, 0]),
+        };
+        SocketAddr::new(ip, port)
+    }
+
+    fn address(&self, port: u16) -> String {
+        self.host
+            .parse()
+            .map_or_else(|_| format!("{}:{port}", self.host), |ip| SocketAddr::new(ip, port).to_string())
+    }
+}
+
+/// JSON strings and booleans are valid TOML.
+fn toml(settings: &[(&str, Value)]) -> String {
+    settings
+        .iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(key, value)| format!("{key} = {value}\n"))
+        .collect()
+}

@@ -1,0 +1,155 @@
+//! Gets tokens from the control plane with a service key or a refresh token.
+//! Invariants: processes that share a refresh token take turns, and its successor is stored before anything else happens;
+//! the latest token is cached next to the credential, so that short commands work while the control plane is down.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use felix_wire::control::{Audience, Claims, IssuedToken, RefreshRequest};
+use felix_wire::input::{read_text, read_token, write_private};
+use ureq::http::Method;
+
+use crate::client::ClientBuilder;
+use crate::http::{Http, path};
+
+/// A refresh whose response was lost can be repeated for ten seconds.
+const ATTEMPTS: u32 = 3;
+const RETRY_GAP: Duration = Duration::from_millis(200);
+
+/// A file with a service key (`felix key create`) or a refresh token (`felix token exchange`), and where to use it.
+///
+/// A refresh token is replaced at each use, so its directory must be writable. A service key may be read-only and shared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credential {
+    pub(crate) controlplane_url: String,
+    pub(crate) ca_file: Option<PathBuf>,
+    pub(crate) tenant: String,
+    pub(crate) file: PathBuf,
+}
+
+/// Why a credential gave no token.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CredentialError {
+    #[error("{0}")]
+    Unusable(String),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Credential {
+    /// `controlplane_url` may list several instances, separated by commas.
+    pub fn new(
+        controlplane_url: impl Into<String>,
+        tenant: impl Into<String>,
+        file: impl Into<PathBuf>,
+    ) -> Credential {
+        Credential {
+            controlplane_url: controlplane_url.into(),
+            ca_file: None,
+            tenant: tenant.into(),
+            file: file.into(),
+        }
+    }
+
+    /// Trusts the PEM certificates in this file for the control plane, instead of the system's.
+    #[must_use]
+    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Credential {
+        self.ca_file = Some(path.into());
+        self
+    }
+
+    /// A token other than `spent`. Blocking.
+    pub(crate) fn token(&self, audience: Audience, spent: Option<&str>) -> Result<String, CredentialError> {
+        // Without a writable directory there is no lock, and no cache.
+        let lock = File::create(self.sibling("lock")).and_then(|file| file.lock().map(|()| file));
+        let secret = read_token(&self.file).map_err(|error| self.unusable(&error))?;
+        let Some((id, _)) = secret.split_once('.').filter(|(_, rest)| !rest.contains('.')) else {
+            return Err(self.unusable(&"expected a service key from `felix key create`, or a refresh token"));
+        };
+        let (cache, owner) = (self.sibling(audience.as_str()), format!("{id} {} ", self.tenant));
+        let cached = read_text(&cache).ok().and_then(|text| Some(text.strip_prefix(&owner)?.to_owned()));
+        let cached = cached.filter(|token| Some(token.as_str()) != spent);
+        let left = cached.as_deref().and_then(life_left).unwrap_or(0.0);
+        if let Some(token) = cached.clone().filter(|_| left > 0.5) {
+            return Ok(token);
+        }
+        let issued = match self.refresh(&secret, audience) {
+            Err(error @ CredentialError::Unreachable(_)) => {
+                return cached.filter(|_| left > 0.0).ok_or(error);
+            }
+            issued => issued?,
+        };
+        if issued.refresh_token != secret {
+            write_private(&self.file, issued.refresh_token.as_bytes())
+                .map_err(|error| self.unusable(&error))?;
+        }
+        _ = lock.and_then(|_held| write_private(&cache, (owner + &issued.felix_token).as_bytes()));
+        Ok(issued.felix_token)
+    }
+
+    fn refresh(&self, secret: &str, audience: Audience) -> Result<IssuedToken, CredentialError> {
+        let http =
+            Http::new(&self.controlplane_url, self.ca_file.as_deref()).map_err(CredentialError::Unusable)?;
+        let request = RefreshRequest { refresh_token: secret.to_owned(), audience: Some(audience) };
+        let body = serde_json::to_vec(&request).map_err(|error| self.unusable(&error))?;
+        let (target, mut attempts) =
+            (path(&["v1", "tenants", &self.tenant, "token", "refresh"]), 1..=ATTEMPTS);
+        loop {
+            let (why, may_pass) = match http.send(&Method::POST, &target, None, Some(&body)) {
+                Ok(response) if response.status >= 500 || response.status == 429 => {
+                    (response.message(), true)
+                }
+                Ok(response) => {
+                    let issued =
+                        serde_json::from_slice(&response.body).ok().filter(|_| response.is_success());
+                    return issued.ok_or_else(|| {
+                        CredentialError::Refused(format!("{}: {}", self.file.display(), response.message()))
+                    });
+                }
+                Err(failure) => (failure.to_string(), !failure.was_never_sent()),
+            };
+            if !may_pass || attempts.next() == Some(ATTEMPTS) {
+                return Err(CredentialError::Unreachable(why));
+            }
+            std::thread::sleep(RETRY_GAP);
+        }
+    }
+
+    fn sibling(&self, suffix: &str) -> PathBuf {
+        self.file.with_added_extension(suffix)
+    }
+
+    fn unusable(&self, why: &dyn std::fmt::Display) -> CredentialError {
+        CredentialError::Unusable(format!("{}: {why}", self.file.display()))
+    }
+}
+
+/// The fraction of a token's life that is left.
+fn life_left(token: &str) -> Option<f64> {
+    let claims: Claims =
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
+    let left = claims.exp as f64 - UNIX_EPOCH.elapsed().ok()?.as_secs_f64();
+    Some(left / claims.exp.saturating_sub(claims.iat).max(1) as f64)
+}
+
+impl ClientBuilder {
+    /// Gets tokens from the control plane and renews them before they expire. This also sets the tenant.
+    pub fn credential(self, credential: Credential) -> Self {
+        let last = Arc::new(Mutex::new(None::<String>));
+        self.tenant(&credential.tenant).token_provider(move || {
+            let (credential, last) = (credential.clone(), Arc::clone(&last));
+            let fetch = move || {
+                let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+                let token = credential.token(Audience::Broker, last.as_deref())?;
+                Ok(last.insert(token).clone())
+            };
+            async { tokio::task::spawn_blocking(fetch).await? }
+        })
+    }
+}
