@@ -1,0 +1,119 @@
+"""A production cluster on loopback, set up with `felix init` as an operator would."""
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import socket
+import ssl
+import subprocess
+import urllib.error
+import urllib.request
+
+from processes import ReadyFile, end, program, start
+
+
+def free_block(size=3):
+    """The first of `size` consecutive free ports. They are below those of `test_manual` and those given for port 0."""
+    while True:
+        first = random.SystemRandom().randrange(10_000, 20_000 - size)
+        with contextlib.suppress(OSError), contextlib.ExitStack() as held:
+            for port in range(first, first + size):
+                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+                    held.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
+            return first
+
+
+class Server:
+    """One felix-ctrl or felix-broker process, which can be restarted."""
+
+    def __init__(self, directory, name, arguments):
+        self.arguments, self.log, self.ready_file = arguments, directory / f"{name}.log", directory / f"{name}.json"
+
+    def spawn(self):
+        self.ready_file.unlink(missing_ok=True)
+        self.process = start([*self.arguments, f"--ready-file={self.ready_file}"], self.log)
+        return self
+
+    def wait(self):
+        self.ready = ReadyFile(self.ready_file).wait(self.process, self.log)
+        return self
+
+    def start(self):
+        return self.spawn().wait()
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def stop(self):
+        return end(self.process)
+
+
+class Deployment(contextlib.AbstractContextManager):
+    """Tenant `main` with an admin context. No server runs until `ctrl` or `broker` starts one."""
+
+    def __init__(self, directory, *init_flags):
+        self.directory, self.files, self.servers = directory, directory / "cluster", []
+        self.env = {"HOME": str(directory), "XDG_CONFIG_HOME": ""}
+        port = free_block(6)
+        self.url = f"https://127.0.0.1:{port}"
+        self.run("init", self.files, f"--port={port}", f"--broker-port={port + 3}", *init_flags)
+        self._tls = ssl.create_default_context(cafile=self.files / "controlplane-ca.pem")
+
+    def __exit__(self, *_):
+        for server in reversed(self.servers):
+            server.kill()
+        shutil.rmtree(self.files)
+
+    def server(self, binary, name, *flags):
+        """A server that has not started yet."""
+        self.servers.append(Server(self.directory, name, [program(binary), "--shutdown-predrain-ms=0", *flags]))
+        return self.servers[-1]
+
+    def ctrl(self, *flags):
+        return self.server("felix-ctrl", "ctrl", f"--config={self.files / 'ctrl.toml'}", *flags).start()
+
+    def broker(self, *flags, name="broker-1"):
+        """Starts the broker that `felix init` configured, or invites and starts another one."""
+        own = [f"--config={self.files / 'broker.toml'}"]
+        if name != "broker-1":
+            (self.files / f"{name}.token").write_text(self.run("node", "invite", name).stdout)
+            port = free_block()
+            own = [f"--join-token-file={self.files / name}.token", f"--data-dir={self.files / name}"]
+            own += [f"--{kind}-bind=127.0.0.1:{port + at}" for at, kind in enumerate(["quic", "peer", "metrics"])]
+        return self.server("felix-broker", name, *own, "--cores=0", "--pin=false", "--spin-us=0", *flags).start()
+
+    def spawn(self, *arguments, env=()):
+        """Starts a `felix` command with text pipes."""
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        command = [program("felix"), *map(str, arguments)]
+        return start(command, os.devnull, env=self.env | dict(env), cwd=self.directory, text=True, **pipes)
+
+    def run(self, *arguments, stdin="", env=(), check=True):
+        process = self.spawn(*arguments, env=env)
+        stdout, stderr = process.communicate(stdin, 120)
+        assert not check or process.returncode == 0, (arguments, stderr)
+        return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
+
+    def json(self, *arguments, **more):
+        return json.loads(self.run(*arguments, "--output=json", **more).stdout)
+
+    def http(self, method, path, body=None, token=None, url=None):
+        """Returns the status and the JSON body, if there is one."""
+        headers = {"content-type": "application/json"} | ({"authorization": f"Bearer {token}"} if token else {})
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request((url or self.url) + path, data, headers, method=method)
+        try:
+            with urllib.request.urlopen(request, timeout=20, context=self._tls) as response:
+                status, text = response.status, response.read()
+        except urllib.error.HTTPError as error:
+            status, text = error.code, error.read()
+        return status, json.loads(text) if text else None
+
+    def admin_token(self, audience="felix-controlplane", url=None):
+        body = {"refresh_token": (self.files / "admin.key").read_text().strip(), "audience": audience}
+        status, issued = self.http("POST", "/v1/tenants/main/token/refresh", body, url=url)
+        assert status == 200, issued
+        return issued["felix_token"]
