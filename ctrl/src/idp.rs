@@ -21,9 +21,8 @@ use crate::vault::fingerprint;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 64 << 10;
-/// The least time from one fetch to the next, after a success and after a failure.
-const REFETCH_GAP: Duration = Duration::from_secs(30);
-const RETRY_GAP: Duration = Duration::from_secs(5);
+/// The least time from one fetch to the next, and so the longest that a provider's new key is rejected.
+const REFETCH_GAP: Duration = Duration::from_secs(5);
 /// Keys are fetched again at this age, and keep working through an outage up to the second.
 const KEYS_FRESH: Duration = Duration::from_secs(300);
 const KEYS_USABLE: Duration = Duration::from_secs(24 * 3_600);
@@ -165,14 +164,12 @@ impl Provider {
         }
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch_keys(&settings, &idp)).await;
         let now = clock::since_boot();
+        *next_fetch = now + REFETCH_GAP;
         match fetched.unwrap_or_else(|_| Err("timed out".to_owned())) {
-            Ok(all) => {
-                (*self.keys(), *next_fetch) =
-                    (Keys { all, fetched_at: now, failing: false }, now + REFETCH_GAP)
-            }
+            Ok(all) => *self.keys() = Keys { all, fetched_at: now, failing: false },
             Err(error) => {
                 tracing::warn!(issuer = idp.issuer, error, "cannot get an identity provider's keys");
-                (self.keys().failing, *next_fetch) = (true, now + RETRY_GAP);
+                self.keys().failing = true;
             }
         }
     }
