@@ -79,7 +79,7 @@ pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Appli
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     plane.metrics.shards_unplaceable.set(count(plan.unplaceable.len()));
     let mut total = Applied::default();
-    for seats in plan.seats.chunks(SEATS_PER_WRITE_MAX) {
+    for seats in plan.seats.chunks(SEATS_PER_WRITE_MAX).take_while(|_| !plane.is_draining()) {
         let seats = seats.to_vec();
         let applied = plane.ledger.write(move |tx| assignment::apply(tx, token, &seats)).await?;
         total.written += applied.written;

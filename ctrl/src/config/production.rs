@@ -41,10 +41,6 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         (config.tls_cert.is_some() != config.tls_key.is_some(), "tls_cert and tls_key must be set together"),
         (config.peer_bind.is_some_and(is_wildcard), "peer_bind is a wildcard address, so set advertise_host"),
         (
-            backend == Postgres && is_wildcard(config.bind),
-            "bind is a wildcard address, so PostgreSQL instances need advertise_host",
-        ),
-        (
             matches!(backend, Raft | Postgres)
                 && config.bootstrap_listener().is_some_and(|addr| !addr.ip().is_loopback()),
             "with Raft or PostgreSQL, bootstrap_bind must be a loopback address",

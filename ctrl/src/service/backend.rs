@@ -25,6 +25,11 @@ pub enum Backend {
 impl Backend {
     pub fn open(config: &Config, settings: &Settings) -> Result<Backend, ServiceError> {
         if config.postgres().is_some() {
+            // Not a rule of the configuration, because `restore` and `recover` listen nowhere.
+            if config.bind.ip().is_unspecified() && config.advertise_host.is_none() {
+                let why = "bind is a wildcard address, so PostgreSQL instances need advertise_host";
+                return Err(ServiceError::Other(why.to_owned()));
+            }
             return Ok(Backend::Postgres);
         }
         let Some(directory) = config.store_folder() else {

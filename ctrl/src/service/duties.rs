@@ -94,6 +94,9 @@ async fn stay_active(front: &Front, group: &Group, active: Arc<Active>) {
     while (!plane.is_draining() || *front.draining.borrow()) && active.confirm().await {
         _ = tokio::time::timeout(GROUP_CHECK, roles.changed()).await;
     }
+    if !plane.is_draining() {
+        tracing::warn!("cannot confirm that this instance is still active");
+    }
     front.serving.send_replace(Serving::Nobody);
     plane.begin_drain();
 }

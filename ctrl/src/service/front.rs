@@ -60,14 +60,14 @@ pub enum Serving {
 pub struct Active {
     pub plane: Arc<Plane>,
     /// `None` for a standalone instance.
-    pub confirmer: Option<Confirmer>,
+    pub confirmer: Option<Arc<Confirmer>>,
     public: Router,
     bootstrap: Router,
     operations: Router,
 }
 
 impl Active {
-    pub fn new(plane: Arc<Plane>, confirmer: Option<Confirmer>) -> Arc<Active> {
+    pub fn new(plane: Arc<Plane>, confirmer: Option<Arc<Confirmer>>) -> Arc<Active> {
         let [public, bootstrap, operations] =
             [api::public, api::bootstrap, api::operations].map(|routes| routes(Arc::clone(&plane)));
         Arc::new(Active { plane, confirmer, public, bootstrap, operations })

@@ -157,12 +157,22 @@ pub struct Confirmer {
 }
 
 impl Confirmer {
-    pub fn new(group: Group, epoch: u64) -> Confirmer {
-        Confirmer { group, epoch, started: AtomicU64::new(0), succeeded: Mutex::new(0) }
+    pub fn new(group: Group, epoch: u64) -> Arc<Confirmer> {
+        Arc::new(Confirmer { group, epoch, started: AtomicU64::new(0), succeeded: Mutex::new(0) })
+    }
+
+    /// Runs on the store's runtime, so that a busy request thread is not mistaken for a lost majority.
+    pub async fn confirm(self: &Arc<Self>) -> bool {
+        let runtime = match &self.group {
+            Group::Raft(raft) => &raft.runtime,
+            Group::Postgres(postgres) => &postgres.runtime,
+        };
+        let confirmer = Arc::clone(self);
+        runtime.spawn(async move { confirmer.check().await }).await.unwrap_or(false)
     }
 
     /// Concurrent callers share a check, but only one that started after they were called.
-    pub async fn confirm(&self) -> bool {
+    async fn check(&self) -> bool {
         let before = self.started.load(Ordering::SeqCst);
         let confirm = async {
             let mut succeeded = self.succeeded.lock().await;

@@ -74,7 +74,7 @@ pub struct PostgresStore {
     /// The highest commit number seen. A lower one means that the database was rolled back.
     highest: AtomicI64,
     resigned: AtomicBool,
-    runtime: Handle,
+    pub(super) runtime: Handle,
 }
 
 /// Where the database stands.

@@ -14,8 +14,8 @@ mod tests;
 use std::collections::BTreeSet;
 use std::io::{self, Cursor};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLockReadGuard};
 use std::time::Duration;
 
 use felix_wire::control::{Instance, MemberView, RandomId};
@@ -28,6 +28,7 @@ pub use self::files::RaftFiles;
 use self::network::Network;
 use self::state::State;
 use super::group::Removal;
+use super::memory::Image;
 use super::{Batch, CommitError, Key, MemberError, Role, Row, SledStore, Store, StoreError, Want, dump};
 use crate::ca::Authority;
 use crate::{clock, ledger, row};
@@ -58,7 +59,7 @@ pub struct RaftStore {
     authority_file: AuthorityFile,
     resigned: AtomicBool,
     changing_members: tokio::sync::Mutex<()>,
-    runtime: Handle,
+    pub(super) runtime: Handle,
     _lock: SledStore,
 }
 
@@ -149,12 +150,20 @@ impl RaftStore {
     }
 
     pub(super) async fn activate(self: &Arc<Self>, term: u64) -> Result<Arc<dyn Store>, StoreError> {
-        if tokio::time::timeout(COMMIT_TIMEOUT, self.is_active(term)).await != Ok(true) {
+        // A leader that restarts in its old term is confirmed before it has replayed its log.
+        let logged = self.raft.metrics().borrow().last_log_index;
+        let ready = async {
+            self.is_active(term).await
+                && self.raft.wait(None).applied_index_at_least(logged, "activate").await.is_ok()
+        };
+        if tokio::time::timeout(COMMIT_TIMEOUT, ready).await != Ok(true) {
             return Err(unavailable("no majority confirms this leader"));
         }
+        let version = self.state.rows.image().version;
         Ok(Arc::new(Session {
             store: Arc::clone(self),
-            version: Mutex::new(Some(self.state.rows.image().version)),
+            version: Mutex::new(Some(version)),
+            proposed: AtomicU64::new(version),
         }))
     }
 
@@ -266,19 +275,31 @@ struct Session {
     store: Arc<RaftStore>,
     /// Of the last commit, which this session made or started from. `None` after a failed one.
     version: Mutex<Option<u64>>,
+    /// The newest commit that can be this session's.
+    proposed: AtomicU64,
+}
+
+impl Session {
+    /// The rows, unless somebody else has written: a decision must not see them change.
+    fn image(&self) -> Result<RwLockReadGuard<'_, Image>, StoreError> {
+        Some(self.store.state.rows.image())
+            .filter(|image| image.version <= self.proposed.load(Ordering::SeqCst))
+            .ok_or_else(|| unavailable("another instance has taken over"))
+    }
 }
 
 impl Store for Session {
     fn read(&self, wants: &[Want]) -> Result<Vec<Vec<(Key, Row)>>, StoreError> {
-        self.store.state.rows.read(wants)
+        Ok(self.image()?.read(wants))
     }
 
     fn commit(&self, batch: &Batch) -> Result<(), CommitError> {
         let (mut version, store) = (self.version.lock().unwrap_or_else(PoisonError::into_inner), &self.store);
-        if !store.state.rows.image().holds(batch) {
+        if !self.image()?.holds(batch) {
             return Err(CommitError::Conflict);
         }
         let next = version.take().ok_or_else(|| unavailable("an earlier write failed"))? + 1;
+        self.proposed.store(next, Ordering::SeqCst);
         let line = String::from_utf8_lossy(&dump::encode_commit(next, batch)).into();
         match store
             .runtime
