@@ -9,6 +9,8 @@ use felix_runtime::clock::Tick;
 use felix_wire::control::{Allowance, Usage};
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// The debt, in seconds of the rate, above which new streams start paused. Below it, readers are not delayed.
+const DEBT_MAX_S: f64 = 5.0;
 
 /// Empty unless some tenant has such a quota.
 #[derive(Debug, Default)]
@@ -66,6 +68,16 @@ impl Quotas {
         let in_debt = meter.balance < 0.0;
         (meter.throttled, self.paused) = (meter.throttled || in_debt, self.paused || in_debt);
         in_debt
+    }
+
+    /// Returns whether a new stream must start paused. Otherwise a client could send each batch on a new stream.
+    pub fn pauses_new_stream(&mut self, tenant: &str) -> bool {
+        let is_deep = |meter: &Meter| {
+            meter.allowance.bytes_per_sec.is_some_and(|rate| -meter.balance > rate as f64 * DEBT_MAX_S)
+        };
+        let pauses = self.tenants.get(tenant).is_some_and(is_deep);
+        self.paused |= pauses;
+        pauses
     }
 
     pub fn is_in_debt(&self, tenant: &str) -> bool {

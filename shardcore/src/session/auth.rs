@@ -225,13 +225,14 @@ impl Session {
                 cx.quic.set_receive_window(self.key, window as u64);
             }
         }
+        let paused = cx.tenants.quotas.pauses_new_stream(&principal.tenant);
         let Some(identity) = self.identity_of(principal, cx.tenants) else {
             return self.refuse_auth(id, &Refusal::limit("too many identities"), "too many identities", cx);
         };
         self.no_identity_since = None;
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.phase = Phase::Open { identity };
-        stream.identity = Some(identity);
+        (stream.identity, stream.paused) = (Some(identity), paused);
         stream.reader.set_max_payload(cx.limits.frame_bytes_max);
         stream.reader.trust(cx.limits.partial_frame_bytes_max / TRUSTED_SHARE);
         stream.features = words.features;
