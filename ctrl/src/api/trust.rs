@@ -74,8 +74,9 @@ async fn put_issuer(
 
 fn check_issuer(plane: &Plane, idp: &IdpIssuer) -> Result<(), ApiError> {
     check_name("issuer", &idp.issuer)?;
-    if idp.issuer.contains('#') {
-        return Err(ApiError::invalid("issuer: it must not contain '#'"));
+    // These separate the issuer from a group and from a subject, so they would let it name another issuer's users.
+    if idp.issuer.contains(['#', '|']) {
+        return Err(ApiError::invalid("issuer: it must not contain '#' or '|'"));
     }
     if !(1..=ISSUERS_MAX).contains(&idp.audiences.len()) {
         return Err(ApiError::invalid("audiences: expected 1 to 64 entries, such as the client id"));
