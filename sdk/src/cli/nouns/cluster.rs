@@ -110,7 +110,7 @@ impl Verb {
             Verb::Members(_) => members::list(context.format, &api),
             Verb::Invite(args) => args.run(&api, None),
             Verb::Member(verb) => verb.run(&api),
-            Verb::Ca(verb) => verb.run(&api),
+            Verb::Ca(verb) => verb.run(&api, context.settings.controlplane_ca_file()),
             Verb::Upgrade { step, .. } => status::upgrade(context.format, &api, step.is_some()),
             Verb::Backup { file, .. } => backup(context, &api, &file),
             Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),

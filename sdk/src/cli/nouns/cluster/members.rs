@@ -102,7 +102,8 @@ impl CaVerb {
         if let CaVerb::Rotate { output, .. } = self { *output } else { OutputArgs::default() }
     }
 
-    pub fn run(self, api: &Api) -> Outcome {
+    /// `trusted` is this client's CA file for the control plane.
+    pub fn run(self, api: &Api, trusted: Option<&Path>) -> Outcome {
         match self {
             CaVerb::Export { dir } => {
                 let files = export_authorities(&api.get(&["v1", "cluster", "ca"])?, &dir)?;
@@ -110,6 +111,7 @@ impl CaVerb {
                 Ok(())
             }
             CaVerb::Rotate { force, output } => {
+                trusted.map_or(Ok(()), |file| check_not_locked_out(api, file))?;
                 let now: Authorities =
                     api.write(&Method::POST, &["v1", "cluster", "ca", "rotate"], &format!("force={force}"))?;
                 remark(match now.state.as_str() {
@@ -123,6 +125,21 @@ impl CaVerb {
             }
         }
     }
+}
+
+/// Refuses to activate a staged CA if `file` has the current one but lacks the new one.
+fn check_not_locked_out(api: &Api, file: &Path) -> Outcome {
+    let (all, trusted): (Authorities, _) =
+        (api.get(&["v1", "cluster", "ca"])?, input::read_text(file).unwrap_or_default());
+    let known =
+        all.controlplane.split_inclusive("-----END CERTIFICATE-----").map(|ca| trusted.contains(ca.trim()));
+    if all.state == "staged" && known.take(2).eq([true, false]) {
+        return Err(Failure::usage(format!(
+            "{} lacks the new CA, so this step would lock you out; run `felix cluster ca export` first",
+            file.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Writes the CAs of brokers, the control plane and clients, which anybody may read.
