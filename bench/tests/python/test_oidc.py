@@ -1,0 +1,190 @@
+"""Signing in with a real OpenID Connect provider: exchange, RBAC, refresh and delegation."""
+
+import json
+import re
+import subprocess
+import urllib.parse
+import urllib.request
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from jwt.algorithms import RSAAlgorithm
+
+from deployment import free_block
+from processes import end, start
+from secured import PUBLISH, SUBSCRIBE, Secured, claims, granting
+from waiting import in_time, until
+
+EXCHANGE = "token", "exchange"
+
+
+class Provider:
+    """npm's oidc-provider. It has new signing keys after every start."""
+
+    def __init__(self, directory):
+        self.directory, self.port = directory, free_block(1)
+        self.issuer = f"http://127.0.0.1:{self.port}"
+
+    def __enter__(self):
+        key = RSAAlgorithm.to_jwk(rsa.generate_private_key(65537, 2048), as_dict=True)
+        del key["key_ops"]
+        keys, log = self.directory / f"{self.port}.json", self.directory / f"{self.port}.log"
+        keys.write_text(json.dumps({"keys": [key]}))
+        script = Path(__file__).parent / "oidc/provider.mjs"
+        self.process = start(["node", script, str(self.port), keys], log, stdout=subprocess.PIPE)
+        assert in_time(lambda: b"ready\n" in self.process.stdout, 60), log.read_text()
+        return self
+
+    def __exit__(self, *_):
+        end(self.process)
+
+    def sign_in(self, user, client="felix"):
+        """Goes through the authorization code flow as a browser would, and returns the ID token."""
+        browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+
+        def post(url, **form):
+            return browser.open(url, urllib.parse.urlencode(form).encode(), 20)
+
+        app = {"client_id": client, "redirect_uri": f"{self.issuer}/done"}
+        query = urllib.parse.urlencode({"response_type": "code", "scope": "openid", **app})
+        page = browser.open(f"{self.issuer}/auth?{query}", timeout=20)
+        page = post(page.url, prompt="login", login=user, password="any")
+        with pytest.raises(urllib.error.HTTPError) as nobody_serves_done:
+            post(page.url, prompt="consent")
+        code = re.search("code=([^&]+)", nobody_serves_done.value.url)[1]
+        issued = post(f"{self.issuer}/token", grant_type="authorization_code", code=code, client_secret="secret", **app)
+        return json.load(issued)["id_token"]
+
+
+def trust(d, provider):
+    d.run("idp", "add", provider.issuer, "--audience=felix", "--groups-claim=groups")
+    for role in "writer", "reader":
+        d.run("rbac", "grouping", "add", f"group:{provider.issuer}#{role}s", f"role:{role}")
+
+
+@pytest.fixture(scope="module")
+def d(make_folder):
+    with Secured(make_folder("oidc")) as d:
+        d.ctrl("--oidc-allow-private-addresses")
+        d.broker()
+        d.run("rbac", "policy", "add", "role:writer", "stream:main/default/*", "stream.publish")
+        d.run("rbac", "policy", "add", "role:reader", "stream:main/default/*", "stream.subscribe")
+        yield d
+
+
+@pytest.fixture(scope="module")
+def idp(d):
+    with Provider(d.directory) as provider:
+        trust(d, provider)
+        yield provider
+
+
+def test_a_user_gets_the_permissions_of_their_groups(d, idp):
+    stream, reader = d.stream(), d.out(*EXCHANGE, stdin=idp.sign_in("ann+readers"))
+    assert d.out("sub", stream, "--from=earliest", "--count=1", f"--token={reader}") == "first"
+    d.refused("stream.publish", "pub", stream, f"--token={reader}", stdin="no\n")
+    assert claims(d.out(*EXCHANGE, stdin=idp.sign_in("bob+readers+writers")))["perms"] == [PUBLISH, SUBSCRIBE]
+    assert idp.issuer in d.out("idp", "ls") and "role:reader" in d.out("rbac", "grouping", "ls")
+
+
+def test_a_user_without_a_policy_learns_which_principal_needs_one(d, idp):
+    id_token = idp.sign_in("newcomer")
+    principal = re.search("principal (\\w+)", d.run(*EXCHANGE, stdin=id_token, check=False).stderr)[1]
+    d.run("rbac", "grouping", "add", principal, "role:reader")
+    assert claims(d.out(*EXCHANGE, stdin=id_token))["sub"] == principal
+
+
+def test_an_exchange_narrows_and_never_widens(d, idp):
+    id_token, one = idp.sign_in("cat+readers"), "stream.subscribe:stream:main/default/one"
+    assert claims(d.out(*EXCHANGE, *granting(one, PUBLISH), stdin=id_token))["perms"] == [one]
+    wider = granting("stream.subscribe:stream:main/*/*")
+    assert claims(d.out(*EXCHANGE, *wider, stdin=id_token))["perms"] == [SUBSCRIBE]
+    d.refused("no policy", *EXCHANGE, *granting(PUBLISH), stdin=id_token)
+
+
+def test_tokens_for_another_audience_tenant_or_user_are_rejected(d, idp):
+    d.refused("Audience", *EXCHANGE, stdin=idp.sign_in("dan+readers", client="another-app"))
+    mine, theirs = idp.sign_in("dan+readers"), idp.sign_in("eve+writers")
+    d.refused("Signature", *EXCHANGE, stdin=theirs.rsplit(".", 1)[0] + "." + mine.rsplit(".", 1)[1])
+    d.run("tenant", "create", "other")
+    d.refused("does not trust", *EXCHANGE, "--tenant=other", stdin=mine)
+
+
+def test_a_context_signs_in_and_keeps_refreshing(d, idp):
+    stream = d.stream()
+    target = [f"--controlplane-url={d.url}", f"--brokers={d.servers[1].ready['broker_addr']}", "--tenant=main"]
+    trusted = [f"--ca-file={d.files}/ca.pem", f"--controlplane-ca-file={d.files}/controlplane-ca.pem"]
+    d.run("context", "add", "fay", *target, *trusted, "--id-token-file=-", stdin=idp.sign_in("fay+writers"))
+    d.run("pub", stream, "--context=fay", stdin="yes\n")
+    d.refused("stream.manage", "stream", "create", "mine", "--context=fay")
+    d.run("context", "use", "main")
+
+
+def test_a_replayed_refresh_token_ends_its_chain(d, idp):
+    first = d.json(*EXCHANGE, stdin=idp.sign_in("gus+readers"))["refresh_token"]
+    second = d.refresh(first)[1]["refresh_token"]
+    third = d.refresh(second)[1]["refresh_token"]
+    assert len({first, second, third}) == 3
+    assert (d.refresh(first)[0], d.refresh(third)[0]) == (403, 403)
+    assert "refresh_token_reused" in d.out("cluster", "events")
+
+
+def test_a_refresh_whose_response_was_lost_can_be_retried(d, idp):
+    first = d.json(*EXCHANGE, stdin=idp.sign_in("hal+readers"))["refresh_token"]
+    lost, retried = (d.refresh(first)[1]["refresh_token"] for _ in range(2))
+    assert (d.refresh(retried)[0], d.refresh(lost)[0]) == (200, 403)
+
+
+def test_a_refresh_applies_the_current_policies(d, idp):
+    saved, rule = d.file(""), [f"group:{idp.issuer}#temps", "cache:main/default/*", "cache.read"]
+    d.run("rbac", "policy", "add", *rule)
+    assert len(claims(d.out(*EXCHANGE, f"--save={saved}", stdin=idp.sign_in("ida+readers+temps")))["perms"]) == 2
+    d.run("rbac", "policy", "rm", *rule)
+    spent = saved.read_text()
+    assert claims(d.out("token", "refresh", f"--credential-file={saved}"))["perms"] == [SUBSCRIBE]
+    assert saved.read_text() != spent
+    assert d.refresh(saved.read_text(), audience="felix-controlplane")[0] == 400
+
+
+def test_a_revoked_user_must_sign_in_again(d, idp):
+    id_token = idp.sign_in("joe+readers")
+    issued = d.json(*EXCHANGE, stdin=id_token)
+    d.run("token", "revoke", claims(issued["felix_token"])["sub"], "--yes")
+    assert d.refresh(issued["refresh_token"])[0] == 403
+    d.refused("sign in again", *EXCHANGE, stdin=id_token)
+    until("a new sign-in works", lambda: d.works(*EXCHANGE, stdin=idp.sign_in("joe+readers")))
+
+
+def test_only_the_named_gateway_can_delegate_and_only_once(d, idp):
+    gateway, rival = (d.key(name, "token.delegate:tenant:main") for name in ["gateway", "rival"])
+    actor = d.file(d.out("token", "refresh", "--audience=controlplane", gateway))
+    id_token, stream = idp.sign_in("kim+readers+writers"), d.stream()
+    user = d.out(*EXCHANGE, f"--actor-token-file={actor}", stdin=id_token)
+    delegated = d.out("token", "delegate", gateway, *granting(SUBSCRIBE), stdin=user)
+    expected = {"sub": claims(user)["sub"], "act": {"sub": "gateway"}, "perms": [SUBSCRIBE]}
+    assert expected.items() <= claims(delegated).items() and claims(delegated)["exp"] <= claims(user)["exp"] + 1
+    for caller, token in [(rival, user), (gateway, delegated), (gateway, d.out(*EXCHANGE, stdin=id_token))]:
+        d.refused("may_act", "token", "delegate", caller, stdin=token)
+    d.refused("token.delegate", "token", "delegate", d.key("gateway", SUBSCRIBE), stdin=user)
+    d.cuts_off(stream, f"--token={delegated}", "token", "revoke", "gateway")
+
+
+def test_sign_in_survives_a_providers_outage_and_key_rotation(d):
+    with Provider(d.directory) as provider:
+        old = provider.sign_in("lea+readers")
+        d.refused("does not trust", *EXCHANGE, stdin=old)
+        trust(d, provider)
+        chain = d.json(*EXCHANGE, stdin=old)["refresh_token"]
+    with provider:
+        new = provider.sign_in("lea+readers")
+    # The provider is down. Felix has the old key, but not the new one.
+    until("the outage is reported", lambda: "cannot get" in d.run(*EXCHANGE, stdin=new, check=False).stderr)
+    d.run(*EXCHANGE, stdin=old)
+    chain = d.refresh(chain)[1]["refresh_token"]
+    with provider:
+        newest = provider.sign_in("lea+readers")
+        until("the new key is fetched", lambda: d.works(*EXCHANGE, stdin=newest))
+    d.refused("unknown signing key", *EXCHANGE, stdin=old)
+    d.run("idp", "rm", provider.issuer, "--yes")
+    assert d.refresh(chain)[0] == 403
