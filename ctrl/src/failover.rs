@@ -2,6 +2,7 @@
 //! Invariants: the supervisor has seen every row that a broker can have seen; a promotion never waits for a placement pass.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::control::{Assignment, AssignmentChange, Cache, ShardRef, Stream};
@@ -99,7 +100,7 @@ impl Tracker {
 }
 
 /// Appoints leaders and runs moves until the process drains or another one takes over.
-pub(crate) async fn run(plane: &Plane, token: PlacementToken) {
+pub(crate) async fn run(plane: &Arc<Plane>, token: PlacementToken) {
     let (mut drain, mut nodes) = (plane.drain_signal(), plane.ledger.watch_nodes());
     let mut next_plan = Duration::ZERO;
     loop {
@@ -124,18 +125,28 @@ struct Transfer {
     to: String,
 }
 
-async fn pass(plane: &Plane, token: PlacementToken, next_plan: &mut Duration) -> Result<(), ApplyError> {
-    let decisions = plane.supervise(Supervisor::decide)?;
+async fn pass(plane: &Arc<Plane>, token: PlacementToken, next_plan: &mut Duration) -> Result<(), ApplyError> {
+    let decisions = decide(plane, Supervisor::decide).await?;
     let began = clock::since_boot();
     if write(plane, token, decisions).await? > 0 {
         // The next step of a move may need no further report.
         plane.reported.notify_one();
     } else if began >= *next_plan {
-        let moves = plane.supervise(|supervisor, now| supervisor.start_moves(now))?;
+        let moves = decide(plane, |supervisor, now| supervisor.start_moves(now)).await?;
         *next_plan = began + PLAN_PAUSE_MIN.max(clock::since_boot().saturating_sub(began) * 10);
         write(plane, token, moves).await?;
     }
     Ok(())
+}
+
+/// Deciding visits every shard, so it must not run on the thread that serves requests.
+async fn decide(
+    plane: &Arc<Plane>,
+    how: fn(&mut Supervisor, Duration) -> Vec<Decision>,
+) -> Result<Vec<Decision>, StoreError> {
+    let plane = Arc::clone(plane);
+    let decided = tokio::task::spawn_blocking(move || plane.supervise(how)).await;
+    decided.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// Writes the decisions whose rows have not changed, and returns how many.

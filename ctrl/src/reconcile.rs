@@ -115,9 +115,7 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
         let leases = plane.leases();
         nodes.iter().map(|node| facts_of(node, &leases, supervisor, now)).collect()
     })?;
-    // Both sides are in the order of keys.
-    let seats: Vec<Assignment> = assignments.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
-    let mut shards = Vec::with_capacity(seats.len());
+    let mut shards = Vec::with_capacity(assignments.len());
     for (_, row) in &caches {
         shards.extend(shards_of_cache(&parse(row)?));
     }
@@ -126,13 +124,14 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
         let once_durable = plane.ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
         shards.extend(shards_of_stream(&stream, once_durable));
     }
-    shards.sort_by(|a, b| a.key.cmp(&b.key));
-    let mut seats = seats.into_iter().peekable();
-    for shard in &mut shards {
-        shard.wants_quorum &= replication;
-        while seats.next_if(|seat| seat.key < shard.key).is_some() {}
-        if let Some(seat) = seats.next_if(|seat| seat.key == shard.key) {
-            let Assignment { leader, replicas, generation, quorum, .. } = seat;
+    shards.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    shards.iter_mut().for_each(|shard| shard.wants_quorum &= replication);
+    // Both sides are in the order of keys. Parsing one row at a time keeps a second copy of them out of memory.
+    let mut rest = shards.iter_mut().peekable();
+    for (_, row) in assignments {
+        let Assignment { key, leader, replicas, generation, quorum, .. } = parse(&row)?;
+        while rest.next_if(|shard| shard.key < key).is_some() {}
+        if let Some(shard) = rest.next_if(|shard| shard.key == key) {
             shard.seat = Some(Seat { leader, replicas, generation, quorum });
         }
     }

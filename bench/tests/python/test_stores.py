@@ -7,6 +7,7 @@ import faulthandler
 import itertools
 import os
 import random
+import re
 import shutil
 import signal
 import socket
@@ -233,18 +234,22 @@ def test_members_catch_up_from_a_snapshot_of_several_chunks(cluster):
     behind = cluster.instances[2]
     behind.kill()
     logs = [next(cluster.data_dir(own).rglob("raft/log")) for own in cluster.instances]
+    last_index = max(map(int, re.findall(rb'"index":(\d+)', logs[2].read_bytes())))
+
+    def purged(log):
+        with log.open("rb") as file:
+            return int(re.search(rb'"purged":.*?"index":(\d+)', file.read(1_000))[1])
+
     with StandIns(cluster, 1) as stand_ins:
         stand_ins.fill(3, 16_384)  # More than the 32 MiB of log that cause a snapshot.
-        for number in range(20):  # A log keeps the last 16 entries of its snapshot.
-            cluster.create(f"missed-{number}")
-        for log in logs[:2]:
-            until("there is a snapshot", lambda log=log: log.with_name("snapshot").stat().st_size > 8 << 20, WAIT_S)
+        cluster.create("missed")
+        until("the missed entries are purged", lambda: min(map(purged, logs[:2])) > last_index, WAIT_S)
         behind.start()
         cluster.grow(5)
-        assert logs[2].stat().st_size < logs[2].with_name("snapshot").stat().st_size, "it replayed the whole log"
+        assert logs[2].with_name("snapshot").stat().st_size > 8 << 20
         for instance in cluster.instances[:2]:
             instance.kill()
-        assert "missed-19" in cluster.names()
+        assert "missed" in cluster.names()
         assert not cluster.get("/v1/placement/plan")["items"]
 
 

@@ -5,12 +5,12 @@
 use aws_lc_rs::digest::{Context, SHA256};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::memory::{Image, MemoryStore};
 use super::{Batch, FORMAT, Key, Row, StoreError, format_for};
 
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Line {
     format: u32,
     /// Whether `rows` is the whole store.
@@ -21,7 +21,7 @@ struct Line {
 }
 
 /// Key and value are base64. A missing value is a deletion.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Write {
     key: String,
     version: u64,
@@ -31,17 +31,40 @@ struct Write {
 /// Encodes a whole store whose newest commit is `commit`.
 pub fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -> Vec<u8> {
     let rows: Vec<_> = rows.collect();
-    Line::encode(
-        format_for(rows.iter().map(|(key, _)| *key)),
-        true,
-        commit,
-        rows.iter().map(|(key, row)| Write::new(key, row.version, Some(&row.value))).collect(),
-    )
+    let format = format_for(rows.iter().map(|(key, _)| *key));
+    encode_line(format, true, commit, rows.iter().map(|(key, row)| (*key, row.version, Some(&*row.value))))
 }
 
 pub(super) fn encode_commit(commit: u64, batch: &Batch) -> Vec<u8> {
-    let writes = batch.writes.iter().map(|(key, value)| Write::new(key, commit, value.as_deref()));
-    Line::encode(format_for(batch.writes.iter().map(|(key, _)| key)), false, commit, writes.collect())
+    let writes = batch.writes.iter().map(|(key, value)| (key, commit, value.as_deref()));
+    encode_line(format_for(batch.writes.iter().map(|(key, _)| key)), false, commit, writes)
+}
+
+/// Writes the JSON of a [`Line`] row by row, so that a large catalog is not held twice. Base64 needs no escaping.
+fn encode_line<'a>(
+    format: u32,
+    full: bool,
+    commit: u64,
+    rows: impl Iterator<Item = (&'a Key, u64, Option<&'a [u8]>)>,
+) -> Vec<u8> {
+    let mut sum = begin_checksum(format, full, commit);
+    let mut text = format!(r#"{{"format":{format},"full":{full},"commit":{commit},"rows":["#);
+    for (at, (key, version, value)) in rows.enumerate() {
+        let row =
+            Write { key: STANDARD.encode(key), version, value: value.map(|value| STANDARD.encode(value)) };
+        row.add_to(&mut sum);
+        let value = row.value.map_or("null".to_owned(), |value| format!("\"{value}\""));
+        text += if at == 0 { "" } else { "," };
+        text += &format!(r#"{{"key":"{}","version":{version},"value":{value}}}"#, row.key);
+    }
+    text += &format!("],\"sha256\":\"{}\"}}\n", hex::encode(sum.finish()));
+    text.into_bytes()
+}
+
+fn begin_checksum(format: u32, full: bool, commit: u64) -> Context {
+    let mut sum = Context::new(&SHA256);
+    sum.update(format!("{format} {full} {commit}\n").as_bytes());
+    sum
 }
 
 /// Applies a line of [`encode_commit`] if it is the next commit, and returns whether it was.
@@ -83,31 +106,17 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
 }
 
 impl Write {
-    fn new(key: &[u8], version: u64, value: Option<&[u8]>) -> Write {
-        Write { key: STANDARD.encode(key), version, value: value.map(|value| STANDARD.encode(value)) }
+    fn add_to(&self, sum: &mut Context) {
+        let Write { key, version, value } = self;
+        sum.update(format!("{key} {version} {}\n", value.as_deref().unwrap_or("-")).as_bytes());
     }
 }
 
 impl Line {
-    fn encode(format: u32, full: bool, commit: u64, rows: Vec<Write>) -> Vec<u8> {
-        let mut line = Line { format, full, commit, rows, sha256: String::new() };
-        line.sha256 = line.checksum();
-        let mut bytes = serde_json::to_vec(&line).expect("a line has string keys only");
-        bytes.push(b'\n');
-        bytes
-    }
-
-    fn checksum(&self) -> String {
-        let mut sum = Context::new(&SHA256);
-        sum.update(format!("{} {} {}\n", self.format, self.full, self.commit).as_bytes());
-        for Write { key, version, value } in &self.rows {
-            sum.update(format!("{key} {version} {}\n", value.as_deref().unwrap_or("-")).as_bytes());
-        }
-        hex::encode(sum.finish())
-    }
-
     fn is_intact(&self) -> bool {
-        self.sha256 == self.checksum()
+        let mut sum = begin_checksum(self.format, self.full, self.commit);
+        self.rows.iter().for_each(|row| row.add_to(&mut sum));
+        self.sha256 == hex::encode(sum.finish())
     }
 
     fn apply(self, image: &mut Image) -> Result<(), StoreError> {

@@ -77,7 +77,8 @@ impl RaftStore {
             election_timeout_max: 600,
             install_snapshot_timeout: 60_000,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-            max_in_snapshot_log_to_keep: 16,
+            // Enough for a follower that is a moment behind. An entry can hold megabytes.
+            max_in_snapshot_log_to_keep: 2,
             ..openraft::Config::default()
         };
         let (member, authority_file) = (files.member(), files.authority_file());

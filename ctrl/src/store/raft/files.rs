@@ -50,6 +50,12 @@ impl RaftFiles {
             }
             create(&directory, founder, &sled.copy().image()).map_err(io_error)?;
         }
+        // A kill during a snapshot leaves a temporary file as large as the catalog.
+        for entry in fs::read_dir(&directory).map_err(io_error)?.flatten() {
+            if entry.path().extension().is_some_and(|extension| extension == "tmp") {
+                fs::remove_file(entry.path()).map_err(io_error)?;
+            }
+        }
         let files =
             RaftFiles { log: Log::open(&directory)?, machine: Machine::open(&directory)?, directory, sled };
         if !has(&files.sled, row::moved_to_raft())? {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,6 +32,8 @@ pub struct Contents {
     vote: Option<Vote<u64>>,
     purged: Option<LogId<u64>>,
     pub entries: BTreeMap<u64, Entry>,
+    /// Where the newest line for each index starts in the file.
+    offsets: BTreeMap<u64, u64>,
 }
 
 impl Log {
@@ -40,7 +42,7 @@ impl Log {
         let vote = first.map(|first| Vote::new(first.leader_id.term, member));
         write_private(
             &directory.join(FILE_NAME),
-            &Contents { member, vote, purged: first, ..Contents::default() }.encode(),
+            &Contents { member, vote, purged: first, ..Contents::default() }.encode_head(),
         )
     }
 
@@ -56,12 +58,14 @@ impl Log {
             Some(Record::Header { member, .. }) => contents.member = member,
             _ => return Err(super::damaged(&path)),
         }
+        let mut offset = bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         for line in lines {
             match record::decode(line) {
-                Some(record) => contents.apply(record),
+                Some(record) => contents.apply(record, offset as u64),
                 None if line.ends_with(b"\n") => return Err(super::damaged(&path)),
-                None => write_private(&path, &contents.encode()).map_err(failed)?,
+                None => write_private(&path, &bytes[..offset]).map_err(failed)?,
             }
+            offset += line.len();
         }
         Ok(Log { path, contents: Arc::new(Mutex::new(contents)) })
     }
@@ -74,9 +78,14 @@ impl Log {
         let log = self.clone();
         on_disk(move || {
             let mut file = File::options().append(true).open(&log.path)?;
-            file.write_all(&records.iter().flat_map(record::encode).collect::<Vec<u8>>())?;
+            let (mut offset, lines) =
+                (file.metadata()?.len(), Vec::from_iter(records.iter().map(record::encode)));
+            file.write_all(&lines.concat())?;
             file.sync_data()?;
-            records.into_iter().for_each(|record| log.contents().apply(record));
+            for (record, line) in records.into_iter().zip(lines) {
+                log.contents().apply(record, offset);
+                offset += line.len() as u64;
+            }
             Ok(())
         })
         .await
@@ -88,27 +97,33 @@ impl Contents {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
 
-    fn apply(&mut self, record: Record) {
+    fn apply(&mut self, record: Record, offset: u64) {
         match record {
             Record::Vote { term, member, committed } => {
                 self.vote = Some(Vote { committed, ..Vote::new(term, member) })
             }
             Record::Purged(at) => {
-                self.entries = self.entries.split_off(&(self.purged.insert(at.into()).index + 1))
+                let first = self.purged.insert(at.into()).index + 1;
+                (self.entries, self.offsets) =
+                    (self.entries.split_off(&first), self.offsets.split_off(&first));
             }
-            Record::Truncated(index) => drop(self.entries.split_off(&index)),
-            other => self.entries.extend(other.into_entry().map(|entry| (entry.log_id.index, entry))),
+            Record::Truncated(index) => {
+                drop((self.entries.split_off(&index), self.offsets.split_off(&index)))
+            }
+            other => {
+                if let Some(entry) = other.into_entry() {
+                    self.offsets.insert(entry.log_id.index, offset);
+                    self.entries.insert(entry.log_id.index, entry);
+                }
+            }
         }
     }
 
-    fn encode(&self) -> Vec<u8> {
+    /// The lines before the entries.
+    fn encode_head(&self) -> Vec<u8> {
         let header = [Record::Header { format: FORMAT, member: self.member }].into_iter();
         let state = self.vote.iter().map(Record::from).chain(self.purged.map(|id| Record::Purged(id.into())));
-        header
-            .chain(state)
-            .chain(self.entries.values().map(Record::from))
-            .flat_map(|record| record::encode(&record))
-            .collect()
+        header.chain(state).flat_map(|record| record::encode(&record)).collect()
     }
 }
 
@@ -155,11 +170,19 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, up_to: LogId<u64>) -> RaftResult<()> {
-        self.contents().apply(Record::Purged(up_to.into()));
         let log = self.clone();
+        // Raft sends no heartbeats meanwhile, so the remaining lines are copied rather than encoded again.
         on_disk(move || {
-            let bytes = log.contents().encode();
-            write_private(&log.path, &bytes)
+            let mut contents = log.contents();
+            contents.apply(Record::Purged(up_to.into()), 0);
+            let (mut bytes, first) = (contents.encode_head(), contents.offsets.values().next().copied());
+            drop(contents);
+            let (head_bytes, mut file) = (bytes.len() as u64, File::open(&log.path)?);
+            let kept_from = file.seek(first.map_or(SeekFrom::End(0), SeekFrom::Start))?;
+            file.read_to_end(&mut bytes)?;
+            write_private(&log.path, &bytes)?;
+            log.contents().offsets.values_mut().for_each(|offset| *offset = *offset - kept_from + head_bytes);
+            Ok(())
         })
         .await
     }

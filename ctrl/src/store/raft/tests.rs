@@ -55,6 +55,27 @@ async fn a_torn_log_keeps_its_complete_lines_and_any_other_damage_is_refused() {
     }
 }
 
+#[tokio::test]
+async fn a_purged_log_reopens_with_its_vote_and_remaining_entries() {
+    let (directory, mut log, _) = Empty.build().await.unwrap();
+    for term in 1..=6 {
+        let first = 3 * term;
+        log.blocking_append((first..first + 4).map(|index| blank_ent::<Types>(term, 7, index)))
+            .await
+            .unwrap();
+        log.save_vote(&Vote::new(term, 7)).await.unwrap();
+        log.truncate(log_id(term, 7, first + 3)).await.unwrap();
+        log.purge(log_id(term, 7, first + term % 3)).await.unwrap();
+        let mut reopened = Log::open(directory.path()).unwrap();
+        assert!(reopened.contents().entries.keys().copied().eq(first + term % 3 + 1..first + 3));
+        assert_eq!(reopened.contents().last(), Some(log_id(term, 7, first + 2)));
+        assert_eq!(reopened.read_vote().await.unwrap(), Some(Vote::new(term, 7)));
+        if term > 3 {
+            log = reopened;
+        }
+    }
+}
+
 #[test]
 fn the_golden_files_of_format_1_open() {
     let directory = tempfile::tempdir().unwrap();
