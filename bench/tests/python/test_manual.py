@@ -24,6 +24,18 @@ PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md"
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
 PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
+PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
+# Runs for several lifetimes of tokens and certificates, then uses the SDK's admin example.
+RENEWAL = """
+renewals() { grep -c 'renewed the certificates' $1; }
+felix stream create slow --durable --shards 2 --replication-factor 2 --consistency quorum
+felix sub slow --from earliest > received &
+(until [ $(renewals broker.log) -gt 4 ]; do echo $((++n)); sleep 0.1; done) | tee sent | felix pub slow
+until [ "$(sort -n received)" = "$(cat sent)" ]; do sleep 0.1; done
+felix cluster health
+admin > listed && admin && grep 'invoices has 4 shards' listed && grep 'customers has 1 shards' listed
+felix sub invoices --from earliest --until-end | uniq -c | grep '2 first'
+"""
 # The campaign guide's two machines: this network namespace, and a second one that the process $machine holds.
 TWO_MACHINES = """
 PATH=$PATH:/usr/sbin:/sbin
@@ -91,6 +103,7 @@ def terminal(tmp_path):
 
 def run(blocks, ports, terminal, wrapper=()):
     script = ADDRESS.sub(lambda address: f"{address[1]}:{ports.get(address[2], address[2])}", "\n".join(blocks))
+    script = PORT_FLAG.sub(lambda flag: f"{flag[1]} {ports.get(flag[2], flag[2])}", script)
     log = terminal["cwd"] / "shell.log"
     shell = start([*wrapper, "bash", "-euxo", "pipefail", "-c", script], log, start_new_session=True, **terminal)
     with contextlib.suppress(subprocess.TimeoutExpired):
@@ -112,6 +125,29 @@ def run_against_dev(blocks, terminal):
         run(blocks, {"5000": ready["broker_addr"].rpartition(":")[2]}, terminal)
     finally:
         end(dev)
+
+
+def run_with_init(blocks, terminal):
+    """`felix init` uses three consecutive ports for each server."""
+    script = re.sub(r"^felix init (?!.*--port).*?(?= +#|$)", r"\g<0> --port 8443", "\n".join(blocks), flags=re.M)
+    script = re.sub(r"^felix init (?!.*--broker-port).*?(?= +#|$)", r"\g<0> --broker-port 5000", script, flags=re.M)
+    ports = {str(int(port) + step) for _, port in PORT_FLAG.findall(script) for step in range(3)}
+    run([script], free_ports(sorted(ports | {port for _, port in ADDRESS.findall(script)}, key=int)), terminal)
+
+
+def test_five_commands_start_a_cluster_that_outlives_its_credentials(terminal):
+    terminal["env"] |= {"FELIX_CERTIFICATE_TTL_SECONDS": "10", "FELIX_EXCHANGE_TOKEN_TTL_SECONDS": "3"}
+    terminal["env"]["PATH"] += f":{ROOT / 'target/ci/examples'}"
+    assert len(commands("production")[0].splitlines()) == 5
+    run_with_init([*commands("production"), RENEWAL], terminal)
+
+
+def test_the_security_guide_runs_on_that_cluster(terminal):
+    run_with_init([commands("production")[0], *commands("security")], terminal)
+
+
+def test_the_high_availability_guide_runs(terminal):
+    run_with_init(commands("high-availability"), terminal)
 
 
 def test_the_readme_and_the_guides_run_against_felix_dev(terminal):
@@ -164,7 +200,8 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 
 def test_every_page_with_commands_is_run():
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "campaign", "cluster", "runbooks"}
+    others = ["campaign", "cluster", "runbooks", "production", "security", "high-availability"]
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
 
 
 def test_every_rust_block_is_a_compiled_example():
