@@ -13,6 +13,7 @@ import subprocess
 import tempfile
 import threading
 
+from certificates import write_authority_and_leaf
 from deployment import Deployment, free_block
 from processes import program, start, stream_definition
 from waiting import Job, until
@@ -57,6 +58,18 @@ class Postgres(contextlib.AbstractContextManager):
         """Ends every server process without a checkpoint, so the next start replays the write-ahead log."""
         self._process.send_signal(signal.SIGQUIT)
         self._process.wait()
+
+    def enable_tls(self):
+        """Returns the file of the CA that signed the server's certificate."""
+        write_authority_and_leaf(self._home)
+        for source, name in [("leaf.pem", "server.crt"), ("leaf.key", "server.key")]:
+            path = (self._home / source).rename(self._home / "data" / name)
+            path.chmod(0o600)
+            os.chown(path, self._options.get("user", -1), -1)
+        self.sql(self.url("postgres"), "ALTER SYSTEM SET ssl = on")
+        self.crash()
+        self.start()
+        return self._home / "ca.pem"
 
     def url(self, database):
         return f"postgres://felix@127.0.0.1:{self.port}/{database}?sslmode=disable"
@@ -108,14 +121,15 @@ class Instances(Deployment):
 
     def add(self, *flags, port=None):
         self.instances.append(self.instance(*flags, port=port).start())
+        self.run("context", "add", "main", f"--controlplane-url={','.join(map(url_of, self.instances))}")
         return self.instances[-1]
 
     def urls(self):
         return [url_of(instance) for instance in self.instances if instance.process.poll() is None]
 
     def spawn(self, *arguments, env=()):
-        lists = {"FELIX_CONTROLPLANE_URL": self.urls(), "FELIX_BROKERS": self.broker_addresses}
-        return super().spawn(*arguments, env={key: ",".join(own) for key, own in lists.items() if own} | dict(env))
+        brokers = {"FELIX_BROKERS": ",".join(self.broker_addresses)} if self.broker_addresses else {}
+        return super().spawn(*arguments, env=brokers | dict(env))
 
     def offline(self, *arguments):
         """Runs a felix-ctrl command to its end."""

@@ -191,6 +191,18 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
     assert records(cluster, "orders") == ["before", "during", "after"]
 
 
+@long_only
+def test_a_broker_leaves_an_instance_that_hangs(cluster):
+    cluster.brokers(1)
+    hung = cluster.active()
+    hung.process.send_signal(signal.SIGSTOP)
+    cluster.instances.remove(hung)
+    cluster.create("after-takeover")
+    cluster.run("stream", "create", "later", "--durable")
+    cluster.run("pub", "later", stdin="followed\n")
+    assert records(cluster, "later") == ["followed"]
+
+
 def test_a_rolling_restart_keeps_the_catalog(cluster):
     for number, instance in enumerate(cluster.instances if LONG else [cluster.active()]):
         assert instance.stop() == 0
@@ -298,6 +310,17 @@ def test_instances_stop_when_the_database_goes_back_and_serve_after_recover(clus
     offline(cluster, f"--postgres-url={cluster.store}", "recover")
     active.start()
     assert "kept" in cluster.names()
+
+
+def test_the_certificate_of_postgres_is_verified(tmp_path, postgres):
+    ca_file, url = postgres.enable_tls(), postgres.new_database()
+    with Instances(tmp_path, url) as cluster:
+        flag = f"--postgres-url={url.replace('sslmode=disable', 'sslmode=require')}"
+        assert "postgres_ca" in refusal(cluster.instance(flag))
+        assert "postgres_ca" in refusal(cluster.instance(flag, f"--postgres-ca={cluster.files / 'ca.pem'}"))
+        cluster.add(flag, f"--postgres-ca={ca_file}")
+        cluster.renew_token()
+        cluster.create("encrypted")
 
 
 def test_a_backup_moves_a_running_cluster_through_every_store(tmp_path, postgres):
