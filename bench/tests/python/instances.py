@@ -242,7 +242,15 @@ class StandIns(contextlib.AbstractContextManager):
 
     def fill(self, streams, shards):
         """Creates streams in an empty catalog and waits until all their shards are assigned."""
+        seq = self._cluster.get("/v1/shard-assignments/snapshot")["next_seq"]
         for number in range(streams):
             body = stream_definition(f"wide-{number}", shards, durable=True)
             self._cluster.retry("POST", STREAMS, body, accept=(200, 201))
-        until("every shard is assigned", lambda: not self._cluster.get("/v1/placement/plan")["items"], 5 * WAIT_S)
+        wanted = seq + streams * shards
+
+        def assigned():
+            nonlocal seq
+            seq = self._cluster.get(f"/v1/shard-assignments/changes?since={seq}&wait_ms=1000")["next_seq"]
+            return seq >= wanted
+
+        until("every shard is assigned", assigned, 5 * WAIT_S)
