@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
     Action, DrainStatus, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement,
-    NodeSpec, NodeView, Object, RegisterAnswer, Registration,
+    NodeSpec, NodeView, Object, RegisterAnswer, RegisterNode, Registration,
 };
 
 use super::auth::Caller;
@@ -81,9 +81,10 @@ async fn register(
     document: Deferred<Registration>,
 ) -> Result<Json<RegisterAnswer>, ApiError> {
     let document = document.raw().await?;
-    let body: Registration = document.parse(&[])?;
-    // serde does not report the unknown fields of a flattened struct, so the spec is parsed again on its own.
+    // serde names neither the bad nor the unknown fields of a flattened struct, so each part is parsed on its own.
     document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention", "process"])?;
+    document.parse::<RegisterNode>(&[])?;
+    let body: Registration = document.parse(&[])?;
     caller.require_node(&body.node.node_id)?;
     let wall = clock::wall_millis();
     let sharing = Arc::clone(&plane);

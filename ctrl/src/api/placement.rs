@@ -15,7 +15,7 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
-use super::request::Document;
+use super::request::Deferred;
 use crate::ledger::WriteError;
 use crate::plane::Plane;
 use crate::supervisor::{Order, Refusal, Supervisor};
@@ -99,9 +99,13 @@ async fn set_paused(plane: Arc<Plane>, caller: Caller, paused: bool) -> Result<J
 async fn start(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
-    Document(MoveRequest { key, destination, dry_run }): Document<MoveRequest>,
+    body: Deferred<MoveRequest>,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
+    let document = body.raw().await?;
+    // An error in a flattened part would not name its field.
+    document.parse::<AssignmentKey>(&["destination", "dry_run"])?;
+    let MoveRequest { key, destination, dry_run } = document.parse(&[])?;
     carry_out(&plane, &caller, &key, dry_run, |supervisor, shard, now| {
         supervisor.start_move(shard, &destination, now)
     })

@@ -160,7 +160,7 @@ impl RawDocument {
         let mut track = Track::new();
         self.fields.parse(&self.bytes, known, &mut track).map_err(|error| {
             let field = match track.path() {
-                path if path.iter().next().is_none() || !error.is_data() => String::new(),
+                path if path.iter().next().is_none() || error.is_eof() => String::new(),
                 path => format!(" (field `{}`)", excerpt(&path.to_string())),
             };
             ApiError::invalid(describe(&error) + &field)
