@@ -159,7 +159,7 @@ const NODE_LEFT: Kind = Kind {
     severity: WARNING,
     code: "node_deregistered",
     problem: "the broker was deregistered, but still holds replicas",
-    action: "add a broker to take them, or restart {nodes}, which registers it again",
+    action: "add a broker to take them, or restart {nodes}, which registers it again unless it was evicted",
 };
 const NO_PEER_LISTENER: Kind = Kind {
     severity: WARNING,

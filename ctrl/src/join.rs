@@ -86,8 +86,9 @@ pub fn evict(tx: &mut Tx<'_>, node_id: &str, until: u64, now: u64) -> Result<(),
 /// Refuses the name of an evicted broker.
 pub fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(), RegistryError> {
     match tx.get::<u64>(&row::eviction(node_id))? {
-        Some(until) if now < until => Err(RegistryError::Conflict(
-            "this node id was evicted and its certificates have not expired; use another id",
+        Some(until) if now < until => Err(RegistryError::Rejected(
+            felix_wire::control::Rejection::Evicted,
+            "this node id was evicted and its certificates have not expired; use another id".to_owned(),
         )),
         _ => Ok(()),
     }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use anyhow::{Context, anyhow, bail};
 use felix_wire::control::RandomId;
 
 use crate::backup::{self, Restored};
@@ -10,31 +9,35 @@ use crate::config::Config;
 use crate::setup::{self, First};
 use crate::store::{MemoryStore, PostgresStore, RaftFiles, SledStore};
 
+/// The errors are only printed.
+type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
 const AFTER_RESTORE: &str = "\
-Repeat any deletions, revocations and evictions made since the backup. `felix cluster adopt` recovers newer streams and caches.
+The catalog may lack recent changes, so repeat any deletions, revocations and evictions. `felix cluster adopt` recovers newer streams and caches.
 Replicated shards are unavailable until their brokers have reported. `felix cluster health` lists them.";
 
 /// Creates the catalog of a new cluster, and returns its credentials as JSON.
-pub async fn init(config: &Config, tenant: String, node_id: String) -> anyhow::Result<String> {
-    let instance = config.instance(config.bind, Some(config.peer_bind.context("init needs peer_bind")?));
-    let settings = config.settings_with_key().map_err(|why| anyhow!(why))?;
-    let (rows, initialized) =
-        setup::initialize(&settings, &First { tenant, node_id, instance }).map_err(|error| anyhow!(error))?;
+pub async fn init(config: &Config, tenant: String, node_id: String) -> Outcome<String> {
+    let instance = config.instance(config.bind, Some(config.peer_bind.ok_or("init needs peer_bind")?));
+    let settings = config.settings_with_key()?;
+    let (rows, initialized) = setup::initialize(&settings, &First { tenant, node_id, instance })?;
     create(config, &rows).await?;
     Ok(serde_json::to_string(&initialized)?)
 }
 
 /// Loads a backup into an empty store.
-pub async fn restore(config: &Config, file: &Path) -> anyhow::Result<String> {
+pub async fn restore(config: &Config, file: &Path) -> Outcome<String> {
     let Restored { rows, cluster_id } = backup::load(file)?;
     create(config, &rows).await?;
     let place =
         config.store_folder().map_or_else(|| "PostgreSQL".to_owned(), |path| path.display().to_string());
-    Ok(format!("Restored cluster {cluster_id} into {place}.\n{AFTER_RESTORE}"))
+    Ok(format!(
+        "Restored cluster {cluster_id} into {place}. Point the configuration at it, and never start from the old store again.\n{AFTER_RESTORE}"
+    ))
 }
 
 /// Makes a rolled-back database, or with `alone` one member of a Raft group, safe to serve from.
-pub async fn recover(config: &Config, alone: bool) -> anyhow::Result<String> {
+pub async fn recover(config: &Config, alone: bool) -> Outcome<String> {
     if let Some(settings) = config.postgres() {
         let database = PostgresStore::open(&settings).await?;
         let Restored { rows, cluster_id } = backup::prepare(database.export().await?)?;
@@ -44,18 +47,22 @@ pub async fn recover(config: &Config, alone: bool) -> anyhow::Result<String> {
     let directory = config
         .store_folder()
         .filter(|directory| directory.is_dir())
-        .context("recover needs an existing data_dir")?;
+        .ok_or("recover needs an existing data_dir")?;
     let sled = SledStore::open(&directory)?;
     if !RaftFiles::exist(&sled)? {
-        bail!("{} does not belong to a Raft member; there is nothing to recover", directory.display());
+        return Err(format!(
+            "{} does not belong to a Raft member; there is nothing to recover",
+            directory.display()
+        )
+        .into());
     }
     let files = RaftFiles::open(sled, None)?;
     let [term, index] =
-        files.last_entry().context("this member never received the catalog; recover from another one")?;
+        files.last_entry().ok_or("this member never received the catalog; recover from another one")?;
     if !alone {
         return Ok(format!(
             "Member {}: the last entry has term {term} and index {index}.\n\
-             If most members are lost for good, add --alone on the one with the highest term, and then index.",
+             If most members are lost for good, add --alone on the one with the highest term; break ties by the highest index.",
             String::from(RandomId(files.member()))
         ));
     }
@@ -68,10 +75,10 @@ pub async fn recover(config: &Config, alone: bool) -> anyhow::Result<String> {
     ))
 }
 
-async fn create(config: &Config, rows: &MemoryStore) -> anyhow::Result<()> {
+async fn create(config: &Config, rows: &MemoryStore) -> Outcome<()> {
     match (config.postgres(), config.store_folder()) {
         (Some(settings), _) => Ok(PostgresStore::open(&settings).await?.import(rows, false).await?),
         (_, Some(directory)) => Ok(SledStore::create_from(&directory, rows)?),
-        _ => bail!("this command needs a durable store; set data_dir or postgres_url"),
+        _ => Err("this command needs a durable store; set data_dir or postgres_url".into()),
     }
 }

@@ -29,7 +29,8 @@ impl Vault {
     pub fn read(path: Option<&Path>) -> Result<Vault, String> {
         let Some(path) = path else { return Ok(Vault(None)) };
         let invalid = |why: String| format!("store_key_file {}: {why}", path.display());
-        let text = felix_wire::input::read_token(path).map_err(|error| invalid(error.to_string()))?;
+        let text = felix_wire::input::read_token(path)
+            .map_err(|error| invalid(error.to_string().replace("a token", "a store key")))?;
         if text.len() < KEY_CHARACTERS_MIN {
             return Err(invalid(format!("expected at least {KEY_CHARACTERS_MIN} random characters")));
         }

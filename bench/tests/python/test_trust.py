@@ -48,6 +48,27 @@ def test_a_join_token_admits_one_broker(d):
     d.stream()
 
 
+def test_a_new_key_takes_a_brokers_id_only_once_it_is_down_and_for_good(d):
+    d.ctrl()
+    first, port = d.broker(), free_block()
+    binds = [f"--{kind}-bind=127.0.0.1:{port + at}" for at, kind in enumerate(["quic", "peer", "metrics"])]
+    flags = [f"--join-token-file={d.file(d.out('node', 'invite', 'broker-1'))}", f"--data-dir={d.files}/twin", *binds]
+    twin = d.server("felix-broker", "twin", *flags, "--cores=0", "--pin=false", "--controlplane-url=http://127.0.0.1:1").spawn()
+    until("the twin has to wait", lambda: "live with another key" in twin.log.read_text())
+    d.stream()
+    first.stop()
+    d.run("node", "deregister", "broker-1", "--yes")
+    until("the twin has the id", (d.files / "twin/identity/enrollment.json").exists)
+    first.spawn()
+    until("the old token is spent", lambda: "expired or used" in first.log.read_text())
+
+
+def test_a_missing_catalog_does_not_become_a_new_cluster(d):
+    (d.files / "ctrl").rename(d.files / "moved")
+    fails_to_start(d.server("felix-ctrl", "ctrl", f"--config={d.files}/ctrl.toml"), "holds no catalog")
+    assert not (d.files / "ctrl").exists()
+
+
 def test_an_evicted_broker_is_cut_off_and_the_others_carry_on(d):
     d.ctrl()
     stream = replicated(d)
@@ -58,13 +79,10 @@ def test_an_evicted_broker_is_cut_off_and_the_others_carry_on(d):
     via = f"--brokers={other.ready['broker_addr']}"
     d.run("pub", stream, via, stdin="second\n")
     assert d.out("sub", stream, via, "--from=earliest", "--until-end") == "first\nsecond"
-    until("the others close its links", lambda: "not a registered peer" in evicted.log.read_text(), 60)
+    assert evicted.process.wait(60) == 1 and "evicted" in evicted.log.read_text()
     d.refused("evicted", "node", "invite", leader)
     assert "node_evicted" in d.out("cluster", "events")
-    evicted.kill()
-    evicted.log.write_text("")
-    evicted.spawn()
-    until("the control plane rejects it", lambda: "evicted" in evicted.log.read_text())
+    assert evicted.spawn().process.wait(60) == 1
 
 
 def test_a_token_works_only_with_its_principals_certificate(d):

@@ -14,7 +14,7 @@ use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, 
 use super::author::{Author, Origin, Peer};
 use super::error::ApiError;
 use crate::credentials::{self, Credential, Source};
-use crate::join::Enrolled;
+use crate::join::{self, Enrolled};
 use crate::metrics::ReasonLabel;
 use crate::plane::Plane;
 use crate::tokens::{self, SigningKeys, TokenError};
@@ -139,8 +139,8 @@ impl FromRequestParts<Arc<Plane>> for Caller {
         };
         let enrolled: Option<Enrolled> = plane.ledger.get(row::enrolled(node_id))?;
         if enrolled.is_none_or(|own| own.key != *key) || *expires_at < clock::wall().as_secs() {
-            let message =
-                "the broker's certificate has expired, or the broker was evicted or replaced".to_owned();
+            plane.ledger.view(|tx| join::check_not_evicted(tx, node_id, clock::wall().as_secs()))?;
+            let message = "the broker's certificate has expired, or the broker was replaced".to_owned();
             return Err(ApiError { message, ..refuse(plane, "certificate") });
         }
         let permissions = [format!("node.manage:node:{node_id}"), "node.view:cluster:*".to_owned()];

@@ -110,7 +110,7 @@ async fn delete_key(
 ) -> Result<StatusCode, ApiError> {
     caller.require_trust(&plane, &tenant)?;
     let author = caller.author.about(format!("-service key {id:.64}"));
-    author.delete(&plane, row::credential(&tenant, &id), "the service key").await
+    author.delete(&plane, row::credential(&tenant, &id), "a service key with this id").await
 }
 
 async fn revoke(

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
     Action, AuthSnapshot, Authorities, Enrollment, Invite, InviteRequest, JoinRequest, Lifecycle, Node,
-    Object, check_node_id,
+    Object, Rejection, check_node_id,
 };
 use rcgen::{CertificateSigningRequestParams, PublicKeyData, SanType};
 use rustls_pki_types::DnsName;
@@ -23,6 +23,7 @@ use crate::join::{self, Enrolled};
 use crate::ledger::Tx;
 use crate::limits::{RULES_MAX, TOKEN_TTL_MAX};
 use crate::plane::Plane;
+use crate::registry::RegistryError;
 use crate::store::Group;
 use crate::tokens::SigningError;
 use crate::vault::fingerprint;
@@ -105,12 +106,8 @@ async fn enroll(
         join::check_not_evicted(tx, node_id, issued_at)?;
         let known: Option<Enrolled> = tx.get(&row::enrolled(node_id))?;
         let secret = body.secret.as_deref().unwrap_or_default();
-        if known.as_ref().is_none_or(|known| known.key != key)
-            && !join::redeem(tx, secret, Some(node_id), &key, issued_at)?
-        {
-            return Err(ApiError::denied(
-                "the join token is unknown, expired or used; create one with `felix node invite`",
-            ));
+        if known.as_ref().is_none_or(|known| known.key != key) {
+            admit_key(tx, node_id, secret, issued_at)?;
         }
         let authority = authority(tx)?;
         let enrolled =
@@ -118,7 +115,7 @@ async fn enroll(
         if known.as_ref() != Some(&enrolled) {
             tx.put(row::enrolled(node_id), &enrolled);
         }
-        Ok((authority, join::instances(tx)?))
+        Ok::<_, ApiError>((authority, join::instances(tx)?))
     });
     let (authority, instances) = admitted.await?;
     let lifetime_s = plane.settings.certificate_ttl.as_secs();
@@ -137,6 +134,23 @@ async fn enroll(
         instances,
         node_id,
     }))
+}
+
+/// Spends a join token on a new key. A broker that repeats its request is known by its key, so the token never works twice.
+fn admit_key(tx: &mut Tx<'_>, node_id: &str, secret: &str, now: u64) -> Result<(), ApiError> {
+    if !join::redeem(tx, secret, Some(node_id), &hex::encode(rand::random::<[u8; 16]>()), now)? {
+        return Err(ApiError::denied(
+            "the join token is unknown, expired or used; create one with `felix node invite`",
+        ));
+    }
+    match tx.get::<Node>(&row::node(node_id))?.map(|node| node.status.lifecycle) {
+        None | Some(Lifecycle::Down | Lifecycle::Left) => Ok(()),
+        Some(_) => Err(RegistryError::Rejected(
+            Rejection::NodeInUse,
+            format!("{node_id} is live with another key; give each broker its own id, or wait until it is marked down"),
+        )
+        .into()),
+    }
 }
 
 async fn evict(

@@ -106,9 +106,15 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         .map_err(|error| Failure::Service(error.into()))?;
     let ended = runtime.block_on(async {
         let report = match arguments.command {
-            Some(Command::Restore { file }) => offline::restore(config, &file).await?,
-            Some(Command::Recover { alone }) => offline::recover(config, alone).await?,
-            Some(Command::Init { tenant, node_id }) => offline::init(config, tenant, node_id).await?,
+            Some(Command::Restore { file }) => {
+                offline::restore(config, &file).await.map_err(anyhow::Error::from_boxed)?
+            }
+            Some(Command::Recover { alone }) => {
+                offline::recover(config, alone).await.map_err(anyhow::Error::from_boxed)?
+            }
+            Some(Command::Init { tenant, node_id }) => {
+                offline::init(config, tenant, node_id).await.map_err(anyhow::Error::from_boxed)?
+            }
             _ => return Ok(service::run(config).await?),
         };
         println!("{report}");

@@ -112,6 +112,10 @@ pub struct Flags {
     /// Private key of that certificate (PEM)
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
+    /// Refuse to start on an empty store instead of creating a new cluster
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub require_catalog: bool,
     /// Serve the API with a certificate from the cluster's own CA
     #[arg(long, global = true)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]

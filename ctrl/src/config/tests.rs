@@ -144,6 +144,16 @@ fn every_setting_has_one_key_and_one_variable() {
         regrant_margin_ms: Some(1),
         shutdown_predrain_ms: Some(1),
         region_bridges: Some("a>b".into()),
+        peer_bind: Some(([127, 0, 0, 1], 1).into()),
+        advertise_host: Some("x".into()),
+        tls_cert: Some("x".into()),
+        tls_key: Some("x".into()),
+        tls_names: Some("x".into()),
+        store_key_file: Some("x".into()),
+        join_token_file: Some("x".into()),
+        postgres_url: Some("x".into()),
+        postgres_ca: Some("x".into()),
+        oidc_ca: Some("x".into()),
         ..Config::default()
     };
     let toml::Value::Table(table) = toml::Value::try_from(&all).unwrap() else { panic!("not a table") };

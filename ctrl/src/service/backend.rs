@@ -35,6 +35,9 @@ impl Backend {
         let Some(directory) = config.store_folder() else {
             return Ok(Backend::Standalone(Plane::open(Arc::new(MemoryStore::default()), settings.clone())?));
         };
+        if config.require_catalog && config.join_token_file.is_none() && !SledStore::exists(&directory)? {
+            return Err(no_catalog(directory.display()));
+        }
         let sled = SledStore::open(&directory)?;
         if !RaftFiles::exist(&sled)? && config.backend() != StorageBackend::Raft {
             return Ok(Backend::Standalone(Plane::open(Arc::new(sled), settings.clone())?));
@@ -71,6 +74,9 @@ impl Backend {
                 }
                 (Backend::Postgres, Some(settings)) => {
                     let store = PostgresStore::open(&settings).await?;
+                    if config.require_catalog && store.is_empty().await? {
+                        return Err(no_catalog("the database"));
+                    }
                     store.start(address);
                     Some(Group::Postgres(store))
                 }
@@ -79,6 +85,13 @@ impl Backend {
         });
         started.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
+}
+
+fn no_catalog(place: impl std::fmt::Display) -> ServiceError {
+    ServiceError::Other(format!(
+        "{place} holds no catalog, and require_catalog is set; check the path, restore a backup, or rejoin the Raft \
+         group with a token from `felix cluster invite`"
+    ))
 }
 
 fn read_token(config: &Config) -> Result<JoinToken, ServiceError> {

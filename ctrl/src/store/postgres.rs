@@ -205,6 +205,11 @@ impl PostgresStore {
         committed.first().map(|row| _ = self.note_commit(row.get(0))).ok_or_else(deposed)
     }
 
+    /// Whether the database has never held a catalog.
+    pub async fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.head().await?.commit == 0)
+    }
+
     /// Every row, for a recovery.
     pub async fn export(&self) -> Result<MemoryStore, StoreError> {
         Ok(self.load().await?.1)

@@ -85,6 +85,11 @@ impl SledStore {
         Ok(SledStore { disk: Mutex::new(disk), image: RwLock::new(image) })
     }
 
+    /// Whether `data_dir` holds a store.
+    pub fn exists(data_dir: &Path) -> Result<bool, StoreError> {
+        Ok(data_dir.exists() && !Directory::lock(data_dir)?.is_new().map_err(io_error)?)
+    }
+
     /// Creates a store with the rows of `source`. Fails if `data_dir` already holds a store.
     pub fn create_from(data_dir: &Path, source: &MemoryStore) -> Result<(), StoreError> {
         let directory = Directory::lock(data_dir)?;

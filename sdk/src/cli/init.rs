@@ -139,6 +139,7 @@ impl InitArgs {
             ("metrics_bind", json!(format!("127.0.0.1:{}", self.port + 2))),
             ("advertise_host", json!(self.host)),
             ("tls_auto", json!(true)),
+            ("require_catalog", json!(true)),
             ("store_key_file", json!(dir.join("store.key"))),
             ("data_dir", json!(self.postgres_url.is_none().then(|| dir.join("ctrl")))),
             ("storage_backend", json!(self.raft.then_some("raft"))),

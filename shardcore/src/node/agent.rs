@@ -339,7 +339,16 @@ impl Agent {
             }
             Done::Auth(Ok(snapshot)) => {
                 self.auth_trouble.over();
-                self.auth.polled(snapshot, now).into_iter().for_each(|new| self.keys.set_auth(new));
+                if let Some(new) = self.auth.polled(snapshot, now) {
+                    // A new tenant's tokens are rejected until the catalog has it.
+                    if new.tenants.keys().any(|tenant| !self.catalog.has_tenant(tenant)) {
+                        self.catalog.hurry_catalog(now);
+                    }
+                    self.keys.set_auth(new);
+                }
+            }
+            Done::Auth(Err(ApiError::Rejected(Rejection::Evicted, why))) => {
+                return Err(NodeError::Rejected(why));
             }
             Done::Auth(Err(error)) => {
                 self.auth_trouble.note(&error);
@@ -393,7 +402,10 @@ impl Agent {
                 Rejection::NodeInUse => {}
                 // A running broker treats the wrong control plane as an outage.
                 Rejection::ClusterMismatch | Rejection::VolumeMissing if self.phase == Phase::Joined => {}
-                Rejection::ClusterMismatch | Rejection::VolumeMissing | Rejection::Superseded => {
+                Rejection::ClusterMismatch
+                | Rejection::VolumeMissing
+                | Rejection::Superseded
+                | Rejection::Evicted => {
                     return Err(NodeError::Rejected(why.clone()));
                 }
                 // If it exited, a supervisor would restart it and undo the deregistration.

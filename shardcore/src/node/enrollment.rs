@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use felix_wire::control::{Enrollment, JoinRequest, JoinToken};
+use felix_wire::control::{Enrollment, JoinRequest, JoinToken, Rejection};
 use felix_wire::input::{host_port, read_text, read_token};
 use rcgen::{CertificateParams, KeyPair};
 
@@ -73,11 +73,22 @@ impl Enroller {
             }
             match request(settings, &node_id, &key, saved.as_ref()).await {
                 Ok(enrollment) => break enrollment,
-                Err(error @ (ApiError::Unreachable(_) | ApiError::Refused { status: 429 | 500.., .. })) => {
+                Err(
+                    error @ (ApiError::Unreachable(_)
+                    | ApiError::Refused { status: 429 | 500.., .. }
+                    | ApiError::Rejected(Rejection::NodeInUse, _)),
+                ) => {
                     if !std::mem::replace(&mut warned, true) {
                         tracing::warn!(%error, "cannot get certificates yet; retrying");
                     }
                     tokio::time::sleep(RETRY_GAP).await;
+                }
+                Err(error) if saved.is_none() => {
+                    let place = std::path::absolute(&directory).unwrap_or(directory.clone());
+                    return Err(NodeError::Enrollment(format!(
+                        "{error}. {} holds no certificates; if this broker has joined before, check data_dir first",
+                        place.display()
+                    )));
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -125,6 +125,13 @@ impl Files {
             Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
                 format!("peer_cert {cert} was not issued by peer_ca {ca}")
             }
+            Error::InvalidCertificate(
+                CertificateError::Expired | CertificateError::ExpiredContext { .. },
+            ) => {
+                format!(
+                    "peer_cert {cert} has expired; replace it, or start the control plane if that renews it"
+                )
+            }
             error => format!(
                 "peer_cert {cert}: {error}; issue one with subjectAltName=DNS:{node}, CA:FALSE and \
                  extendedKeyUsage=serverAuth,clientAuth"

@@ -82,6 +82,8 @@ pub enum Rejection {
     Superseded,
     /// An operator took this process out of the cluster.
     Deregistered,
+    /// An operator cut this node id off. The broker no longer learns of revocations, so it must stop.
+    Evicted,
 }
 
 impl Rejection {
@@ -93,13 +95,21 @@ impl Rejection {
             Rejection::NodeInUse => "node_in_use",
             Rejection::Superseded => "superseded",
             Rejection::Deregistered => "deregistered",
+            Rejection::Evicted => "evicted",
         }
     }
 
     /// The inverse of [`Rejection::code`].
     pub fn from_code(code: &str) -> Option<Rejection> {
-        [Self::ClusterMismatch, Self::VolumeMissing, Self::NodeInUse, Self::Superseded, Self::Deregistered]
-            .into_iter()
-            .find(|rejection| rejection.code() == code)
+        [
+            Self::ClusterMismatch,
+            Self::VolumeMissing,
+            Self::NodeInUse,
+            Self::Superseded,
+            Self::Deregistered,
+            Self::Evicted,
+        ]
+        .into_iter()
+        .find(|rejection| rejection.code() == code)
     }
 }

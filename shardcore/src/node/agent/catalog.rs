@@ -330,7 +330,7 @@ impl Catalog {
     }
 
     /// A new assignment usually belongs to a stream or cache that was just created, and a restarted node has other ports.
-    fn hurry_catalog(&mut self, now: Tick) {
+    pub fn hurry_catalog(&mut self, now: Tick) {
         for kind in [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Nodes] {
             let pace = &mut self.paces[kind as usize];
             pace.due = pace.due.min(now);

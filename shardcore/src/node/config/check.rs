@@ -333,9 +333,8 @@ impl Settings {
             "join_token_file needs data_dir".to_owned(),
         );
         refuse(
-            self.joins() && (has_token || self.controlplane_url.is_some()),
-            "a broker with a join token uses neither controlplane_url nor a node token; unset them"
-                .to_owned(),
+            self.joins() && has_token,
+            "a broker with a join token uses no node token; unset node_token and node_token_file".to_owned(),
         );
         refuse(self.controlplane_url.is_none() && !self.joins(), "controlplane_url is required".to_owned());
         for url in self.controlplane_url.iter().flat_map(|urls| urls.split(',')).map(str::trim) {

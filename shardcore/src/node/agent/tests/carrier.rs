@@ -70,6 +70,8 @@ async fn snapshot_of(State(plane): State<Shared>, Path(kind): Path<String>, head
     let plane = plane.lock().unwrap();
     plane.check(&headers)?;
     Ok(Json(match kind.as_str() {
+        // A control plane from before the auth feed.
+        "auth" => return Err(StatusCode::NOT_FOUND),
         "tenants" => json!({"items": [tenant("t")], "next_seq": 1}),
         "streams" => json!({"items": plane.streams, "next_seq": 1}),
         "shard-assignments" => json!({"items": plane.assignments, "next_seq": 1 + plane.changes.len()}),
@@ -207,6 +209,7 @@ impl World {
                         ToCore::Routes(routes) => self.routes = Some(routes),
                         ToCore::Keys(keys) => self.keys = Some(keys),
                         ToCore::Tls(_)
+                        | ToCore::Allowances(_)
                         | ToCore::Volumes(_)
                         | ToCore::Logs(_)
                         | ToCore::Drain
@@ -280,7 +283,11 @@ async fn an_unknown_key_is_fetched_once_for_all_and_strangers_are_answered_witho
     for _ in 0..100 {
         world.agent.request_keys(&tenant, &"k1".into());
     }
-    world.until("keys", |w| w.keys.as_ref().is_some_and(|k| k.tenants["t"].keys.len() == 1)).await;
+    world
+        .until("keys", |w| {
+            w.keys.as_ref().is_some_and(|k| k.tenants.get("t").is_some_and(|t| t.keys.len() == 1))
+        })
+        .await;
     assert_eq!(world.plane.lock().unwrap().key_fetches, 1);
     let version = world.keys.as_ref().unwrap().version;
     world.agent.request_keys(&"stranger".into(), &"k1".into());
@@ -292,7 +299,11 @@ async fn an_unknown_key_is_fetched_once_for_all_and_strangers_are_answered_witho
 async fn a_request_from_before_the_first_reading_is_answered_after_it() {
     let mut world = World::start(fixed("a"), plane("a")).await;
     world.agent.request_keys(&"t".into(), &"k1".into());
-    world.until("keys", |w| w.keys.as_ref().is_some_and(|k| k.tenants["t"].keys.len() == 1)).await;
+    world
+        .until("keys", |w| {
+            w.keys.as_ref().is_some_and(|k| k.tenants.get("t").is_some_and(|t| t.keys.len() == 1))
+        })
+        .await;
     assert!(world.serves("s"));
 }
 
