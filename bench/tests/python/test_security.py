@@ -215,14 +215,16 @@ def test_the_publish_quota_slows_a_publisher_and_loses_nothing(d):
     assert d.run("sub", stream, "--from=earliest", "--until-end", *slow).stdout == "first\n" + records * len(runs)
 
 
-def test_new_connections_do_not_evade_the_publish_quota(d):
-    sly = tenant(d, "sly")
-    stream, record = d.stream(*sly), d.file("x" * 100_000)
-    d.run("tenant", "quota", "sly", "--publish-rate=1kB")
+@pytest.mark.parametrize("verb", ["pub", "commit"])
+def test_new_connections_do_not_evade_the_publish_quota(d, verb):
+    sly = tenant(d, verb)
+    stream, record = d.stream(*sly), "x" * 100_000
+    arguments = [d.file(record)] if verb == "pub" else ["entity", record]
+    d.run("tenant", "quota", verb, "--publish-rate=1kB")
 
     def stalled():
         """Returns the publisher if its one record is not acknowledged."""
-        publisher = d.spawn("pub", stream, record, *sly)
+        publisher = d.spawn(verb, stream, *arguments, *sly)
         try:
             publisher.wait(2)
         except subprocess.TimeoutExpired:
@@ -230,5 +232,5 @@ def test_new_connections_do_not_evade_the_publish_quota(d):
         assert publisher.returncode == 0
 
     publisher = until("a publisher has to wait", stalled)
-    d.run("tenant", "quota", "sly", "--publish-rate=unlimited")
+    d.run("tenant", "quota", verb, "--publish-rate=unlimited")
     assert publisher.wait(60) == 0, publisher.stderr.read()

@@ -145,7 +145,16 @@ fn hand_on(
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
-    let ask = Request::Stream(Box::new(understood(message, stream.features)?));
+    let request = understood(message, stream.features)?;
+    let written = match (&request, message) {
+        (StreamRequest::Commit { record, .. }, _) => Some(record.len()),
+        (_, Message::PublishIf(m)) => Some(m.payloads.payload_bytes()),
+        _ => None,
+    };
+    let ask = Request::Stream(Box::new(request));
+    if let Some(bytes) = written {
+        stream.paused = cx.tenants.quotas.charge(&principal.tenant, bytes);
+    }
     let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
     let answering = Answering::Log(LogAnswer { request_id, of, reads_reused });
     queue_request(stream, granted.map(|()| placed), ask, answering, cx);
