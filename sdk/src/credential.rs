@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,7 +18,13 @@ use crate::http::{Http, path};
 
 /// A refresh whose response was lost can be repeated for ten seconds.
 const ATTEMPTS: u32 = 3;
+/// Without a valid token, a client waits this long for a control plane that is starting.
+const START_WAIT: Duration = Duration::from_secs(5);
 const RETRY_GAP: Duration = Duration::from_millis(200);
+
+/// How a client's token errors start. The CLI picks its exit status by them.
+pub(crate) const REFUSED: &str = "the credential was refused";
+pub(crate) const UNREACHABLE: &str = "cannot renew the token";
 
 /// A file with a service key (`felix key create`) or a refresh token (`felix token exchange`), and where to use it.
 ///
@@ -79,12 +85,13 @@ impl Credential {
         if let Some(token) = cached.clone().filter(|_| left > 0.5) {
             return Ok(token);
         }
-        let issued = match self.refresh(&secret, audience) {
-            Err(error @ CredentialError::Unreachable(_)) => {
-                return cached.filter(|_| left > 0.0).ok_or(error);
-            }
-            issued => issued?,
-        };
+        let issued =
+            match self.refresh(&secret, audience, if left > 0.0 { Duration::ZERO } else { START_WAIT }) {
+                Err(error @ CredentialError::Unreachable(_)) => {
+                    return cached.filter(|_| left > 0.0).ok_or(error);
+                }
+                issued => issued?,
+            };
         if issued.refresh_token != secret {
             write_private(&self.file, issued.refresh_token.as_bytes())
                 .map_err(|error| self.unusable(&error))?;
@@ -93,7 +100,13 @@ impl Credential {
         Ok(issued.felix_token)
     }
 
-    fn refresh(&self, secret: &str, audience: Audience) -> Result<IssuedToken, CredentialError> {
+    fn refresh(
+        &self,
+        secret: &str,
+        audience: Audience,
+        wait: Duration,
+    ) -> Result<IssuedToken, CredentialError> {
+        let began = Instant::now();
         let http =
             Http::new(&self.controlplane_url, self.ca_file.as_deref()).map_err(CredentialError::Unusable)?;
         let request = RefreshRequest { refresh_token: secret.to_owned(), audience: Some(audience) };
@@ -111,6 +124,14 @@ impl Credential {
                     return issued.ok_or_else(|| {
                         CredentialError::Refused(format!("{}: {}", self.file.display(), response.message()))
                     });
+                }
+                Err(failure)
+                    if failure.was_never_sent()
+                        && failure.tls_error().is_none()
+                        && began.elapsed() < wait =>
+                {
+                    std::thread::sleep(RETRY_GAP);
+                    continue;
                 }
                 Err(failure) => (failure.to_string(), !failure.was_never_sent()),
             };
@@ -146,7 +167,12 @@ impl ClientBuilder {
             let (credential, last) = (credential.clone(), Arc::clone(&last));
             let fetch = move || {
                 let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-                let token = credential.token(Audience::Broker, last.as_deref())?;
+                let token =
+                    credential.token(Audience::Broker, last.as_deref()).map_err(|error| match error {
+                        CredentialError::Unusable(why) => why,
+                        CredentialError::Unreachable(why) => format!("{UNREACHABLE}: {why}"),
+                        CredentialError::Refused(why) => format!("{REFUSED}: {why}"),
+                    })?;
                 Ok(last.insert(token).clone())
             };
             async { tokio::task::spawn_blocking(fetch).await? }

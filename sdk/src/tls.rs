@@ -174,12 +174,12 @@ mod tests {
     #[test]
     fn anchors_without_a_certificate_are_refused() {
         assert!(matches!(
-            Transport::new(&Trust::Pem(b"nothing here".to_vec()), false, CongestionControl::Cubic),
+            Transport::new(&Trust::Pem(b"nothing here".to_vec()), None, false, CongestionControl::Cubic),
             Err(Error::Config { .. })
         ));
         let missing = Trust::File(PathBuf::from("/nonexistent/ca.pem"));
         assert!(matches!(
-            Transport::new(&missing, false, CongestionControl::Cubic),
+            Transport::new(&missing, None, false, CongestionControl::Cubic),
             Err(Error::Config { .. })
         ));
     }

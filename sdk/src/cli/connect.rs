@@ -81,6 +81,10 @@ async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -
         Err(Error::Auth(_)) if expiry_refusal(&token).is_some() => {
             Err(explain(Failure::new(Kind::Refused, "authentication refused; supply a new token"), &token))
         }
+        Err(Error::Auth(_)) if token.matches('.').count() == 1 => Err(Failure::new(
+            Kind::Refused,
+            "authentication refused; pass a service key or refresh token with --credential-file",
+        )),
         connected => Ok(connected?),
     }
 }

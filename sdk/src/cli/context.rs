@@ -146,6 +146,7 @@ impl Verb {
                     make_current(DEFAULT_CONTEXT)?;
                 }
                 std::fs::remove_file(&path)
+                    .map(|()| remark(&format!("removed context {name}")))
                     .map_err(|error| Failure::other(format!("{}: {error}", path.display())))
             }
         }

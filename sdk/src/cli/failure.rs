@@ -163,6 +163,8 @@ fn kind_of_code(code: Option<&ErrorCode>) -> Kind {
 /// For requests that write nothing.
 fn kind_of(error: &Error) -> Kind {
     match error {
+        Error::Token { message } if message.starts_with(crate::credential::REFUSED) => Kind::Refused,
+        Error::Token { message } if message.starts_with(crate::credential::UNREACHABLE) => Kind::Unreachable,
         Error::Config { .. } | Error::Token { .. } => Kind::Usage,
         Error::Unreachable { .. } | Error::NoStream { .. } | Error::Lost { .. } | Error::TimedOut { .. } => {
             Kind::Unreachable

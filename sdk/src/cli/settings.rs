@@ -289,7 +289,9 @@ impl Settings {
             } else if !path.exists() {
                 return Err(Failure::new(
                     Kind::Unreachable,
-                    format!("there is no context `{name}`; see `felix context ls`"),
+                    format!(
+                        "{NO_CLUSTER}: there is no context `{name}`; see `felix context ls`, or start `felix dev`"
+                    ),
                 ));
             }
         }
@@ -408,8 +410,16 @@ impl Settings {
     }
 
     /// Where a running `felix dev` mints tokens, and the secret for it.
-    pub fn bootstrap(&self) -> Option<(&str, &Secret)> {
-        self.bootstrap_url.as_deref().zip(self.bootstrap_token.as_ref())
+    ///
+    /// # Errors
+    /// `Usage` if there is no control plane either.
+    pub fn bootstrap(&self) -> Outcome<Option<(&str, &Secret)>> {
+        if self.controlplane_url.is_none() && self.ended.is_none() {
+            return Err(Failure::usage(
+                "this command needs a cluster; start `felix dev`, or pass --context or --controlplane-url",
+            ));
+        }
+        Ok(self.bootstrap_url.as_deref().zip(self.bootstrap_token.as_ref()))
     }
 
     fn missing(&self, what: &str, flag: &str) -> Failure {

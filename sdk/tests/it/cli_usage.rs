@@ -75,7 +75,7 @@ fn missing_settings_are_status_2_and_name_the_flag() {
         .fails(2, "json always includes");
     run(nowhere, &["--dev", "/dev/null", "stream", "ls"]).fails(2, "/dev/null");
     run(nowhere, &["token", "create", "--permission", "node.view:cluster:*"]).fails(2, "felix dev");
-    run(nowhere, &["--controlplane-url", "https://x", "tenant", "ls"]).fails(2, "http://");
+    run(nowhere, &["--controlplane-url", "ftp://x", "tenant", "ls"]).fails(2, "http://");
 }
 
 #[test]

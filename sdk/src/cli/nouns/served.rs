@@ -3,7 +3,7 @@
 //! Invariants: the wait is bounded; what it comes to is told and changes no exit status, since the stream is there.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use felix_wire::client::ShardKind;
 
@@ -19,6 +19,8 @@ use crate::topology::ShardOwner;
 
 /// Longest wait.
 const SERVED_WAIT: Duration = Duration::from_secs(5);
+/// A broker rejects the tokens of a tenant that it has not heard of yet.
+const NEW_TENANT_WAIT: Duration = Duration::from_secs(2);
 /// Between two looks.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
@@ -64,8 +66,12 @@ fn wait(settings: &Settings, look: impl AsyncFnOnce(&mut String) -> Outcome) {
 }
 
 async fn connected(settings: &Settings, last: &mut String) -> Outcome<Client> {
+    let began = Instant::now();
     loop {
         match connect(settings).await {
+            Err(failure) if failure.kind == Kind::Refused && began.elapsed() < NEW_TENANT_WAIT => {
+                tokio::time::sleep(NEW_TENANT_WAIT / 10).await;
+            }
             Err(failure) if failure.kind == Kind::Unreachable => *last = failure.to_string(),
             connected => return connected,
         }

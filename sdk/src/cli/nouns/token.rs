@@ -163,7 +163,7 @@ impl Verb {
                     ttl_seconds: Some(ttl.as_secs()),
                     audience: audience.into(),
                 };
-                let answer = match settings.bootstrap() {
+                let answer = match settings.bootstrap()? {
                     Some((url, secret)) => {
                         mint(&Api::bootstrap(url, secret.clone())?, settings.tenant()?, &request)?
                     }
@@ -208,11 +208,12 @@ impl Verb {
             Verb::Revoke { principal, yes, .. } => {
                 confirm(&format!("void every credential of `{principal}`"), yes)?;
                 let path = ["v1", "tenants", settings.tenant()?, "refresh-tokens", "revoke"];
-                context.format.one(
-                    &Api::of(settings)?
-                        .post::<Revoked>(&path, &RevokeRequest { principal_id: principal })?
-                        .document,
-                )
+                let request = RevokeRequest { principal_id: principal };
+                let revoked: Revoked = Api::of(settings)?.post(&path, &request)?.document;
+                if revoked.revoked == 0 {
+                    super::remark("warning: this principal had no key or refresh token; check its spelling");
+                }
+                context.format.one(&revoked)
             }
             Verb::Certificate(args) => args.run(settings),
             Verb::Info { file, .. } => {

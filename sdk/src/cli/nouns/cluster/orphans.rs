@@ -48,7 +48,9 @@ pub fn adopt(api: &Api, mut ids: Vec<String>, accept_loss: bool) -> Outcome<Vec<
                 };
                 remark(&format!("adopted {}{note}", escape(&id)));
                 if holders.iter().any(|view| view.orphan.replicated) {
-                    remark("warning: it is replicated and its voters are unknown, so it stays unavailable");
+                    remark(
+                        "warning: it is replicated and its voters are unknown, so it is unavailable until its brokers report",
+                    );
                 }
                 adopted.extend(holders);
             }
