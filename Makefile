@@ -38,8 +38,10 @@ test-slow:
 	$(PYTEST) -k '$(SLOW_PYTHON)'
 	$(PYTEST) --cluster -k '$(CLUSTER_PYTHON)'
 
+FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
 test-long:
-	FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON=
+	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
+	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON=
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	target/ci/felix-sim --cluster --seeds 0..3000
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"

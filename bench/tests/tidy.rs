@@ -28,7 +28,7 @@ const OPTIONAL_EDGES: &[(&str, &str)] = &[
 ];
 
 /// The top-level modules of shardcore. Each may import only those before it, which rules out cycles.
-const MODULE_ORDER: &str = "hash id count projection store cluster snapshot env access route shard host session peer turn node sim bin lib";
+const MODULE_ORDER: &str = "hash id quota count projection store cluster snapshot env access route shard host session peer turn node sim bin lib";
 
 /// Code that makes a decision, and the only file of shardcore that may contain it.
 const DECISIONS: &[(&str, &str)] = &[
@@ -46,6 +46,7 @@ const SANS_IO: &[&str] = &[
     "shardcore/src/projection/",
     "shardcore/src/access.rs",
     "shardcore/src/access/",
+    "shardcore/src/quota.rs",
     "shardcore/src/route.rs",
     "shardcore/src/route/",
     "shardcore/src/turn/",

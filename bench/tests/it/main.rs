@@ -1,5 +1,6 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
+mod authorization;
 mod campaign;
 mod client;
 mod compaction;

@@ -30,10 +30,10 @@ RENEWAL = """
 renewals() { grep -c 'renewed the certificates' $1; }
 felix stream create slow --durable --shards 2 --replication-factor 2 --consistency quorum
 felix sub slow --from earliest > received &
-(until [ $(renewals broker.log) -gt 4 ]; do echo $((++n)); sleep 0.1; done) | tee sent | felix pub slow
+(n=0; until [ $(renewals broker.log) -gt 4 ]; do echo $((++n)); sleep 0.1; done) | tee sent | felix pub slow
 until [ "$(sort -n received)" = "$(cat sent)" ]; do sleep 0.1; done
 felix cluster health
-admin > listed && admin && grep 'invoices has 4 shards' listed && grep 'customers has 1 shards' listed
+admin > listed; admin; grep 'invoices has 4 shards' listed; grep 'customers has 1 shards' listed
 felix sub invoices --from earliest --until-end | uniq -c | grep '2 first'
 """
 # The campaign guide's two machines: this network namespace, and a second one that the process $machine holds.

@@ -1,8 +1,11 @@
-//! Who may call what: every route of control-plane-api 3.4 with each kind of credential.
+//! The authorization matrix: every route of the OpenAPI document with each kind of credential.
 
 use crate::harness::{ADMIN, World, stream};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use felix_ctrl::tokens::SigningKeys;
+use felix_ctrl::{clock, row};
+use felix_wire::control::Claims;
 use serde_json::{Value, json};
 
 struct Route {
@@ -53,6 +56,22 @@ const NO_CACHE: &[&str] =
 const ANY_STREAM: &[&str] = &["stream.manage:stream:t/other/x", "tenant.manage:tenant:t"];
 const ANY_CACHE: &[&str] = &["cache.manage:cache:t/other/x", "tenant.manage:tenant:t"];
 const ANY_NS: &[&str] = &["ns.manage:namespace:t/x", "tenant.manage:tenant:t"];
+const ROOT: &[&str] = &["tenant.manage:cluster:* node.manage:cluster:*"];
+const NO_ROOT: &[&str] = &["tenant.manage:cluster:*", "node.manage:cluster:*", "tenant.manage:tenant:t"];
+const TENANT: &[&str] = &["tenant.manage:tenant:t", "tenant.manage:cluster:*"];
+const NO_TENANT: &[&str] =
+    &["ns.manage:namespace:t/*", "node.manage:cluster:*", "rbac.policy.manage:tenant:t"];
+
+/// Routes that need no credential.
+const OPEN: &[&str] = &[
+    "GET /v1/tenants/t/.well-known/jwks.json",
+    "GET /v1/system/info",
+    "GET /v1/system/health",
+    "GET /v1/system/live",
+    "GET /v1/system/ready",
+    "GET /v1/openapi.json",
+];
+const ANY_TOKEN: &str = "GET /v1/cluster/ca";
 
 /// Routes whose token must be of tenant `t`.
 fn tenant_routes() -> Vec<Route> {
@@ -61,7 +80,20 @@ fn tenant_routes() -> Vec<Route> {
     let no_streams: &[&str] = &["stream.publish:stream:t/n/s", "cache.manage:cache:t/n/c"];
     let no_caches: &[&str] = &["cache.read:cache:t/n/c", "stream.manage:stream:t/n/s"];
     let no_namespaces: &[&str] = &["stream.manage:stream:t/n/s", "tenant.manage:cluster:*"];
+    let (policies, groupings) = ("/v1/tenants/t/rbac/policies", "/v1/tenants/t/rbac/groupings");
+    let policy = Some(json!({"subject": "role:r", "object": "stream:t/n/s", "action": "stream.publish"}));
+    let grouping = Some(json!({"user": "p", "role": "role:r"}));
+    let delegation = Some(json!({"grant_type": "x", "subject_token": "x"}));
+    let no_rbac: &[&str] = &["tenant.manage:tenant:t", "token.delegate:tenant:t"];
+    let no_policy: &[&str] = &["rbac.view:tenant:t", "rbac.policy.manage:namespace:t/other"];
     vec![
+        route("GET", policies, None, &["rbac.view:tenant:t"], no_rbac),
+        route("POST", policies, policy.clone(), &["rbac.policy.manage:tenant:t"], no_policy),
+        route("DELETE", policies, policy, &["rbac.policy.manage:tenant:t"], no_policy),
+        route("GET", groupings, None, &["rbac.view:tenant:t"], no_rbac),
+        route("POST", groupings, grouping.clone(), &["rbac.assignment.manage:tenant:t"], no_rbac),
+        route("DELETE", groupings, grouping, &["rbac.assignment.manage:tenant:t"], no_rbac),
+        route("POST", "/v1/tenants/t/token/delegate", delegation, &[], TENANT),
         route("GET", "/v1/tenants/t/namespaces", None, ANY_NS, no_namespaces),
         route("POST", "/v1/tenants/t/namespaces", Some(json!({"namespace": "m"})), NS, NO_NS),
         route("DELETE", "/v1/tenants/t/namespaces/m", None, NS, NO_NS),
@@ -91,6 +123,8 @@ fn cluster_routes() -> Vec<Route> {
     let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7"});
     let shard_move =
         json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "destination": "b"});
+    let report =
+        json!({"process": "0000000000000001", "seq": 1, "stopping": false, "suspects": [], "replicas": []});
     let mut routes = vec![
         route("GET", "/v1/tenants", None, CLUSTER_TENANTS, NO_CLUSTER),
         route("POST", "/v1/tenants", Some(tenant), CLUSTER_TENANTS, NO_CLUSTER),
@@ -115,8 +149,28 @@ fn cluster_routes() -> Vec<Route> {
         route("POST", "/v1/placement/resume", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/promote/t/n/s/0", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/abandon/t/n/s/0", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/nodes/b/replicas", Some(report), NODE, NO_NODE),
+        route("POST", "/v1/nodes/b/orphans", Some(json!({"items": []})), NODE, NO_NODE),
+        route("POST", "/v1/nodes/b/usage", Some(json!({"tenants": {}})), NODE, NO_NODE),
+        route("POST", "/v1/nodes/zz/evict", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/cluster/orphans/adopt", Some(json!({"id": "x"})), CLUSTER_TENANTS, NO_CLUSTER),
+        route("POST", "/v1/cluster/orphans/discard", Some(json!({"id": "x"})), CLUSTER_TENANTS, NO_CLUSTER),
+        route("POST", "/v1/fleet/features/x/finalize", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/cluster/invites", Some(json!({"node_id": "b"})), MANAGE, NO_MANAGE),
+        route("POST", "/v1/cluster/invites", Some(json!({})), ROOT, NO_ROOT),
+        route("POST", "/v1/cluster/ca/rotate", None, ROOT, NO_ROOT),
+        route("DELETE", "/v1/cluster/members/x", None, ROOT, NO_ROOT),
+        route("GET", "/v1/cluster/backup", None, ROOT, NO_ROOT),
+        route("GET", "/v1/audit", None, TENANT, NO_TENANT),
     ];
+    routes.extend(credential_routes());
     for path in [
+        "/v1/auth/snapshot",
+        "/v1/cluster/events",
+        "/v1/cluster/health",
+        "/v1/cluster/members",
+        "/v1/cluster/orphans",
+        "/v1/fleet/features",
         "/v1/tenants/snapshot",
         "/v1/namespaces/snapshot",
         "/v1/streams/snapshot",
@@ -129,6 +183,80 @@ fn cluster_routes() -> Vec<Route> {
         routes.push(route("GET", path, None, VIEW, NO_VIEW));
     }
     routes
+}
+
+/// Routes for the administrators of tenant `t` and for the cluster's operators.
+fn credential_routes() -> Vec<Route> {
+    let grant = Some(json!({"principal": "p", "permissions": ["stream.manage:stream:t/n/s"]}));
+    let issuer = Some(json!({"issuer": "https://idp.example", "audiences": ["felix"]}));
+    let certificate = Some(json!({"principal": "p", "csr": "", "ttl_seconds": 60}));
+    let revocation = Some(json!({"principal_id": "p"}));
+    vec![
+        route("POST", "/v1/tenants/t/tokens", grant.clone(), TENANT, NO_TENANT),
+        route("GET", "/v1/tenants/t/service-keys", None, TENANT, NO_TENANT),
+        route("POST", "/v1/tenants/t/service-keys", grant, TENANT, NO_TENANT),
+        route("DELETE", "/v1/tenants/t/service-keys/x", None, TENANT, NO_TENANT),
+        route("POST", "/v1/tenants/t/refresh-tokens/revoke", revocation, TENANT, NO_TENANT),
+        route("POST", "/v1/tenants/t/client-certificates", certificate, TENANT, NO_TENANT),
+        route("GET", "/v1/tenants/t/idp-issuers", None, TENANT, NO_TENANT),
+        route("POST", "/v1/tenants/t/idp-issuers", issuer, TENANT, NO_TENANT),
+        route("DELETE", "/v1/tenants/t/idp-issuers/x", None, CLUSTER_TENANTS, NO_CLUSTER),
+        route("GET", "/v1/tenants/t/signing-keys", None, TENANT, NO_TENANT),
+        route("POST", "/v1/tenants/t/signing-keys", None, TENANT, NO_TENANT),
+        route("POST", "/v1/tenants/t/signing-keys/x/activate", None, TENANT, NO_TENANT),
+        route("DELETE", "/v1/tenants/t/signing-keys/x", None, TENANT, NO_TENANT),
+        route("GET", "/v1/tenants/t/quota", None, TENANT, NO_TENANT),
+        route("PUT", "/v1/tenants/t/quota", Some(json!({})), CLUSTER_TENANTS, NO_CLUSTER),
+    ]
+}
+
+/// Routes with a credential of their own kind, here an unknown one.
+fn exchange_routes() -> Vec<Route> {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let csr = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
+    let member = json!({"secret": "x", "id": "0000000000000001", "instance": {"url": "x", "peer_url": "x"}});
+    vec![
+        route("POST", "/v1/tenants/t/token/exchange", None, &[], &[]),
+        route("POST", "/v1/tenants/t/token/refresh", Some(json!({"refresh_token": "a.b"})), &[], &[]),
+        route("POST", "/v1/join", Some(json!({"node_id": "b", "secret": "x", "csr": csr})), &[], &[]),
+        route("POST", "/v1/cluster/members", Some(member), &[], &[]),
+    ]
+}
+
+#[tokio::test]
+async fn the_matrix_covers_every_route_of_the_published_document() {
+    let document = World::new().await.get("/v1/openapi.json").await.json();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");
+    let published: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    assert!(document == published, "replace docs/openapi.json with the response of GET /v1/openapi.json");
+    let routes = [tenant_routes(), cluster_routes(), exchange_routes()].into_iter().flatten();
+    let mut covered: Vec<String> = routes.map(|route| format!("{} {}", route.method, route.path)).collect();
+    covered.extend(OPEN.iter().chain([&ANY_TOKEN]).map(ToString::to_string));
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for method in operations.as_object().unwrap().keys() {
+            let template = format!("{} {path}", method.to_uppercase());
+            let matches = |route: &String| {
+                let parts: Vec<&str> = route.split('?').next().unwrap().split('/').collect();
+                parts.len() == template.split('/').count()
+                    && template
+                        .split('/')
+                        .zip(parts)
+                        .all(|(wanted, part)| wanted == part || wanted.starts_with('{'))
+            };
+            assert!(covered.iter().any(matches), "{template} is not in the matrix");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_token_does_not_replace_a_join_token_or_a_refresh_token() {
+    let world = World::new().await;
+    for route in exchange_routes() {
+        for token in [None, Some("garbage"), Some(world.admin.as_str())] {
+            let (status, _) = ask(&world, &route, token).await;
+            assert!(matches!(status, 401 | 403), "{} with {token:?}: {status}", route.path);
+        }
+    }
 }
 
 async fn ask(world: &World, route: &Route, token: Option<&str>) -> (u16, String) {
@@ -155,7 +283,7 @@ async fn each_right_of_the_table_opens_its_routes_and_no_other_does() {
             "{name} with nothing"
         );
         for &right in route.rights {
-            let token = world.token("t", &[right]).await;
+            let token = world.token("t", &Vec::from_iter(right.split(' '))).await;
             let (status, _) = ask(&world, route, Some(&token)).await;
             assert!(!matches!(status, 401 | 403 | 400 | 405 | 500), "{name} with {right}: {status}");
         }
@@ -168,7 +296,16 @@ async fn bad_tokens(world: &World) -> Vec<(&'static str, String)> {
     let parts: Vec<&str> = good.split('.').collect();
     let unsigned = URL_SAFE_NO_PAD.encode(json!({"alg": "none", "typ": "JWT"}).to_string());
     let body = json!({"audience": "felix-broker", "permissions": ADMIN});
+    let keys: SigningKeys = world.plane.ledger.get(row::signing_keys("t")).unwrap().unwrap();
+    let claims: Claims = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(parts[1]).unwrap()).unwrap();
+    let expired = keys.sign(&Claims { exp: clock::wall().as_secs() - 120, ..claims.clone() }).unwrap();
+    let revoked = keys.sign(&Claims { sub: "gone".into(), ..claims }).unwrap();
+    assert_eq!(world.send("GET", "/v1/nodes", Some(&revoked), None).await.status, 200);
+    let revocation = world.post("/v1/tenants/t/refresh-tokens/revoke", json!({"principal_id": "gone"})).await;
+    assert_eq!(revocation.status, 200);
     vec![
+        ("expired", expired),
+        ("revoked", revoked),
         ("garbage", "garbage".into()),
         ("empty signature", format!("{}.{}.", parts[0], parts[1])),
         ("alg none", format!("{unsigned}.{}.", parts[1])),
@@ -181,7 +318,9 @@ async fn bad_tokens(world: &World) -> Vec<(&'static str, String)> {
 async fn without_a_valid_token_every_route_answers_alike() {
     let world = World::new().await;
     let bad = bad_tokens(&world).await;
-    for route in tenant_routes().iter().chain(&cluster_routes()) {
+    let (method, path) = ANY_TOKEN.split_once(' ').unwrap();
+    for route in tenant_routes().iter().chain(&cluster_routes()).chain([&route(method, path, None, &[], &[])])
+    {
         let name = format!("{} {}", route.method, route.path);
         let missing = world.send(route.method, route.path, None, route.body.clone()).await;
         assert_eq!(missing.outcome(), (401, "unauthorized".into()), "{name}");
@@ -204,7 +343,12 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
     for route in tenant_routes() {
         assert_eq!(ask(&world, &route, Some(&other)).await, (401, "unauthorized".into()), "{}", route.path);
     }
+    let own = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
+    let own = world.token("u", &own).await;
     for route in cluster_routes() {
+        if route.path != "/v1/audit" {
+            assert_eq!(ask(&world, &route, Some(&own)).await.0, 403, "{} {}", route.method, route.path);
+        }
         let (status, _) = ask(&world, &route, Some(&other)).await;
         assert!(!matches!(status, 401 | 403), "{} {}: {status}", route.method, route.path);
     }
@@ -240,13 +384,7 @@ async fn the_right_is_checked_before_existence() {
 #[tokio::test]
 async fn open_routes_need_no_token() {
     let world = World::new().await;
-    for path in [
-        "/v1/tenants/t/.well-known/jwks.json",
-        "/v1/system/info",
-        "/v1/system/health",
-        "/v1/system/live",
-        "/v1/system/ready",
-    ] {
+    for path in OPEN.iter().map(|route| route.trim_start_matches("GET ")) {
         assert_eq!(world.send("GET", path, None, None).await.status, 200, "{path}");
     }
     let none = world.send("GET", "/v1/tenants/nobody/.well-known/jwks.json", None, None).await;
@@ -256,15 +394,7 @@ async fn open_routes_need_no_token() {
 #[tokio::test]
 async fn routes_that_are_not_built_are_not_found() {
     let world = World::new().await;
-    for (method, path) in [
-        ("POST", "/v1/tenants/t/token/exchange"),
-        ("POST", "/v1/tenants/t/token/refresh"),
-        ("POST", "/v1/tenants/t/token/delegate"),
-        ("GET", "/v1/tenants/t/signing-keys"),
-        ("GET", "/v1/tenants/t/rbac/policies"),
-        ("POST", "/v1/nodes/b/replica-status"),
-        ("GET", "/v1/openapi.json"),
-    ] {
+    for (method, path) in [("POST", "/v1/nodes/b/replica-status"), ("GET", "/v1/regions")] {
         let answer = world.send(method, path, Some(&world.admin), None).await;
         assert_eq!(answer.outcome(), (404, "not_found".into()), "{method} {path}");
     }

@@ -155,6 +155,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         incarnation: 1,
     };
     Json(match kind.as_str() {
+        "auth" => json!(felix_wire::control::AuthSnapshot::default()),
         "tenants" => json!({"items": [tenant], "next_seq": 1}),
         "streams" => json!({"items": [stream], "next_seq": 1}),
         "shard-assignments" => json!({"items": [assignment], "next_seq": 1}),

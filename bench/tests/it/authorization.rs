@@ -1,0 +1,129 @@
+//! The broker's authorization matrix: every message of the protocol with each kind of credential.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::support::DEADLINE;
+use crate::support::plane::call;
+use crate::support::raw::{auth, frame};
+use crate::support::world::{NAMESPACE, TENANT, World};
+
+/// Requests that any valid token may send. `subscriptions_list` returns only the rows that the token may see.
+const UNRESTRICTED: [&str; 3] = ["topology", "producer_init", "subscriptions_list"];
+/// Requests that need a permission. The other messages are responses, which the broker rejects.
+const RESTRICTED: &str = "stream_shards cache_shards shard_owners publish publish_batch \
+    publish_idempotent publish_if subscribe cache_put cache_get cache_delete cache_put_if cache_delete_if cache_watch \
+    counter_add counter_get commit state_get group_poll group_ack group_nack group_extend group_dead_letter \
+    group_dead_letters group_discard group_redrive group_seek group_describe group_delete group_join group_heartbeat \
+    group_leave group_members group_list key_list offset_for_time stream_read shard_inspect";
+
+/// Every message type, so that a new request cannot be left out.
+fn message_types() -> impl Iterator<Item = &'static str> {
+    let table = include_str!("../../../wire/src/client/mod.rs").split_once("\nmessages! {").unwrap().1;
+    table.split_once("\n}").unwrap().0.lines().filter_map(|line| line.strip_suffix("\";")?.rsplit('"').next())
+}
+
+/// Has the required fields of every request.
+fn request(name: &str) -> Value {
+    let mut request = json!({"type": name, "tenant_id": TENANT, "namespace": NAMESPACE, "kind": "stream",
+        "stream": "good", "name": "good", "cache": "c", "group": "g", "member": "m", "payloads": ["AAAA"],
+        "ack": "per_batch", "condition": "absent", "start": "earliest", "shard": 0});
+    for field in ["key", "value", "payload", "entity_key", "event"] {
+        request[field] = json!("AAAA");
+    }
+    let numbers = "request_id shards at_micros version producer_id sequence expected_offset max_records offset \
+        attempts extend_ms delta instance session";
+    numbers.split(' ').for_each(|field| request[field] = json!(1));
+    // `key_list` has another kind of `from`.
+    request["from"] = json!((name == "stream_read").then_some(0));
+    request
+}
+
+/// Sends the request right after `auth`, without waiting. Returns the first error code, or else the response's type.
+async fn outcome(world: &World, credential: Option<(&str, &str)>, name: &str) -> String {
+    let client = world.client().await;
+    let mut line = client.open().await;
+    let messages = credential.map(|(tenant, token)| auth(tenant, token)).into_iter().chain([request(name)]);
+    line.write(&messages.flat_map(|message| frame(0, message.to_string().as_bytes())).collect::<Vec<_>>())
+        .await;
+    let mut response = line.json().await;
+    if response["type"] == "auth_ok" {
+        response = line.json().await;
+    } else {
+        line.ends().await;
+    }
+    client.conn.close(0_u32.into(), b"");
+    response["code"].as_str().or(response["type"].as_str()).unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_operation_needs_a_valid_token_and_its_permission() {
+    let data = tempfile::tempdir().unwrap();
+    let world = World::start(&["--data-dir", data.path().to_str().unwrap(), "--disk-low", "1MiB"]);
+    let token = |tenant: &str, subject: &str, ttl_s| {
+        let actions = [
+            "tenant.manage:tenant",
+            "stream.publish:stream",
+            "stream.subscribe:stream",
+            "cache.read:cache",
+            "cache.write:cache",
+        ];
+        let all =
+            actions.map(|own| format!("{own}:{tenant}{}", if own.ends_with("tenant") { "" } else { "/*/*" }));
+        let all = all.iter().map(String::as_str).chain((tenant == TENANT).then_some("node.view:cluster:*"));
+        world.plane.token(tenant, subject, &Vec::from_iter(all), ttl_s, "felix-broker")
+    };
+    world.plane.tenant("other", NAMESPACE);
+    let (good, other) = (token(TENANT, "app", 3_600), token("other", "app", 3_600));
+    let (expired, revoked) = (token(TENANT, "brief", 1), token(TENANT, "gone", 3_600));
+    let unrelated = format!("stream.publish:stream:{TENANT}/{NAMESPACE}/s");
+    let narrow = world.plane.token(TENANT, "narrow", &[&unrelated], 3_600, "felix-broker");
+    let forged = format!("{}.{}", good.rsplit_once('.').unwrap().0, other.rsplit_once('.').unwrap().1);
+    world.client_of("good").await.authed(TENANT, &revoked).await;
+    let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", world.plane.url);
+    assert_eq!(
+        call("POST", &url, Some(&world.plane.operator_token), Some(&json!({"principal_id": "gone"}))).0,
+        200
+    );
+    let deadline = Instant::now() + DEADLINE;
+    for token in [&expired, &revoked] {
+        while outcome(&world, Some((TENANT, token)), "topology").await != "unauthenticated" {
+            assert!(Instant::now() < deadline, "an expired or revoked token still works");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    let restricted = |name: &str| RESTRICTED.split(' ').any(|own| own == name);
+    assert_eq!(message_types().filter(|name| restricted(name)).count(), RESTRICTED.split(' ').count());
+    // `publish_width` only annotates later publishes, and has no response.
+    for name in message_types().filter(|name| !["auth", "publish_width"].contains(name)) {
+        let allowed = outcome(&world, Some((TENANT, &good)), name).await;
+        let is_rejected = ["invalid_request", "unsupported"].contains(&allowed.as_str());
+        if !restricted(name) && !UNRESTRICTED.contains(&name) {
+            assert!(is_rejected, "{name} is served ({allowed}), but is not in the matrix");
+            continue;
+        }
+        assert!(!["forbidden", "unauthenticated"].contains(&allowed.as_str()), "{name}: {allowed}");
+        assert_eq!(outcome(&world, None, name).await, "error", "{name} without a token");
+        for (what, token) in
+            [("forged", &forged), ("expired", &expired), ("revoked", &revoked), ("foreign", &other)]
+        {
+            assert_eq!(
+                outcome(&world, Some((TENANT, token)), name).await,
+                "unauthenticated",
+                "{name}, {what}"
+            );
+        }
+        for credential in
+            [(TENANT, narrow.as_str()), ("other", &other)].into_iter().filter(|_| restricted(name))
+        {
+            assert_eq!(
+                outcome(&world, Some(credential), name).await,
+                "forbidden",
+                "{name} as {}",
+                credential.0
+            );
+        }
+    }
+}
