@@ -212,6 +212,9 @@ class Instances(Deployment):
         until(f"{shards} shards are healthy", look, WAIT_S)
 
     def brokers(self, count):
+        """Starts brokers that know every instance. A running broker learns of a new one only after a second or two."""
+        announced = "every instance is announced"
+        until(announced, lambda: len(self.get("/v1/auth/snapshot")["instances"]) == len(self.instances), WAIT_S)
         return [self.broker("--commit-slot-bytes=1MiB", name=f"broker-{n + 1}") for n in range(count)]
 
 
