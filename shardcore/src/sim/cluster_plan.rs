@@ -104,7 +104,7 @@ pub fn add(plan: &mut Plan) {
     }
     add_old_copies(plan, victim, synced);
     // Only stream histories can judge the loss of acknowledged writes.
-    plan.leased = plan.seed % 16 == 6 || plan.seed % 32 == 0;
+    plan.leased = plan.seed % 16 == 6 || plan.seed.is_multiple_of(32);
     if may_suspend_votes(plan) {
         use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
         let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);

@@ -41,7 +41,7 @@ impl Verb {
             Verb::Ls(_) => {
                 let SigningKeyIds { current, verify_only, staged } = api.get(&all)?;
                 context.format.rows(
-                    &[&[current.clone()], &verify_only[..]].concat(),
+                    &[std::slice::from_ref(&current), &verify_only[..]].concat(),
                     &["KEY", "STATE"],
                     |kid| {
                         let other = if staged.contains(kid) { "staged" } else { "previous" };

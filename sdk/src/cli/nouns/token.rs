@@ -207,13 +207,7 @@ impl Verb {
             }
             Verb::Revoke { principal, yes, .. } => {
                 confirm(&format!("void every credential of `{principal}`"), yes)?;
-                let path = ["v1", "tenants", settings.tenant()?, "refresh-tokens", "revoke"];
-                let request = RevokeRequest { principal_id: principal };
-                let revoked: Revoked = Api::of(settings)?.post(&path, &request)?.document;
-                if revoked.revoked == 0 {
-                    super::remark("warning: this principal had no key or refresh token; check its spelling");
-                }
-                context.format.one(&revoked)
+                context.format.one(&revoke(settings, principal)?)
             }
             Verb::Certificate(args) => args.run(settings),
             Verb::Info { file, .. } => {
@@ -256,6 +250,15 @@ pub fn read(file: Option<&Path>) -> Outcome<String> {
         None => input::read_text_from(io::stdin()).map_err(|error| format!("standard input: {error}")),
     };
     text.and_then(|text| Ok(one_token(&text)?.to_owned())).map_err(Failure::usage)
+}
+
+fn revoke(settings: &Settings, principal_id: String) -> Outcome<Revoked> {
+    let path = ["v1", "tenants", settings.tenant()?, "refresh-tokens", "revoke"];
+    let revoked: Revoked = Api::of(settings)?.post(&path, &RevokeRequest { principal_id })?.document;
+    if revoked.revoked == 0 {
+        super::remark("warning: this principal had no key or refresh token; check its spelling");
+    }
+    Ok(revoked)
 }
 
 fn show(context: &Context, answer: &impl serde::Serialize, token: &str) -> Outcome {
