@@ -16,7 +16,7 @@ pub struct Share {
 /// Compared field by field: the stream's spread matters more than the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Price {
-    stream: i64,
+    pub stream: i64,
     cluster: u64,
 }
 

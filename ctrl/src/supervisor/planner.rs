@@ -3,6 +3,8 @@
 //! only touches replicated shards whose replicas are all in sync, and never loses a zone.
 //! Not here: carrying a move out (`progress`), the first placement of a shard (`placement`).
 
+mod chain;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -72,7 +74,8 @@ impl Supervisor {
                     continue;
                 }
                 let mut planner = Planner::new(self, &mut hosts, stream, spec, now);
-                for shard in candidates {
+                let planned = steps.len();
+                for &shard in &candidates {
                     let key = shard.row.shard_ref();
                     let step = if !balancing {
                         Some(planner.repair(shard, draining.is_none()))
@@ -82,6 +85,13 @@ impl Supervisor {
                         planner.balance(shard)
                     };
                     steps.extend(step.map(|step| (key, planner.commit(shard, step))));
+                }
+                let is_idle =
+                    |shard: &&Shard| !is_moving(&shard.row) && !steps.contains_key(&shard.row.shard_ref());
+                if balancing && steps.len() == planned && planner.is_uneven() && stream.iter().all(is_idle) {
+                    for (shard, step) in planner.chain(&candidates) {
+                        steps.insert(shard.row.shard_ref(), planner.commit(shard, step));
+                    }
                 }
             }
         }
@@ -311,16 +321,20 @@ impl<'a, 'h> Planner<'a, 'h> {
         let shard = serving.shard;
         let candidates = self.hosts.members(shard).map(|at| (self.leader_rank(at, Share::price), at));
         let willing = candidates.filter(|(rank, at)| {
-            let host = &self.hosts.all[*at];
-            below.is_none_or(|below| *rank < below && host.settled)
-                && host.live
-                && !shard.avoids(&host.node.node_id, self.now)
-                && serving.can_succeed(&host.node.node_id)
+            below.is_none_or(|below| *rank < below && self.hosts.all[*at].settled)
+                && self.can_lead(serving, *at)
         });
         let (_, at) = willing.min()?;
         let host = &self.hosts.all[at];
         (below.is_none() || host.handovers < HANDOVERS_MIN.max(host.leaders.count / 10))
             .then(|| Change { leader: Some(self.hosts.name(at)), ..Change::default() })
+    }
+
+    fn can_lead(&self, serving: Serving<'_>, at: usize) -> bool {
+        let host = &self.hosts.all[at];
+        host.live
+            && !serving.shard.avoids(&host.node.node_id, self.now)
+            && serving.can_succeed(&host.node.node_id)
     }
 
     fn best_destination(

@@ -136,8 +136,18 @@ fn streams() -> impl Strategy<Value = Vec<(u32, Spec)>> {
     prop::collection::vec((1..16_u32).prop_map(|shards| (shards, SPEC)), 1..4)
 }
 
+#[test]
+fn leaders_end_up_even_when_that_takes_a_chain_of_handovers() {
+    let mut world = World::placed((1..=6).map(Model::new).collect(), &[(5, SPEC), (7, SPEC)]);
+    world.join(|_| {});
+    world.settle();
+    world.brokers[0].lifecycle = Lifecycle::Draining;
+    world.settle();
+    assert!(world.is_balanced(), "{:?}", world.leaders());
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(if std::env::var_os("FELIX_TEST_LONG").is_some() { 2_000 } else { 48 }))]
 
     #[test]
     fn a_joining_or_leaving_broker_moves_only_its_share_and_leaders_end_up_even(count in 3..7_u64, streams in streams()) {
@@ -159,7 +169,8 @@ proptest! {
         world.settle();
         let given = grown.iter().filter(|members| members.contains("0")).count();
         prop_assert!(world.brokers[0].files.is_empty() && world.is_balanced(), "{:?}", world.leaders());
-        prop_assert!(copies(&grown, &world.members()) <= given + streams.len());
+        // A broker below its share may already hold the drained shards, and then needs other ones.
+        prop_assert!(copies(&grown, &world.members()) <= given + 2 * streams.len());
     }
 
     #[test]
