@@ -97,7 +97,9 @@ async fn refresh(
     let now = clock::wall().as_secs();
     let refused = || {
         author.log_denial("refresh");
-        ApiError::denied("the refresh token or service key is unknown, expired, spent or revoked")
+        ApiError::denied(
+            "the refresh token or service key is unknown to this tenant, expired, spent or revoked",
+        )
     };
     let found = plane.ledger.view(|tx| Credential::find(tx, &tenant, &token, now))?.ok_or_else(refused)?;
     let audience = match &found.source {

@@ -129,7 +129,7 @@ impl Files {
                 CertificateError::Expired | CertificateError::ExpiredContext { .. },
             ) => {
                 format!(
-                    "peer_cert {cert} has expired; replace it, or start the control plane if that renews it"
+                    "peer_cert {cert}: certificate expired; replace it, or start the control plane if that renews it"
                 )
             }
             error => format!(
