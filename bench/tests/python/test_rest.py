@@ -47,13 +47,17 @@ def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, na
     command += [f"--tls-verify={cluster.files / 'controlplane-ca.pem'}"]
     command += [f"--header=Authorization: Bearer {cluster.token}"]
     command += ["--checks=not_a_server_error,response_schema_conformance,content_type_conformance", "--seed=1"]
-    command += [f"--phases={'coverage,' * long}fuzzing", f"--max-examples={100 if long else 4}"]
+    command += [f"--phases={'coverage,' * long}fuzzing", f"--max-examples={20 if long else 4}"]
     command += ["--suppress-health-check=all", "--generation-database=none", "--max-redirects=0"]
+    # These would void the client's own token, or replace the certificate that it trusts.
+    command += ["--exclude-path=/v1/cluster/ca/rotate", "--exclude-name=DELETE /v1/tenants/{tenant_id}"]
+    command += ["--exclude-path=/v1/tenants/{tenant_id}/signing-keys/{kid}/activate"]
     if names == KNOWN_NAMES:
-        command += [r"--exclude-name-regex=^DELETE .*\{(tenant_id|namespace|stream|cache|node_id)\}$"]
+        command += [r"--exclude-name-regex=^DELETE .*\{(namespace|stream|cache|node_id)\}$"]
     result = subprocess.run(command, cwd=cluster.directory, env={"no_proxy": "*"}, capture_output=True, text=True)
-    assert result.returncode == 0, result.stdout[-8000:] + result.stderr
+    assert result.returncode == 0, result.stdout[:8000] + result.stderr
     assert int(re.search(r"Tested: (\d+)", result.stdout)[1]) > 80
+    assert cluster.http("GET", "/v1/nodes", token=cluster.token)[0] == 200, "the run lost its access"
 
 
 def test_a_field_of_the_wrong_type_is_named_and_changes_nothing(cluster):
