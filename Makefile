@@ -32,16 +32,18 @@ SLOW_PYTHON := million or test_renewal or test_restarts or after_each_kill or te
 FELIX_KILLS ?= 30
 # The Python tests that run a second time, against three brokers.
 CLUSTER_PYTHON ?= (test_publish or test_cache or test_groups or test_commits) and not (async or kills)
+# The longest tests of the benchmark tool. Each needs the machine to itself, so only `make test-long` runs them.
+LONG_RUST ?= test(/rows_of_the_table_are_measured|agents_load_a_broker_that|two_agents_load_one|a_small_cluster_is_measured|a_cache_of_many_keys_is_served/)
 test-slow:
 	.ci/tools
-	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default()'
-	$(PYTEST) -k '$(SLOW_PYTHON)'
+	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default() and not $(LONG_RUST)'
+	$(PYTEST) -n 7 --dist load -k '$(SLOW_PYTHON)'
 	$(PYTEST) --cluster -k '$(CLUSTER_PYTHON)'
 
 FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
 test-long:
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
-	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON=
+	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON= LONG_RUST='none()'
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	target/ci/felix-sim --cluster --seeds 0..3000
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
