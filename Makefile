@@ -1,22 +1,26 @@
 # `make test` installs what the tests need and runs them; `.ci/run` adds the lints. See docs/testing.md.
 
 CARGO ?= cargo
-# Where `make demo` finds the binaries. Only the default directory is built first.
+# Where `make demo` and `make deb` find the binaries. Only the default directory is built first.
 BIN ?= target/release
 # Every test and lint uses this one feature set, so nothing is compiled twice.
 ALL := --workspace --all-features
 NEXTEST := $(CARGO) nextest run --cargo-profile ci $(ALL) --profile quick
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
-.PHONY: demo build test test-slow test-long soak
+.PHONY: demo deb build test test-slow test-long soak
 
 demo:
 ifeq ($(BIN),target/release)
-demo: build
+demo deb: build
 endif
 demo:
 	$(BIN)/felix dev --demo --port 0 --data-dir target/felix-demo
 	$(BIN)/felix dev --demo --port 0 --data-dir target/felix-demo-cluster --nodes 3
+
+DEB_DIR ?= target/deb
+deb:
+	docs/deploy/deb/build $(BIN) $(DEB_DIR)
 
 build:
 	$(CARGO) build --release --workspace --features cli

@@ -81,6 +81,8 @@ pub enum Command {
     Agent(runs::AgentArgs),
     /// Relay UDP to a broker with added delay and loss, until interrupted.
     Link(felix_bench::link::Link),
+    #[command(flatten)]
+    Manual(felix_wire::input::manual::Manual),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]

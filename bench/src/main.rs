@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use clap::CommandFactory;
 use felix_bench::cluster::DevBroker;
 use felix_bench::engine::{self, Report, Rig, Settings};
 use felix_bench::load::{self, LoadPlan};
@@ -53,6 +54,9 @@ fn main() -> ExitCode {
         Some(Command::Sweep(args)) => runs::sweep(&args).map_err(Into::into),
         Some(Command::Preflight(args)) => runs::preflight(&args).map_err(Into::into),
         Some(Command::Link(link)) => link.run().map(|never| match never {}).map_err(Into::into),
+        Some(Command::Manual(manual)) => {
+            manual.run(Args::command()).map(|()| ExitCode::SUCCESS).map_err(Into::into)
+        }
         Some(Command::Agent(args)) => runs::agent(&args).map_err(Into::into),
     };
     outcome.unwrap_or_else(|error| {

@@ -13,7 +13,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use felix_wire::input::write_private;
+use felix_wire::input::{systemd, write_private};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::runtime::{Handle, Runtime};
@@ -71,12 +71,14 @@ pub async fn run(config: &Config) -> Result<(), ServiceError> {
         json.and_then(|json| write_private(path, &json)).map_err(ServiceError::ReadyFile)?;
     }
     tracing::info!(url = running.ready.controlplane_url, "serving");
+    tokio::spawn(report_to_systemd(running.front.serving.subscribe()));
     let failure = tokio::select! {
         () = signals.next() => None,
         error = first_failure(&mut running.duties) => Some(error),
     };
     if failure.is_none() {
         tracing::info!("draining");
+        systemd::stopping();
         tokio::select! {
             () = shut_down(config, running) => {}
             () = signals.next() => tracing::warn!("received a second signal; exiting immediately"),
@@ -87,6 +89,15 @@ pub async fn run(config: &Config) -> Result<(), ServiceError> {
         let _ = std::fs::remove_file(path);
     }
     failure.map_or(Ok(()), Err)
+}
+
+/// Like `/ready`, reports readiness only once this instance or another is active.
+async fn report_to_systemd(mut serving: watch::Receiver<Serving>) {
+    systemd::starting("waiting for an active instance");
+    if serving.wait_for(|serving| !matches!(serving, Serving::Nobody)).await.is_ok() {
+        systemd::ready();
+        systemd::feed_watchdog(tokio::time::sleep).await;
+    }
 }
 
 /// Listeners and loops that run.

@@ -31,7 +31,8 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
+use felix_wire::input::manual::Manual;
 
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
@@ -124,6 +125,8 @@ enum Command {
     /// Rotate the keys that sign tokens
     #[command(subcommand)]
     SigningKey(signing_key::Verb),
+    #[command(flatten)]
+    Manual(Manual),
     #[command(name = tied::COMMAND, hide = true)]
     Tied(tied::TiedArgs),
 }
@@ -161,6 +164,9 @@ impl Command {
             Command::Init(args) => args.run(&target),
             Command::Context(verb) => verb.run(target),
             Command::Tied(args) => args.run(),
+            Command::Manual(manual) => {
+                manual.run(Line::command()).map_err(|error| Failure::other(error.to_string()))
+            }
             Command::Inspect(args) => args.run(),
             Command::Pub(args) => {
                 let settings = settings()?;
@@ -212,6 +218,7 @@ impl Command {
             Command::Idp(verb) => verb.output().output,
             Command::Rbac(verb) => verb.output().output,
             Command::SigningKey(verb) => verb.output().output,
+            Command::Manual(_) => Format::Table,
             Command::Dev(_) | Command::Sub(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
         }
     }

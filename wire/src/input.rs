@@ -10,7 +10,11 @@ mod address;
 pub mod command;
 mod file;
 #[cfg(feature = "input")]
+pub mod manual;
+#[cfg(feature = "input")]
 pub mod settings;
+#[cfg(feature = "systemd")]
+pub mod systemd;
 #[cfg(all(test, feature = "input"))]
 mod tests;
 mod text;

@@ -200,7 +200,8 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 
 def test_every_page_with_commands_is_run():
-    others = ["campaign", "cluster", "runbooks", "production", "security", "high-availability"]
+    # `test_package` runs the install guide.
+    others = ["install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
 
 

@@ -8,6 +8,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use felix_ctrl::config::{self, Config, Flags, LogFormat, StorageBackend};
 use felix_ctrl::{offline, service};
 use felix_wire::input::command;
+use felix_wire::input::manual::Manual;
 use tracing_subscriber::EnvFilter;
 
 #[global_allocator]
@@ -15,7 +16,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The Felix control plane: stores the catalog, issues tokens and assigns shards to brokers
 #[derive(Parser)]
-#[command(version)]
+#[command(name = "felix-ctrl", version)]
 struct Arguments {
     #[command(flatten)]
     flags: Flags,
@@ -41,6 +42,8 @@ enum Command {
         #[arg(long)]
         alone: bool,
     },
+    #[command(flatten)]
+    Manual(Manual),
     /// Create a catalog for `felix init`
     #[command(hide = true)]
     Init {
@@ -81,6 +84,9 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: Arguments) -> Result<(), Failure> {
+    if let Some(Command::Manual(manual)) = arguments.command {
+        return manual.run(Arguments::command()).map_err(|error| Failure::Service(error.into()));
+    }
     let configuration = |error| Failure::Configuration(error);
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));

@@ -2,6 +2,8 @@
 //! Invariants: it writes only into a new or empty directory, and never replaces a context; after a failure it can be run again.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -21,6 +23,9 @@ use super::settings::TargetArgs;
 /// The tenant and the context, unless `--tenant` and `--context` name them.
 const DEFAULT_NAME: &str = "main";
 const NODE_ID: &str = "broker-1";
+/// The directories of the Debian package, which its systemd units use.
+const PACKAGE_CONFIG_DIR: &str = "/etc/felix";
+const PACKAGE_DATA_DIR: &str = "/var/lib/felix";
 
 #[derive(Clone, Debug, Args)]
 #[command(
@@ -29,6 +34,10 @@ const NODE_ID: &str = "broker-1";
 pub struct InitArgs {
     /// New or empty directory for the configuration, keys and data
     dir: PathBuf,
+    /// Existing directory for the data; when run as root, its owner gets the servers' files [default: DIR, or the
+    /// package's /var/lib/felix if DIR is /etc/felix]
+    #[arg(long, value_name = "PATH")]
+    data_dir: Option<PathBuf>,
     /// Name or address at which other machines reach this one
     #[arg(long, default_value = "127.0.0.1")]
     host: String,
@@ -51,6 +60,24 @@ pub struct InitArgs {
     pub output: OutputArgs,
 }
 
+/// Where the servers keep their data, and who runs them.
+struct Servers {
+    data_dir: PathBuf,
+    /// The user and group, if root sets up the cluster for another user.
+    owner: Option<(u32, u32)>,
+}
+
+impl Servers {
+    /// Writes a file that only the servers' user can read.
+    fn save(&self, path: &Path, text: String) -> Outcome {
+        private_file::save(path, text)?;
+        let given = self.owner.map_or(Ok(()), |(user, group)| chown(path, Some(user), Some(group)));
+        given.map_err(|error| {
+            Failure::other(format!("cannot change the owner of {}: {error}", path.display()))
+        })
+    }
+}
+
 impl InitArgs {
     pub fn run(self, flags: &TargetArgs) -> Outcome {
         let [tenant, name] =
@@ -70,12 +97,13 @@ impl InitArgs {
                 "the context `{name}` exists; pass --context NAME, or run `felix context rm {name}`"
             )));
         }
-        let created = self.create_catalog(&program, &dir, tenant).inspect_err(|_| {
+        let servers = self.servers(&dir)?;
+        let created = self.create_catalog(&program, &dir, &servers, tenant).inspect_err(|_| {
             ["store.key", "ctrl.toml"].iter().for_each(|file| _ = std::fs::remove_file(dir.join(file)));
         })?;
         private_file::save(&dir.join("admin.key"), created.admin_key + "\n")?;
-        private_file::save(&dir.join("broker.token"), created.join_token + "\n")?;
-        private_file::save(&dir.join("broker.toml"), self.broker_config(&dir))?;
+        servers.save(&dir.join("broker.token"), created.join_token + "\n")?;
+        servers.save(&dir.join("broker.toml"), self.broker_config(&dir, &servers.data_dir))?;
         let [ca_file, controlplane_ca_file, _] = export_authorities(&created.authorities, &dir)?.map(Some);
         let saved = Saved {
             brokers: Some(vec![self.address(self.broker_port)]),
@@ -90,12 +118,16 @@ impl InitArgs {
         saved.write(&context_file)?;
         context::make_current(name)?;
         let (cluster_id, shown) = (created.cluster_id, self.dir.display());
+        let start = if dir == Path::new(PACKAGE_CONFIG_DIR) && servers.owner.is_some() {
+            "systemctl enable --now felix-ctrl felix-broker".to_owned()
+        } else {
+            format!("felix-ctrl --config {shown}/ctrl.toml\n  felix-broker --config {shown}/broker.toml")
+        };
         match self.output.output {
             Format::Json => Format::Json
                 .one(&json!({"cluster_id": cluster_id, "dir": dir, "context": name, "tenant": tenant})),
             Format::Table => print_line(&format!(
-                "Created cluster {cluster_id} with tenant {tenant}. Start it with:\n\n  \
-                 felix-ctrl --config {shown}/ctrl.toml\n  felix-broker --config {shown}/broker.toml\n\n\
+                "Created cluster {cluster_id} with tenant {tenant}. Start it with:\n\n  {start}\n\n\
                  Keep a copy of store.key and admin.key: backups are useless without them.{}",
                 if self.is_local() {
                     "\nOnly this machine can reach the cluster; --host changes that."
@@ -119,11 +151,50 @@ impl InitArgs {
         }
     }
 
-    fn create_catalog(&self, program: &Path, dir: &Path, tenant: &str) -> Outcome<Initialized> {
+    /// Checks the data directory, and lets its owner read `dir`.
+    fn servers(&self, dir: &Path) -> Outcome<Servers> {
+        let packaged = Some(Path::new(PACKAGE_DATA_DIR))
+            .filter(|data| dir == Path::new(PACKAGE_CONFIG_DIR) && data.is_dir());
+        let Some(data_dir) = self.data_dir.as_deref().or(packaged) else {
+            return Ok(Servers { data_dir: dir.to_owned(), owner: None });
+        };
+        let invalid = |why: String| Failure::usage(format!("data directory {}: {why}", data_dir.display()));
+        let data_dir = data_dir.canonicalize().map_err(|error| invalid(error.to_string()))?;
+        let metadata = data_dir.metadata().map_err(|error| invalid(error.to_string()))?;
+        if data_dir.to_str().is_none() {
+            return Err(invalid("the path is not UTF-8".to_owned()));
+        }
+        let is_used =
+            |name: &&str| data_dir.join(name).read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        if let Some(name) = ["ctrl", "broker"].into_iter().find(is_used) {
+            return Err(invalid(format!(
+                "`{name}` holds data of another cluster; move it away, or pass --data-dir"
+            )));
+        }
+        let owner = (rustix::process::geteuid().is_root() && metadata.uid() != 0)
+            .then(|| (metadata.uid(), metadata.gid()));
+        if let Some((_, group)) = owner {
+            chown(dir, None, Some(group))
+                .and_then(|()| std::fs::set_permissions(dir, PermissionsExt::from_mode(0o750)))
+                .map_err(|error| Failure::other(format!("{}: {error}", dir.display())))?;
+        }
+        Ok(Servers { data_dir, owner })
+    }
+
+    fn create_catalog(
+        &self,
+        program: &Path,
+        dir: &Path,
+        servers: &Servers,
+        tenant: &str,
+    ) -> Outcome<Initialized> {
         let store_key: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
-        private_file::save(&dir.join("store.key"), store_key + "\n")?;
-        private_file::save(&dir.join("ctrl.toml"), self.ctrl_config(dir))?;
+        servers.save(&dir.join("store.key"), store_key + "\n")?;
+        servers.save(&dir.join("ctrl.toml"), self.ctrl_config(dir, &servers.data_dir))?;
         let mut command = Command::new(program);
+        if let Some((user, group)) = servers.owner {
+            command.uid(user).gid(group);
+        }
         forget_settings(command.arg("--config").arg(dir.join("ctrl.toml")).args(["init", tenant, NODE_ID]));
         let output =
             command.output().map_err(|error| Failure::other(format!("{}: {error}", program.display())))?;
@@ -131,7 +202,7 @@ impl InitArgs {
             .map_err(|_| Failure::other(String::from_utf8_lossy(&output.stderr).trim()))
     }
 
-    fn ctrl_config(&self, dir: &Path) -> String {
+    fn ctrl_config(&self, dir: &Path, data_dir: &Path) -> String {
         let postgres_ca = self.postgres_ca.as_ref().and_then(|path| std::path::absolute(path).ok());
         toml(&[
             ("bind", json!(self.bind(self.port))),
@@ -141,17 +212,17 @@ impl InitArgs {
             ("tls_auto", json!(true)),
             ("require_catalog", json!(true)),
             ("store_key_file", json!(dir.join("store.key"))),
-            ("data_dir", json!(self.postgres_url.is_none().then(|| dir.join("ctrl")))),
+            ("data_dir", json!(self.postgres_url.is_none().then(|| data_dir.join("ctrl")))),
             ("storage_backend", json!(self.raft.then_some("raft"))),
             ("postgres_url", json!(self.postgres_url)),
             ("postgres_ca", json!(postgres_ca.map(|path| path.to_string_lossy().into_owned()))),
         ])
     }
 
-    fn broker_config(&self, dir: &Path) -> String {
+    fn broker_config(&self, dir: &Path, data_dir: &Path) -> String {
         toml(&[
             ("join_token_file", json!(dir.join("broker.token"))),
-            ("data_dir", json!(dir.join("broker"))),
+            ("data_dir", json!(data_dir.join("broker"))),
             ("quic_bind", json!(self.bind(self.broker_port))),
             ("peer_bind", json!(self.bind(self.broker_port + 1))),
             ("metrics_bind", json!(format!("127.0.0.1:{}", self.broker_port + 2))),

@@ -31,6 +31,9 @@ fn main() -> ExitCode {
         }
         Ok(Invocation::InspectLog(log)) => show(log.run()),
         Ok(Invocation::RepairLog(log)) => show(log.run()),
+        Ok(Invocation::Manual(manual, command)) => {
+            manual.run(*command).map_or_else(|error| complain(&error, 1), |()| ExitCode::SUCCESS)
+        }
         Err(ArgsError::Usage(usage)) => usage.exit(),
         Err(ArgsError::Config(error)) => complain(&error, 2),
     }

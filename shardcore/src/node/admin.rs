@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use felix_runtime::mailbox::AsyncReceiver;
 use felix_runtime::{Clock, Tick};
+use felix_wire::input::systemd;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::NodeError;
@@ -123,6 +124,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             if !was_ready && self.status.readiness() == Readiness::Ready {
                 was_ready = true;
                 tracing::info!("ready");
+                systemd::ready();
                 ready_file_due = Some(now);
             }
             if ready_file_due.is_some_and(|due| now >= due) && self.shutdown.step() == Step::Run {
@@ -227,6 +229,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             }
             Event::Signal(name) => {
                 tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "shutting down");
+                systemd::stopping();
                 self.agent.reporter.leave();
                 self.shutdown.set_handing_over(self.agent.reporter.is_handing_over(), now);
                 self.shutdown.signal(now);

@@ -5,7 +5,8 @@
 
 use std::ffi::OsString;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
+use felix_wire::input::manual::Manual;
 
 use super::config::{self, CONFIG_ENV, Config, ConfigError, FileText, Kind, SETTINGS, Sources};
 use super::inspect::InspectLog;
@@ -22,6 +23,8 @@ pub enum Invocation {
     InspectLog(InspectLog),
     /// Repair a log directory, and exit.
     RepairLog(RepairLog),
+    /// Generate completions or man pages for this command line, and exit.
+    Manual(Manual, Box<Command>),
 }
 
 /// Why the arguments lead nowhere.
@@ -65,6 +68,9 @@ pub fn parse(
                 Err(command().error(clap::error::ErrorKind::MissingSubcommand, "repair log <DIR>").into())
             }
         },
+        Some((name, _)) if Manual::has_subcommand(name) => {
+            Ok(Invocation::Manual(Manual::from_arg_matches(&matches)?, Box::new(command())))
+        }
         _ => Ok(Invocation::Run(load(&matches, environment)?)),
     }
 }
@@ -76,7 +82,7 @@ fn command() -> Command {
             .action(ArgAction::SetTrue)
             .help("Also show where each value came from"),
     );
-    with_settings(Command::new("felix-broker"))
+    with_settings(Manual::augment_subcommands(Command::new("felix-broker")))
         .version(env!("CARGO_PKG_VERSION"))
         .about("Serves Felix streams on pinned cores")
         .subcommand(

@@ -39,6 +39,7 @@ use felix_runtime::Clock;
 use felix_runtime::udp::BindError;
 use felix_wire::control::RegisterNode;
 use felix_wire::id::NodeId;
+use felix_wire::input::systemd;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
@@ -156,6 +157,8 @@ impl Node {
 
 async fn enroll_and_serve(settings: &Settings) -> Result<(), NodeError> {
     let mut signals = EndSignals::install().map_err(NodeError::io("signals"))?;
+    tokio::spawn(systemd::feed_watchdog(tokio::time::sleep));
+    systemd::starting("recovering logs, or waiting for the control plane");
     let Some(directory) = enrollment::directory(settings) else {
         return serve(settings, control_plane(settings)?, signals).await;
     };
