@@ -63,6 +63,7 @@ fn facts(n: usize) -> NodeFacts {
         region: String::new(),
         zone: Some((n % 4).to_string()),
         shards_max: None,
+        shards_preferred: None,
         standing: Standing::Eligible,
         replicates: true,
         just_started: false,

@@ -15,6 +15,7 @@ pub(crate) mod error;
 mod feeds;
 mod fleet;
 mod join;
+mod load;
 mod members;
 mod mint;
 mod namespaces;
@@ -61,6 +62,7 @@ fn routes() -> Routes {
         credentials::routes,
         feeds::routes,
         join::routes,
+        load::routes,
         members::routes,
         nodes::routes,
         orphans::routes,

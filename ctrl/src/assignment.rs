@@ -85,6 +85,8 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
             quorum: seat.quorum.clone(),
             routing: seat.routing,
             incarnation: seat.incarnation,
+            pinned_core: None,
+            owned_since: None,
         };
         write(tx, assignment, floor)?;
         applied.written += 1;
@@ -94,7 +96,7 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
 
 /// Gives a row its next generation, above `floor`. That generation also becomes its term and first term, where those are 0.
 pub fn advance(mut row: Assignment, floor: u64) -> Assignment {
-    row.generation = row.generation.max(floor) + 1;
+    (row.generation, row.owned_since) = (row.generation.max(floor) + 1, None);
     if let Some(quorum) = &mut row.quorum {
         row.generation = row.generation.max(quorum.voters_generation + 1);
         if quorum.term == 0 && !quorum.voters.is_empty() {
@@ -108,7 +110,21 @@ pub fn advance(mut row: Assignment, floor: u64) -> Assignment {
 /// Stores and announces a row. `row.generation` is the generation that it replaces, or 0.
 pub(crate) fn write(tx: &mut Tx<'_>, row: Assignment, floor: u64) -> Result<(), StoreError> {
     let op = if row.generation == 0 { AssignmentOp::Assigned } else { AssignmentOp::Updated };
-    let row = advance(row, floor);
+    put(tx, op, advance(row, floor))
+}
+
+/// Sets or removes a shard's pin, without starting a new ownership. Returns false if the row has changed.
+pub(crate) fn pin(tx: &mut Tx<'_>, old: &Assignment, core: Option<u16>) -> Result<bool, StoreError> {
+    if tx.get::<Assignment>(&row::assignment(&old.key))?.as_ref() != Some(old) {
+        return Ok(false);
+    }
+    let mut row = advance(old.clone(), tx.counter(Counter::GenerationFloor)?);
+    row.pinned_core = core;
+    row.owned_since = old.quorum.is_none().then(|| old.owned_since.unwrap_or(old.generation));
+    put(tx, AssignmentOp::Updated, row).map(|()| true)
+}
+
+fn put(tx: &mut Tx<'_>, op: AssignmentOp, row: Assignment) -> Result<(), StoreError> {
     tx.put(row::assignment(&row.key), &row);
     tx.append(Feed::Assignments, |seq| AssignmentChange {
         seq,

@@ -10,6 +10,7 @@ use felix_wire::control::{
 
 use crate::features::Replication;
 use crate::ledger::Tx;
+use crate::load::Loads;
 use crate::row;
 use crate::store::StoreError;
 use crate::supervisor::{Condition, ReplicaState, ShardState, Supervisor};
@@ -179,6 +180,12 @@ const FEATURES_PENDING: Kind = Kind {
     problem: "new shards are not replicated until the upgrade is finished",
     action: "run `felix cluster upgrade`",
 };
+const CORE_CROWDED: Kind = Kind {
+    severity: INFO,
+    code: "core_over_limit",
+    problem: "more than shards_per_core allows",
+    action: "move shards with `felix shard pin`, add brokers or cores, or raise shards_per_core on {nodes}",
+};
 
 impl Kind {
     fn finding(self, subject: &str, scope: &str, nodes: &str) -> Finding {
@@ -236,6 +243,18 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     health.findings.sort_by_key(|finding| (finding.severity != CRITICAL, finding.severity == INFO));
     health.healthy = health.findings.iter().all(|finding| finding.severity == INFO);
     health
+}
+
+/// Finds the brokers with a core above their `shards_per_core`. The limit is a preference, so these are not warnings.
+pub fn check_cores(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
+    let finding = |Node { node_id, status, .. }: &Node| {
+        let limit = Some(status.process?.shards_per_core).filter(|limit| *limit > 0)?;
+        let over = loads.cores(node_id, now)?.iter().filter(|core| core.shards > limit);
+        let over: Vec<_> =
+            over.map(|core| format!("core {} has {} shards", core.core, core.shards)).collect();
+        (!over.is_empty()).then(|| CORE_CROWDED.finding(node_id, &format!("{}, ", over.join(", ")), node_id))
+    };
+    supervisor.nodes().filter_map(finding).collect()
 }
 
 fn check_moves(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {

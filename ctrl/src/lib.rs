@@ -27,6 +27,7 @@ mod join;
 pub mod lease;
 pub mod ledger;
 pub mod limits;
+pub mod load;
 pub mod metrics;
 pub mod offline;
 pub mod placement;

@@ -1,9 +1,9 @@
 //! What the control plane counts. Scope: one per process; handles are fields, so nothing is looked up by name.
-//! Invariants: no label carries a node id, a name given by a client, or anything else without a bound.
+//! Invariants: every label has a bounded number of values.
 
 use std::sync::atomic::AtomicI64;
 
-use felix_wire::control::ClusterHealth;
+use felix_wire::control::{ClusterHealth, ClusterLoad};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -35,6 +35,17 @@ pub struct StatusLabel {
     pub status: u16,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct GroupLabels {
+    tenant: String,
+    namespace: String,
+    stream: String,
+    group: String,
+}
+
+/// The groups with metrics of their own. They are those that lag most.
+pub const GROUP_SERIES_MAX: usize = 1_000;
+
 /// Every metric of the process.
 pub struct Metrics {
     registry: Registry,
@@ -56,6 +67,10 @@ pub struct Metrics {
     pub placement_lease_held: Gauge,
     pub placement_writes_fenced: Counter,
     pub ready_state: Gauge,
+    group_lag: Family<GroupLabels, Gauge>,
+    group_dead_letters: Family<GroupLabels, Gauge>,
+    groups_unlisted: Gauge,
+    brokers_unreachable: Gauge,
 }
 
 impl Metrics {
@@ -80,6 +95,10 @@ impl Metrics {
             placement_lease_held: Gauge::default(),
             placement_writes_fenced: Counter::default(),
             ready_state: Gauge::default(),
+            group_lag: Family::default(),
+            group_dead_letters: Family::default(),
+            groups_unlisted: Gauge::default(),
+            brokers_unreachable: Gauge::default(),
             registry: Registry::default(),
         };
         registry.register("controlplane_requests", "Requests by status", m.requests.clone());
@@ -121,7 +140,44 @@ impl Metrics {
         let help = "Placement writes refused because another instance took over";
         registry.register("placement_writes_fenced", help, m.placement_writes_fenced.clone());
         registry.register("ready_state", "1 when ready", m.ready_state.clone());
+        m.register_load(&mut registry);
         Metrics { registry, ..m }
+    }
+
+    fn register_load(&self, registry: &mut Registry) {
+        let help = "Offsets that a consumer group has not finished; absent while a shard is unreachable";
+        registry.register("group_lag", help, self.group_lag.clone());
+        registry.register(
+            "group_dead_letters",
+            "Dead letters of a consumer group",
+            self.group_dead_letters.clone(),
+        );
+        let help = "Consumer groups without a felix_group_lag series, because they are unreachable or beyond the limit";
+        registry.register("groups_unlisted", help, self.groups_unlisted.clone());
+        let help = "Registered brokers that are not reporting their load";
+        registry.register("brokers_unreachable", help, self.brokers_unreachable.clone());
+    }
+
+    /// Sets the gauges that describe brokers and groups.
+    pub fn set_load(&self, load: ClusterLoad) {
+        let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        self.brokers_unreachable
+            .set(load.brokers.iter().flatten().filter(|broker| !broker.reachable).count() as i64);
+        self.group_lag.clear();
+        self.group_dead_letters.clear();
+        let listed: Vec<_> =
+            load.groups.into_iter().filter(|own| own.lag.is_some()).take(GROUP_SERIES_MAX).collect();
+        self.groups_unlisted.set((load.group_count - listed.len()) as i64);
+        for own in listed {
+            let labels = GroupLabels {
+                tenant: own.tenant_id,
+                namespace: own.namespace,
+                stream: own.stream,
+                group: own.group,
+            };
+            self.group_lag.get_or_create(&labels).set(signed(own.lag.unwrap_or(0)));
+            self.group_dead_letters.get_or_create(&labels).set(signed(own.dead_letters.unwrap_or(0)));
+        }
     }
 
     /// Sets the gauges that describe shards.

@@ -40,6 +40,8 @@ pub struct NodeFacts {
     pub zone: Option<String>,
     /// Most shards led and followed together; None is no cap.
     pub shards_max: Option<u32>,
+    /// With more shards than this, it is used only if the other brokers are as crowded.
+    pub shards_preferred: Option<u32>,
     pub standing: Standing,
     /// It can hold replicas, now or when it is up again.
     pub replicates: bool,
@@ -218,7 +220,7 @@ impl<'a> Planner<'a> {
                 .position(|other| other.zone.is_some() && other.zone == facts.zone)
                 .unwrap_or(at),
             leaders: Load::new(facts.cores),
-            replicas: Load::new(facts.cores),
+            replicas: Load::new(facts.cores).preferring(facts.shards_preferred),
         };
         let index: HashMap<_, _> = nodes.iter().enumerate().map(|(i, n)| (n.node_id.as_str(), i)).collect();
         let mut nodes: Vec<_> = nodes.iter().enumerate().map(candidate).collect();
@@ -279,6 +281,7 @@ impl<'a> Planner<'a> {
             let node = &self.nodes[i];
             (
                 node.is_last_resort(shard),
+                node.replicas.is_crowded(),
                 spread.leaders[i].price(node.leaders),
                 Reverse(mix(shard_hash, node.hash)),
             )

@@ -19,6 +19,7 @@ use crate::failover::Tracker;
 use crate::idp::{IdpSettings, Providers};
 use crate::lease::{LeaseRules, Leases};
 use crate::ledger::{Ledger, WriteError};
+use crate::load::Loads;
 use crate::metrics::Metrics;
 use crate::quota::Meters;
 use crate::store::{Group, Store, StoreError};
@@ -115,6 +116,7 @@ pub struct Plane {
     pub(crate) token_requests: DefaultKeyedRateLimiter<IpAddr>,
     meters: Mutex<Meters>,
     tracker: Mutex<Tracker>,
+    loads: Mutex<Loads>,
     leases: Mutex<Leases>,
     orphan_reports: Mutex<BTreeMap<String, Vec<OrphanView>>>,
     to_place: Notify,
@@ -147,6 +149,7 @@ impl Plane {
             token_requests: RateLimiter::keyed(governor::Quota::per_second(rate).allow_burst(burst)),
             meters: Mutex::default(),
             tracker,
+            loads: Mutex::default(),
             orphan_reports: Mutex::default(),
             to_place: Notify::new(),
             drain: watch::Sender::new(false),
@@ -167,6 +170,20 @@ impl Plane {
         let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
         let now = clock::since_boot();
         Ok(act(tracker.catch_up(&self.ledger, now)?, now))
+    }
+
+    /// Like [`Plane::supervise`], with the brokers' load. `act` may visit every shard, so it runs on another thread.
+    pub async fn with_loads<T: Send + 'static>(
+        self: &Arc<Plane>,
+        act: impl FnOnce(&mut Loads, &Supervisor, Duration) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let plane = Arc::clone(self);
+        let acted = tokio::task::spawn_blocking(move || {
+            plane.supervise(|supervisor, now| {
+                act(&mut plane.loads.lock().unwrap_or_else(PoisonError::into_inner), supervisor, now)
+            })
+        });
+        acted.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
     /// The latest report of each broker, by node id.

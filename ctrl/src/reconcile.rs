@@ -151,6 +151,7 @@ fn facts_of(node: &Node, leases: &Leases, supervisor: &Supervisor, now: Duration
         region: node.spec.region.clone(),
         zone: node.spec.zone.clone(),
         shards_max: node.spec.capacity.max_shards,
+        shards_preferred: node.shards_preferred(),
         standing,
         replicates: node.replicates(),
         just_started: clock::wall_millis().abs_diff(node.status.registered_at_millis) < STARTUP_WAIT_MS,

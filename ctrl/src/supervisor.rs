@@ -192,6 +192,16 @@ impl Supervisor {
         self.shards.values().map(|shard| &shard.row)
     }
 
+    /// One assignment row.
+    pub fn row(&self, shard: ShardRef) -> Option<&Assignment> {
+        self.shards.get(&shard).map(|shard| &shard.row)
+    }
+
+    /// One node row.
+    pub fn node(&self, node_id: &str) -> Option<&Node> {
+        self.brokers.get(node_id).map(|broker| &broker.node)
+    }
+
     /// Every node row.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.brokers.values().map(|broker| &broker.node)

@@ -23,6 +23,7 @@ peer_layout!(enum Body {
     9 => Page { log, last, batches },
     10 => Append { log, batch },
     11 => Lagging { log },
+    12 => Detached,
 });
 peer_layout!(struct Vote { replica, intact, ends, ceilings, time_ms });
 peer_layout!(struct ReplicaId { 0 });

@@ -158,6 +158,15 @@ impl Leader {
         }
     }
 
+    /// Fences a follower again, unless it has voted in a later session than the one that it left.
+    pub fn detached(&mut self, node: &NodeId, session: Session, storage: &mut Storage) {
+        match self.peers.iter_mut().find(|peer| peer.member.node == *node) {
+            Some(peer) if peer.session == session => self.link_failed(node, storage),
+            Some(peer) => peer.fence_at = Tick::ZERO,
+            None => {}
+        }
+    }
+
     pub fn page_read(&mut self, read: &Read, batches: Vec<Batch>, storage: &mut Storage) {
         if let Some(index) = self.peer(&read.peer, read.session) {
             self.peers[index].live[read.log] = send_page(read, batches, storage);

@@ -94,6 +94,8 @@ pub enum Body {
     Lagging {
         log: usize,
     },
+    /// The follower has left this session, or has none, and waits for a fence.
+    Detached,
 }
 
 /// The reply to a fence. Everything in it is durable.

@@ -46,6 +46,8 @@ pub struct Replica {
     assignment: Option<Assignment>,
     /// The newest fence that arrived before its assignment.
     deferred: Option<Fence>,
+    /// The last session that `relink` ended.
+    left: Option<Session>,
     role: Role,
     storage: Storage,
 }
@@ -54,7 +56,7 @@ impl Replica {
     /// A replica with the state and logs that recovery found. `process` must differ at every start.
     pub fn new(node: NodeId, process: u64, state: State, histories: [History; LOGS]) -> Replica {
         let storage = Storage::new(state, histories);
-        Replica { node, process, assignment: None, deferred: None, role: Role::Idle, storage }
+        Replica { node, process, assignment: None, deferred: None, left: None, role: Role::Idle, storage }
     }
 
     /// Takes an assignment. Repeated and stale ones are ignored.
@@ -109,6 +111,9 @@ impl Replica {
             Role::Follower(follower) if follower.session == session && follower.leader == *from => {
                 follower.receive(body, &mut self.storage)
             }
+            Role::Leader(leader) if body == Body::Detached => {
+                return leader.detached(from, session, &mut self.storage);
+            }
             Role::Leader(leader) if session.ballot == self.storage.state.ballot => {
                 match leader.peer(from, session) {
                     Some(_) if body == Body::Revoked => return self.set_role(Role::Idle),
@@ -128,6 +133,29 @@ impl Replica {
     pub fn link_failed(&mut self, peer: &NodeId) {
         if let Role::Leader(leader) = &mut self.role {
             leader.link_failed(peer, &mut self.storage);
+        }
+    }
+
+    /// Starts new sessions, because a member has moved to another core and messages may have been lost.
+    pub fn relink(&mut self) {
+        let Some(assignment) = &self.assignment else { return };
+        match &mut self.role {
+            Role::Leader(leader) => {
+                assignment
+                    .members
+                    .iter()
+                    .for_each(|member| leader.link_failed(&member.node, &mut self.storage));
+            }
+            Role::Halted(_) => {}
+            role => {
+                if let Role::Follower(follower) = std::mem::replace(role, Role::Idle) {
+                    self.left = Some(follower.session);
+                }
+                let session = self.left.unwrap_or(Session { ballot: assignment.ballot, number: 0 });
+                if assignment.leader != self.node {
+                    self.storage.send(&assignment.leader, session, Body::Detached);
+                }
+            }
         }
     }
 

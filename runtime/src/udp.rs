@@ -17,7 +17,7 @@ mod tests;
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use bytes::BytesMut;
 use socket2::Socket;
@@ -107,6 +107,23 @@ impl UdpIo {
     /// The address the socket is bound to, with the port the kernel gave.
     pub fn local_addr(&self) -> SocketAddr {
         self.local
+    }
+
+    /// Datagrams that the kernel has dropped at this socket, mostly because its buffer was full. Wraps at 2^32.
+    pub fn kernel_drops(&self) -> u32 {
+        let mut info = [0u32; libc::SK_MEMINFO_DROPS as usize + 1];
+        let mut length = size_of_val(&info) as libc::socklen_t;
+        // SAFETY: the kernel writes at most `length` bytes to `info`, and leaves it zeroed on failure.
+        unsafe {
+            libc::getsockopt(
+                self.socket.as_raw_fd(),
+                libc::SOL_SOCKET,
+                libc::SO_MEMINFO,
+                info.as_mut_ptr().cast(),
+                &raw mut length,
+            )
+        };
+        info[libc::SK_MEMINFO_DROPS as usize]
     }
 
     pub fn counts(&self) -> UdpCounts {

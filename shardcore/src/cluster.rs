@@ -48,6 +48,8 @@ pub struct ReplicaRoute {
     pub salt: u64,
     /// A hash of the stream's name plus the shard's index. It selects the core on every broker.
     pub spread: u64,
+    /// An operator's choice, which overrides `spread`.
+    pub pin: Option<u16>,
     /// It has no voters until every member has created its replica.
     pub assignment: Assignment,
     /// Batches of lower generations are from before the shard was replicated, and count as term 0.
@@ -63,7 +65,7 @@ impl ReplicaRoute {
 
     /// The replica's core on a broker with `cores` cores.
     pub fn core(&self, cores: u16) -> CoreId {
-        CoreId(u16::try_from(self.spread % u64::from(cores.max(1))).unwrap_or(0))
+        CoreId(u16::try_from(self.pin.map_or(self.spread, u64::from) % u64::from(cores.max(1))).unwrap_or(0))
     }
 }
 

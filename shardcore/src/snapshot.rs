@@ -22,6 +22,7 @@ use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
 
 use crate::cluster::{Cluster, PeerReport, ReplicaReport};
+use crate::count::load::CoreSample;
 use crate::count::tenants::TenantReport;
 use crate::hash::HashState;
 use crate::projection::group::GroupSettings;
@@ -185,6 +186,15 @@ impl Routes {
     /// Who serves a shard; nothing when its stream is gone.
     pub fn owner(&self, shard: ShardId) -> Option<&Owner> {
         self.by_uid.get(&shard.stream)?.owners.get(shard.shard.0 as usize)
+    }
+
+    /// The core of this broker that holds a shard, in any role.
+    pub fn core_of(&self, shard: ShardId, cores: u16) -> Option<CoreId> {
+        match (self.cluster.replicas.get(&shard), self.owner(shard)) {
+            (Some(replica), _) => Some(replica.core(cores)),
+            (None, Some(Owner::Here { core, .. })) => Some(*core),
+            _ => None,
+        }
     }
 
     /// Whether the catalog holds the tenant.
@@ -403,6 +413,37 @@ pub enum LogOrder {
     /// Its stream was deleted, by name and incarnation; `LogDeleted` follows when that is durable. `source` as far as it is
     /// not open.
     Delete { key: ShardKey, volume: u16, source: LogSource },
+    /// A step of a shard's move between cores.
+    Move(MoveId, MoveOrder),
+}
+
+/// One move of a shard between cores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MoveId {
+    pub shard: ShardId,
+    /// Rises with every move.
+    pub serial: u64,
+}
+
+/// The steps of a move. `turn::core::moves` describes the protocol.
+#[derive(Clone, Copy, Debug)]
+pub enum MoveOrder {
+    /// To every core: stop sending to the shard, which is on `from`.
+    Hold { from: CoreId },
+    /// To the old core: pass the shard on. The routes of this version name its new core.
+    Send { to: CoreId, routes_version: u64 },
+}
+
+/// A core's progress with a move.
+#[derive(Clone, Copy, Debug)]
+pub enum MoveReport {
+    /// From every core: it has received all that the shard sent from its old core.
+    Flushed {
+        /// The shard could not leave.
+        stays: bool,
+    },
+    /// From the new core.
+    Arrived,
 }
 
 /// What recovery found on one volume.
@@ -444,6 +485,8 @@ pub enum ToCore {
     Volumes(Vec<VolumeStart>),
     /// In their order.
     Logs(VecDeque<LogOrder>),
+    /// `FromCore::Load` follows.
+    Measure,
     /// Refuse new connections, settle, answer what runs, close; then `FromCore::Drained`.
     Drain,
     /// Close everything at once and end the loop.
@@ -453,27 +496,53 @@ pub enum ToCore {
 /// From a core to the admin thread.
 pub enum FromCore {
     /// The core serves its socket and has loaded the shards of its first routes.
-    Ready { core: CoreId, addr: SocketAddr },
+    Ready {
+        core: CoreId,
+        addr: SocketAddr,
+    },
     /// The volumes can be written, or the reason why not. From the first core only, once.
     Recovered(Result<Vec<RecoveredVolume>, String>),
     /// A core cannot use its volumes.
-    StoreFailed { core: CoreId, why: String },
+    StoreFailed {
+        core: CoreId,
+        why: String,
+    },
     /// A log is open on this core no more, and where it comes from for the next one.
-    LogReleased { key: ShardKey, volume: u16, source: LogSource },
+    LogReleased {
+        key: ShardKey,
+        volume: u16,
+        source: LogSource,
+    },
     /// The files of a log are gone.
-    LogDeleted { key: ShardKey },
+    LogDeleted {
+        key: ShardKey,
+    },
     /// A core refuses writes to a volume for want of space, or takes them again.
-    Space { core: CoreId, volume: u16, writes: bool },
+    Space {
+        core: CoreId,
+        volume: u16,
+        writes: bool,
+    },
     /// A token names a key that the newest `Keys` does not hold. Answered by a newer `Keys`, also when it was not found.
-    NeedKeys { tenant: Arc<str>, kid: Arc<str> },
+    NeedKeys {
+        tenant: Arc<str>,
+        kid: Arc<str>,
+    },
     /// What was counted for each tenant; at most once per second.
     Tenants(TenantReport),
     /// What the tenants with a quota used; once per second.
-    Usage { core: CoreId, tenants: BTreeMap<String, Usage> },
+    Usage {
+        core: CoreId,
+        tenants: BTreeMap<String, Usage>,
+    },
     /// Replicas whose state changed.
     Replicas(Vec<ReplicaReport>),
     /// A peer stopped or resumed answering.
     Peer(PeerReport),
+    Load(Box<CoreSample>),
+    Move(MoveId, MoveReport),
     /// All connections are closed.
-    Drained { core: CoreId },
+    Drained {
+        core: CoreId,
+    },
 }

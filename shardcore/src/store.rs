@@ -426,6 +426,12 @@ impl Store {
         }
     }
 
+    /// Whether a page is being read for the shard.
+    pub fn is_reading(&self, shard: ShardId) -> bool {
+        self.reads.iter().any(|(_, page)| page.shard == shard)
+            || self.waiting.iter().any(|wanted| wanted.page.shard == shard)
+    }
+
     /// Who asked for the page that was read.
     pub fn take_read(&mut self, read: ReadId) -> Option<PageFor> {
         let page = self.reads.try_remove(usize::try_from(read.0).ok()?)?;

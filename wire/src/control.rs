@@ -14,6 +14,7 @@ mod grants;
 mod health;
 mod identity;
 mod join;
+mod load;
 mod moves;
 mod name;
 mod node;
@@ -48,6 +49,11 @@ pub use join::{
     Authorities, ClientCertificate, ClientCertificateRequest, Enrollment, Initialized, Instance, Invite,
     InviteRequest, JoinRequest, JoinToken, MemberRemoval, MemberView, PRINCIPAL_URI, TENANT_URI,
     percent_encode,
+};
+pub use load::{
+    BrokerLoad, ClusterLoad, CoreForecast, CoreLoad, CoreMove, CorePlan, GroupLoad, GroupSample,
+    LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, PinRequest, ShardLoad, ShardSample,
+    StreamLoad, Traffic,
 };
 pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
 pub use name::{NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, check_name, check_node_id};

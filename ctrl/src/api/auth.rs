@@ -46,10 +46,13 @@ impl Caller {
 
     /// Refuses unless the token grants the action on something of the family: what a filtered listing asks for.
     pub fn require_any(&self, action: Action, kind: ObjectKind) -> Result<(), ApiError> {
-        self.grants
-            .holds_any(action, kind)
+        self.allows_any(action, kind)
             .then_some(())
             .ok_or_else(|| self.deny(format_args!("{action} on anything")))
+    }
+
+    pub fn allows_any(&self, action: Action, kind: ObjectKind) -> bool {
+        self.grants.holds_any(action, kind)
     }
 
     pub fn allows(&self, action: Action, object: Object<'_>) -> bool {

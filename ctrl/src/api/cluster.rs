@@ -77,7 +77,13 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     caller.require(Action::NodeView, Object::Cluster)?;
     let mut facts = plane.ledger.view(health::Facts::read)?;
     facts.orphans = super::orphans::unresolved(&plane, |_| true)?;
-    let mut health = plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))?;
+    let mut health = plane
+        .with_loads(move |loads, supervisor, now| {
+            let mut health = health::check(supervisor, &facts, now);
+            health.findings.extend(health::check_cores(supervisor, loads, now));
+            health
+        })
+        .await?;
     let lost = super::members::findings(&plane).await?;
     health.healthy &= lost.is_empty();
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");

@@ -22,7 +22,7 @@ use crate::supervisor::{Order, Refusal, Supervisor};
 use crate::{assignment, clock, events, failover, reconcile, row};
 
 /// An order is decided again if its row changed in the meantime.
-const ATTEMPTS_MAX: usize = 5;
+pub(super) const ATTEMPTS_MAX: usize = 5;
 
 type ShardPath = Path<(String, String, String, u32)>;
 
@@ -158,6 +158,16 @@ fn key_of(
     Ok(AssignmentKey { tenant_id, namespace, kind, stream, shard })
 }
 
+pub(super) fn find(plane: &Plane, key: &AssignmentKey) -> Result<Assignment, ApiError> {
+    plane.ledger.get(row::assignment(key))?.ok_or_else(|| {
+        let message = format!(
+            "{:.300} does not exist or is not assigned yet; see `felix shard ls`, and pass --cache for a cache",
+            key.to_string()
+        );
+        Refusal { code: "unknown_shard", message }.into()
+    })
+}
+
 async fn carry_out(
     plane: &Plane,
     caller: &Caller,
@@ -166,14 +176,7 @@ async fn carry_out(
     decide: impl Fn(&Supervisor, ShardRef, Duration) -> Result<Order, Refusal>,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
-        let stored: Option<Assignment> = plane.ledger.get(row::assignment(key))?;
-        let Some(shard) = stored.as_ref().map(Assignment::shard_ref) else {
-            let message = format!(
-                "{:.300} does not exist or is not assigned yet; see `felix shard ls`, and pass --cache for a cache",
-                key.to_string()
-            );
-            return Err(Refusal { code: "unknown_shard", message }.into());
-        };
+        let shard = find(plane, key)?.shard_ref();
         let Order { decision, mut answer } =
             plane.supervise(|supervisor, now| decide(supervisor, shard, now))??;
         if dry_run {

@@ -10,6 +10,7 @@ use felix_wire::control::{SystemFeatures, SystemHealth, SystemInfo};
 
 use super::error::ApiError;
 use crate::health;
+use crate::load::view::Selection;
 use crate::plane::Plane;
 use crate::supervisor::Supervisor;
 
@@ -57,6 +58,14 @@ pub async fn metrics(State(plane): State<Arc<Plane>>) -> impl IntoResponse {
         Ok(health) => plane.metrics.set_health(&health),
         Err(error) => plane.note_store_failure(&error),
     }
+    let load = plane.with_loads(|loads, supervisor, now| {
+        loads.view(
+            supervisor,
+            &Selection { brokers: true, streams: &|_| true, shards: 0, limit: usize::MAX },
+            now,
+        )
+    });
+    load.await.into_iter().for_each(|load| plane.metrics.set_load(load));
     plane.metrics.ready_state.set(i64::from(plane.is_ready()));
     ([(CONTENT_TYPE, crate::metrics::MEDIA_TYPE)], plane.metrics.render())
 }

@@ -177,6 +177,8 @@ fn assign(
             Definition::Cache(_) => None,
         },
         incarnation: definition.incarnation(),
+        pinned_core: None,
+        owned_since: None,
     };
     let floor = tx.counter(Counter::GenerationFloor)?;
     crate::assignment::write(tx, assignment, floor)

@@ -187,6 +187,8 @@ async fn deleting_a_tenant_leaves_no_row_of_it_and_tells_every_feed() {
         quorum: None,
         routing: None,
         incarnation: 1,
+        pinned_core: None,
+        owned_since: None,
     };
     world
         .run(move |tx| {

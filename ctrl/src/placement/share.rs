@@ -4,6 +4,8 @@
 
 /// Divisible by every core count up to 16.
 const SCALE: u64 = 720_720;
+/// What exceeding `shards_per_core` adds to a price. It outweighs any imbalance.
+const CROWDED: i64 = 1 << 33;
 
 /// A broker's leaderships or replicas of one stream or cache, compared with its share.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,11 +27,22 @@ pub struct Price {
 pub struct Load {
     pub count: u32,
     step: u64,
+    preferred: Option<u32>,
 }
 
 impl Load {
     pub fn new(cores: u16) -> Load {
-        Load { count: 0, step: SCALE / u64::from(cores.max(1)) }
+        Load { count: 0, step: SCALE / u64::from(cores.max(1)), preferred: None }
+    }
+
+    /// Makes every shard beyond `preferred` expensive.
+    pub fn preferring(self, preferred: Option<u32>) -> Load {
+        Load { preferred, ..self }
+    }
+
+    /// Whether one more would exceed what the broker prefers.
+    pub fn is_crowded(self) -> bool {
+        self.preferred.is_some_and(|preferred| self.count >= preferred)
     }
 }
 
@@ -50,7 +63,10 @@ impl Share {
     pub fn price(self, load: Load) -> Price {
         let count = i64::from(self.count);
         let stream = (count - i64::from(self.floor)).min(0) + (count - i64::from(self.ceiling) + 1).max(0);
-        Price { stream, cluster: (2 * u64::from(load.count) + 1) * load.step }
+        Price {
+            stream: stream + CROWDED * i64::from(load.is_crowded()),
+            cluster: (2 * u64::from(load.count) + 1) * load.step,
+        }
     }
 
     /// The price of the last one that it took.

@@ -9,6 +9,7 @@ fn node(id: &str) -> NodeFacts {
         region: "local".into(),
         zone: None,
         shards_max: None,
+        shards_preferred: None,
         standing: Standing::Eligible,
         replicates: false,
         just_started: false,

@@ -94,7 +94,7 @@ impl<'a> Hosts<'a> {
                 live,
                 settled: settled && live,
                 leaders: load,
-                replicas: load,
+                replicas: load.preferring(node.shards_preferred()),
                 handovers: 0,
                 free_bytes: contact.and_then(|contact| contact.free_bytes).unwrap_or(u64::MAX),
                 copies: 0,

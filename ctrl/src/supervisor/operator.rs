@@ -12,7 +12,7 @@ use felix_wire::control::{
 use super::change::{Change, Edit, is_moving, restart_on};
 use super::hosts::{Hosts, Obstacle};
 use super::planner::{Blocked, Step};
-use super::{Cause, Decision, Shard, ShardState, Spec, Supervisor};
+use super::{Cause, Decision, ReplicaCondition, ReplicaState, Shard, ShardState, Spec, Supervisor};
 
 /// Shards listed in a [`DrainStatus`].
 const DRAIN_ITEMS_MAX: usize = 1_000;
@@ -234,6 +234,22 @@ impl Supervisor {
         };
         Ok(Order::new("discard", row, decision)
             .losing(format!("every record; the shard restarts empty on {to}")))
+    }
+
+    /// Whether a shard's replicas can change cores together: all are in sync, none is still loading or short of disk
+    /// space, and the shard is not moving between brokers.
+    pub fn is_steady(&self, shard: ShardRef, now: Duration) -> bool {
+        let Some((known, condition)) = self.shards.get(&shard).zip(self.condition(shard, now)) else {
+            return false;
+        };
+        let steady = |own: &ReplicaCondition<'_>| {
+            own.state == ReplicaState::InSync
+                && !self.is_full(own.node_id, now)
+                && self.replica(known, own.node_id).is_none_or(|status| !status.loading)
+        };
+        condition.state == ShardState::Serving
+            && !is_moving(&known.row)
+            && condition.replicas.iter().all(steady)
     }
 
     /// The moves in progress.

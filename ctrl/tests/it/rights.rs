@@ -32,6 +32,8 @@ const CLUSTER_TENANTS: &[&str] = &["tenant.manage:cluster:*"];
 const NO_CLUSTER: &[&str] = &["tenant.manage:tenant:t", "node.manage:cluster:*", "node.view:cluster:*"];
 const VIEW: &[&str] = &["node.view:cluster:*"];
 const NO_VIEW: &[&str] = &["node.manage:cluster:*", "tenant.manage:cluster:*", "tenant.manage:tenant:t"];
+const LOAD: &[&str] = &["node.view:cluster:*", "stream.manage:stream:t/n/s", "cache.manage:cache:t/n/c"];
+const NO_LOAD: &[&str] = &["node.manage:cluster:*", "stream.publish:stream:t/n/s"];
 const MANAGE: &[&str] = &["node.manage:cluster:*"];
 const NO_MANAGE: &[&str] = &["node.manage:node:b", "node.view:cluster:*"];
 const NODE: &[&str] = &["node.manage:node:b", "node.manage:cluster:*"];
@@ -149,6 +151,22 @@ fn cluster_routes() -> Vec<Route> {
         route("POST", "/v1/placement/resume", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/promote/t/n/s/0", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/abandon/t/n/s/0", None, MANAGE, NO_MANAGE),
+        route(
+            "POST",
+            "/v1/nodes/b/load",
+            Some(json!({"process": "1", "seq": 0, "cores": [], "shards": [], "removed": []})),
+            NODE,
+            NO_NODE,
+        ),
+        route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
+        route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
+        route(
+            "POST",
+            "/v1/shard-pins",
+            Some(json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "core": 0})),
+            MANAGE,
+            NO_MANAGE,
+        ),
         route("POST", "/v1/nodes/b/replicas", Some(report), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/orphans", Some(json!({"items": []})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/usage", Some(json!({"tenants": {}})), NODE, NO_NODE),

@@ -41,6 +41,8 @@ macro_rules! counters {
 
 counters! {
     Turns Counter "broker_turns" "Turns of the core's loop.";
+    BusyMicros Counter "broker_busy_microseconds" "Time that the core did not spend waiting for work.";
+    CoreMoves Counter "broker_core_moves" "Shards that have moved here from another core.";
     QuorumTimeouts Counter "quorum_timeouts" "Times a leader stopped serving for lack of a majority.";
     QuorumLostPower Counter "quorum_lost_power" "Promotions after a majority of a shard's replicas lost power.";
     FramesIn Counter "broker_frames" "Frames read on authenticated streams.";
@@ -88,6 +90,7 @@ counters! {
     FramesGivenUp Counter "frames_given_up" "Partial frames dropped for lack of memory.";
     ProtocolViolations Counter "protocol_violations" "Frames that broke the protocol.";
     Datagrams Counter "udp_datagrams" "Datagrams received.";
+    UdpDrops Counter "udp_drops" "Datagrams that the kernel dropped at the core's sockets, mostly for lack of buffer space.";
     StrayDatagrams Counter "udp_stray_datagrams" "Datagrams passed to the core that owns their connection.";
     PeerLinksUp Gauge "peer_links_up" "Links to other brokers that are connected.";
     PeerLinksDown Gauge "peer_links_down" "Links to other brokers that are needed but not connected.";

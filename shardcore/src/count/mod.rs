@@ -1,4 +1,5 @@
 //! The metrics that a core keeps, in total and per tenant.
 
 pub mod counters;
+pub mod load;
 pub mod tenants;

@@ -7,6 +7,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
 use super::{Hosts, Machine};
+use crate::count::load::Stage;
 use crate::env::Env;
 use crate::id::LogRole;
 use crate::shard::log::Committed;
@@ -51,6 +52,11 @@ impl Hosts {
                 shared.groups(groups, env, |groups, cx| groups.committed(committed, cx));
             }
             Machine::Stream { records, groups } => {
+                if shared.timings.is_due(Stage::Commit)
+                    && let Some(since) = records.waiting_since(committed)
+                {
+                    shared.timings.add(Stage::Commit, env.now.saturating_since(since));
+                }
                 shared.stream(records, env, |records, cx| records.committed(committed, cx));
                 if let Some(groups) = groups {
                     shared.groups(groups, env, |groups, cx| groups.shard_ends(records.records_end(), cx));

@@ -134,7 +134,7 @@ impl Hosts {
     }
 
     fn compact(&mut self, id: ShardId, role: LogRole, env: &Env) -> Option<Shortened> {
-        let host = self.all.get_mut(&id)?;
+        let host = self.all.get_mut(&id).filter(|_| !self.frozen.contains(&id))?;
         let (step, figures) = match role {
             LogRole::Groups => self
                 .shared

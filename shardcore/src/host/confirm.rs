@@ -44,6 +44,24 @@ impl Confirms {
         Some(self.queues.get(&shard)?.back()?.0)
     }
 
+    /// Removes what waits for a shard that moves to another core.
+    pub fn take(&mut self, shard: ShardId) -> Confirms {
+        let mut taken = Confirms::default();
+        taken.queues.extend(self.queues.remove_entry(&shard));
+        for (_, what) in taken.queues.values().flatten() {
+            if let Unconfirmed::Request { from, .. } = what {
+                taken.replies.extend(self.replies.remove_entry(from));
+            }
+        }
+        taken
+    }
+
+    /// Adds what another core has taken.
+    pub fn extend(&mut self, taken: Confirms) {
+        self.queues.extend(taken.queues);
+        self.replies.extend(taken.replies);
+    }
+
     /// Drops a poll that has not started. Returns whether there was one.
     pub fn cancel(&mut self, shard: ShardId, poll: Requester) -> bool {
         let Some(queue) = self.queues.get_mut(&shard) else { return false };

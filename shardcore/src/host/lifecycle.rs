@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
+use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, Offset, ShardIndex};
 
 use super::commit::committed_in;
@@ -58,6 +59,9 @@ impl Hosts {
     }
 
     fn assign(&mut self, id: ShardId, generation: Generation, route: &Arc<StreamRoute>, env: &Env) {
+        if self.frozen.contains(&id) {
+            return;
+        }
         let host = self.all.entry(id).or_insert_with(|| {
             let replica = env.routes.cluster.replicas.get(&id);
             let logs =
@@ -73,6 +77,7 @@ impl Hosts {
                 machine: Machine::Closed,
                 replicated: replica.is_some(),
                 replica: None,
+                work: Traffic::default(),
             }
         });
         host.route = Arc::clone(route);
@@ -109,6 +114,8 @@ impl Hosts {
                     self.admin.push_back(FromCore::LogReleased { key, volume, source });
                 }
             }
+            // The core handles these.
+            LogOrder::Move(..) => {}
             LogOrder::Vacate { key } => self.remove_replica(key, Ending::Moved, env),
             LogOrder::Delete { key, volume, source } => {
                 let source = self.shared.granted.remove(&key).map_or(source, |grant| grant.source);

@@ -30,7 +30,7 @@ pub(super) struct LoggedError {
 
 /// A change in a log other than a commit.
 #[derive(Clone, Copy)]
-enum Change {
+pub(super) enum Change {
     Room,
     Stopped,
     Start(Offset),
@@ -152,7 +152,7 @@ impl Hosts {
         }
     }
 
-    fn log_changed(&mut self, at: LogAt, change: Change, env: &Env) {
+    pub(super) fn log_changed(&mut self, at: LogAt, change: Change, env: &Env) {
         self.with_log_owner(at, |machine, role, shared| match machine {
             Machine::Stream { groups: Some(groups), .. } if role == LogRole::Groups => {
                 shared.groups(groups, env, |groups, cx| match change {

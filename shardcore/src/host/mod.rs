@@ -10,6 +10,7 @@ mod figures;
 #[cfg(any(test, feature = "sim"))]
 mod inspect;
 mod lifecycle;
+mod load;
 mod logs;
 mod memory;
 mod replica;
@@ -18,14 +19,17 @@ mod replicate;
 mod scrub;
 mod serve;
 mod timers;
+mod transit;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
+use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, ShardIndex};
 
+use crate::count::load::Timings;
 use crate::env::Env;
 use crate::hash::Map;
 use crate::id::{LogRole, ShardId};
@@ -43,6 +47,7 @@ pub use inspect::ReplicaStep;
 use logs::LoggedError;
 use memory::Rings;
 use replicas::Replicas;
+pub use transit::{Packing, Parcel};
 
 /// One shard that the routes assign to this core, at one generation.
 struct Host {
@@ -56,6 +61,8 @@ struct Host {
     replicated: bool,
     /// The slot of that replica, while the machine is open.
     replica: Option<usize>,
+    /// Since the last measurement.
+    work: Traffic,
 }
 
 enum Machine {
@@ -89,6 +96,8 @@ pub struct Hosts {
     /// The last read error that was logged.
     read_error: Option<LoggedError>,
     admin: VecDeque<FromCore>,
+    /// Shards that are moving between cores. The routes open none of them.
+    frozen: BTreeSet<ShardId>,
 }
 
 /// What the machines of a core share. Every call into a machine goes through it, which keeps the budgets and the lists of
@@ -115,6 +124,7 @@ struct Shared {
     streams: usize,
     caches: usize,
     instances: u64,
+    timings: Timings,
 }
 
 /// The admin thread's permission to open a log.

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_replica::{DiskOp, Halt, LOGS, Message, Replica};
 use felix_runtime::clock::Tick;
+use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use super::Shared;
 use super::commit::committed_by;
+use super::load::request_work;
 use crate::cluster::{Phase, ReplicaReport, ReplicaRoute};
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
@@ -41,6 +43,8 @@ pub(super) struct LocalReplica {
     pub early: Option<(NodeId, Message)>,
     /// The shard's machine is open.
     pub serving: bool,
+    /// It is about to move to another core, and ignores its peers.
+    pub leaving: bool,
     pub standbys: [Option<Standby>; LOGS + 1],
     pub trims: [Option<Trim>; LOGS],
     pub tracked: Tracked,
@@ -69,6 +73,8 @@ pub(super) struct Tracked {
     /// Appended since a learner was last sent a page.
     pub live_bytes: usize,
     pub log_bytes: u64,
+    /// What it has appended as a follower since the last measurement.
+    pub work: Traffic,
     pub reported: Option<ReplicaReport>,
 }
 
@@ -90,6 +96,7 @@ impl LocalReplica {
             damaged: false,
             early: None,
             serving: false,
+            leaving: false,
             standbys: Default::default(),
             trims: [None; LOGS],
             tracked: Tracked::default(),
@@ -258,6 +265,7 @@ impl LocalReplica {
     }
 
     fn appended(&mut self, log: usize, batch: &Batch, shared: &mut Shared) {
+        self.tracked.work += request_work(batch.bytes().len(), 0);
         let Some(files) =
             self.files.as_ref().filter(|_| !self.protocol.as_ref().is_some_and(Replica::is_cutting))
         else {

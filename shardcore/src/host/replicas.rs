@@ -77,16 +77,20 @@ pub(super) struct Replicas {
 
 impl Replicas {
     pub fn insert(&mut self, replica: LocalReplica) -> usize {
-        let keys = replica.route.logs;
+        let (keys, logs) = (replica.route.logs, replica.files.as_ref().map(|files| files.logs));
         let slot = self.all.insert(Box::new(replica));
+        self.by_log
+            .extend(logs.into_iter().flatten().zip(0..).map(|(at, log)| (at, ReplicaLog { slot, log })));
         self.by_key.extend(keys.map(|key| (key, slot)));
         self.wake(slot);
         slot
     }
 
-    pub fn remove(&mut self, slot: usize) {
-        self.close_files(slot);
-        let replica = self.all.remove(slot);
+    pub fn remove(&mut self, slot: usize) -> LocalReplica {
+        let replica = *self.all.remove(slot);
+        for at in replica.files.iter().flat_map(|files| &files.logs) {
+            self.by_log.remove(at);
+        }
         for key in &replica.route.logs {
             self.by_key.remove(key);
         }
@@ -94,6 +98,7 @@ impl Replicas {
         self.reads -= replica.tracked.reads;
         self.waiting_reads.values_mut().for_each(|reads| reads.retain(|(other, _)| *other != slot));
         self.learner_reads.retain(|(other, ..)| *other != slot);
+        replica
     }
 
     /// Has a replica run in this turn. The queues may name removed replicas; running their successors is harmless.

@@ -31,7 +31,14 @@ impl Hosts {
             LinkEvent::Message(Envelope { peer, shard, message }) => {
                 let Some(&slot) = self.replicas.by_key.get(&shard) else { return };
                 self.update_replica(slot, env, |replica| match &mut replica.protocol {
-                    _ if replica.route.assignment.member(&peer.node).is_none() => {}
+                    _ if replica.route.assignment.member(&peer.node).is_none() || replica.leaving => {}
+                    // The two brokers disagree about a pin. Both relink when they learn of a change.
+                    _ if env
+                        .routes
+                        .cluster
+                        .brokers
+                        .get(&peer.node)
+                        .is_some_and(|broker| replica.route.core(broker.cores) != peer.core) => {}
                     Some(protocol) => protocol.receive(&peer.node, message),
                     None if message.body == Body::Fence => replica.early = Some((peer.node, message)),
                     None => {}
@@ -74,7 +81,8 @@ impl Hosts {
         for (id, route) in
             env.routes.cluster.replicas.iter().filter(|(_, route)| route.core(env.cores) == env.core)
         {
-            let Some(stream) = env.routes.route(id.stream) else { continue };
+            let in_transit = self.frozen.contains(id) && !self.replicas.by_key.contains_key(&route.logs[0]);
+            let Some(stream) = env.routes.route(id.stream).filter(|_| !in_transit) else { continue };
             let slot = self.replicas.by_key.get(&route.logs[0]).copied().unwrap_or_else(|| {
                 // The replica that this one replaces stops. Its logs stay until they are deleted.
                 let old = self.replicas.all.iter().find(|(_, old)| route.salt > 0 && old.id == *id);
@@ -96,8 +104,17 @@ impl Hosts {
             }
             if replica.route != *route || replica.id != *id || replica.tracked.reported.is_none() {
                 self.update_replica(slot, env, |replica| {
+                    let brokers = route
+                        .assignment
+                        .members
+                        .iter()
+                        .filter_map(|own| env.routes.cluster.brokers.get(&own.node));
+                    let moved = brokers
+                        .map(|broker| broker.cores)
+                        .any(|cores| route.core(cores) != replica.route.core(cores));
                     (replica.id, replica.route) = (*id, Arc::clone(route));
                     replica.assign();
+                    replica.protocol.iter_mut().filter(|_| moved).for_each(Replica::relink);
                 });
             }
         }
@@ -152,7 +169,7 @@ impl Hosts {
     }
 
     /// Passes the machines' appends and trims to their replicas.
-    fn collect_writes(&mut self, env: &Env) {
+    pub(super) fn collect_writes(&mut self, env: &Env) {
         while let Some(store) = &mut self.shared.store
             && let Some(at) = store.poll_appended()
         {

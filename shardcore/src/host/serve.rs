@@ -10,6 +10,7 @@ use felix_wire::client::{KeyRequest, Records};
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::confirm::Unconfirmed;
+use super::load::{publish_work, request_work};
 use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
 use crate::access::Granted;
 use crate::env::Env;
@@ -162,7 +163,13 @@ impl Hosts {
             _ => Needs::Stream,
         };
         let (shared, requester) = (&mut self.shared, |token| Requester { core: from, token });
-        match (admit(self.all.get_mut(&id), generation, needs, shared, env), input) {
+        let mut host = self.all.get_mut(&id);
+        match (&mut host, &input) {
+            (Some(host), ShardInput::Publish { job, .. }) => host.work += publish_work(&job.records),
+            (Some(host), ShardInput::Ask { ask, .. }) => host.work += request_work(ask.payload_bytes(), 0),
+            _ => {}
+        }
+        match (admit(host, generation, needs, shared, env), input) {
             (Admission::Stream(shard), ShardInput::Publish { at, job }) => {
                 shared.stream(shard, env, |shard, cx| shard.publish(from, at, job, cx));
                 shared.rings.note_starved(shard);
@@ -215,12 +222,20 @@ impl Hosts {
         records: Records,
         env: &Env,
     ) -> Served<Offset, Records> {
-        match admit(self.all.get_mut(&place.shard), place.generation, Needs::Stream, &mut self.shared, env) {
+        let Some(host) = self.all.get_mut(&place.shard).filter(|host| !self.frozen.contains(&host.id)) else {
+            return Served::Later(records);
+        };
+        let work = publish_work(&records);
+        let served = match admit(Some(host), place.generation, Needs::Stream, &mut self.shared, env) {
             Admission::Stream(shard) => {
                 self.shared.stream(shard, env, |shard, cx| shard.append_now(env.core, run, records, cx))
             }
             _ => Served::Later(records),
+        };
+        if let Served::Now(_) = served {
+            host.work += work;
         }
+        served
     }
 
     /// Serves a get or put straight from the receive buffer, if it need not wait. `Later` means that nothing was done.
@@ -232,11 +247,25 @@ impl Hosts {
         env: &Env,
     ) -> Served<KeyReply<'_>> {
         let place = place.get();
-        let host = self.all.get_mut(&place.shard).filter(|host| !host.replicated);
-        match admit(host, place.generation, Needs::Cache, &mut self.shared, env) {
-            Admission::Cache(cache) => cache.key_now(request, env.steady_ms),
-            _ => Served::Later(()),
+        let Some(host) =
+            self.all.get_mut(&place.shard).filter(|host| !host.replicated && !self.frozen.contains(&host.id))
+        else {
+            return Served::Later(());
+        };
+        let admitted = matches!(
+            admit(Some(host), place.generation, Needs::Cache, &mut self.shared, env),
+            Admission::Cache(_)
+        );
+        let (Machine::Cache(cache), true) = (&mut host.machine, admitted) else { return Served::Later(()) };
+        let served = cache.key_now(request, env.steady_ms);
+        match served {
+            Served::Now(KeyReply::Value(seen)) => {
+                host.work += request_work(0, seen.value.map_or(0, |value| value.len()))
+            }
+            Served::Now(KeyReply::Written) => host.work += request_work(request.value.len(), 0),
+            Served::Later(()) => {}
         }
+        served
     }
 
     /// Completes all waiting polls and heartbeats, because the broker is shutting down.

@@ -195,6 +195,8 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),
             Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
+            Event::Core(FromCore::Load(sample)) => self.agent.take_load(*sample),
+            Event::Core(FromCore::Move(id, report)) => self.agent.take_move(id, report),
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
             Event::Core(FromCore::Usage { core, tenants }) => self.agent.auth.take_usage(core, tenants),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {

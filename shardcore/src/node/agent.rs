@@ -34,8 +34,8 @@ use std::time::Duration;
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
 use felix_wire::control::{
-    Allowance, AuthSnapshot, Heartbeat, Jwks, NodeProcess, NodeStorage, OrphanOrders, PerCore, RandomId,
-    RegisterNode, Registration, Rejection, ReportAck, Retention,
+    Allowance, AuthSnapshot, Heartbeat, Jwks, LoadAck, NodeProcess, NodeStorage, OrphanOrders, PerCore,
+    RandomId, RegisterNode, Registration, Rejection, ReportAck, Retention,
 };
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::task::JoinSet;
@@ -52,13 +52,15 @@ use self::reports::Reporter;
 use self::routes::RouteMaker;
 use super::NodeError;
 use super::links::Links;
+use super::load::LoadReporter;
 use super::log_names::LogNames;
 use super::status::NodeStatus;
 use super::storage::LogBook;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
+use crate::count::load::CoreSample;
 use crate::id::Resource;
-use crate::snapshot::StreamName;
+use crate::snapshot::{MoveId, MoveReport, StreamName};
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
@@ -78,6 +80,7 @@ pub struct AgentSettings {
     pub peer_listener: bool,
     /// See `shards_per_core` in the configuration.
     pub shards_per_core: u32,
+    pub stream_metrics_max: usize,
     /// Time between two readings of the catalog.
     pub sync_interval: Duration,
     /// How the node presents itself.
@@ -91,6 +94,7 @@ pub enum Done {
     Registration(Result<Admission, ApiError>),
     Orphans(Result<OrphanOrders, ApiError>),
     Report(Result<ReportAck, ApiError>),
+    Load(Result<LoadAck, ApiError>),
     Heartbeat(Result<Said, ApiError>, Option<u64>),
     Memberships(std::io::Result<()>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
@@ -112,6 +116,7 @@ pub struct Agent {
     process: NodeProcess,
     pub reporter: Reporter,
     report_trouble: Trouble,
+    pub load: LoadReporter,
     sync_interval: Duration,
     api: Arc<ControlPlane>,
     clock: Clock,
@@ -159,8 +164,10 @@ impl Agent {
                 cores: settings.cores,
                 peer_listener: settings.peer_listener,
                 storage: false,
+                shards_per_core: settings.shards_per_core,
             },
             reporter: Reporter::new(settings.process),
+            load: LoadReporter::new(settings.process, settings.stream_metrics_max),
             report_trouble: Trouble::new("reporting replicas"),
             sync_interval: settings.sync_interval,
             api: Arc::new(api),
@@ -202,6 +209,16 @@ impl Agent {
     /// A log's files are gone, which may complete a deletion order.
     pub fn log_deleted(&mut self) {
         self.memberships_due = true;
+    }
+
+    /// Takes a core's measurement.
+    pub fn take_load(&mut self, sample: CoreSample) {
+        self.load.take(sample, self.process.cores, &self.routes.last);
+    }
+
+    /// Takes a core's progress with a move.
+    pub fn take_move(&mut self, id: MoveId, report: MoveReport) {
+        self.routes.moves.report(id, report, self.process.cores, self.clock.now());
     }
 
     /// Whether the catalog lacks the stream or cache of this log.
@@ -253,6 +270,10 @@ impl Agent {
             let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
             self.calls.spawn(async move { Done::Report(api.report(&node.node_id, &report).await) });
             self.reporter.publish(&self.status.replication);
+        }
+        if let Some(report) = self.load.next() {
+            let (api, node) = (Arc::clone(&self.api), Arc::clone(&self.registration));
+            self.calls.spawn(async move { Done::Load(api.report_load(&node.node_id, &report).await) });
         }
         if let Some(write) = self.routes.memberships.next_write(now) {
             self.calls.spawn_blocking(move || Done::Memberships(write()));
@@ -328,6 +349,8 @@ impl Agent {
                     self.catalog.retry_now();
                 }
             }
+            // The heartbeat logs an outage, and an older control plane lacks the route.
+            Done::Load(outcome) => self.load.answered(outcome.ok()),
             Done::Orphans(outcome) => {
                 match &outcome {
                     Ok(_) => self.orphans_trouble.over(),
@@ -455,6 +478,7 @@ impl Agent {
             // Nothing that the previous cluster sent applies to this one.
             self.calls = JoinSet::new();
             self.reporter.answered(None, self.clock.now());
+            self.load.answered(None);
             self.routes.memberships.written(Err(std::io::ErrorKind::Interrupted.into()), self.clock.now());
             self.catalog = Catalog::new(self.sync_interval);
             self.orphans = Orphans::new(self.sync_interval);
@@ -525,14 +549,21 @@ impl Agent {
         for key in self.doomed.drain(..) {
             logs.delete(key, links);
         }
+        if self.routes.last.is_known() && self.load.start_measuring(now) {
+            links.measure();
+        }
+        if self.routes.moves.needs_routes(now) {
+            self.catalog.touch();
+        }
         if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
             let held: BTreeSet<u64> = logs.keys().map(|key| key.incarnation.0).collect();
             let kept =
                 held.iter().copied().chain(self.catalog.assignments().map(|row| row.incarnation)).collect();
             self.routes.memberships.update(&self.node, self.catalog.assignments(), &kept);
             (logs.missing_below, self.memberships_due) = (self.missing_below, true);
-            let routes = Arc::new(self.routes.make(&self.catalog, logs));
+            let routes = self.routes.make(&self.catalog, logs);
             logs.follow(&routes, links);
+            self.routes.moves.follow(&routes, self.process.cores, links);
             for stream in self.catalog.take_ended_streams() {
                 let name = [&*stream.tenant_id, &*stream.namespace, &*stream.stream];
                 let life = (Incarnation(stream.incarnation), stream.shards);
@@ -583,6 +614,7 @@ impl Agent {
             self.keys.next_due(),
             self.auth.next_due().filter(|_| self.phase == Phase::Joined),
             self.routes.memberships.next_due().filter(|_| self.phase == Phase::Joined),
+            self.load.next_due().filter(|_| self.routes.last.is_known()),
             told,
         ]
         .into_iter()

@@ -37,6 +37,7 @@ struct Link {
     volumes: Option<Vec<VolumeStart>>,
     /// About logs, in order; none is replaced.
     logs: VecDeque<LogOrder>,
+    measure: bool,
     order: Option<Order>,
     /// The core's end is gone.
     closed: bool,
@@ -59,6 +60,7 @@ impl Links {
             routes: None,
             volumes: None,
             logs: VecDeque::new(),
+            measure: false,
             order: None,
             closed: false,
         };
@@ -101,6 +103,11 @@ impl Links {
     /// A new peer certificate for every core.
     pub fn peer_tls(&mut self, tls: &PeerTls) {
         self.each(|link| link.peer_tls = Some(tls.clone()));
+    }
+
+    /// Every core is to report its load.
+    pub fn measure(&mut self) {
+        self.each(|link| link.measure = true);
     }
 
     /// Every core is to settle and close.
@@ -155,6 +162,7 @@ impl Link {
             && self.allowances.is_none()
             && self.volumes.is_none()
             && self.logs.is_empty()
+            && !self.measure
             && self.order.is_none()
     }
 
@@ -171,6 +179,7 @@ impl Link {
                     (self.tls, self.keys, self.routes, self.order) = (None, None, None, None);
                     (self.volumes, self.peer_tls, self.allowances) = (None, None, None);
                     self.logs.clear();
+                    self.measure = false;
                     return;
                 }
             }
@@ -200,6 +209,9 @@ impl Link {
         if let Some(routes) = self.routes.take() {
             return Some(ToCore::Routes(routes));
         }
+        if std::mem::take(&mut self.measure) {
+            return Some(ToCore::Measure);
+        }
         self.order.take().map(|order| match order {
             Order::Drain => ToCore::Drain,
             Order::Stop => ToCore::Stop,
@@ -215,6 +227,7 @@ impl Link {
             ToCore::Routes(routes) => self.routes = Some(routes),
             ToCore::Volumes(volumes) => self.volumes = Some(volumes),
             ToCore::Logs(orders) => self.logs = orders,
+            ToCore::Measure => self.measure = true,
             ToCore::Drain => self.order = Some(Order::Drain),
             ToCore::Stop => self.order = Some(Order::Stop),
         }

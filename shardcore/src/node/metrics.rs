@@ -3,6 +3,8 @@
 //! they exist there, and no label carries a node id.
 //! Not here: counting (`count::counters`, `status`), HTTP (`http`).
 
+mod load;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -14,6 +16,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
+use super::load::SharedTotals;
 use super::status::{FAILURE_KINDS, NodeStatus, Readiness, ReplicaGauges};
 use super::tenants::SharedTenants;
 use crate::count::counters::{Counter, Kind};
@@ -35,6 +38,12 @@ impl Metrics {
         registry.register_collector(Box::new(StatusCollector { status }));
         registry.register_collector(Box::new(TenantCollector { tenants }));
         Metrics { registry }
+    }
+
+    /// Adds the figures of streams and the timings.
+    pub fn with_load(mut self, totals: SharedTotals) -> Metrics {
+        self.registry.register_collector(Box::new(load::LoadCollector { totals }));
+        self
     }
 
     /// The exposition text, as of now.

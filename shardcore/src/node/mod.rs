@@ -13,9 +13,11 @@ mod http;
 mod identity;
 mod inspect;
 mod links;
+mod load;
 mod log_names;
 mod logs;
 mod metrics;
+pub(crate) mod moves;
 mod peers;
 mod ready_file;
 mod repair;
@@ -204,11 +206,12 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
-    let metrics = Metrics::new(counters, Arc::clone(&status), tenants.clone());
-    let public = http::public_settings(settings);
-    let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     let agent_settings = agent_settings(settings, node, cores, boot, registration);
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
+    let metrics =
+        Metrics::new(counters, Arc::clone(&status), tenants.clone()).with_load(agent.load.totals.clone());
+    let public = http::public_settings(settings);
+    let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     agent.use_volumes(volumes, &roots);
     let predrain = Duration::from_millis(settings.shutdown_predrain_ms);
     let mut admin = Admin {
@@ -250,6 +253,7 @@ fn agent_settings(
         process,
         peer_listener: settings.has_peers(),
         shards_per_core: u32::try_from(settings.shards_per_core).unwrap_or(u32::MAX),
+        stream_metrics_max: usize::try_from(settings.stream_metrics_max).unwrap_or(usize::MAX),
         sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
         registration,
         default_retention: settings.default_retention(),

@@ -137,8 +137,14 @@ impl Pair {
         routes.cluster = cluster(index, &self.ends.each_ref().map(|end| end.env.boot));
         let members = [0, 1].map(|n| felix_replica::Member { node: node(n), salt: 0 }).into();
         let assignment = Assignment { members, ..Assignment::new(Ballot::default(), node(0), Vec::new()) };
-        let replica =
-            ReplicaRoute { logs: [SHARD; 2], salt: 0, spread: 0, assignment, first_term: Default::default() };
+        let replica = ReplicaRoute {
+            logs: [SHARD; 2],
+            salt: 0,
+            spread: 0,
+            pin: None,
+            assignment,
+            first_term: Default::default(),
+        };
         let shard = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
         routes.cluster.replicas.extend(shared.then(|| (shard, Arc::new(replica))));
         let End { peers, env, .. } = &mut self.ends[index];

@@ -136,6 +136,11 @@ impl CacheShard {
         self.logs.iter().flatten().map(ShardLog::at)
     }
 
+    /// Follows its logs to another engine.
+    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+        self.logs.iter_mut().flatten().for_each(|log| log.relocate(to));
+    }
+
     /// What its values in memory may take from now on, without logs its keys too.
     pub fn set_memory(&mut self, bytes_max: usize) {
         let counters = if self.logs.is_some() { 0 } else { bytes_max / COUNTERS_SHARE };

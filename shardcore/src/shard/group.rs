@@ -27,7 +27,9 @@ use super::mail::PageLoss;
 use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRefused};
 use super::standby::Projection;
 use crate::id::{RequestToken, Requester};
-use crate::projection::group::{GroupOutput, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId};
+use crate::projection::group::{
+    GroupOutput, GroupPage, GroupRefused, GroupSettings, GroupsCore, Notice, Poll, PollId,
+};
 use crate::store::LogAt;
 use ahead::Ahead;
 use fetch::Fetching;
@@ -120,6 +122,17 @@ impl GroupShard {
     /// How many groups there are, and how many polls wait.
     pub fn counts(&self) -> (usize, usize) {
         (self.groups.len(), self.polls.len())
+    }
+
+    /// The first groups by name. There are none while the log is being replayed.
+    pub fn list(&self, most: usize) -> GroupPage {
+        self.groups.list("", if self.is_replaying() { 0 } else { most }, |_| true)
+    }
+
+    /// Follows its logs to another engine.
+    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+        self.log.relocate(to);
+        self.records = to(self.records);
     }
 
     /// Losses and rewinds since the last call, by group.

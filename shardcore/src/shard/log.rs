@@ -96,6 +96,11 @@ impl ShardLog {
         self.at
     }
 
+    /// Follows the log to another engine.
+    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+        self.at = to(self.at);
+    }
+
     /// The first offset that can be read.
     pub fn start(&self, store: &Store) -> Offset {
         store.log(self.at).map_or(Offset(0), Log::start)

@@ -38,7 +38,7 @@ use crate::store::{LogAt, PageReader, Store};
 use durable::{Claimed, Gap};
 use group::RecordsAt;
 use instance::Instance;
-use log::{Failure, NoClaim, ShardLog, Writer};
+use log::{Committed, Failure, NoClaim, ShardLog, Writer};
 use mail::{Bounce, Ending, FromShard, Job, LanePos, Reader, Served, ShardInput, ShardOutput, Start};
 use numbers::{Content, Numbering, Numbers, Sent};
 use records::Requests;
@@ -138,6 +138,16 @@ impl Shard {
     /// Where its log is, if it has one.
     pub fn log(&self) -> Option<LogAt> {
         self.log.as_ref().map(ShardLog::at)
+    }
+
+    /// Follows its log to another engine.
+    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+        self.log.iter_mut().for_each(|log| log.relocate(to));
+    }
+
+    /// When the oldest write that a commit covers was appended.
+    pub fn waiting_since(&self, committed: Committed) -> Option<Tick> {
+        self.log.as_ref()?.waiting_since(committed)
     }
 
     /// Which opening of which shard this is.
@@ -307,7 +317,7 @@ impl Shard {
     }
 
     /// The first offset that can be read.
-    fn start(&self, store: Option<&Store>) -> Offset {
+    pub fn start(&self, store: Option<&Store>) -> Offset {
         match self.log.as_ref().zip(store) {
             Some((log, store)) => log.start(store),
             None => self.ring.start(),

@@ -165,6 +165,11 @@ impl Standby {
         &self.instance
     }
 
+    /// Follows its log to another engine.
+    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+        self.at = to(self.at);
+    }
+
     /// One past the last offset that it has applied.
     pub fn applied(&self) -> Offset {
         self.applied

@@ -16,6 +16,7 @@ use felix_wire::id::NodeId;
 use self::cores::CoreThread;
 use self::member::Member;
 use super::catalog::Catalog;
+use super::pins::Pins;
 use super::plan::Plan;
 use super::storage::{Phase, Storage};
 use super::storage_plan::End;
@@ -74,6 +75,7 @@ pub struct Broker {
     /// Changes whenever its volumes are replaced, as the real control plane sees from their counter.
     pub id_mask: u64,
     plan: Plan,
+    pins: Pins,
     wall: WallClock,
     /// Empty while the process is down.
     threads: Vec<CoreThread>,
@@ -100,6 +102,7 @@ impl Broker {
             storage: plan.storage.as_ref().map(|storage| Storage::new(storage, plan.cores)),
             id_mask: 0,
             plan: plan.clone(),
+            pins: Pins::default(),
             wall: WallClock::new(&plan.clock_errors_ms),
             past: vec![0; Counter::ALL.len()],
             starts: 0,
@@ -158,6 +161,7 @@ impl Broker {
             *past += self.threads.iter().map(|thread| thread.core.count(*counter)).sum::<u64>();
         }
         self.threads.clear();
+        self.pins.restart();
         let stored = std::mem::take(&mut self.member.reports.stored);
         self.member = Member { cut_off: self.member.cut_off, ..Member::default() };
         self.member.reports.stored = stored;
@@ -229,7 +233,7 @@ impl Broker {
                     || thread.routes_version == 0 && thread.admin.is_empty()
             });
         }
-        let heard = self.threads.iter().all(|thread| thread.routes_version == self.routes_version);
+        let heard = self.threads.iter().all(|thread| thread.routes_version >= self.routes_version);
         heard && !self.threads.is_empty() && self.is_up()
     }
 

@@ -270,6 +270,7 @@ impl View {
                 let assignment = self.assignments.get(&id).cloned().unwrap_or(unassigned);
                 let salt = assignment.member(node).map_or(0, |member| member.salt);
                 let replica = ReplicaRoute {
+                    pin: None,
                     logs: [0, 1]
                         .map(|log| salted(route.log_key(LogRole::of(route.resource)[log], shard), salt)),
                     salt,

@@ -19,6 +19,7 @@ mod disks;
 mod history;
 mod log_check;
 mod numbered;
+mod pins;
 mod plan;
 mod publisher;
 mod replica_check;

@@ -10,8 +10,8 @@ use felix_runtime::sim::{Faults, SimRng};
 
 use super::ask_plan::{self, AskPlan, AskerPlan, WatchPlan};
 use super::cluster_plan::{self, ClusterFault};
-use super::rough;
 use super::storage_plan::StoragePlan;
+use super::{pins, rough};
 use crate::snapshot::{CoreLimits, SlowSubscriber};
 
 const MS: Duration = Duration::from_millis(1);
@@ -55,6 +55,10 @@ pub enum Happening {
     Cluster {
         broker: u8,
         fault: ClusterFault,
+    },
+    Pin {
+        broker: u8,
+        pin: pins::Pin,
     },
 }
 
@@ -255,10 +259,18 @@ impl Plan {
 
     /// The plan of a seed.
     pub fn of(seed: u64, kind: Kind) -> Plan {
+        let mut plan = Plan::without_pins(seed, kind);
+        if seed >= pins::FIRST_SEED {
+            pins::add(&mut plan);
+        }
+        plan
+    }
+
+    fn without_pins(seed: u64, kind: Kind) -> Plan {
         let mut plan = match kind {
             Kind::Cluster => {
                 let mut plan =
-                    Plan::of(seed, if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Asks });
+                    Plan::without_pins(seed, if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Asks });
                 cluster_plan::add(&mut plan);
                 return plan;
             }
@@ -270,7 +282,7 @@ impl Plan {
                 plan
             }
         };
-        if seed >= rough::FIRST_SEED {
+        if (rough::FIRST_SEED..pins::FIRST_SEED).contains(&seed) {
             rough::add(&mut plan);
         }
         plan

@@ -298,6 +298,18 @@ impl Scenario {
                 self.clients[client].end(now, silent, net, &mut around);
             }
             Happening::Cluster { broker, fault } => self.inject(usize::from(broker), fault, net),
+            Happening::Pin { broker, pin } => {
+                self.shared.trace.note(
+                    now,
+                    "pin",
+                    [
+                        broker.into(),
+                        (pin.index * 100) as u64 + u64::from(pin.shard),
+                        pin.core.map_or(99, u64::from),
+                    ],
+                );
+                self.brokers[usize::from(broker)].pin(now, pin);
+            }
             Happening::Drain => {
                 self.shared.trace.note(now, "drain", [0; 3]);
                 self.draining = true;
@@ -443,6 +455,7 @@ impl Scenario {
         report.happened += self.shared.trace.len();
         report.acked += self.shared.model.acked;
         report.refused += self.shared.model.refused;
+        report.core_moves += counted(Counter::CoreMoves);
         report.delivered += self.shared.model.readers().map(|(_, r)| r.records).sum::<u64>();
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);

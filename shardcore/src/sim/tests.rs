@@ -96,6 +96,18 @@ fn irregular_workloads_keep_every_guarantee() {
 }
 
 #[test]
+fn moves_between_cores_keep_every_guarantee() {
+    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 8 };
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+        let mut moves = 0;
+        for seed in pins::FIRST_SEED..pins::FIRST_SEED + seeds {
+            moves += check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).core_moves;
+        }
+        assert!(moves > seeds, "only {moves} shards moved in {kind:?}");
+    }
+}
+
+#[test]
 fn seeds_that_failed_once_do_not_fail_again() {
     for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
         for seed in regressions(kind) {

@@ -28,6 +28,7 @@ pub struct Report {
     pub acked: u64,
     pub refused: u64,
     pub delivered: u64,
+    pub core_moves: u64,
     /// What the run met, by name.
     pub met: Vec<(&'static str, u64)>,
 }

@@ -278,6 +278,17 @@ impl ReplicaDisk {
         self.queue.is_empty() && self.step.is_none() && !self.is_waiting()
     }
 
+    /// Whether it has opened its logs, and waits for nothing from their engine.
+    pub fn can_relocate(&self) -> bool {
+        matches!(self.phase, Phase::Open | Phase::Ended) && self.is_idle()
+    }
+
+    /// Follows its logs to another engine.
+    pub fn relocate(&mut self, logs: [LogAt; LOGS]) {
+        self.logs = logs;
+        self.pages.iter_mut().zip(logs).for_each(|(pages, at)| pages.at = at);
+    }
+
     fn poll_opening(&mut self, store: &mut Store) -> Result<Option<DiskEvent>, Failure> {
         // The only operation is the sync that `open` queued, which the replica does not expect to hear of.
         self.poll_ops(store)?;

@@ -1,7 +1,7 @@
 //! The two ends of every request: the client it came from, and the shard it goes to on this core or another.
 //! Scope: one per core. Invariants: a core touches only its own shards; anything for another core becomes [`Mail`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use super::forward::{Inbound, Outbound, Ticket};
 use super::listing::ListMail;
 use crate::access::Principal;
 use crate::env::Env;
-use crate::host::Hosts;
+use crate::host::{Hosts, Parcel};
 use crate::id::{Resource, ShardId};
 use crate::peer::Peers;
 use crate::route::{ELSEWHERE, Place, can_forward};
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session};
 use crate::shard::mail::{FromShard, ShardInput, ToShard};
-use crate::snapshot::Owner;
+use crate::snapshot::{MoveId, Owner};
 
 /// One datagram as received.
 #[derive(Debug)]
@@ -42,6 +42,24 @@ pub enum Mail {
     List(ListMail),
     /// Another broker's peer port is closed.
     Unreachable(SocketAddr),
+    Move(MoveId, MoveMail),
+}
+
+/// The steps of a shard's move between cores.
+#[derive(Debug)]
+pub enum MoveMail {
+    Held,
+    Left { stays: bool },
+    Parcel { parcel: Option<Box<Parcel>>, routes_version: u64 },
+    Arrived { routes_version: u64 },
+}
+
+/// The messages for a shard that is moving. The limits on requests and readers bound them; publishes wait in their lanes.
+pub struct Hold {
+    pub serial: u64,
+    pub queue: Vec<(CoreId, ToShard)>,
+    /// Set once the shard has arrived.
+    pub ends_at_version: Option<u64>,
 }
 
 /// Who waits for the outcome of a publish or request.
@@ -66,16 +84,26 @@ pub struct Context {
     pub outbound: Outbound,
     /// Unsent mail, by destination core.
     pub outbox: Vec<VecDeque<Mail>>,
+    pub holds: BTreeMap<ShardId, Hold>,
+    /// A shard has changed cores, so a [`Place`] may be outdated.
+    pub has_moved: bool,
 }
 
 impl Context {
     /// Sends to a shard. Its reply is always delivered later, even if the shard is local.
     pub fn send(&mut self, place: &Place, what: ShardInput) {
         let to = ToShard { shard: place.shard, generation: place.generation, what };
-        if place.core == self.env.core {
-            self.hosts.handle(place.core, to, &self.env);
+        let mut core = place.core;
+        if self.has_moved {
+            if let Some(hold) = self.holds.get_mut(&place.shard) {
+                return hold.queue.push((core, to));
+            }
+            core = self.env.routes.core_of(place.shard, self.env.cores).unwrap_or(core);
+        }
+        if core == self.env.core {
+            self.hosts.handle(core, to, &self.env);
         } else {
-            self.post(place.core, Mail::ToShard(to));
+            self.post(core, Mail::ToShard(to));
         }
     }
 

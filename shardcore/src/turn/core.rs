@@ -8,12 +8,14 @@ mod drain;
 mod forwards;
 #[cfg(any(test, feature = "sim"))]
 mod held;
+mod load;
+mod moves;
 mod peers;
 mod storage;
 #[cfg(test)]
 pub(super) mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +36,8 @@ use crate::host::Hosts;
 use crate::shard::Outputs;
 use crate::snapshot::CoreLimits;
 use drain::Drain;
+use load::Meter;
+use moves::Moves;
 
 pub use super::context::{Datagram, Mail};
 
@@ -54,6 +58,8 @@ pub struct Core {
     outputs: Outputs,
     next_sweep: Option<Tick>,
     drain: Drain,
+    moves: Moves,
+    meter: Meter,
 }
 
 /// What a core is made of.
@@ -84,6 +90,8 @@ impl Core {
                 outbound: Outbound::default(),
                 env,
                 outbox,
+                holds: BTreeMap::new(),
+                has_moved: false,
             },
             requests: PendingRequests::default(),
             readers: Readers::default(),
@@ -91,6 +99,8 @@ impl Core {
             outputs: Vec::new(),
             next_sweep: None,
             drain: Drain::No,
+            moves: Moves::default(),
+            meter: Meter::default(),
         }
     }
 
@@ -132,6 +142,9 @@ impl Core {
         self.cx.hosts.retry_starved(&self.cx.env);
         self.flush_shards();
 
+        if !self.cx.holds.is_empty() {
+            self.advance_moves();
+        }
         if self.next_sweep.is_none_or(|at| at <= now) {
             self.sweep();
         }
@@ -149,6 +162,7 @@ impl Core {
         let busy = self.publishes.len() + self.requests.len() > 0
             || !pings && (self.cx.clients.sessions().len() > 0 || self.cx.hosts.needs_sweep())
             || !self.cx.inbound.is_idle()
+            || !self.moves.is_idle()
             || self.drain != Drain::No
             // Stale metrics count as work, since nothing else may ever wake a core without connections.
             || self.cx.clients.tenants().is_untold()

@@ -20,6 +20,7 @@ use super::forward::Response;
 use super::lane::Lane;
 use crate::access::Principal;
 use crate::count::counters::Counter;
+use crate::count::load::Stage;
 use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
 use crate::hash::Map;
@@ -322,6 +323,9 @@ impl Publishes {
         if lane.owner == ELSEWHERE {
             return self.forward_one(shard, cx);
         }
+        if cx.has_moved && cx.holds.contains_key(&shard) {
+            return Sent::Nothing;
+        }
         let remote = lane.owner != cx.env.core;
         if remote && !self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
             self.wait_for_credit(shard);
@@ -329,6 +333,9 @@ impl Publishes {
         }
         let Some((at, job)) = lane.send() else { return Sent::Nothing };
         let token = job.token;
+        if cx.hosts.timings().is_due(Stage::Queue) {
+            time(Stage::Queue, self.in_flight[token.0 as usize].deadline, cx);
+        }
         let to = ToShard { shard, generation: lane.generation, what: ShardInput::Publish { at, job } };
         if remote {
             cx.env.counters.add(Counter::CrossCorePublishes, 1);
@@ -439,7 +446,8 @@ impl Publishes {
 
     fn complete(&mut self, token: JobToken, outcome: Outcome, cx: &mut Context) {
         self.return_credit(token);
-        let Some(InFlight { receipt, acks, .. }) = self.in_flight.try_remove(token.0 as usize) else {
+        let Some(InFlight { receipt, acks, deadline, .. }) = self.in_flight.try_remove(token.0 as usize)
+        else {
             return;
         };
         if let Origin::Peer(ticket) = receipt.origin {
@@ -447,6 +455,9 @@ impl Publishes {
         }
         if !matches!(outcome, Outcome::Refused(_)) {
             receipt.count_written(cx);
+            if cx.hosts.timings().is_due(Stage::Total) {
+                time(Stage::Total, deadline, cx);
+            }
         }
         match acks {
             Acks::One(slot) => receipt.complete(std::iter::once((slot, outcome)), cx),
@@ -461,4 +472,9 @@ impl Publishes {
             self.credits[usize::from(core.0)].give(publish.receipt.bytes as u64);
         }
     }
+}
+
+/// Records the time since a publish with this deadline was parsed.
+fn time(stage: Stage, deadline: Tick, cx: &mut Context) {
+    cx.hosts.timings().add(stage, (cx.env.now + cx.env.limits.publish_queue_wait).saturating_since(deadline));
 }

@@ -19,6 +19,7 @@ use felix_wire::id::CoreId;
 use super::core::{Core, CoreParts, Datagram, Mail};
 use super::counters::CoreCounters;
 use super::disks::{CoreStorage, Disks, wait_unserved};
+use crate::count::load::Stage;
 use crate::peer::{self, PeerParts, PeerTls};
 use crate::snapshot::{CoreLimits, FromCore, ToCore};
 
@@ -163,8 +164,12 @@ impl Links {
     }
 
     /// Takes what other threads sent. False when the core is to end.
-    fn receive(&mut self, core: &mut Core, disks: &mut Option<Disks>, now: Tick) -> bool {
+    fn receive(&mut self, core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>, now: Tick) -> bool {
         while let Some(message) = self.from_admin.try_recv() {
+            if let ToCore::Measure = message {
+                let peer_drops = io.peer_udp().map_or(0, |udp| udp.kernel_drops());
+                core.set_udp_drops(u64::from(io.udp.kernel_drops()) + u64::from(peer_drops));
+            }
             if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
                 if let Err(why) = disks.open_store(core, volumes, now) {
                     let failed = FromCore::StoreFailed { core: disks.core, why: why.to_owned() };
@@ -205,8 +210,11 @@ impl Links {
 
 fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks>) {
     let mut batch = Unsent { clients: Transmits::new(TRANSMITS), peers: Transmits::new(TRANSMITS) };
+    let mut waiting_since = None;
     loop {
         let now = io.now();
+        waiting_since.take().into_iter().for_each(|since| core.count_wait(now.saturating_since(since)));
+        let datagrams = io.udp.counts().recv_datagrams;
         let received = io.udp.recv(core.receive_bytes(), |datagram| {
             let RecvDatagram { remote, local_ip, ecn, data } = datagram;
             core.handle_datagram(now, Datagram { remote, local_ip, ecn, data });
@@ -214,9 +222,14 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
         let drained = received.as_ref().map_or(true, |r| r.drained) & receive_peers(&mut core, &mut io, now);
         let unix_ms = io.clock().track(core.timeline_mut());
         core.set_time(unix_ms);
-        let goes_on = links.receive(&mut core, &mut disks, now);
+        let timed = io.udp.counts().recv_datagrams > datagrams && core.timings().is_due(Stage::Receive);
+        let mut lap = timed.then_some(now);
+        time(Stage::Receive, &mut lap, &mut core, &io);
+        let goes_on = links.receive(&mut core, &mut io, &mut disks, now);
         let more = turn(&mut core, &mut io, &mut disks);
+        time(Stage::Process, &mut lap, &mut core, &io);
         let sent_all = transmit(&mut core, &mut io, &mut batch);
+        time(Stage::Send, &mut lap, &mut core, &io);
         links.send(&mut core);
         if !goes_on {
             transmit(&mut core, &mut io, &mut batch);
@@ -231,7 +244,17 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
             let retry = io.now() + MAIL_RETRY;
             until = Some(until.map_or(retry, |at| at.min(retry)));
         }
+        waiting_since = Some(io.now());
         io.wait(until);
+    }
+}
+
+/// Records the time since `lap` began and starts the next, if this turn is timed.
+#[inline]
+fn time(stage: Stage, lap: &mut Option<Tick>, core: &mut Core, io: &CoreIo) {
+    if let Some(began) = lap {
+        let now = io.now();
+        core.timings().add(stage, now.saturating_since(std::mem::replace(began, now)));
     }
 }
 

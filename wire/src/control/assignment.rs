@@ -89,6 +89,13 @@ pub struct Assignment {
     /// Present exactly if the shard is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quorum: Option<Quorum>,
+    /// The core that an operator chose. A broker with fewer cores takes it modulo their number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_core: Option<u16>,
+    /// If only `pinned_core` has changed since an earlier generation, that generation. An unreplicated shard is still
+    /// served at it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owned_since: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -131,6 +131,8 @@ fn put_assignment<'a>(b: &mut Fbb<'a>, a: &Assignment) -> WIPOffset<fb::Assignme
             Some(KeyRouting::JumpHash) => fb::Routing::JumpHash,
         },
         quorum: a.quorum.as_ref().map(|quorum| put_quorum(b, quorum)),
+        pinned_core: a.pinned_core,
+        owned_since: a.owned_since,
     };
     fb::Assignment::create(b, &args)
 }
@@ -237,6 +239,8 @@ fn take_assignment(a: fb::Assignment<'_>) -> Result<Assignment, BinaryError> {
         },
         incarnation: a.incarnation(),
         quorum: a.quorum().map(take_quorum).transpose()?,
+        pinned_core: a.pinned_core(),
+        owned_since: a.owned_since(),
     })
 }
 

@@ -112,6 +112,9 @@ pub struct NodeProcess {
     pub peer_listener: bool,
     /// It has a directory for logs.
     pub storage: bool,
+    /// Its setting. 0 means no preference.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shards_per_core: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +129,12 @@ impl Node {
     /// Whether it is live or draining.
     pub fn is_serving(&self) -> bool {
         matches!(self.status.lifecycle, Lifecycle::Live | Lifecycle::Draining)
+    }
+
+    /// How many shards fit on its cores under `shards_per_core`, if that is set.
+    pub fn shards_preferred(&self) -> Option<u32> {
+        let process = self.status.process.filter(|process| process.shards_per_core > 0)?;
+        Some(process.shards_per_core.saturating_mul(process.cores.into()))
     }
 
     /// Whether it can hold replicas, now or when it is up again.

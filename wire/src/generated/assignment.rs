@@ -1403,6 +1403,8 @@ impl<'a> Assignment<'a> {
   pub const VT_MOVE_REASON: ::flatbuffers::VOffsetT = 22;
   pub const VT_ROUTING: ::flatbuffers::VOffsetT = 24;
   pub const VT_QUORUM: ::flatbuffers::VOffsetT = 26;
+  pub const VT_PINNED_CORE: ::flatbuffers::VOffsetT = 28;
+  pub const VT_OWNED_SINCE: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1414,6 +1416,7 @@ impl<'a> Assignment<'a> {
     args: &'args AssignmentArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Assignment<'bldr>> {
     let mut builder = AssignmentBuilder::new(_fbb);
+    if let Some(x) = args.owned_since { builder.add_owned_since(x); }
     if let Some(x) = args.move_started_at_millis { builder.add_move_started_at_millis(x); }
     builder.add_incarnation(args.incarnation);
     builder.add_generation(args.generation);
@@ -1423,6 +1426,7 @@ impl<'a> Assignment<'a> {
     if let Some(x) = args.replicas { builder.add_replicas(x); }
     if let Some(x) = args.leader { builder.add_leader(x); }
     if let Some(x) = args.key { builder.add_key(x); }
+    if let Some(x) = args.pinned_core { builder.add_pinned_core(x); }
     builder.add_routing(args.routing);
     builder.add_move_reason(args.move_reason);
     builder.add_state(args.state);
@@ -1514,6 +1518,20 @@ impl<'a> Assignment<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Quorum>>(Assignment::VT_QUORUM, None)}
   }
+  #[inline]
+  pub fn pinned_core(&self) -> Option<u16> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(Assignment::VT_PINNED_CORE, None)}
+  }
+  #[inline]
+  pub fn owned_since(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Assignment::VT_OWNED_SINCE, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Assignment<'_> {
@@ -1534,6 +1552,8 @@ impl ::flatbuffers::Verifiable for Assignment<'_> {
      .visit_field::<MoveReason>("move_reason", Self::VT_MOVE_REASON, false)?
      .visit_field::<Routing>("routing", Self::VT_ROUTING, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Quorum>>("quorum", Self::VT_QUORUM, false)?
+     .visit_field::<u16>("pinned_core", Self::VT_PINNED_CORE, false)?
+     .visit_field::<u64>("owned_since", Self::VT_OWNED_SINCE, false)?
      .finish();
     Ok(())
   }
@@ -1551,6 +1571,8 @@ pub struct AssignmentArgs<'a> {
     pub move_reason: MoveReason,
     pub routing: Routing,
     pub quorum: Option<::flatbuffers::WIPOffset<Quorum<'a>>>,
+    pub pinned_core: Option<u16>,
+    pub owned_since: Option<u64>,
 }
 impl<'a> Default for AssignmentArgs<'a> {
   #[inline]
@@ -1568,6 +1590,8 @@ impl<'a> Default for AssignmentArgs<'a> {
       move_reason: MoveReason::None,
       routing: Routing::Modulo,
       quorum: None,
+      pinned_core: None,
+      owned_since: None,
     }
   }
 }
@@ -1626,6 +1650,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AssignmentBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Quorum>>(Assignment::VT_QUORUM, quorum);
   }
   #[inline]
+  pub fn add_pinned_core(&mut self, pinned_core: u16) {
+    self.fbb_.push_slot_always::<u16>(Assignment::VT_PINNED_CORE, pinned_core);
+  }
+  #[inline]
+  pub fn add_owned_since(&mut self, owned_since: u64) {
+    self.fbb_.push_slot_always::<u64>(Assignment::VT_OWNED_SINCE, owned_since);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AssignmentBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     AssignmentBuilder {
@@ -1657,6 +1689,8 @@ impl ::core::fmt::Debug for Assignment<'_> {
       ds.field("move_reason", &self.move_reason());
       ds.field("routing", &self.routing());
       ds.field("quorum", &self.quorum());
+      ds.field("pinned_core", &self.pinned_core());
+      ds.field("owned_since", &self.owned_since());
       ds.finish()
   }
 }

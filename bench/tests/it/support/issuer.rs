@@ -153,6 +153,8 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         quorum: None,
         routing: None,
         incarnation: 1,
+        pinned_core: None,
+        owned_since: None,
     };
     Json(match kind.as_str() {
         "auth" => json!(felix_wire::control::AuthSnapshot::default()),

@@ -18,6 +18,7 @@ impl World {
             zone: broker.zone.clone(),
             standing: Standing::Eligible,
             shards_max: broker.max_shards,
+            shards_preferred: None,
             replicates: true,
             just_started: false,
             cores: 1,

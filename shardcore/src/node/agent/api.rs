@@ -10,8 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use felix_wire::control::{
     Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Enrollment, ErrorBody, Heartbeat, HeartbeatAnswer,
-    Instance, JoinRequest, Jwks, NodePage, OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration,
-    Rejection, ReportAck, Snapshot, Usage, percent_encode,
+    Instance, JoinRequest, Jwks, LoadAck, LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore,
+    RegisterAnswer, Registration, Rejection, ReportAck, Snapshot, Usage, percent_encode,
 };
 use reqwest::{Client, Response, StatusCode};
 use serde::Serialize;
@@ -257,6 +257,14 @@ impl ControlPlane {
     pub async fn report(&self, node_id: &str, report: &BrokerReport) -> Result<ReportAck, ApiError> {
         let path = format!("/v1/nodes/{node_id}/replicas");
         self.call(Call::post(path, report)).await
+    }
+
+    /// `POST /v1/nodes/{id}/load`.
+    ///
+    /// # Errors
+    /// As `report`.
+    pub async fn report_load(&self, node_id: &str, report: &LoadReport) -> Result<LoadAck, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/load"), report)).await
     }
 
     /// `POST /v1/nodes/{id}/heartbeat`.

@@ -217,6 +217,11 @@ impl Catalog {
         !older && self.paces[Kind::Nodes as usize].tried && std::mem::take(&mut self.changed)
     }
 
+    /// Makes `take_changed` true, so that the routes are made again.
+    pub fn touch(&mut self) {
+        self.changed = true;
+    }
+
     /// Whether the cores' routes lack a change.
     pub fn has_changed(&self) -> bool {
         self.changed
@@ -353,10 +358,13 @@ impl Catalog {
 
     fn take_assignments(&mut self, answer: FeedAnswer<Assignment>, now: Tick) -> Taken {
         let first = !self.assignments.is_synced();
-        // A new term needs nothing else from the catalog, and a failover is waiting for it.
+        // A new term or pin needs nothing else from the catalog, and a failover is waiting for it.
         let is_term = |change: &AssignmentChange| {
             change.op == AssignmentOp::Updated
-                && change.assignment.as_ref().is_some_and(|row| row.quorum.is_some())
+                && change
+                    .assignment
+                    .as_ref()
+                    .is_some_and(|row| row.quorum.is_some() || row.owned_since.is_some())
         };
         let is_about = |wanted| match &answer {
             FeedAnswer::Snapshot(_) => true,

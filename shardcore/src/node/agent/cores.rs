@@ -1,6 +1,6 @@
 //! Which core of this node serves a shard. Scope: per process, on the admin thread.
 //! Owns: the core of every shard that is led here.
-//! Invariants: a shard keeps its core as long as it is led here (its ring lives there); the same shards given at once
+//! Invariants: a shard keeps its core as long as it is led here, unless it is pinned; the same shards given at once
 //! to the same number of cores land on the same cores.
 //! Not here: which node leads (the control plane).
 
@@ -41,6 +41,11 @@ impl CorePlan {
     /// The core of a shard, if it is led here.
     pub fn core_of(&self, shard: ShardId) -> Option<CoreId> {
         self.held.get(&shard).copied()
+    }
+
+    /// Puts a shard on a core, whatever the cap.
+    pub fn pin(&mut self, shard: ShardId, core: CoreId) {
+        self.held.insert(shard, core);
     }
 
     /// Replaces the set of shards that are led here. Those held before keep their core.

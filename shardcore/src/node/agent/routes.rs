@@ -19,6 +19,7 @@ use super::cores::{CorePlan, Led, name_hash};
 use super::memberships::Memberships;
 use crate::cluster::{Cluster, ReplicaRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
+use crate::node::moves::CoreMoves;
 use crate::node::storage::LogBook;
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
@@ -100,9 +101,11 @@ pub struct RouteMaker {
     plan: CorePlan,
     lives: BTreeMap<LifeKey, Life>,
     next_uid: u64,
-    version: u64,
     pub memberships: Memberships,
     pub id_mask: u64,
+    pub moves: CoreMoves,
+    /// The last snapshot.
+    pub last: Arc<Routes>,
 }
 
 impl RouteMaker {
@@ -113,14 +116,15 @@ impl RouteMaker {
             plan: CorePlan::new(cores, shards_per_core),
             lives: BTreeMap::new(),
             next_uid: 1,
-            version: 0,
             memberships: Memberships::default(),
             id_mask: 0,
+            moves: CoreMoves::default(),
+            last: Arc::default(),
         }
     }
 
     /// A snapshot of what the catalog holds now. Parts that did not change are shared with the one before.
-    pub fn make(&mut self, catalog: &Catalog, logs: &LogBook) -> Routes {
+    pub fn make(&mut self, catalog: &Catalog, logs: &LogBook) -> Arc<Routes> {
         let streams = catalog.streams().map(Spec::of_stream);
         let caches = catalog.caches().map(|cache| Spec::of_cache(cache, logs));
         let specs: Vec<Spec> =
@@ -135,7 +139,15 @@ impl RouteMaker {
                 let nodes = by_region.entry(home.clone()).or_insert_with(|| catalog.barred_from(home));
                 barred.insert(life.uid, Arc::clone(nodes));
             }
-            let replicas = self.replicas(catalog, &spec, life);
+            let mut replicas = self.replicas(catalog, &spec, life);
+            for (id, replica) in &mut replicas {
+                let cores = self.plan.cores();
+                let pin =
+                    self.moves.pin(*id, replica.pin, self.last.core_of(*id, cores), replica.core(cores));
+                if pin != replica.pin {
+                    Arc::make_mut(replica).pin = pin;
+                }
+            }
             let route = self.route((catalog, logs), &spec, life, &replicas);
             let Some(life) = self.lives.get_mut(&spec.key) else { continue };
             let route = match &life.route {
@@ -146,9 +158,11 @@ impl RouteMaker {
             life.replicas = replicas;
             shared.push(route);
         }
-        self.version += 1;
-        let mut routes =
-            Routes::new(self.version, shared, catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())));
+        let mut routes = Routes::new(
+            self.last.version + 1,
+            shared,
+            catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())),
+        );
         routes.keys = self.lives.values().map(|life| (life.uid, Arc::clone(&life.keys))).collect();
         routes.cluster = Cluster {
             node: Some(self.node.clone()),
@@ -157,7 +171,8 @@ impl RouteMaker {
             id_mask: self.id_mask,
             barred,
         };
-        routes
+        self.last = Arc::new(routes);
+        Arc::clone(&self.last)
     }
 
     fn follow_lives(&mut self, specs: &[Spec]) {
@@ -197,10 +212,19 @@ impl RouteMaker {
             .iter()
             .filter_map(|spec| {
                 let life = self.lives.get(&spec.key)?;
-                let led_here = |shard: &u32| {
-                    current(catalog, spec, *shard).is_some_and(|a| a.leader == node && a.quorum.is_none())
-                };
-                let shards = (0..spec.shards).filter(led_here).map(ShardIndex).collect();
+                let mut shards = Vec::new();
+                for row in (0..spec.shards).filter_map(|shard| current(catalog, spec, shard)) {
+                    let id = ShardId { stream: life.uid, shard: ShardIndex(row.key.shard) };
+                    if row.leader == node && row.quorum.is_none() {
+                        // A shard whose pin is removed stays where it is.
+                        let core_of = |pin: Option<u16>| pin.map(|pin| CoreId(pin % self.plan.cores()));
+                        let current = self.plan.core_of(id);
+                        let target = core_of(row.pinned_core).or(current).unwrap_or(CoreId(0));
+                        let core = core_of(self.moves.pin(id, row.pinned_core, current, target));
+                        core.into_iter().for_each(|core| self.plan.pin(id, core));
+                        shards.push(id.shard);
+                    }
+                }
                 Some(Led { uid: life.uid, name: &life.name, shards })
             })
             .collect();
@@ -279,7 +303,7 @@ impl RouteMaker {
             None if assignment.state == AssignmentState::Draining => {
                 return Owner::Nobody { reason: "moving" };
             }
-            None => assignment.generation,
+            None => assignment.owned_since.unwrap_or(assignment.generation),
         });
         if assignment.leader == self.node.as_str() {
             return match core {
@@ -338,5 +362,12 @@ pub fn replica_route(
         },
     };
     let (salt, first_term) = (quorum.salt_of(node.as_str()), Generation(quorum.first_term.unwrap_or(0)));
-    Some(ReplicaRoute { logs: logs.map(|key| salted(key, salt)), salt, spread, assignment, first_term })
+    Some(ReplicaRoute {
+        logs: logs.map(|key| salted(key, salt)),
+        salt,
+        spread,
+        pin: row.pinned_core,
+        assignment,
+        first_term,
+    })
 }

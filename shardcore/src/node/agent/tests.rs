@@ -46,6 +46,8 @@ fn assignment_key(stream: &str, shard: u32) -> AssignmentKey {
 
 fn assignment(stream: &str, shard: u32, leader: &str, generation: u64, incarnation: u64) -> Assignment {
     Assignment {
+        pinned_core: None,
+        owned_since: None,
         key: assignment_key(stream, shard),
         leader: leader.to_owned(),
         replicas: Vec::new(),

@@ -219,6 +219,8 @@ settings! {
 
     /// Maximum tenants with their own metric label; the rest share `_overflow`.
     tenant_metrics_max: u64 = 100, "FELIX_TENANT_METRICS_MAX";
+    /// Streams and caches with metrics of their own; the rest share one label.
+    stream_metrics_max: u64 = 500, "FELIX_STREAM_METRICS_MAX";
 
     /// Send buffer to request for each UDP socket; the kernel may cap it.
     udp_send_buffer: Size = Size(8 * MIB), "FELIX_UDP_SEND_BUFFER";

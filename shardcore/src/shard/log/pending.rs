@@ -133,6 +133,11 @@ impl ShardLog {
         }
     }
 
+    /// Since when the oldest reply that a commit releases has waited.
+    pub fn waiting_since(&self, committed: Committed) -> Option<Tick> {
+        self.pending.held.front().filter(|held| held.end <= committed.end).map(|held| held.since)
+    }
+
     /// Acknowledges the uncommitted `offsets` when they are committed.
     pub fn ack_after(&mut self, offsets: Range<Offset>, writer: Writer, cx: &mut ShardCx<'_>) {
         if self.stopped {

@@ -381,6 +381,30 @@ impl Leases {
         }
     }
 
+    /// Removes the members of a stream whose shard 0 moves to another core.
+    pub fn take(&mut self, stream: StreamUid) -> Leases {
+        let mut taken = Leases { numbers: Numbers { ..self.numbers }, ..Leases::default() };
+        for (_, at) in self.keys.extract_if((stream, Box::default()).., |key, _| key.0 == stream) {
+            let kept = self.rosters.remove(at);
+            self.bytes -= kept.bytes;
+            kept.due.iter().for_each(|due| _ = self.due.remove(&(*due, at)));
+            taken.rosters.insert(kept);
+        }
+        taken
+    }
+
+    /// Adds the members that another core has taken, and continues its numbers.
+    pub fn extend(&mut self, taken: Leases) {
+        self.numbers.newest = self.numbers.newest.max(taken.numbers.newest);
+        for (_, kept) in taken.rosters {
+            let at = self.rosters.vacant_key();
+            self.keys.insert(kept.key.clone(), at);
+            self.due.extend(kept.due.map(|due| (due, at)));
+            self.bytes += kept.bytes;
+            self.rosters.insert(kept);
+        }
+    }
+
     /// When [`Self::tick`] wants to be called.
     pub fn next_deadline(&self) -> Option<Tick> {
         self.due.first().map(|(at, _)| *at)

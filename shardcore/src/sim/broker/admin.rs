@@ -12,6 +12,8 @@ use super::cores::Delayed;
 use crate::id::{LogRole, Resource};
 use crate::sim::catalog::Change;
 use crate::sim::credentials::{Credentials, TENANT};
+use crate::sim::pins::Pin;
+use crate::sim::storage::Orders;
 use crate::sim::trace::Trace;
 use crate::snapshot::{FromCore, Owner, Routes, StreamRoute, ToCore, salted};
 
@@ -41,7 +43,11 @@ impl Broker {
                     self.threads[id].admin.push_back(Delayed { at, message: ToCore::Keys(keys) });
                 }
                 FromCore::Drained { .. } => self.threads[id].drained = true,
-                FromCore::Ready { .. } | FromCore::Tenants(_) | FromCore::Usage { .. } => {}
+                FromCore::Ready { .. }
+                | FromCore::Tenants(_)
+                | FromCore::Usage { .. }
+                | FromCore::Load(_) => {}
+                FromCore::Move(id, report) => self.pins.moves.report(id, report, self.plan.cores, now),
                 FromCore::Replicas(reports) => {
                     reports.into_iter().try_for_each(|report| self.take_report(report, now, trace))?
                 }
@@ -64,7 +70,24 @@ impl Broker {
                 }
             }
         }
+        if self.pins.moves.needs_routes(now) {
+            self.send_pins(now);
+        }
         Ok(())
+    }
+
+    /// Learns of a pin.
+    pub fn pin(&mut self, now: Tick, pin: Pin) {
+        self.pins.set(pin);
+        self.send_pins(now);
+        self.broadcast(now, |_| ToCore::Measure);
+    }
+
+    /// Sends routes that the cores are allowed to disagree about.
+    fn send_pins(&mut self, now: Tick) {
+        let agreed = self.routes_version;
+        self.send_routes(now);
+        self.routes_version = agreed;
     }
 
     fn send_orders(&mut self, now: Tick) {
@@ -83,14 +106,16 @@ impl Broker {
         if cluster.is_none() && self.plan.brokers > 1 {
             return;
         }
+        if self.storage.as_ref().is_some_and(|storage| !storage.is_up()) {
+            return;
+        }
+        let mut cluster = cluster.unwrap_or_default();
+        self.pins.apply(&mut streams, &mut cluster, self.plan.cores);
         let mut routes = Routes::new(self.version, streams.into_iter().map(Arc::new), [Arc::from(TENANT)]);
-        routes.cluster = cluster.unwrap_or_default();
+        routes.cluster = cluster;
         routes.cluster.id_mask = self.id_mask;
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
-            if !storage.is_up() {
-                return;
-            }
             storage.book.follow(&routes, &mut storage.orders);
             let deletions = self.member.view.iter().flat_map(|view| &view.deletions);
             for (shard, old) in deletions.filter(|(_, old)| old.node == self.machine.node_id()) {
@@ -109,6 +134,12 @@ impl Broker {
             }
             self.send_orders(now);
         }
+        let mut orders = Orders::default();
+        self.pins.moves.follow(&routes, self.plan.cores, &mut orders);
+        for (core, order) in orders.0 {
+            self.send(now, usize::from(core.0), ToCore::Logs([order].into()));
+        }
+        self.pins.last = Arc::clone(&routes);
         self.broadcast(now, |_| ToCore::Routes(Arc::clone(&routes)));
     }
 

@@ -89,7 +89,7 @@ impl Broker {
 
     /// Becomes a second machine that starts from `image`. Returns the original, which loses the control plane.
     pub fn clone_from_image(&mut self, image: DiskImage) -> Broker {
-        let clone = Broker {
+        let mut clone = Broker {
             catalog: self.catalog.clone(),
             storage: self.storage.as_ref().map(|own| own.replacement(Some(image))),
             id_mask: self.id_mask + ID_MASK_STEP,
@@ -100,6 +100,7 @@ impl Broker {
             catalog_version: self.catalog_version,
             ..Broker::new(&self.plan, Machine { is_clone: true, ..self.machine }, self.rng.fork())
         };
+        clone.pins.wanted.clone_from(&self.pins.wanted);
         self.member.cut_off = true;
         std::mem::replace(self, clone)
     }

@@ -54,7 +54,7 @@ impl Page {
 }
 
 pub(super) struct Pages {
-    at: LogAt,
+    pub at: LogAt,
     first_term: Generation,
     offsets: Range<Offset>,
     tail: VecDeque<Batch>,

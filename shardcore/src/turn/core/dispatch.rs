@@ -9,7 +9,7 @@ use super::Core;
 use crate::count::counters::Counter;
 use crate::session::Action;
 use crate::shard::mail::{FromShard, ShardOutput};
-use crate::snapshot::{FromCore, ToCore};
+use crate::snapshot::{FromCore, LogOrder, ToCore};
 use crate::turn::context::{Context, Datagram, Mail};
 
 impl Core {
@@ -45,6 +45,7 @@ impl Core {
             Mail::Unreachable(addr) => {
                 self.cx.peers.iter_mut().for_each(|peers| peers.handle_unreachable(addr))
             }
+            Mail::Move(id, mail) => self.handle_move_mail(id, mail),
             Mail::List(mail) => self.listings.handle(from, mail, &self.readers, &mut self.cx),
         }
         self.deliver();
@@ -81,7 +82,11 @@ impl Core {
                 self.retry_forwards();
             }
             ToCore::Allowances(allowances) => clients.tenants().quotas.set(allowances),
-            ToCore::Logs(orders) => orders.into_iter().for_each(|order| hosts.apply_order(order, env)),
+            ToCore::Logs(orders) => orders.into_iter().for_each(|order| match order {
+                LogOrder::Move(id, order) => self.handle_move_order(id, order),
+                order => self.cx.hosts.apply_order(order, &self.cx.env),
+            }),
+            ToCore::Measure => self.measure(),
             ToCore::Tls(tls) => {
                 if let Err(error) = clients.quic().set_server_tls(&tls) {
                     tracing::error!(%error, "cannot use the new certificate; keeping the old one");
@@ -132,6 +137,8 @@ impl Core {
             .poll_admin()
             .or_else(|| self.cx.clients.poll_admin(&self.cx.env))
             .or_else(|| self.cx.peers.as_mut()?.poll_report().map(FromCore::Peer))
+            .or_else(|| self.moves.reports.pop_front())
+            .or_else(|| self.meter.sample.take().map(FromCore::Load))
             .or_else(|| self.poll_drained())
     }
 
@@ -189,6 +196,7 @@ impl Core {
         while !self.cx.hosts.outputs().is_empty() {
             let mut outputs = std::mem::replace(self.cx.hosts.outputs(), std::mem::take(&mut self.outputs));
             for (core, output) in outputs.drain(..) {
+                self.cx.hosts.count_output(&output);
                 if core == self.cx.env.core {
                     self.handle_output(output);
                 } else {

@@ -40,6 +40,7 @@ impl Core {
             ("credit bytes", self.publishes.credits().iter().map(|c| c.outstanding_bytes() as usize).sum()),
             ("starved", self.cx.hosts.streams().filter(|s| s.starved_bytes().is_some()).count()),
             ("forwards", usize::from(!self.cx.inbound.is_idle())),
+            ("moves", self.cx.holds.len() + usize::from(!self.moves.is_idle())),
             ("outbox", usize::from(self.has_mail())),
             ("rings not counted", self.cx.hosts.ring_bytes().abs_diff(rings)),
             ("partial bytes", sessions().map(|s| s.partial_bytes()).sum()),

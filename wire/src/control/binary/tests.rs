@@ -89,6 +89,8 @@ fn assignment() -> impl Strategy<Value = Assignment> {
     )
         .prop_map(
             |(key, leader, replicas, state, moving, (generation, incarnation), routing, quorum)| Assignment {
+                pinned_core: u16::try_from(incarnation % 100_000).ok(),
+                owned_since: generation.checked_sub(incarnation),
                 key,
                 leader,
                 replicas,
@@ -218,6 +220,8 @@ fn one_large_item_named_many_times_is_refused() {
         quorum: None,
         routing: None,
         incarnation: 1,
+        pinned_core: None,
+        owned_since: None,
     };
     let item = put_assignment(&mut b, &assignment);
     let items = Some(b.create_vector(&[item; 1_000]));

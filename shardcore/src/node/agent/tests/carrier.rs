@@ -176,6 +176,7 @@ impl World {
             process: 7,
             peer_listener: false,
             shards_per_core: 0,
+            stream_metrics_max: 0,
             sync_interval: Duration::from_millis(20),
             registration: serde_json::from_value(json!({"node_id": "me", "advertise_addr": "127.0.0.1:1"}))
                 .unwrap(),

@@ -1,0 +1,141 @@
+//! Brokers' load reports, `/v1/cluster/load`, and moving shards between cores.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use felix_wire::control::{
+    Action, Assignment, AssignmentKey, ClusterLoad, CoreMove, CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck,
+    LoadReport, Object, ObjectKind, PinRequest, ResourceKind,
+};
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::openapi::Routes;
+use super::page::Params;
+use super::placement::{ATTEMPTS_MAX, find};
+use super::request::Deferred;
+use crate::ledger::WriteError;
+use crate::limits::REPLICA_REPORT_BYTES_MAX;
+use crate::load::view::Selection;
+use crate::plane::Plane;
+use crate::{assignment, clock, events};
+
+const TOP_DEFAULT: u64 = 100;
+
+pub fn routes(routes: &mut Routes) {
+    routes.add("POST /v1/nodes/{node_id}/load", "Report the load of a broker's cores and shards", report);
+    routes.add(
+        "GET /v1/cluster/load?top&tenant&namespace&name",
+        "Show the load of brokers, shards, streams and groups",
+        view,
+    );
+    routes.add("GET /v1/placement/cores?node", "Plan pins that even out the load of the cores", plan);
+    routes.add("POST /v1/shard-pins", "Pin a shard to a core, or remove its pin", pin);
+}
+
+async fn report(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    body: Deferred<LoadReport>,
+) -> Result<Json<LoadAck>, ApiError> {
+    caller.require_node(&node_id)?;
+    let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
+    let items: usize = report.shards.iter().map(|shard| 1 + shard.groups.len()).sum();
+    if items.max(report.cores.len()) > LOAD_REPORT_ITEMS_MAX {
+        return Err(ApiError::invalid("too many cores, shards or groups"));
+    }
+    let ack = plane
+        .with_loads(move |loads, supervisor, now| loads.report(supervisor, &node_id, report, now))
+        .await?;
+    ack.map(Json)
+        .ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))
+}
+
+/// Whoever may view the cluster sees everything. Others see the streams and caches that they manage.
+async fn view(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    params: Params,
+) -> Result<Json<ClusterLoad>, ApiError> {
+    let brokers = caller.allows(Action::NodeView, Object::Cluster);
+    if !brokers && !caller.allows_any(Action::CacheManage, ObjectKind::Cache) {
+        caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
+    }
+    let limit = usize::try_from(params.number("top")?.unwrap_or(TOP_DEFAULT)).unwrap_or(usize::MAX);
+    let view = plane.with_loads(move |loads, supervisor, now| {
+        let streams = |key: &AssignmentKey| {
+            let (tenant, namespace, name) = (&*key.tenant_id, &*key.namespace, &*key.stream);
+            let filters = [("tenant", tenant), ("namespace", namespace), ("name", name)];
+            let manages = || match key.kind {
+                ResourceKind::Stream => {
+                    caller.allows(Action::StreamManage, Object::Stream { tenant, namespace, stream: name })
+                }
+                ResourceKind::Cache => {
+                    caller.allows(Action::CacheManage, Object::Cache { tenant, namespace, cache: name })
+                }
+            };
+            filters.iter().all(|(filter, value)| params.get(filter).is_none_or(|wanted| wanted == *value))
+                && (brokers || caller.tenant.as_deref() == Some(tenant) && manages())
+        };
+        loads.view(supervisor, &Selection { brokers, streams: &streams, shards: limit, limit }, now)
+    });
+    Ok(Json(view.await?))
+}
+
+async fn plan(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    params: Params,
+) -> Result<Json<CorePlan>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    let plan = plane.with_loads(move |loads, supervisor, now| {
+        let node_id = params.get("node");
+        node_id
+            .is_none_or(|id| supervisor.node(id).is_some())
+            .then(|| loads.balance(supervisor, node_id, now))
+    });
+    plan.await?.map(Json).ok_or_else(|| ApiError::not_found("the node does not exist"))
+}
+
+async fn pin(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    body: Deferred<PinRequest>,
+) -> Result<Json<CoreMove>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    let document = body.raw().await?;
+    // An error in a flattened part would not name its field.
+    document.parse::<AssignmentKey>(&["core", "dry_run"])?;
+    let PinRequest { key, core, dry_run } = document.parse(&[])?;
+    for _ in 0..ATTEMPTS_MAX {
+        let row: Assignment = find(&plane, &key)?;
+        let shard = row.shard_ref();
+        let planned = plane
+            .with_loads(move |loads, supervisor, now| loads.check_pin(supervisor, shard, core, now))
+            .await??;
+        if dry_run || row.pinned_core == core {
+            return Ok(Json(planned));
+        }
+        let written = caller.author.write(&plane, move |tx| {
+            let written = assignment::pin(tx, &row, core)?;
+            if written {
+                let place =
+                    core.map_or("no longer pinned".to_owned(), |core| format!("pinned to core {core}"));
+                events::record(
+                    tx,
+                    clock::wall_millis(),
+                    "shard_pinned",
+                    &row.leader,
+                    format!("{} is {place}", row.key),
+                )?;
+            }
+            Ok::<_, WriteError>(written)
+        });
+        if written.await? {
+            return Ok(Json(planned));
+        }
+    }
+    Err(WriteError::Busy.into())
+}

@@ -1,0 +1,114 @@
+//! The latest load reports of the brokers. Sans-io. Scope: one per active instance; nothing is stored.
+//! Invariants: a broker that stops reporting has no figures, rather than old ones; memory is bounded by the assignments.
+//! Not here: what operators read (`view`), choosing cores (`balance`).
+
+pub mod balance;
+#[cfg(test)]
+mod tests;
+pub mod view;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use felix_wire::control::{CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic};
+
+use crate::supervisor::Supervisor;
+
+/// Brokers report every second.
+const REPORT_TTL: Duration = Duration::from_millis(3_500);
+/// The weight of the latest second in an average.
+const SMOOTHING: f64 = 0.3;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Loads {
+    brokers: BTreeMap<String, Reported>,
+}
+
+#[derive(Debug, Default)]
+struct Reported {
+    process: RandomId,
+    seq: u64,
+    at: Duration,
+    cores: Vec<CoreLoad>,
+    shards: BTreeMap<ShardRef, Measured>,
+}
+
+#[derive(Debug)]
+struct Measured {
+    sample: ShardSample,
+    /// Its share of its core's time in the last second, and on average.
+    busy_percent: f64,
+    average_percent: f64,
+}
+
+impl Loads {
+    /// Takes a report. Returns `None` if it is not from the node's registered process.
+    pub fn report(
+        &mut self,
+        supervisor: &Supervisor,
+        node_id: &str,
+        report: LoadReport,
+        now: Duration,
+    ) -> Option<LoadAck> {
+        self.brokers.retain(|id, _| supervisor.node(id).is_some());
+        supervisor.node(node_id)?.status.process.filter(|process| process.id == report.process)?;
+        let known = self.brokers.entry(node_id.to_owned()).or_default();
+        if report.seq == 0 {
+            *known = Reported { process: report.process, ..Reported::default() };
+        } else if (known.process, known.seq) != (report.process, report.seq - 1) {
+            return Some(LoadAck { restart: true });
+        }
+        (known.seq, known.at, known.cores) = (report.seq, now, report.cores);
+        report.removed.iter().for_each(|shard| _ = known.shards.remove(shard));
+        for sample in report.shards.into_iter().filter(|sample| supervisor.row(sample.shard).is_some()) {
+            let average_percent = known.shards.get(&sample.shard).map_or(0.0, |old| old.average_percent);
+            known.shards.insert(sample.shard, Measured { sample, busy_percent: 0.0, average_percent });
+        }
+        known.attribute();
+        Some(LoadAck { restart: false })
+    }
+
+    /// The cores of a broker, unless it has stopped reporting.
+    pub fn cores(&self, node_id: &str, now: Duration) -> Option<&[CoreLoad]> {
+        self.fresh(node_id, now).map(|reported| &reported.cores[..])
+    }
+
+    fn fresh(&self, node_id: &str, now: Duration) -> Option<&Reported> {
+        self.brokers
+            .get(node_id)
+            .filter(|reported| now < reported.at + REPORT_TTL && !reported.cores.is_empty())
+    }
+
+    fn measured(&self, node_id: &str, shard: ShardRef, now: Duration) -> Option<&Measured> {
+        self.fresh(node_id, now)?.shards.get(&shard)
+    }
+}
+
+impl Reported {
+    /// Divides each core's busy time among its shards, in proportion to their cost.
+    fn attribute(&mut self) {
+        let mut totals = vec![0.0; self.cores.len()];
+        self.shards.retain(|_, shard| usize::from(shard.sample.core) < totals.len());
+        for Measured { sample, .. } in self.shards.values() {
+            totals[usize::from(sample.core)] += cost(sample.per_second);
+        }
+        for shard in self.shards.values_mut() {
+            let core = usize::from(shard.sample.core);
+            // On a nearly idle core, most of the time goes to housekeeping rather than to the shards.
+            let share = cost(shard.sample.per_second) / totals[core].max(1e6);
+            shard.busy_percent = self.cores[core].busy_percent.clamp(0.0, 100.0) * share;
+            shard.average_percent += (shard.busy_percent - shard.average_percent) * SMOOTHING;
+        }
+    }
+}
+
+/// Roughly the nanoseconds that this traffic takes. Only the ratios matter.
+fn cost(traffic: Traffic) -> f64 {
+    let Traffic { requests, records, bytes_in, bytes_out } = traffic;
+    3_000.0 * requests as f64 + 50.0 * records as f64 + 0.5 * (bytes_in as f64 + bytes_out as f64)
+}
+
+fn rounded(percent: f64) -> f64 {
+    (percent * 10.0).round() / 10.0
+}

@@ -1,0 +1,147 @@
+//! Measures the load of a core's shards. Scope: part of [`Hosts`].
+//! Invariants: a request costs a few additions; everything else happens once per measurement.
+
+use std::time::Duration;
+
+use felix_logstore::engine::Histogram;
+use felix_wire::client::Records;
+use felix_wire::control::{CoreLoad, GroupSample, LOAD_GROUPS_MAX, ShardRef, ShardSample, Traffic};
+
+use super::{Host, Hosts, Machine};
+use crate::count::load::{CoreSample, ShardWork, Stage, Timings, merge};
+use crate::env::Env;
+use crate::id::ShardId;
+use crate::projection::group::GroupPage;
+use crate::shard::mail::{FromShard, ShardOutput};
+use crate::snapshot::StreamRoute;
+use crate::store::Store;
+
+impl Hosts {
+    /// The core's timings.
+    #[inline]
+    pub fn timings(&mut self) -> &mut Timings {
+        &mut self.shared.timings
+    }
+
+    /// Counts the bytes that a shard has sent to a reader.
+    #[inline]
+    pub fn count_output(&mut self, output: &FromShard) {
+        let bytes = match &output.what {
+            ShardOutput::Page { page, .. } => {
+                page.slots.iter().map(|slot| slot.records.payload_bytes()).sum()
+            }
+            ShardOutput::Answered { reply, .. } => reply.read_bytes().unwrap_or(0),
+            _ => return,
+        };
+        if let Some(host) = self.all.get_mut(&output.shard) {
+            host.work.bytes_out += bytes as u64;
+        }
+    }
+
+    /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
+    pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
+        let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
+        let mut total = Traffic::default();
+        for host in self.all.values_mut().filter(|host| !matches!(host.machine, Machine::Closed)) {
+            let served = std::mem::take(&mut host.work);
+            total += served;
+            let sample =
+                host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
+            shards.push(ShardWork { id: host.id, served, sample });
+        }
+        for (_, replica) in &mut self.replicas.all {
+            let work = per_second(std::mem::take(&mut replica.tracked.work), elapsed);
+            if !replica.serving && env.routes.cluster.replicas.contains_key(&replica.id) {
+                let sample = new_sample(replica.id, &replica.stream, work, env);
+                let sample = ShardSample { size_bytes: replica.tracked.log_bytes, ..sample };
+                shards.push(ShardWork { id: replica.id, served: Traffic::default(), sample });
+            }
+        }
+        let fsync_p99_us = self.collect_disk_timings();
+        let load = CoreLoad {
+            core: env.core.0,
+            shards: shards.len() as u32,
+            per_second: per_second(total, elapsed),
+            fsync_p99_us,
+            ..CoreLoad::default()
+        };
+        CoreSample { load, shards, timings: self.shared.timings.clone() }
+    }
+
+    /// Copies the engines' histograms, and returns the 99th percentile of the syncs since the last call.
+    fn collect_disk_timings(&mut self) -> Option<u64> {
+        let [mut sync, mut write] = [Histogram::default(); 2];
+        for engine in self.store()?.engines() {
+            merge(&mut sync, &engine.latencies().sync_us);
+            merge(&mut write, &engine.latencies().settle_us);
+        }
+        let timings = &mut self.shared.timings;
+        timings.stages[Stage::Write as usize] = write;
+        let before = std::mem::replace(&mut timings.sync, sync);
+        let buckets = std::array::from_fn(|bucket| sync.buckets[bucket] - before.buckets[bucket]);
+        let recent = Histogram { buckets, count: sync.count - before.count, sum: 0 };
+        (recent.count > 0).then(|| recent.quantile(0.99))
+    }
+}
+
+impl Host {
+    /// Adds what its machine holds to a sample.
+    fn describe(&self, mut sample: ShardSample, store: Option<&Store>) -> ShardSample {
+        let memory_bytes = match &self.machine {
+            Machine::Stream { records, groups } => {
+                sample.items = records.records_end().0.saturating_sub(records.start(store).0);
+                sample.groups =
+                    groups.iter().flat_map(|groups| group_samples(groups.list(LOAD_GROUPS_MAX))).collect();
+                records.ring_bytes()
+            }
+            Machine::Cache(cache) => {
+                sample.items = cache.size().0 as u64;
+                cache.size().1
+            }
+            Machine::Closed => 0,
+        };
+        let logs = self.logs.iter().filter_map(|key| store?.log(store?.find(*key)?));
+        let size_bytes =
+            if self.logs.is_empty() { memory_bytes as u64 } else { logs.map(|log| log.disk_bytes()).sum() };
+        ShardSample { leader: true, size_bytes, ..sample }
+    }
+}
+
+#[inline]
+pub(super) fn publish_work(records: &Records) -> Traffic {
+    Traffic { records: records.count().into(), ..request_work(records.payload_bytes(), 0) }
+}
+
+#[inline]
+pub(super) fn request_work(bytes_in: usize, bytes_out: usize) -> Traffic {
+    Traffic { requests: 1, records: 0, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 }
+}
+
+fn new_sample(id: ShardId, route: &StreamRoute, per_second: Traffic, env: &Env) -> ShardSample {
+    let shard = ShardRef { incarnation: route.incarnation.0, index: id.shard.0 };
+    ShardSample {
+        shard,
+        core: env.core.0,
+        leader: false,
+        per_second,
+        size_bytes: 0,
+        items: 0,
+        groups: Vec::new(),
+    }
+}
+
+fn group_samples(GroupPage { groups, start, tail, .. }: GroupPage) -> impl Iterator<Item = GroupSample> {
+    groups.into_iter().map(move |(name, info)| GroupSample {
+        group: name.into(),
+        lag: tail.0.saturating_sub(info.committed.unwrap_or(start).max(start).0),
+        in_flight: info.in_flight,
+        dead_letters: info.dead_letters,
+    })
+}
+
+fn per_second(work: Traffic, elapsed: Duration) -> Traffic {
+    let [requests, records, bytes_in, bytes_out] =
+        [work.requests, work.records, work.bytes_in, work.bytes_out]
+            .map(|count| (count as f64 / elapsed.as_secs_f64().max(1e-3)).round() as u64);
+    Traffic { requests, records, bytes_in, bytes_out }
+}

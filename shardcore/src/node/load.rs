@@ -1,0 +1,171 @@
+//! Collects the cores' measurements, and decides what to send to the control plane. Sans-io.
+//! Scope: per process, on the admin thread.
+//! Invariants: a report needs a measurement from every core, so a stuck core makes the broker unreachable rather than idle;
+//! only changed shards are sent; at most `labels_max` streams have metrics of their own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use felix_runtime::Tick;
+use felix_wire::control::{
+    CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
+};
+
+use crate::count::load::{CoreSample, ShardWork, Timings, merge};
+use crate::id::Resource;
+use crate::snapshot::{Routes, StreamName};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// What `/metrics` shows.
+#[derive(Debug, Default)]
+pub struct Totals {
+    pub streams: BTreeMap<(Resource, StreamName), StreamTotal>,
+    /// The streams beyond the limit.
+    pub overflow: StreamTotal,
+    pub timings: Timings,
+}
+
+/// The shards of a stream or cache that this broker leads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StreamTotal {
+    pub served: Traffic,
+    pub size_bytes: u64,
+}
+
+/// Shared by the admin loop and the metrics listener, which run on one thread.
+#[derive(Clone, Debug, Default)]
+pub struct SharedTotals(Arc<Mutex<Totals>>);
+
+impl SharedTotals {
+    pub fn lock(&self) -> MutexGuard<'_, Totals> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct LoadReporter {
+    pub totals: SharedTotals,
+    process: RandomId,
+    labels_max: usize,
+    /// The measurement in progress, by core.
+    samples: Option<Vec<CoreSample>>,
+    measure_at: Tick,
+    cores: Vec<CoreLoad>,
+    shards: BTreeMap<ShardRef, ShardSample>,
+    /// The shards that have changed or gone since they were last sent.
+    unsent: BTreeSet<ShardRef>,
+    seq: u64,
+    due: bool,
+    in_flight: bool,
+}
+
+impl LoadReporter {
+    pub fn new(process: u64, labels_max: usize) -> LoadReporter {
+        LoadReporter { process: RandomId(process), labels_max, ..LoadReporter::default() }
+    }
+
+    /// When the cores are measured next.
+    pub fn next_due(&self) -> Option<Tick> {
+        self.samples.is_none().then_some(self.measure_at)
+    }
+
+    /// Returns whether to measure the cores now.
+    pub fn start_measuring(&mut self, now: Tick) -> bool {
+        let due = self.next_due().is_some_and(|at| at <= now);
+        if due {
+            (self.samples, self.measure_at) = (Some(Vec::new()), now + INTERVAL);
+        }
+        due
+    }
+
+    /// Takes the measurement of one of so many cores.
+    pub fn take(&mut self, sample: CoreSample, cores: u16, routes: &Routes) {
+        self.samples.get_or_insert_default().push(sample);
+        let Some(mut samples) = self.samples.take_if(|samples| samples.len() == usize::from(cores)) else {
+            return;
+        };
+        samples.sort_by_key(|sample| sample.load.core);
+        self.add_up(&samples, routes);
+        self.cores = samples.iter().map(|sample| sample.load.clone()).collect();
+        let shards =
+            samples.into_iter().flat_map(|sample| sample.shards).map(|work| (work.sample.shard, work.sample));
+        let before = std::mem::replace(&mut self.shards, shards.collect());
+        let changed = self.shards.iter().filter(|(shard, sample)| before.get(shard) != Some(sample));
+        self.unsent.extend(
+            changed
+                .map(|(shard, _)| shard)
+                .chain(before.keys().filter(|shard| !self.shards.contains_key(shard))),
+        );
+        self.due = true;
+    }
+
+    /// The report that is due, if any. It is in flight until `answered`.
+    pub fn next(&mut self) -> Option<LoadReport> {
+        if self.in_flight || !self.due {
+            return None;
+        }
+        if self.seq == 0 {
+            self.unsent = self.shards.keys().copied().collect();
+        }
+        let mut report = LoadReport {
+            process: self.process,
+            seq: self.seq,
+            cores: self.cores.clone(),
+            ..LoadReport::default()
+        };
+        let mut items = 0;
+        while let Some(&shard) = self.unsent.first() {
+            let sample = self.shards.get(&shard);
+            items += 1 + sample.map_or(0, |sample| sample.groups.len());
+            match sample {
+                _ if items > LOAD_REPORT_ITEMS_MAX => break,
+                Some(sample) => report.shards.push(sample.clone()),
+                None => report.removed.push(shard),
+            }
+            self.unsent.pop_first();
+        }
+        (self.in_flight, self.due) = (true, !self.unsent.is_empty());
+        Some(report)
+    }
+
+    /// Takes the response, `None` if the call failed. A failed call is repeated with the next measurement.
+    pub fn answered(&mut self, ack: Option<LoadAck>) {
+        self.in_flight = false;
+        (self.seq, self.due) = match ack {
+            Some(LoadAck { restart: false }) => (self.seq + 1, self.due),
+            Some(LoadAck { restart: true }) => (0, self.seq > 0),
+            None => (0, false),
+        };
+    }
+
+    fn add_up(&self, samples: &[CoreSample], routes: &Routes) {
+        let Totals { streams, overflow, timings } = &mut *self.totals.lock();
+        let scratch = &mut String::new();
+        streams.retain(|(resource, name), _| {
+            let name = (&*name.tenant, &*name.namespace, &*name.stream);
+            if *resource == Resource::Cache {
+                routes.cache(name, scratch)
+            } else {
+                routes.stream(name, scratch)
+            }
+            .is_some()
+        });
+        streams.values_mut().chain([&mut *overflow]).for_each(|total| total.size_bytes = 0);
+        *timings = Timings::default();
+        for sample in samples {
+            timings.stages.iter_mut().zip(&sample.timings.stages).for_each(|(total, own)| merge(total, own));
+            merge(&mut timings.sync, &sample.timings.sync);
+            for ShardWork { id, served, sample } in sample.shards.iter().filter(|work| work.sample.leader) {
+                let Some(route) = routes.route(id.stream) else { continue };
+                let key = (route.resource, route.name.clone());
+                let labelled = streams.len() < self.labels_max || streams.contains_key(&key);
+                let total = if labelled { streams.entry(key).or_default() } else { &mut *overflow };
+                total.served += *served;
+                total.size_bytes += sample.size_bytes;
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The metrics of streams, and the histograms. They are as old as the last measurement, at most a second.
+
+use std::fmt;
+
+use felix_logstore::engine::Histogram;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+
+use crate::count::load::Stage;
+use crate::count::tenants::SHARED_LABEL;
+use crate::id::Resource;
+use crate::node::load::{SharedTotals, StreamTotal};
+
+/// The buckets end at 2^23 µs, about 8 s.
+const BUCKETS: usize = 24;
+
+type Figure = fn(&StreamTotal) -> u64;
+
+const STREAM_FAMILIES: [(&str, &str, MetricType, Figure); 5] = [
+    ("stream_requests", "Appends and other requests served.", MetricType::Counter, |own| own.served.requests),
+    ("stream_records", "Records published.", MetricType::Counter, |own| own.served.records),
+    ("stream_in_bytes", "Payload bytes written.", MetricType::Counter, |own| own.served.bytes_in),
+    ("stream_out_bytes", "Payload bytes read.", MetricType::Counter, |own| own.served.bytes_out),
+    ("stream_size_bytes", "Size of the shards that this broker leads.", MetricType::Gauge, |own| {
+        own.size_bytes
+    }),
+];
+
+#[derive(Debug)]
+pub struct LoadCollector {
+    pub totals: SharedTotals,
+}
+
+impl Collector for LoadCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        let totals = self.totals.lock();
+        for (name, help, kind, figure) in STREAM_FAMILIES {
+            let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+            let named = totals.streams.iter().map(|((resource, name), total)| {
+                let kind = if *resource == Resource::Cache { "cache" } else { "stream" };
+                ([&*name.tenant, &*name.namespace, &*name.stream, kind], total)
+            });
+            for (values, total) in named.chain([([SHARED_LABEL; 4], &totals.overflow)]) {
+                let labels: Vec<_> =
+                    ["tenant", "namespace", "stream", "kind"].into_iter().zip(values).collect();
+                let mut series = family.encode_family(&labels)?;
+                match kind {
+                    MetricType::Counter => {
+                        series.encode_counter::<NoLabelSet, _, u64>(&figure(total), None)?
+                    }
+                    _ => series.encode_gauge(&super::signed(figure(total)))?,
+                }
+            }
+        }
+        let help = "Sampled time of each stage of a publish.";
+        let mut family =
+            encoder.encode_descriptor("publish_stage_seconds", help, None, MetricType::Histogram)?;
+        for (stage, micros) in Stage::NAMES.into_iter().zip(&totals.timings.stages) {
+            histogram(family.encode_family(&[("stage", stage)])?, micros)?;
+        }
+        let help = "Duration of durable writes and syncs.";
+        histogram(
+            encoder.encode_descriptor("log_sync_seconds", help, None, MetricType::Histogram)?,
+            &totals.timings.sync,
+        )
+    }
+}
+
+fn histogram(mut series: MetricEncoder<'_>, micros: &Histogram) -> Result<(), fmt::Error> {
+    let (bounded, rest) = micros.buckets.split_at(BUCKETS);
+    let bounded = bounded.iter().zip(0..).map(|(count, bucket)| (f64::from(1 << bucket) / 1e6, *count));
+    let buckets: Vec<_> = bounded.chain([(f64::MAX, rest.iter().sum())]).collect();
+    series.encode_histogram::<NoLabelSet>(micros.sum as f64 / 1e6, micros.count, &buckets, None)
+}

@@ -1,0 +1,133 @@
+//! Directs the moves of shards between cores. Sans-io. Scope: per process, on the admin thread.
+//! Invariants: a pin enters the routes only after the shard has left its old core; a shard has one move at a time.
+//! Not here: the protocol among the cores (`turn::core::moves`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use felix_runtime::Tick;
+use felix_wire::id::CoreId;
+
+use super::storage::CarriesOrders;
+use crate::id::ShardId;
+use crate::snapshot::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
+
+/// How long after a failed move it is tried again.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// See the module. For each new snapshot, call `pin` for every local shard and then `follow`.
+#[derive(Default)]
+pub struct CoreMoves {
+    /// The pins in the routes.
+    pins: BTreeMap<ShardId, u16>,
+    moves: BTreeMap<ShardId, Move>,
+    serial: u64,
+    /// A move needs new routes to continue.
+    stale: bool,
+}
+
+struct Move {
+    serial: u64,
+    from: CoreId,
+    step: Step,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Wanted,
+    /// So many cores have flushed.
+    Holding(u16),
+    Packed,
+    Stays,
+    Sent {
+        failed: bool,
+    },
+    Resting {
+        until: Tick,
+    },
+}
+
+impl CoreMoves {
+    /// The pin to put in the routes, given the one that is `wanted`. The shard is `current`ly on a core if it is here at all,
+    /// and the wanted pin puts it on `target`.
+    pub fn pin(
+        &mut self,
+        shard: ShardId,
+        wanted: Option<u16>,
+        current: Option<CoreId>,
+        target: CoreId,
+    ) -> Option<u16> {
+        let applied = self.pins.get(&shard).copied();
+        let from = current.filter(|core| *core != target && wanted != applied);
+        let applies = match (self.moves.get(&shard).map(|own| own.step), from) {
+            (Some(Step::Packed), _) | (None | Some(Step::Resting { .. }), None) => true,
+            (None, Some(from)) => {
+                self.serial += 1;
+                self.moves.insert(shard, Move { serial: self.serial, from, step: Step::Wanted });
+                false
+            }
+            (Some(_), _) => false,
+        };
+        match wanted {
+            _ if !applies => return applied,
+            Some(core) => self.pins.insert(shard, core),
+            None => self.pins.remove(&shard),
+        };
+        wanted
+    }
+
+    /// Starts and continues moves. Call it before sending the routes.
+    pub fn follow(&mut self, routes: &Routes, cores: u16, orders: &mut impl CarriesOrders) {
+        self.stale = false;
+        self.pins.retain(|shard, _| routes.owner(*shard).is_some());
+        for (&shard, Move { serial, from, step }) in &mut self.moves {
+            let order = |order| LogOrder::Move(MoveId { shard, serial: *serial }, order);
+            if *step == Step::Wanted {
+                (0..cores)
+                    .for_each(|core| orders.order(CoreId(core), order(MoveOrder::Hold { from: *from })));
+                *step = Step::Holding(0);
+            } else if let Step::Packed | Step::Stays = step {
+                let failed = *step == Step::Stays;
+                let to = routes.core_of(shard, cores).filter(|_| !failed).unwrap_or(*from);
+                orders.order(*from, order(MoveOrder::Send { to, routes_version: routes.version }));
+                *step = Step::Sent { failed };
+            }
+        }
+    }
+
+    /// Takes a core's report.
+    pub fn report(&mut self, id: MoveId, report: MoveReport, cores: u16, now: Tick) {
+        let Some(Move { step, .. }) = self.moves.get_mut(&id.shard).filter(|own| own.serial == id.serial)
+        else {
+            return;
+        };
+        match (*step, report) {
+            (Step::Holding(count), MoveReport::Flushed { .. }) if count + 1 < cores => {
+                *step = Step::Holding(count + 1)
+            }
+            (Step::Holding(_), MoveReport::Flushed { stays }) => {
+                (*step, self.stale) = (if stays { Step::Stays } else { Step::Packed }, true);
+            }
+            (Step::Sent { failed: true }, MoveReport::Arrived) => {
+                tracing::warn!(
+                    "a shard cannot move to its pinned core, because its disk is slow or has failed; retrying"
+                );
+                *step = Step::Resting { until: now + RETRY };
+            }
+            (Step::Sent { failed: false }, MoveReport::Arrived) => {
+                self.moves.remove(&id.shard);
+                // The pin may have changed again meanwhile.
+                self.stale = true;
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether new routes are needed, although the catalog has not changed.
+    pub fn needs_routes(&mut self, now: Tick) -> bool {
+        let rested =
+            self.moves.extract_if(.., |_, own| matches!(own.step, Step::Resting { until } if until <= now));
+        self.stale |= rested.count() > 0;
+        self.stale
+    }
+}

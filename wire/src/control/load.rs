@@ -1,0 +1,228 @@
+//! The load of cores and shards: what brokers report, what operators read, and orders to move shards between cores.
+
+use std::ops::AddAssign;
+
+use serde::{Deserialize, Serialize};
+
+use super::{AssignmentKey, RandomId, ResourceKind, ShardRef, is_default};
+
+/// The most shards and groups together in one [`LoadReport`].
+pub const LOAD_REPORT_ITEMS_MAX: usize = 8_192;
+/// The groups that are reported for each shard. They are the first ones by name.
+pub const LOAD_GROUPS_MAX: usize = 256;
+
+/// The work of a shard, core or stream. In documents every value is per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Traffic {
+    /// Appends and other requests. Small publishes that arrive together count as one append.
+    pub requests: u64,
+    /// Records published.
+    pub records: u64,
+    pub bytes_in: u64,
+    /// Bytes read. Subscribers on one core share a read.
+    pub bytes_out: u64,
+}
+
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, other: Traffic) {
+        self.requests = self.requests.wrapping_add(other.requests);
+        self.records = self.records.wrapping_add(other.records);
+        self.bytes_in = self.bytes_in.wrapping_add(other.bytes_in);
+        self.bytes_out = self.bytes_out.wrapping_add(other.bytes_out);
+    }
+}
+
+/// One core during the last second.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CoreLoad {
+    pub core: u16,
+    /// The share of the time that it did not wait for work, from 0 to 100.
+    pub busy_percent: f64,
+    /// The shards that it leads or follows.
+    pub shards: u32,
+    pub connections: u64,
+    /// Of the shards that it leads.
+    pub per_second: Traffic,
+    /// An upper bound, at most twice too large. Absent if it synced nothing.
+    pub fsync_p99_us: Option<u64>,
+    /// Datagrams that the kernel has dropped at its sockets since the broker started.
+    pub udp_drops: u64,
+    pub udp_drops_per_second: u64,
+}
+
+/// One broker's part in a shard during the last second.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ShardSample {
+    pub shard: ShardRef,
+    pub core: u16,
+    /// It serves clients.
+    pub leader: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub per_second: Traffic,
+    /// Its files, or its memory if it has no log.
+    pub size_bytes: u64,
+    /// The offsets that a stream holds, or the keys of a cache.
+    pub items: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub groups: Vec<GroupSample>,
+}
+
+/// A consumer group on one shard.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GroupSample {
+    pub group: String,
+    pub lag: u64,
+    pub in_flight: u64,
+    pub dead_letters: u64,
+}
+
+/// Body of `POST /v1/nodes/{id}/load`, sent once a second.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LoadReport {
+    pub process: RandomId,
+    /// Rises by one with each report. 0 replaces everything that was reported before.
+    pub seq: u64,
+    pub cores: Vec<CoreLoad>,
+    /// The shards that have changed.
+    pub shards: Vec<ShardSample>,
+    pub removed: Vec<ShardRef>,
+}
+
+/// Response to a [`LoadReport`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LoadAck {
+    /// The control plane lacks the previous report, so the broker must start again at `seq` 0.
+    pub restart: bool,
+}
+
+/// Response of `GET /v1/cluster/load`. Each list is cut to `top` items, apart from `brokers`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ClusterLoad {
+    /// Absent unless the caller may view the cluster.
+    pub brokers: Option<Vec<BrokerLoad>>,
+    /// The busiest first.
+    pub shards: Vec<ShardLoad>,
+    pub shard_count: usize,
+    /// Streams and caches. Those with unreachable shards come first, then the busiest.
+    pub streams: Vec<StreamLoad>,
+    pub stream_count: usize,
+    /// Those whose lag is unknown come first, then the furthest behind.
+    pub groups: Vec<GroupLoad>,
+    pub group_count: usize,
+}
+
+/// One broker.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BrokerLoad {
+    pub node_id: String,
+    /// It has reported within the last few seconds. Otherwise `cores` is empty.
+    pub reachable: bool,
+    /// The age of its last report, if there is one.
+    pub age_ms: Option<u64>,
+    /// Its setting, or 0.
+    pub shards_per_core: u32,
+    pub cores: Vec<CoreLoad>,
+    /// The furthest that one of its replicas is behind its leader, in offsets.
+    pub replica_lag: Option<u64>,
+}
+
+/// One shard at its leader. The figures are absent while the leader does not report it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ShardLoad {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    pub node_id: String,
+    pub core: Option<u16>,
+    pub pinned_core: Option<u16>,
+    /// Its estimated share of the core's time, from 0 to 100.
+    pub busy_percent: Option<f64>,
+    pub per_second: Option<Traffic>,
+    pub size_bytes: Option<u64>,
+    /// The furthest that a follower is behind, in offsets.
+    pub replica_lag: Option<u64>,
+}
+
+/// One stream or cache. The figures cover its reachable shards, and are absent if it has none.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StreamLoad {
+    pub tenant_id: String,
+    pub namespace: String,
+    pub kind: ResourceKind,
+    pub stream: String,
+    pub shards: u32,
+    pub unreachable_shards: u32,
+    pub per_second: Option<Traffic>,
+    /// The size of one replica.
+    pub size_bytes: Option<u64>,
+    /// The offsets that a stream holds, or the keys of a cache.
+    pub items: Option<u64>,
+}
+
+/// One consumer group. The figures are absent while any shard of its stream is unreachable.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GroupLoad {
+    pub tenant_id: String,
+    pub namespace: String,
+    pub stream: String,
+    pub group: String,
+    pub lag: Option<u64>,
+    pub in_flight: Option<u64>,
+    pub dead_letters: Option<u64>,
+}
+
+/// Body of `POST /v1/shard-pins`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PinRequest {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    /// Null removes the pin.
+    pub core: Option<u16>,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// A shard's move to another core, on every broker that holds it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CoreMove {
+    #[serde(flatten)]
+    pub key: AssignmentKey,
+    /// Its leader.
+    pub node_id: String,
+    pub from: u16,
+    /// Null if the pin is removed.
+    pub to: Option<u16>,
+    /// Its estimated share of the leader's core over the last few seconds.
+    pub busy_percent: f64,
+}
+
+/// Response of `GET /v1/placement/cores`: the pins that would even out the load.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CorePlan {
+    pub moves: Vec<CoreMove>,
+    pub cores: Vec<CoreForecast>,
+}
+
+/// How busy a core has been over the last few seconds, and would be after the moves.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CoreForecast {
+    pub node_id: String,
+    pub core: u16,
+    pub before_percent: f64,
+    pub after_percent: f64,
+}
