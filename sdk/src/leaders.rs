@@ -3,7 +3,7 @@
 //! Invariants: one lookup runs at a time; a lagging broker cannot undo a failover that was just seen.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use felix_wire::client::ShardKind;
@@ -15,8 +15,8 @@ use crate::client::Shared;
 use crate::connection::{Link, Seat, Use, refusal};
 use crate::error::{Error, Refusal};
 use crate::limits::{
-    BACKOFF_MAX, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, HANDOVER_GRACE, OWNER_PAUSE, ROUTE_REFRESH,
-    UNREPEATABLE_GRACE,
+    BACKOFF_MAX, CORE_CHECK, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, HANDOVER_GRACE, OWNER_PAUSE,
+    ROUTE_REFRESH, UNREPEATABLE_GRACE,
 };
 use crate::name::StreamName;
 use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route, unreachable_leader};
@@ -26,11 +26,13 @@ pub(crate) struct Leaders {
     pub(crate) shared: Arc<Shared>,
     pub(crate) name: StreamName,
     pub(crate) kind: ShardKind,
-    /// Receivers wake only when a shard gets a new leader.
+    /// Receivers wake only when a shard gets a new leader or core.
     view: watch::Sender<View>,
     lookups: Mutex<Lookups>,
     /// When each broker, by node id, was last asked which cores its shards are on.
     cores_asked: Mutex<HashMap<String, Instant>>,
+    /// When each broker is next asked whether its shards have changed cores. A lone broker has the empty name.
+    core_checks: std::sync::Mutex<HashMap<String, Instant>>,
 }
 
 #[derive(Default)]
@@ -48,8 +50,8 @@ struct Lookups {
 
 impl Leaders {
     pub(crate) fn new(shared: Arc<Shared>, name: StreamName, kind: ShardKind) -> Arc<Self> {
-        let (view, lookups, cores_asked) = Default::default();
-        let leaders = Arc::new(Self { shared, name, kind, view, lookups, cores_asked });
+        let (view, lookups, cores_asked, core_checks) = Default::default();
+        let leaders = Arc::new(Self { shared, name, kind, view, lookups, cores_asked, core_checks });
         leaders.shared.monitor.register(&leaders);
         leaders
     }
@@ -111,8 +113,11 @@ impl Leaders {
         if route.shards.shards > 0 {
             self.view.send_if_modified(|view| {
                 let changed = self.is_followed() && view.merge_into(Arc::make_mut(&mut route));
-                view.route = Some(route.clone());
+                let before = view.route.replace(route.clone());
                 changed
+                    || before.is_some_and(|before| {
+                        before.owners.iter().zip(&route.owners).any(|(old, new)| has_changed_core(old, new))
+                    })
             });
         }
         route
@@ -169,6 +174,38 @@ impl Leaders {
     /// Completes once the shard has a later leader than `owner`, which may be the same broker again.
     pub(crate) async fn succeeded(&self, owner: Option<&ShardOwner>) {
         self.until_successor(owner, |_| true).await;
+    }
+
+    /// Completes once the shard is on another core of `owner`, and there is a connection to that core.
+    pub(crate) async fn changed_core(&self, owner: Option<&ShardOwner>) {
+        let Some(owner) = owner else { return std::future::pending().await };
+        let moved = |view: &View| view.owner(owner.shard).is_some_and(|now| has_changed_core(owner, now));
+        drop(self.view.subscribe().wait_for(moved).await);
+        drop(Box::pin(self.link_to(self.owner(owner.shard, None).as_ref(), Use::Lane)).await);
+    }
+
+    /// Whether the shard is known to be on another core of `owner` now.
+    pub(crate) fn has_left_core(&self, owner: &ShardOwner) -> bool {
+        self.view.borrow().owner(owner.shard).is_some_and(|now| has_changed_core(owner, now))
+    }
+
+    /// Asks an owner that is in use, now and then, whether its shards have changed cores. Any core serves any shard, but
+    /// the work of a connection stays on the core that it reaches.
+    pub(crate) fn check_cores(self: &Arc<Self>, owner: Option<&ShardOwner>, link: &Arc<Link>) {
+        let Some(owner) = owner.filter(|owner| owner.core.is_some() && link.granted().cores > Some(1)) else {
+            return;
+        };
+        let (node, now) = (owner.node_id.as_deref().unwrap_or_default(), Instant::now());
+        let mut checks = self.core_checks.lock().unwrap_or_else(PoisonError::into_inner);
+        if checks.get(node).is_some_and(|at| now < *at) {
+            return;
+        }
+        // The response grows with the number of shards.
+        let pause = CORE_CHECK * (1 + self.seen().map_or(0, |route| route.shards.shards) / 256);
+        if checks.insert(node.to_owned(), now + pause).is_some() {
+            let (leaders, link) = (self.clone(), link.clone());
+            tokio::spawn(async move { leaders.read_cores(&link).await });
+        }
     }
 
     /// Completes once another broker has taken the shard from `owner`, who may never respond again.
@@ -238,6 +275,10 @@ impl Leaders {
             return;
         }
         asked.insert(node.clone(), Instant::now());
+        self.read_cores(link).await;
+    }
+
+    async fn read_cores(&self, link: &Link) {
         // Any core serves the shard, so this is not worth a long wait.
         let fetch = fetch_owners(link, &self.shared.identity.tenant, &self.name, self.kind);
         if let Ok(Ok(owners)) = timeout(DIAL_STAGGER, fetch).await
@@ -255,6 +296,10 @@ impl Leaders {
     fn seen(&self) -> Option<Arc<Route>> {
         self.view.borrow().route.clone()
     }
+}
+
+fn has_changed_core(old: &ShardOwner, new: &ShardOwner) -> bool {
+    old.node_id == new.node_id && old.core.zip(new.core).is_some_and(|(old, new)| old != new)
 }
 
 impl View {

@@ -156,6 +156,8 @@ pub const FRAME_RUN_BYTES_MAX: usize = FRAME_PAYLOAD_MAX as usize - 3 * NAME_LEN
 pub const WRITE_AHEAD_BYTES: usize = 512 << 10;
 /// Records and values of at least this size are handed to the transport without a copy.
 pub const ZERO_COPY_BYTES: usize = 32 << 10;
+/// How often a broker that is in use is asked whether its shards have changed cores.
+pub(crate) const CORE_CHECK: Duration = Duration::from_secs(3);
 /// How often routes are refreshed during fire-and-forget publishing.
 pub const ROUTE_REFRESH: Duration = Duration::from_secs(5);
 /// Maximum times that one send is rerouted because its shard count was out of date.

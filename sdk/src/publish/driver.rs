@@ -125,7 +125,9 @@ impl Driver {
             // After a failover the successor is already known, and hundreds of lanes need not look for it.
             let generation = |owner: Option<&ShardOwner>| owner.map(|owner| owner.generation);
             let succeeded = generation(leaders.owner(self.shard, None).as_ref()) > generation(owner);
-            if leaders.is_followed() && succeeded {
+            if leaders.is_followed() && succeeded
+                || !lost && owner.is_some_and(|owner| leaders.has_left_core(owner))
+            {
                 self.lane.resume();
             } else if !lost || self.lane.has_waiting() {
                 if leaders.is_followed() {
@@ -284,16 +286,23 @@ impl Driver {
     async fn use_stream(
         &mut self,
         mut stream: AuthedStream,
-        link: &Link,
+        link: &Arc<Link>,
         owner: Option<&ShardOwner>,
     ) -> Leave {
         let granted = stream.granted;
         self.lane.stream_opened(grant(&granted, self.core.options()));
         let mut encoder = self.encoder(&granted);
         let leaders = self.core.leaders.clone();
-        let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(link));
+        let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(&**link));
+        let superseded = async {
+            tokio::select! {
+                () = leaders.succeeded(owner) => {}
+                () = leaders.changed_core(owner) => {}
+            }
+        };
         let served = async {
-            match self.serve(&mut stream, &mut encoder, leaders.succeeded(owner)).await {
+            match self.serve(&mut stream, &mut encoder, superseded, || leaders.check_cores(owner, link)).await
+            {
                 Leave::Lost(error) => Err(error),
                 leave => self.confirm(&mut stream).await.map(|()| leave),
             }
@@ -335,6 +344,7 @@ impl Driver {
         stream: &mut AuthedStream,
         encoder: &mut Encoder,
         succeeded: impl Future<Output = ()>,
+        check_cores: impl Fn(),
     ) -> Leave {
         let timer = tokio::time::sleep(Duration::MAX);
         tokio::pin!(timer, succeeded);
@@ -371,7 +381,10 @@ impl Driver {
                     }
                 }
                 written = send.write_chunks(encoder.chunks()), if !encoder.is_empty() => match written {
-                    Ok(written) => self.lane.bytes_written(encoder.written(written)),
+                    Ok(written) => {
+                        self.lane.bytes_written(encoder.written(written));
+                        check_cores();
+                    }
                     Err(e) => return Leave::Lost(Error::lost(e)),
                 },
                 () = self.inbox.bell.notified() => {}

@@ -188,6 +188,7 @@ impl Place {
         let (leaders, owner) = (&self.leaders, owner.as_ref());
         let connected = leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests)).await;
         let (link, _) = connected.map_err(Failed::unsent)?;
+        leaders.check_cores(owner, &link);
         link.granted().require(ask.needs, ask.what).map_err(Failed::unsent)?;
         let pace = if ask.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + ask.waits.unwrap_or_default();
