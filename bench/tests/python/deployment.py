@@ -75,7 +75,7 @@ class Deployment(contextlib.AbstractContextManager):
     def ctrl(self, *flags):
         return self.server("felix-ctrl", "ctrl", f"--config={self.files / 'ctrl.toml'}", *flags).start()
 
-    def broker(self, *flags, name="broker-1"):
+    def broker(self, *flags, name="broker-1", cores="0"):
         """Starts the broker that `felix init` configured, or invites and starts another one."""
         own = [f"--config={self.files / 'broker.toml'}"]
         if name != "broker-1":
@@ -83,7 +83,8 @@ class Deployment(contextlib.AbstractContextManager):
             port = free_block()
             own = [f"--join-token-file={self.files / name}.token", f"--data-dir={self.files / name}"]
             own += [f"--{kind}-bind=127.0.0.1:{port + at}" for at, kind in enumerate(["quic", "peer", "metrics"])]
-        return self.server("felix-broker", name, *own, "--cores=0", "--pin=false", "--spin-us=0", *flags).start()
+        own += [f"--cores={cores}", "--pin=false", "--spin-us=0"]
+        return self.server("felix-broker", name, *own, *flags).start()
 
     def spawn(self, *arguments, env=()):
         """Starts a `felix` command with text pipes."""

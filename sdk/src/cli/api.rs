@@ -93,6 +93,14 @@ impl Api {
         document(&body)
     }
 
+    /// A read whose arguments are in the query string, already encoded.
+    ///
+    /// # Errors
+    /// As [`Api::get`].
+    pub fn query<T: DeserializeOwned>(&self, segments: &[&str], query: &str) -> Outcome<T> {
+        document(&self.exchange(&Method::GET, &format!("{}?{query}", path(segments)), None)?.1)
+    }
+
     /// All pages of a listing. `query` is empty or `name=value` pairs, already encoded.
     ///
     /// # Errors

@@ -5,6 +5,7 @@
 pub mod cache;
 pub mod cluster;
 pub mod commit;
+mod cores;
 pub mod counter;
 pub mod group;
 pub mod idp;

@@ -37,7 +37,7 @@ pub struct ShardArgs {
     cache: bool,
     /// Show what would happen and change nothing
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     #[command(flatten)]
     pub output: OutputArgs,
 }
@@ -116,13 +116,7 @@ impl MoveArgs {
             let answer = shard.order(context, api, &Method::DELETE, &["v1", "shard-moves"], shard.dry_run)?;
             return show(context.format, &answer);
         }
-        let key = AssignmentKey {
-            tenant_id: context.settings.tenant()?.to_owned(),
-            namespace: context.settings.namespace().to_owned(),
-            kind: if self.cache { ResourceKind::Cache } else { ResourceKind::Stream },
-            stream: self.name.unwrap_or_default(),
-            shard: self.shard.unwrap_or_default(),
-        };
+        let key = key_of(context, self.name.unwrap_or_default(), self.shard.unwrap_or_default(), self.cache)?;
         let destination = self.to.unwrap_or_default();
         let request = |dry_run| {
             let body = MoveRequest { key: key.clone(), destination: destination.clone(), dry_run };
@@ -136,7 +130,21 @@ impl MoveArgs {
     }
 }
 
+fn key_of(context: &Context, name: String, shard: u32, cache: bool) -> Outcome<AssignmentKey> {
+    Ok(AssignmentKey {
+        tenant_id: context.settings.tenant()?.to_owned(),
+        namespace: context.settings.namespace().to_owned(),
+        kind: if cache { ResourceKind::Cache } else { ResourceKind::Stream },
+        stream: name,
+        shard,
+    })
+}
+
 impl ShardArgs {
+    pub(super) fn key(&self, context: &Context) -> Outcome<AssignmentKey> {
+        key_of(context, self.name.clone(), self.shard, self.cache)
+    }
+
     /// Runs `promote` or `abandon`.
     pub(super) fn accept_loss(&self, context: &Context, api: &Api, verb: &str, yes: bool) -> Outcome {
         let request = |dry_run| self.order(context, api, &Method::POST, &["v1", "placement", verb], dry_run);

@@ -1,11 +1,11 @@
 //! `felix shard`: which broker serves which shard of the tenant in use.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use clap::Subcommand;
+use felix_wire::client::ShardKind;
 use felix_wire::control::{Assignment, ResourceKind, ShardView};
 use serde::Serialize;
 
+use super::cores::{BalanceArgs, percent, pin, shard_loads};
 use super::placement::{MoveArgs, ShardArgs};
 use super::{Api, Context, Failure, Kind, Outcome, OutputArgs, joined};
 use crate::cli::api::encode;
@@ -27,7 +27,7 @@ pub enum Verb {
         /// Shards of every tenant and namespace
         #[arg(long)]
         all: bool,
-        /// Also show which core serves each shard
+        /// Also show which core serves each shard, and its share of that core
         #[arg(long, conflicts_with = "all")]
         cores: bool,
         #[command(flatten)]
@@ -44,6 +44,18 @@ pub enum Verb {
     },
     /// Make another broker the leader of a shard, copying the shard there if needed
     Move(MoveArgs),
+    /// Move a shard to a core and keep it there, on every broker that holds it
+    Pin {
+        #[command(flatten)]
+        shard: ShardArgs,
+        /// Core number, counted from 0 within the broker
+        #[arg(long)]
+        core: u16,
+    },
+    /// Let the brokers choose a shard's core again
+    Unpin(ShardArgs),
+    /// Pin busy shards to idle cores, by measured load
+    Balance(BalanceArgs),
     /// Restart a shard that has lost its majority from its best surviving replica
     Promote {
         #[command(flatten)]
@@ -62,7 +74,8 @@ impl Verb {
         match self {
             Verb::Ls { output, .. } | Verb::Info { output, .. } => *output,
             Verb::Move(args) => args.output(),
-            Verb::Promote { shard, .. } => shard.output,
+            Verb::Promote { shard, .. } | Verb::Pin { shard, .. } | Verb::Unpin(shard) => shard.output,
+            Verb::Balance(args) => args.output,
         }
     }
 
@@ -77,6 +90,9 @@ impl Verb {
         };
         match self {
             Verb::Move(args) => args.run(context, &api),
+            Verb::Pin { shard, core } => pin(&shard, Some(core), context, &api),
+            Verb::Unpin(shard) => pin(&shard, None, context, &api),
+            Verb::Balance(args) => args.run(context, &api),
             Verb::Promote { shard, yes, .. } => shard.accept_loss(context, &api, "promote", yes),
             Verb::Ls { name, leader, all, cores, .. } => {
                 let query = leader.map(|leader| format!("leader={}", encode(&leader))).unwrap_or_default();
@@ -87,8 +103,12 @@ impl Verb {
                         shown.push(item);
                     }
                 }
-                let served = if cores { served_by(&context.settings, &shown)? } else { BTreeMap::new() };
-                show(context, shown, cores, &served)
+                let mut rows: Vec<_> =
+                    shown.into_iter().map(|view| Row { view, core: None, busy_percent: None }).collect();
+                if cores {
+                    add_cores(&mut rows, name.as_deref(), &context.settings, &api)?;
+                }
+                show(context, &rows, cores)
             }
             Verb::Info { name, shard, .. } => {
                 for item in list("")? {
@@ -106,9 +126,6 @@ impl Verb {
     }
 }
 
-/// Core by stream and shard, as the brokers tell.
-type Cores = BTreeMap<(String, u32), u16>;
-
 /// An assignment and the core of its broker.
 #[derive(Serialize)]
 struct Row {
@@ -116,39 +133,52 @@ struct Row {
     view: ShardView,
     #[serde(skip_serializing_if = "Option::is_none")]
     core: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    busy_percent: Option<f64>,
 }
 
-fn served_by(settings: &Settings, shown: &[ShardView]) -> Outcome<Cores> {
-    let streams: BTreeSet<&str> = shown
-        .iter()
-        .map(|view| &view.assignment)
-        .filter(|item| item.key.kind == ResourceKind::Stream)
-        .map(|item| item.key.stream.as_str())
-        .collect();
+/// Asks the brokers about the shards that the control plane has no figures for, such as those that were just created.
+fn add_cores(rows: &mut [Row], name: Option<&str>, settings: &Settings, api: &Api) -> Outcome {
+    let loads = shard_loads(api, settings.tenant()?, settings.namespace(), name).unwrap_or_default();
+    for row in rows.iter_mut() {
+        let load = loads.get(&row.view.assignment.key);
+        (row.core, row.busy_percent) = load.map_or((None, None), |load| (load.core, load.busy_percent));
+    }
+    if rows.iter().all(|row| row.core.is_some()) {
+        return Ok(());
+    }
     on_runtime(async {
         let client = connect(settings).await?;
-        let mut cores = Cores::new();
-        for stream in streams {
-            for owner in client.shard_owners(StreamName::from(stream)).await? {
-                cores.extend(owner.core.map(|core| ((stream.to_owned(), owner.shard), core.0)));
+        let resources =
+            rows.chunk_by_mut(|a, b| a.view.assignment.incarnation == b.view.assignment.incarnation);
+        for rows in resources.filter(|rows| rows.iter().any(|row| row.core.is_none())) {
+            let key = &rows[0].view.assignment.key;
+            let kind = if key.kind == ResourceKind::Cache { ShardKind::Cache } else { ShardKind::Stream };
+            let owners = client.known_owners(StreamName::from(key.stream.as_str()), kind).await;
+            // A token that cannot see caches could always run this command.
+            let owners = if kind == ShardKind::Cache { owners.unwrap_or_default() } else { owners? };
+            for row in rows {
+                let owner =
+                    owners.as_ref().and_then(|owners| owners.get(row.view.assignment.key.shard as usize));
+                row.core = row.core.or(owner.and_then(|owner| owner.core).map(|core| core.0));
             }
         }
         client.close().await;
-        Ok(cores)
+        Ok(())
     })
 }
 
-fn show(context: &Context, shown: Vec<ShardView>, cores: bool, served: &Cores) -> Outcome {
-    let core_of = |item: &Assignment| served.get(&(item.key.stream.clone(), item.key.shard)).copied();
-    let rows: Vec<Row> =
-        shown.into_iter().map(|view| Row { core: core_of(&view.assignment), view }).collect();
+fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
     let mut headers =
         vec!["TENANT", "NAMESPACE", "KIND", "NAME", "SHARD", "LEADER", "REPLICAS", "GENERATION", "STATE"];
     if cores {
         headers.push("CORE");
     }
     headers.extend(["IN_SYNC", "LAG"]);
-    context.format.rows(&rows, &headers, |row| {
+    if cores {
+        headers.extend(["PINNED", "BUSY"]);
+    }
+    context.format.rows(rows, &headers, |row| {
         let mut cells = cells(&row.view);
         if cores {
             cells.push(row.core.map_or_else(|| "-".to_owned(), |core| core.to_string()));
@@ -158,6 +188,10 @@ fn show(context: &Context, shown: Vec<ShardView>, cores: bool, served: &Cores) -
         cells.push(joined(&in_sync.map(|replica| replica.node_id.clone()).collect::<Vec<_>>()));
         let lag = replicas().skip(1).filter_map(|replica| replica.lag).max();
         cells.push(lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()));
+        if cores {
+            let pinned = if row.view.assignment.pinned_core.is_some() { "yes" } else { "no" };
+            cells.extend([pinned.to_owned(), row.busy_percent.map_or_else(|| "-".to_owned(), percent)]);
+        }
         cells
     })
 }

@@ -1,0 +1,58 @@
+"""Measures how long a move between cores pauses a shard: `measure_moves.py [MB/s of other traffic to the shard]`.
+
+It prints the figures in docs/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
+"""
+
+import pathlib
+import statistics
+import sys
+import tempfile
+import time
+
+from processes import end
+from test_tuning import KINDS, repeating
+from tuned import Tuned
+
+ROUNDS = 20
+WINDOW_S = 0.5
+
+
+def longest_waits(cluster, name, replicas):
+    """The longest wait for an ack, in ms, in windows with a move and in the windows between them."""
+    client, core = cluster.connect(), cluster.shard(name)["core"]
+
+    def publish(_):
+        began = time.monotonic()
+        client.publish("main", "default", name, b"x" * 256, ack="per_message")
+        return (time.monotonic() - began) * 1e3
+
+    windows = {"with a move": [], "without": []}
+    with repeating(publish) as waits:
+        time.sleep(WINDOW_S)
+        for _ in range(ROUNDS):
+            for label, longest in windows.items():
+                first = len(waits)
+                if label == "with a move":
+                    core = 1 - core
+                    cluster.move(name, core, replicas=replicas)
+                time.sleep(WINDOW_S)
+                longest.append(max(waits[first:]))
+    return windows
+
+
+def main(rate):
+    for kind, flags in KINDS.items():
+        replicas = 3 if kind == "replicated" else 1
+        with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
+            cluster.start(replicas, slot_bytes="64MiB").run("stream", "create", kind, "--shards=1", *flags)
+            records = cluster.directory / "records"
+            records.write_bytes((b"x" * 9_999 + b"\n") * 1_000)
+            load = cluster.spawn("pub", kind, f"--rate={rate * 100}", *[records] * 500) if rate else None
+            for label, longest in longest_waits(cluster, kind, replicas).items():
+                print(f"{kind}, {label}: median {statistics.median(longest):.1f} ms, worst {max(longest):.1f} ms")
+            if load:
+                end(load)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]) if len(sys.argv) > 1 else 0)

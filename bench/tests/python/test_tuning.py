@@ -1,0 +1,135 @@
+"""Load figures, and moving live shards between cores."""
+
+import contextlib
+import itertools
+import threading
+
+import pytest
+
+from tuned import S, Tuned
+from waiting import Job, until
+
+MOVES = 8
+KINDS = {"memory": [], "durable": ["--durable", "--replication-factor=1"], "replicated": ["--durable"]}
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory):
+    with Tuned(tmp_path_factory.mktemp("three")) as cluster:
+        yield cluster.start(3, "--sub-queue-policy=block")
+
+
+@pytest.fixture
+def one(tmp_path):
+    with Tuned(tmp_path) as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def repeating(step):
+    """Calls `step` with 0, 1, ... on another thread. Yields the list of its results."""
+    stop, results = threading.Event(), []
+
+    def run():
+        while not stop.is_set():
+            results.append(step(len(results)))
+
+    job = Job(run)
+    try:
+        yield results
+    finally:
+        stop.set()
+        job.result(60)
+
+
+def move_back_and_forth(cluster, name, progress, **how):
+    first = 1 - cluster.shard(name)["core"]
+    for core in itertools.islice(itertools.cycle([first, 1 - first]), MOVES):
+        cluster.move(name, core, **how)
+        until("the clients continue", lambda before=len(progress): len(progress) > before + 5)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_moving_stream_loses_and_reorders_nothing(three, kind):
+    three.run("stream", "create", kind, "--shards=1", *KINDS[kind])
+    three.run("pub", kind, stdin="first\n")
+    with three.subscriber(kind) as subscriber, three.spawn("pub", kind, "--no-idempotent", "--linger=0") as publisher:
+        received = Job(lambda: list(itertools.takewhile(lambda line: line != "last\n", subscriber.stdout)))
+
+        def publish(round_):
+            publisher.stdin.write("".join(f"{round_} {n}\n" for n in range(20)))
+            publisher.stdin.flush()
+            threading.Event().wait(0.002)
+
+        with repeating(publish) as rounds:
+            move_back_and_forth(three, kind, rounds, replicas=3 if kind == "replicated" else 1)
+        _, errors = publisher.communicate("last\n", 60)
+        assert publisher.returncode == 0, errors
+        assert received.result(60) == [f"{round_} {n}\n" for round_ in range(len(rounds)) for n in range(20)]
+    assert until("health", lambda: three.works("cluster", "health"))
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_a_moving_cache_answers_every_request(three, replicas):
+    name = f"cache-{replicas}"
+    three.run("cache", "create", name, "--shards=1", f"--replication-factor={replicas}")
+    three.run("cache", "put", name, "kept", "value")
+    client = three.connect()
+
+    def step(n):
+        client.cache_put(*S, name, "key", str(n).encode())
+        assert client.cache_get(*S, name, "key") == str(n).encode()
+        assert client.counter_add(*S, name, "count", 1) == n + 1
+
+    with repeating(step) as steps:
+        move_back_and_forth(three, name, steps, kind="cache", replicas=replicas)
+    assert client.cache_get(*S, name, "kept") == b"value"
+    (row,) = three.json("shard", "ls", f"--name={name}", "--cores")
+    assert row["core"] in (0, 1) and "pinned_core" in row
+
+
+def test_claims_and_pins_outlive_a_move_and_a_restart(one):
+    one.start(1)
+    name = one.stream()
+    core = 1 - one.shard(name)["core"]
+    assert one.out("group", "poll", name, "workers").endswith("first")
+    one.refused("has no core 2", "shard", "pin", name, 0, "--core=2")
+    one.refused("does not exist", "shard", "pin", name, 0, "--core=0", "--cache")
+    assert one.json("shard", "pin", name, 0, f"--core={core}", "--dry-run")["to"] == core
+    assert one.shard(name)["pinned_core"] is None
+    one.run("shard", "pin", name, 0, f"--core={core}")
+    assert one.shard(name)["core"] == core
+    assert one.load()["groups"][0]["in_flight"] == 1, "the claim has moved with the shard"
+
+    one.brokers[0].kill()
+    until("the broker is unreachable", lambda: not one.load()["brokers"][0]["reachable"])
+    load = one.load()
+    assert load["brokers"][0]["cores"] == [] and load["groups"][0]["lag"] is None
+    assert (load["streams"][0]["size_bytes"], load["streams"][0]["unreachable_shards"]) == (None, 1)
+    one.refused("retry", "shard", "pin", name, 0, "--core=0")
+    one.brokers[0].start()
+    assert one.shard(name)["core"] == core
+    assert one.out("sub", name, "--from=earliest", "--until-end") == "first"
+    assert one.json("shard", "unpin", name, 0)["to"] is None
+
+
+def test_figures_follow_permissions_and_the_label_limit(one):
+    one.start(1, "--stream-metrics-max=1", "--shards-per-core=1")
+    names = [one.stream() for _ in range(3)]
+    one.run("pub", names[0], stdin="ab\n" * 9)
+    group = 'a"b\\'
+    one.run("group", "create", names[0], group, "--at=earliest")
+    until("the lag is reported", lambda: [own["lag"] for own in one.load()["groups"]] == [10])
+    assert one.metric('felix_group_lag{tenant="main"', [one.plane]) == 10
+    until("every record is counted", lambda: one.metric("felix_stream_records_total") == 12)
+    assert one.metric('felix_stream_records_total{tenant="_overflow"') == 2
+    assert one.metric('felix_publish_stage_seconds_count{stage="total"}') > 0
+    assert one.metric("felix_log_sync_seconds_count") > 0
+
+    codes = [finding["code"] for finding in one.json("cluster", "health")["findings"]]
+    assert codes == ["core_over_limit"]
+    key = one.out("key", "create", "owner", f"--permission=stream.manage:stream:main/default/{names[1]}")
+    token = one.refresh(key, audience="felix-controlplane")[1]["felix_token"]
+    seen = one.http("GET", "/v1/cluster/load", token=token)[1]
+    assert (seen["brokers"], seen["groups"]) == (None, [])
+    assert [own["stream"] for own in seen["streams"] + seen["shards"]] == [names[1]] * 2
