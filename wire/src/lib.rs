@@ -1,4 +1,4 @@
-//! Every layout two processes share. No async, no clock, and no I/O outside `input`.
+//! Every layout two processes share. No async, no clock, and no I/O outside `input` and `trace`.
 //!
 //! A stream is a run of frames (`frame`); a frame's `flags` choose between one JSON message (`client::Message`) and
 //! a binary layout (`client::BinaryPublish`, `client::PublishAck`, `client::EventBatch`). Both ends must agree on
@@ -23,6 +23,9 @@ pub mod peer;
 #[cfg(feature = "quic")]
 pub mod quic;
 pub mod routing;
+#[cfg(feature = "peer")]
+#[doc(hidden)]
+pub mod trace;
 
 pub use error_code::{ErrorCode, ErrorDetail, RetryClass};
 pub use features::Features;

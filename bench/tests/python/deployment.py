@@ -28,12 +28,13 @@ def free_block(size=3):
 class Server:
     """One felix-ctrl or felix-broker process, which can be restarted."""
 
-    def __init__(self, directory, name, arguments):
+    def __init__(self, directory, name, arguments, env=()):
+        self.env = dict(env)
         self.arguments, self.log, self.ready_file = arguments, directory / f"{name}.log", directory / f"{name}.json"
 
     def spawn(self):
         self.ready_file.unlink(missing_ok=True)
-        self.process = start([*self.arguments, f"--ready-file={self.ready_file}"], self.log)
+        self.process = start([*self.arguments, f"--ready-file={self.ready_file}"], self.log, env=self.env)
         return self
 
     def wait(self):
@@ -57,6 +58,7 @@ class Deployment(contextlib.AbstractContextManager):
     def __init__(self, directory, *init_flags):
         self.directory, self.files, self.servers = directory, directory / "cluster", []
         self.env = {"HOME": str(directory), "XDG_CONFIG_HOME": ""}
+        self.server_env = {}
         port = free_block(6)
         self.url = f"https://127.0.0.1:{port}"
         self.run("init", self.files, f"--port={port}", f"--broker-port={port + 3}", *init_flags)
@@ -69,7 +71,8 @@ class Deployment(contextlib.AbstractContextManager):
 
     def server(self, binary, name, *flags):
         """A server that has not started yet."""
-        self.servers.append(Server(self.directory, name, [program(binary), "--shutdown-predrain-ms=0", *flags]))
+        arguments = [program(binary), "--shutdown-predrain-ms=0", *flags]
+        self.servers.append(Server(self.directory, name, arguments, self.server_env))
         return self.servers[-1]
 
     def ctrl(self, *flags):

@@ -43,7 +43,7 @@ def program(name):
 
 def start(arguments, log, **more):
     """A child process, its standard error in the file `log`. It lives no longer than the thread that starts it."""
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("FELIX_")}
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("FELIX_", "OTEL_"))}
     environment.update(more.pop("env", {}))
     with open(log, "ab") as errors:
         return subprocess.Popen(

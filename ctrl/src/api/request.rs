@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, FromRequest, Request, State};
+use axum::extract::{DefaultBodyLimit, FromRequest, MatchedPath, Request, State};
 use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::{CLUSTER_HEADER, ErrorBody};
 use felix_wire::input::excerpt;
+use felix_wire::trace::{self, Span};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Track;
 
@@ -35,6 +36,12 @@ pub struct RequestId(pub String);
 pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next: Next) -> Response {
     let id = request_id(request.headers());
     request.extensions_mut().insert(RequestId(id.clone()));
+    let span = Span::start(trace::Request {
+        method: request.method().as_str(),
+        path: request.uri().path(),
+        route: Some(request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str)),
+        parent: request.headers().get(trace::HEADER).and_then(|value| value.to_str().ok()),
+    });
     let inflight = Inflight::begin(&plane);
     let mut response = match tokio::time::timeout(REQUEST_TIMEOUT, warnings::report(request, next)).await {
         Ok(response) => response,
@@ -42,6 +49,7 @@ pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next:
     };
     drop(inflight);
     let status = response.status();
+    span.finish(Some(status.as_u16()));
     if status.is_client_error() || status.is_server_error() {
         let error = match response.extensions_mut().remove::<ApiError>() {
             Some(error) => error,

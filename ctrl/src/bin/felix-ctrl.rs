@@ -9,6 +9,7 @@ use felix_ctrl::config::{self, Config, Flags, LogFormat, StorageBackend};
 use felix_ctrl::{offline, service};
 use felix_wire::input::command;
 use felix_wire::input::manual::Manual;
+use felix_wire::trace::Exporter;
 use tracing_subscriber::EnvFilter;
 
 #[global_allocator]
@@ -106,6 +107,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
+    let _traces = Exporter::start("felix-ctrl").inspect_err(|why| tracing::warn!("{why}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -42,6 +42,7 @@ use felix_runtime::udp::BindError;
 use felix_wire::control::RegisterNode;
 use felix_wire::id::NodeId;
 use felix_wire::input::systemd;
+use felix_wire::trace::Exporter;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
@@ -137,6 +138,7 @@ impl Node {
         for warning in config.warnings.iter().chain(&config.settings.doubts()) {
             tracing::warn!("{warning}");
         }
+        let traces = Exporter::start("felix-broker").inspect_err(|why| tracing::warn!("{why}"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let ended = runtime.map_err(NodeError::io("admin thread")).and_then(|runtime| {
             let ended = runtime.block_on(enroll_and_serve(&config.settings));
@@ -144,6 +146,7 @@ impl Node {
             runtime.shutdown_background();
             ended
         });
+        drop(traces);
         match &ended {
             Ok(()) => tracing::info!("ended"),
             Err(error) if error.is_logged() => {

@@ -13,6 +13,7 @@ use felix_wire::control::{
     Instance, JoinRequest, Jwks, LoadAck, LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore,
     RegisterAnswer, Registration, Rejection, ReportAck, Snapshot, Usage, percent_encode,
 };
+use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -361,17 +362,25 @@ impl ControlPlane {
     /// Sends with the token, and once more after a 401 if the token has changed.
     async fn send(&self, call: &Call) -> Result<Response, ApiError> {
         let send = async |token: &str| {
+            let method = if call.body.is_some() { "POST" } else { "GET" };
+            let path = call.path.split('?').next().unwrap_or_default();
+            let span = Span::start(trace::Request { method, path, route: None, parent: None });
             let build = |http: &Client, base: &str| {
                 let url = format!("{base}{}", call.path);
-                let request = match &call.body {
+                let mut request = match &call.body {
                     Some(body) => {
                         http.post(url).header("content-type", "application/json").body(body.clone())
                     }
                     None => http.get(url),
                 };
+                if let Some(context) = span.context() {
+                    request = request.header(trace::HEADER, context);
+                }
                 if token.is_empty() { request } else { request.bearer_auth(token) }.timeout(call.deadline)
             };
-            self.endpoints.send(call.long_poll, build).await
+            let response = self.endpoints.send(call.long_poll, build).await;
+            span.finish(response.as_ref().ok().map(|response| response.status().as_u16()));
+            response
         };
         let token = self.credential.bearer()?;
         let mut answer = send(&token).await?;
