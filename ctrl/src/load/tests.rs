@@ -1,1 +1,103 @@
+use felix_wire::control::{AssignmentKey, ClusterLoad, GroupSample};
+use serde_json::{from_value, json};
 
+use super::view::Selection;
+use super::*;
+
+const NOW: Duration = Duration::from_secs(100);
+
+/// Unreplicated shards of one stream on a broker with two cores.
+fn cluster(shards: u32, shards_per_core: u32) -> Supervisor {
+    let mut supervisor = Supervisor::default();
+    let process = json!({"id": "1", "cores": 2, "peer_listener": false, "storage": true, "shards_per_core": shards_per_core});
+    let status = json!({"lifecycle": "live", "last_heartbeat_at_millis": 0, "registered_at_millis": 0, "incarnation": 1, "process": process});
+    let node = json!({"node_id": "b", "spec": {"advertise_addr": "127.0.0.1:1"}, "status": status});
+    supervisor.set_nodes(vec![from_value(node).unwrap()], NOW);
+    for shard in 0..shards {
+        let row = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": shard, "leader": "b", "generation": 1, "state": "active", "incarnation": 7});
+        supervisor.set_row(from_value(row).unwrap(), NOW);
+    }
+    supervisor
+}
+
+/// Each shard has a core and a percentage of it.
+fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
+    let on = |core| shards.iter().filter(move |(own, _)| *own == core);
+    let core = |core| CoreLoad {
+        core,
+        busy_percent: on(core).map(|(_, percent)| *percent as f64).sum(),
+        shards: on(core).count() as u32,
+        ..CoreLoad::default()
+    };
+    let sample = |(index, &(core, percent)): (u32, &(u16, u64))| ShardSample {
+        shard: ShardRef { incarnation: 7, index },
+        core,
+        leader: true,
+        per_second: Traffic { requests: percent * 1_000, ..Traffic::default() },
+        size_bytes: 10,
+        items: 100,
+        groups: Vec::new(),
+    };
+    LoadReport {
+        process: RandomId(1),
+        seq,
+        cores: vec![core(0), core(1)],
+        shards: (0..).zip(shards).map(sample).collect(),
+        removed: Vec::new(),
+    }
+}
+
+fn view(loads: &Loads, supervisor: &Supervisor, now: Duration) -> ClusterLoad {
+    let selection = Selection { brokers: true, streams: &|_: &AssignmentKey| true, shards: 9, limit: 9 };
+    loads.view(supervisor, &selection, now)
+}
+
+/// The shards that a plan moves, and the load of each core afterwards.
+fn balanced(shards: &[(u16, u64)], shards_per_core: u32) -> (Vec<u32>, Vec<f64>) {
+    let (supervisor, mut loads) = (cluster(shards.len() as u32, shards_per_core), Loads::default());
+    (0..30).for_each(|seq| _ = loads.report(&supervisor, "b", report(seq, shards), NOW));
+    let plan = loads.balance(&supervisor, None, NOW);
+    (
+        plan.moves.iter().map(|own| own.key.shard).collect(),
+        plan.cores.iter().map(|core| core.after_percent).collect(),
+    )
+}
+
+#[test]
+fn balancing_evens_out_measured_load_with_few_moves() {
+    assert_eq!(balanced(&[(0, 10), (0, 50), (0, 25), (0, 15), (1, 0)], 0), (vec![1], vec![50.0, 50.0]));
+    assert_eq!(balanced(&[(0, 30), (0, 22), (1, 2), (1, 45)], 0).0, [0; 0], "the cores are close enough");
+    assert_eq!(balanced(&[(0, 95), (1, 1)], 0).0, [0; 0], "one hot shard cannot be split");
+    assert_eq!(balanced(&[(0, 50), (0, 50), (1, 0), (1, 0)], 2).0, [0; 0], "the other core is full");
+}
+
+#[test]
+fn a_missed_report_makes_the_broker_start_again() {
+    let (supervisor, mut loads) = (cluster(1, 0), Loads::default());
+    let mut send = |report| loads.report(&supervisor, "b", report, NOW).map(|ack| ack.restart);
+    let restarts = [1, 0, 1, 3, 0].map(|seq| send(report(seq, &[(0, 1)])));
+    assert_eq!(restarts, [true, false, false, true, false].map(Some));
+    assert_eq!(send(LoadReport { process: RandomId(2), ..report(0, &[]) }), None);
+    send(report(1, &[(9, 1), (0, 1)]));
+    assert_eq!(view(&loads, &supervisor, NOW).shards[0].core, None, "no such core, and no such shard");
+}
+
+#[test]
+fn a_group_lags_by_the_shards_that_it_has_not_read_and_is_unknown_without_its_broker() {
+    let (supervisor, mut loads) = (cluster(2, 0), Loads::default());
+    let mut report = report(0, &[(0, 30), (0, 10)]);
+    report.shards[1].groups = vec![GroupSample { group: "g".into(), lag: 5, ..GroupSample::default() }];
+    loads.report(&supervisor, "b", report, NOW);
+    let load = view(&loads, &supervisor, NOW);
+    assert_eq!((load.groups[0].lag, load.streams[0].size_bytes), (Some(105), Some(20)));
+    assert_eq!(
+        load.shards.iter().map(|shard| shard.busy_percent).collect::<Vec<_>>(),
+        [Some(30.0), Some(10.0)]
+    );
+    let load = view(&loads, &supervisor, NOW + REPORT_TTL);
+    assert_eq!(
+        (load.groups[0].lag, load.streams[0].size_bytes, load.shards[0].busy_percent),
+        (None, None, None)
+    );
+    assert!(!load.brokers.unwrap()[0].reachable);
+}

@@ -307,3 +307,18 @@ fn a_lost_member_is_replaced_only_while_the_shard_has_no_voters() {
     assert_eq!(replan(3, true, &vacant), None);
     assert_eq!(replan(4, true, &[Some(1), Some(2), Some(3)]), None);
 }
+
+#[test]
+fn brokers_with_room_under_shards_per_core_come_first() {
+    let small = NodeFacts { shards_preferred: Some(2), ..node("small") };
+    let placed = |large, count| {
+        let plan = plan(
+            &[small.clone(), NodeFacts { shards_preferred: large, ..node("large") }],
+            &shards("a", count),
+        );
+        (leaders(&plan)["small"], leaders(&plan)["large"])
+    };
+    assert_eq!(placed(None, 10), (2, 8));
+    assert_eq!(placed(Some(8), 10), (2, 8));
+    assert_eq!(placed(Some(4), 20), (10, 10), "the preference refuses nothing");
+}
