@@ -8,14 +8,16 @@ mod cgroup;
 mod facts;
 #[cfg(test)]
 mod tests;
+pub mod tuning;
 pub(crate) mod volume;
 
 use std::fmt;
+use std::path::PathBuf;
 
 use crate::udp::BufferSizes;
 pub use facts::Facts;
 use facts::list_cpus;
-pub use volume::probe_volume;
+pub use volume::{probe_volume, try_volume};
 
 /// What an executor registers: its rings, and a little memory.
 pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
@@ -63,7 +65,34 @@ pub struct Finding {
     pub what: String,
     /// What to do about it.
     pub mend: String,
+    /// The same remedy, if a script can apply it.
+    pub fix: Option<Fix>,
 }
+
+/// A change to the host that `felix doctor --fix-script` can print as commands.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Fix {
+    Sysctl(&'static str, u64),
+    /// An item of limits.conf(5), in its unit.
+    Limit(&'static str, u64),
+    CreateDirectory(PathBuf),
+    MakePrivate(PathBuf),
+}
+
+type Check = fn(&Facts, &Needs) -> Option<Finding>;
+
+/// Every check, by the name that `felix doctor` reports.
+pub const CHECKS: [(&str, Check); 9] = [
+    ("kernel", kernel),
+    ("io_uring", io_uring),
+    ("memlock", memlock),
+    ("open_files", open_files),
+    ("udp_receive", udp_receive),
+    ("udp_send", udp_send),
+    ("cpus", cpus),
+    ("cpu_quota", cpu_quota),
+    ("ipv6", ipv6),
+];
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -78,14 +107,28 @@ pub fn probe(needs: &Needs) -> Vec<Finding> {
 
 /// Judges what was read; the worst findings first.
 pub fn evaluate(facts: &Facts, needs: &Needs) -> Vec<Finding> {
-    let checks = [io_uring, memlock, open_files, udp_receive, udp_send, cpus, cpu_quota, ipv6];
-    let mut findings: Vec<Finding> = checks.iter().filter_map(|check| check(facts, needs)).collect();
+    let mut findings: Vec<Finding> = CHECKS.iter().filter_map(|(_, check)| check(facts, needs)).collect();
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     findings
 }
 
 fn finding(severity: Severity, what: String, mend: impl Into<String>) -> Option<Finding> {
-    Some(Finding { severity, what, mend: mend.into() })
+    Some(Finding { severity, what, mend: mend.into(), fix: None })
+}
+
+/// Only a warning, because distributions backport io_uring.
+fn kernel(facts: &Facts, _: &Needs) -> Option<Finding> {
+    let release = facts.kernel.as_ref()?;
+    let mut numbers =
+        release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
+    if (numbers.next()?, numbers.next()?) >= (5, 11) {
+        return None;
+    }
+    finding(
+        Severity::Warning,
+        format!("Linux {release} may lack io_uring features that Felix uses"),
+        "upgrade to Linux 5.11 or later",
+    )
 }
 
 fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
@@ -109,6 +152,10 @@ fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
         format!("io_uring is not available, and durable storage needs it: {error}"),
         mend,
     )
+    .map(|found| Finding {
+        fix: facts.io_uring_disabled.then_some(Fix::Sysctl("kernel.io_uring_disabled", 0)),
+        ..found
+    })
 }
 
 /// Only a warning, because only some kernels charge rings to the limit.
@@ -128,6 +175,7 @@ fn memlock(facts: &Facts, needs: &Needs) -> Option<Finding> {
         ),
         format!("set `ulimit -l {}`, or LimitMEMLOCK={wanted} in the unit", wanted / 1_024),
     )
+    .map(|found| Finding { fix: Some(Fix::Limit("memlock", wanted / 1_024)), ..found })
 }
 
 /// Whether core `index` can have an executor and still leave half the memlock limit to the rings of logs.
@@ -160,6 +208,7 @@ fn open_files(facts: &Facts, needs: &Needs) -> Option<Finding> {
         Some(_) | None => format!("set `ulimit -n {wanted}`, or LimitNOFILE={wanted} in the unit"),
     };
     finding(severity, format!("the open files limit is {soft}, {wanted} may be needed"), mend)
+        .map(|found| Finding { fix: Some(Fix::Limit("nofile", wanted)), ..found })
 }
 
 fn udp_receive(facts: &Facts, needs: &Needs) -> Option<Finding> {
@@ -182,13 +231,14 @@ fn udp_send(facts: &Facts, needs: &Needs) -> Option<Finding> {
     }
 }
 
-fn short_buffer(which: &str, sysctl: &str, granted: usize, wanted: usize) -> Finding {
+fn short_buffer(which: &str, sysctl: &'static str, granted: usize, wanted: usize) -> Finding {
     // A quarter of what was asked for starts to lose datagrams in bursts.
     let severity = if granted < wanted / 4 { Severity::Warning } else { Severity::Note };
     Finding {
         severity,
         what: format!("requested a UDP {which} buffer of {wanted} bytes but got {granted}"),
         mend: format!("`sysctl {sysctl}={wanted}`, or give CAP_NET_ADMIN"),
+        fix: Some(Fix::Sysctl(sysctl, wanted as u64)),
     }
 }
 

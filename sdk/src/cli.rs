@@ -12,6 +12,7 @@ mod context;
 mod date;
 mod dev;
 mod dev_file;
+mod doctor;
 mod failure;
 mod front;
 mod init;
@@ -66,6 +67,8 @@ enum Command {
     Dev(dev::DevArgs),
     /// Set up a production cluster: configuration, CAs, a tenant and an admin context
     Init(init::InitArgs),
+    /// Check that this host can run a broker, and show how to fix it
+    Doctor(doctor::DoctorArgs),
     /// Save and select connection settings
     #[command(subcommand)]
     Context(context::Verb),
@@ -162,6 +165,7 @@ impl Command {
         match self {
             Command::Dev(args) => args.run(&variable),
             Command::Init(args) => args.run(&target),
+            Command::Doctor(args) => args.run(target),
             Command::Context(verb) => verb.run(target),
             Command::Tied(args) => args.run(),
             Command::Manual(manual) => {
@@ -211,6 +215,7 @@ impl Command {
             Command::Placement(verb) => verb.output().output,
             Command::Node(verb) => verb.output().output,
             Command::Cluster(verb) => verb.output().output,
+            Command::Doctor(args) => args.output.output,
             Command::Init(args) => args.output.output,
             Command::Token(verb) => verb.output().output,
             Command::Context(verb) => verb.output().output,

@@ -1,12 +1,9 @@
 //! Limits and settings of the machine as the kernel tells them. Scope: plain values.
 //! Not here: whether they are enough (`felix_runtime::probe`, the parent).
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::fs;
-use std::path::Path;
 
-use felix_runtime::probe::Facts;
+use felix_runtime::probe::{Facts, tuning};
 use serde::{Deserialize, Serialize};
 
 use crate::machine::load_average;
@@ -49,24 +46,11 @@ impl Host {
             udp_send_bytes: granted.map(|sizes| sizes.send_bytes),
             cpus_allowed: facts.cpus_allowed.clone(),
             cpu_quota: facts.cpu_quota,
-            governors: governors(Path::new("/sys/devices/system/cpu")),
-            clock_source: word(Path::new("/sys/devices/system/clocksource/clocksource0/current_clocksource")),
+            governors: tuning::governors(),
+            clock_source: tuning::clock_source(),
             load_average: load_average(),
         }
     }
-}
-
-fn word(path: &Path) -> Option<String> {
-    let text = fs::read_to_string(path).ok()?;
-    let text = text.trim();
-    (!text.is_empty()).then(|| text.to_owned())
-}
-
-fn governors(cpus: &Path) -> Vec<String> {
-    let folders = fs::read_dir(cpus).into_iter().flatten().flatten();
-    let found: BTreeSet<String> =
-        folders.filter_map(|folder| word(&folder.path().join("cpufreq/scaling_governor"))).collect();
-    found.into_iter().collect()
 }
 
 impl fmt::Display for Host {
@@ -91,21 +75,5 @@ impl fmt::Display for Host {
             self.clock_source.as_deref().unwrap_or("unknown"),
             self.load_average
         )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn governors_are_named_once() {
-        let folder = tempfile::tempdir().unwrap();
-        for (cpu, governor) in [("cpu0", "powersave\n"), ("cpu1", "powersave\n"), ("cpu2", "performance\n")] {
-            fs::create_dir_all(folder.path().join(cpu).join("cpufreq")).unwrap();
-            fs::write(folder.path().join(cpu).join("cpufreq/scaling_governor"), governor).unwrap();
-        }
-        assert_eq!(governors(folder.path()), ["performance", "powersave"]);
-        assert!(governors(&folder.path().join("nothing")).is_empty());
     }
 }

@@ -1,8 +1,8 @@
 //! What a machine gives before anything is measured on it. Scope: taken once per run; every result carries one.
 //! Owns: the order of the looks, and which findings forbid a result.
 //! Invariants: what cannot be read is absent, never a guess; each look ends by itself within seconds; what it makes on the
-//! disk is removed. It needs the runtime and nothing of a broker, so that a doctor of an installation can use it.
-//! Not here: the start-up checks that the broker makes too (`felix_runtime::probe`), measuring (`load`).
+//! disk is removed.
+//! Not here: the checks shared with the broker and `felix doctor` (`felix_runtime::probe`), measuring (`load`).
 
 mod disk;
 mod host;
@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use felix_runtime::probe::{self, Facts, Needs, Severity};
+use felix_runtime::probe::{self, Facts, Needs, Severity, tuning};
 use felix_runtime::udp::BufferSizes;
 use serde::{Deserialize, Serialize};
 
@@ -151,24 +151,12 @@ fn remark(finding: probe::Finding) -> Remark {
 
 /// What the broker does not ask, and a measurement should.
 fn judge(host: &Host, path: &PathProbe, noise: &[CpuNoise], mtu: u16) -> Vec<Remark> {
-    let mut remarks = Vec::new();
+    let clock = host.clock_source.as_deref().and_then(tuning::check_clock_source);
+    let mut remarks: Vec<Remark> =
+        tuning::check_governors(&host.governors).into_iter().chain(clock).map(remark).collect();
     let mut say = |what: String, mend: &str| {
         remarks.push(Remark { weight: Weight::Warning, what, mend: mend.to_owned() });
     };
-    if let Some(governor) = host.governors.iter().find(|name| *name != "performance") {
-        say(
-            format!("the frequency governor is {governor}"),
-            "measure with `performance`: echo it to each CPU's cpufreq/scaling_governor",
-        );
-    }
-    if let Some(source) = &host.clock_source
-        && !matches!(source.as_str(), "tsc" | "kvm-clock" | "arch_sys_counter")
-    {
-        say(
-            format!("the clock source is {source}: reading it is a system call"),
-            "boot with a stable TSC, or expect latencies to include that cost",
-        );
-    }
     if path.largest < mtu {
         say(
             format!("datagrams of {mtu} bytes do not arrive; the largest that do are {} bytes", path.largest),

@@ -10,6 +10,7 @@ import pytest
 
 from certificates import write_authority_and_leaf
 from processes import ROOT
+from test_doctor import doctor, statuses
 from waiting import until
 
 BTRFS, TMPFS, ZFS = "9123683e", "01021994", "2fc12fc1"
@@ -132,3 +133,22 @@ def test_the_cli_verifies_the_host_that_it_dials(small_broker, host):
 def test_a_mistyped_control_plane_is_not_reported_as_an_unknown_outcome(small_broker, host):
     failed = small_broker().run("stream create s --controlplane-url http://typo.test", env=host({}), check=False)
     assert failed.returncode == 3, failed.stderr
+
+
+def test_the_doctor_finds_each_problem_of_a_bad_host(host, tmp_path):
+    files = {
+        "proc/sys/kernel/osrelease": "5.4.0-42-generic",
+        "proc/sys/net/core/rmem_max": "212992",
+        "proc/self/limits": "Max locked memory 4096 4096\nMax open files 100 100",
+        "proc/net/route": "Iface Destination\ntun0 00000000",
+        "sys/class/net/tun0/mtu": "1000",
+        "no-fallocate": "",
+    }
+    env, flag = host(files), f"--data-dir={tmp_path}/data"
+    found = statuses(flag, env=env)
+    assert {found[name] for name in ["kernel", "udp_receive", "memlock", "open_files", "mtu"]} == {"warning"}
+    assert found["storage"] == "error"
+    assert not list(tmp_path.glob(".felix*")) and not (tmp_path / "data").exists()
+    script = doctor("--fix-script", flag, env=env).stdout
+    assert all(text in script for text in ["\nsysctl -w net.core.rmem_max=8388608\n", " - memlock ", " - nofile "])
+    subprocess.run(["sh", "-n", "-c", script], check=True)

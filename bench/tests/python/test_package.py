@@ -173,6 +173,9 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
             shutil.move(first.root / f"root/broker-{number}.token", machine.root / "root")
             machine.run(join)
         first.run("\n".join([publish, *more]))
+        # Its warnings depend on the host's UDP buffers.
+        report = second.run("runuser -u felix -- felix doctor || true")
+        assert "joined as broker-2" in report and "errors: 0" in report, report
         status = first.run("cat /proc/$(systemctl show -P MainPID felix-broker)/status")
         assert "NoNewPrivs:\t1" in status and re.search(r"CapBnd:\t0+\n", status)
         first.run("! runuser -u felix cat /etc/felix/admin.key && ! runuser -u nobody cat /etc/felix/store.key")

@@ -8,6 +8,7 @@ use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
 
 use super::cgroup;
+use super::tuning::word;
 use crate::udp::{BufferSizes, grantable, host_has_ipv6};
 
 const CAP_IPC_LOCK_BIT: u32 = 14;
@@ -15,7 +16,11 @@ const CAP_IPC_LOCK_BIT: u32 = 14;
 /// What was found. An `Err` holds an errno.
 #[derive(Debug, Clone)]
 pub struct Facts {
+    /// The release, such as `6.1.0-18-amd64`.
+    pub kernel: Option<String>,
     pub io_uring: Result<(), i32>,
+    /// Whether the sysctl of this name restricts io_uring.
+    pub io_uring_disabled: bool,
     /// Soft limit of locked memory; `None` is unlimited or unknown.
     pub memlock_bytes: Option<u64>,
     /// With this capability the kernel ignores the limit.
@@ -45,7 +50,10 @@ impl Facts {
         let (open_files_soft, open_files_hard) = limit(&limits, "Max open files");
         let read = |path: &Path| fs::read_to_string(path).ok();
         Facts {
+            kernel: word(Path::new("/proc/sys/kernel/osrelease")),
             io_uring: try_io_uring(),
+            io_uring_disabled: word(Path::new("/proc/sys/kernel/io_uring_disabled"))
+                .is_some_and(|mode| mode != "0"),
             memlock_bytes: memlock_bytes(),
             page_bytes: page_bytes(),
             seccomp: field(&status, "Seccomp:").is_some_and(|mode| mode != "0"),

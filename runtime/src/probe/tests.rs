@@ -7,7 +7,9 @@ const MIB: u64 = 1024 * 1024;
 fn good() -> (Facts, Needs) {
     let buffers = BufferSizes { recv_bytes: 8 << 20, send_bytes: 8 << 20 };
     let facts = Facts {
+        kernel: Some("6.1.0-18-amd64".to_owned()),
         io_uring: Ok(()),
+        io_uring_disabled: false,
         memlock_bytes: Some(64 * MIB),
         cap_ipc_lock: false,
         open_files_soft: Some(4096),

@@ -32,6 +32,22 @@ struct VolumeFacts {
 /// Probes the directory `root`. Other errors, such as a full disk or a missing permission, are left to the code that
 /// opens the volume.
 pub fn probe_volume(root: &Path) -> Option<Finding> {
+    evaluate(root, &measure(&open(&root.join(PROBE_FILE)).ok()?))
+}
+
+/// Probes `root` with a temporary file in `existing`, which is `root` or its nearest ancestor that exists.
+///
+/// # Errors
+/// The file cannot be created; `InvalidInput` means that the file system has no direct I/O.
+pub fn try_volume(root: &Path, existing: &Path) -> io::Result<Option<Finding>> {
+    let path = existing.join(format!("{PROBE_FILE}-{}", std::process::id()));
+    File::create_new(&path)?;
+    let file = open(&path);
+    std::fs::remove_file(&path)?;
+    Ok(evaluate(root, &measure(&file?)))
+}
+
+fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options
         .write(true)
@@ -39,13 +55,16 @@ pub fn probe_volume(root: &Path) -> Option<Finding> {
         .truncate(false)
         .mode(0o600)
         .custom_flags(libc::O_NOFOLLOW | libc::O_DIRECT);
-    let file = options.open(root.join(PROBE_FILE)).ok()?;
+    options.open(path)
+}
+
+fn measure(file: &File) -> VolumeFacts {
     // SAFETY: no pointers are involved.
     let failed = unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, BLOCK_BYTES as libc::off_t) } != 0;
     let fallocate = io::Error::last_os_error().raw_os_error().filter(|_| failed);
     let block = Box::new(Block([1; BLOCK_BYTES]));
     let direct_write = file.write_all_at(&block.0, 0).err().and_then(|error| error.raw_os_error());
-    evaluate(root, &VolumeFacts { file_system: file_system(&file), fallocate, direct_write })
+    VolumeFacts { file_system: file_system(file), fallocate, direct_write }
 }
 
 fn evaluate(root: &Path, facts: &VolumeFacts) -> Option<Finding> {

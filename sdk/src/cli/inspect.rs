@@ -22,14 +22,18 @@ pub struct InspectArgs {
 }
 
 impl InspectArgs {
-    /// Returns only when the program could not be started.
-    ///
-    /// # Errors
-    /// That, with status 2: 1 would say that damage was found.
     pub fn run(self) -> Outcome {
-        let no_report = |message: String| Failure::new(Kind::Usage, message);
-        let program = find_program(PROGRAM).map_err(|failure| no_report(failure.message))?;
-        let error = Command::new(&program).arg("inspect").args(self.arguments).exec();
-        Err(no_report(format!("{}: {error}", program.display())))
+        hand_over("inspect", self.arguments)
     }
+}
+
+/// Replaces this process with a subcommand of the broker.
+///
+/// # Errors
+/// The broker cannot be started. The status is 2, because 1 would mean that the subcommand found a problem.
+pub fn hand_over(subcommand: &str, arguments: impl IntoIterator<Item = OsString>) -> Outcome {
+    let no_report = |message: String| Failure::new(Kind::Usage, message);
+    let program = find_program(PROGRAM).map_err(|failure| no_report(failure.message))?;
+    let error = Command::new(&program).arg(subcommand).args(arguments).exec();
+    Err(no_report(format!("{}: {error}", program.display())))
 }

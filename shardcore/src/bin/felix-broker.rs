@@ -31,6 +31,7 @@ fn main() -> ExitCode {
         }
         Ok(Invocation::InspectLog(log)) => show(log.run()),
         Ok(Invocation::RepairLog(log)) => show(log.run()),
+        Ok(Invocation::Doctor(doctor)) => show(Ok::<_, String>(doctor.run())),
         Ok(Invocation::Manual(manual, command)) => {
             manual.run(*command).map_or_else(|error| complain(&error, 1), |()| ExitCode::SUCCESS)
         }

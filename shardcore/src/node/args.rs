@@ -9,6 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
 use felix_wire::input::manual::Manual;
 
 use super::config::{self, CONFIG_ENV, Config, ConfigError, FileText, Kind, SETTINGS, Sources};
+use super::doctor::Doctor;
 use super::inspect::InspectLog;
 use super::repair::RepairLog;
 
@@ -23,6 +24,8 @@ pub enum Invocation {
     InspectLog(InspectLog),
     /// Repair a log directory, and exit.
     RepairLog(RepairLog),
+    /// Check the host, and exit.
+    Doctor(Doctor),
     /// Generate completions or man pages for this command line, and exit.
     Manual(Manual, Box<Command>),
 }
@@ -68,6 +71,10 @@ pub fn parse(
                 Err(command().error(clap::error::ErrorKind::MissingSubcommand, "repair log <DIR>").into())
             }
         },
+        Some(("doctor", doctor)) => {
+            let file = named_file(doctor, &environment).or_else(Doctor::default_file);
+            Ok(Invocation::Doctor(Doctor::of(doctor, load_file(file.clone(), doctor, environment)?, file)))
+        }
         Some((name, _)) if Manual::has_subcommand(name) => {
             Ok(Invocation::Manual(Manual::from_arg_matches(&matches)?, Box::new(command())))
         }
@@ -91,6 +98,7 @@ fn command() -> Command {
                 .subcommand_required(true)
                 .subcommand(print),
         )
+        .subcommand(with_settings(Doctor::command()))
         .subcommand(InspectLog::command())
         .subcommand(RepairLog::command())
         .args_conflicts_with_subcommands(true)
@@ -111,8 +119,19 @@ fn with_settings(command: Command) -> Command {
 }
 
 fn load(matches: &ArgMatches, environment: Vec<(String, String)>) -> Result<Config, ConfigError> {
+    load_file(named_file(matches, &environment), matches, environment)
+}
+
+fn named_file(matches: &ArgMatches, environment: &[(String, String)]) -> Option<String> {
     let named = environment.iter().find(|(name, value)| name == CONFIG_ENV && !value.is_empty());
-    let path = matches.get_one::<String>("config").cloned().or_else(|| named.map(|(_, value)| value.clone()));
+    matches.get_one::<String>("config").cloned().or_else(|| named.map(|(_, value)| value.clone()))
+}
+
+fn load_file(
+    path: Option<String>,
+    matches: &ArgMatches,
+    environment: Vec<(String, String)>,
+) -> Result<Config, ConfigError> {
     let text = match &path {
         Some(path) => Some(
             felix_wire::input::read_text(path)

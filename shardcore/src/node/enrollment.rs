@@ -39,6 +39,37 @@ pub fn directory(settings: &Settings) -> Option<PathBuf> {
         .then_some(directory)
 }
 
+/// The broker's id, and its stored certificates if it has joined.
+pub fn stored(settings: &Settings, directory: &Path) -> Result<(String, Option<Enrollment>), String> {
+    let path = directory.join(STATE_FILE);
+    let saved =
+        match read_text(&path) {
+            Err(error) if error.kind() == NotFound => None,
+            Err(error) => return Err(format!("{}: {error}", path.display())),
+            Ok(text) => Some(serde_json::from_str(&text).map_err(|error| {
+                format!("{}: {error}; delete it and use a new join token", path.display())
+            })?),
+        };
+    Ok((node_id(settings, saved.as_ref())?, saved))
+}
+
+/// The settings with the enrolled name and certificates wherever the operator has set none.
+pub fn settings(configured: &Settings, directory: &Path, node_id: &str) -> Settings {
+    let file = |name: &str| Some(directory.join(name).to_string_lossy().into_owned());
+    let mut settings = Settings { node_id: Some(node_id.to_owned()), ..configured.clone() };
+    if settings.tls_cert.is_none() {
+        (settings.tls_cert, settings.tls_key) = (file("broker.pem"), file(KEY_FILE));
+    }
+    if !settings.has_peers() {
+        (settings.peer_cert, settings.peer_key, settings.peer_ca) =
+            (file("peer.pem"), file(KEY_FILE), file("peer-ca.pem"));
+    }
+    if settings.tls_client_cert_bind_subject {
+        settings.tls_client_ca = settings.tls_client_ca.or(file("client-ca.pem"));
+    }
+    settings
+}
+
 impl Enroller {
     /// Loads the certificates. Without valid ones it waits for the control plane to issue them.
     ///
@@ -48,15 +79,11 @@ impl Enroller {
         let failed = |name: &str, why: String| {
             NodeError::Enrollment(format!("{}: {why}", directory.join(name).display()))
         };
-        let read = |name: &str| match read_text(directory.join(name)) {
-            Err(error) if error.kind() == NotFound => Ok(None),
-            text => text.map(Some).map_err(|error| failed(name, error.to_string())),
+        let (node_id, saved) = stored(settings, &directory).map_err(NodeError::Enrollment)?;
+        let stored_key = match read_text(directory.join(KEY_FILE)) {
+            Err(error) if error.kind() == NotFound => None,
+            text => Some(text.map_err(|error| failed(KEY_FILE, error.to_string()))?),
         };
-        let saved = read(STATE_FILE)?.map(|text| serde_json::from_str::<Enrollment>(&text)).transpose();
-        let saved = saved
-            .map_err(|error| failed(STATE_FILE, format!("{error}; delete it and use a new join token")))?;
-        let node_id = node_id(settings, saved.as_ref()).map_err(NodeError::Enrollment)?;
-        let stored_key = read(KEY_FILE)?;
         let key = stored_key.as_deref().map_or_else(KeyPair::generate, KeyPair::from_pem);
         let key = key.map_err(|error| failed(KEY_FILE, error.to_string()))?;
         if stored_key.is_none() {
@@ -97,21 +124,9 @@ impl Enroller {
         Ok(Enroller { settings: settings.clone(), directory, key, current })
     }
 
-    /// The settings with the enrolled name and certificates wherever the operator has set none.
+    /// See [`settings`].
     pub fn settings(&self) -> Settings {
-        let file = |name: &str| Some(self.directory.join(name).to_string_lossy().into_owned());
-        let mut settings = Settings { node_id: Some(self.current.node_id.clone()), ..self.settings.clone() };
-        if settings.tls_cert.is_none() {
-            (settings.tls_cert, settings.tls_key) = (file("broker.pem"), file(KEY_FILE));
-        }
-        if !settings.has_peers() {
-            (settings.peer_cert, settings.peer_key, settings.peer_ca) =
-                (file("peer.pem"), file(KEY_FILE), file("peer-ca.pem"));
-        }
-        if settings.tls_client_cert_bind_subject {
-            settings.tls_client_ca = settings.tls_client_ca.or(file("client-ca.pem"));
-        }
-        settings
+        settings(&self.settings, &self.directory, &self.current.node_id)
     }
 
     /// A client that authenticates with the peer certificate, which a task renews from now on.

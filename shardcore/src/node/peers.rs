@@ -8,7 +8,7 @@ use felix_runtime::udp::{ReusePortGroup, Steering};
 use felix_wire::control::NodeSpec;
 use felix_wire::id::NodeId;
 use rustls::{CertificateError, Error, RootCertStore};
-use rustls_pki_types::UnixTime;
+use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::NodeError;
 use super::config::Settings;
@@ -72,6 +72,16 @@ impl PeerSetup {
             spec.advertise_addr = addr.to_string();
         }
     }
+}
+
+/// Returns the peer certificate's chain if startup would accept it, or `None` without peer settings.
+pub fn checked_chain(
+    settings: &Settings,
+    node: &NodeId,
+) -> Option<Result<Vec<CertificateDer<'static>>, String>> {
+    let Settings { peer_cert, peer_key, peer_ca, .. } = settings.clone();
+    let files = Files { node: node.clone(), cert: peer_cert?, key: peer_key?, ca: peer_ca? };
+    Some(files.read().and_then(|identity| files.check(&identity).map(|_| identity.chain)))
 }
 
 fn bind(settings: &Settings, cores: u16) -> Result<ReusePortGroup, Box<dyn std::error::Error>> {

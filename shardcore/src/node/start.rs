@@ -51,6 +51,13 @@ impl Machine {
     /// # Errors
     /// `Machine` with everything that keeps the broker from starting.
     pub fn look(settings: &Settings) -> Result<Machine, NodeError> {
+        let (machine, facts, needs) = Machine::plan(settings);
+        report(evaluate(&facts, &needs))?;
+        Ok(machine)
+    }
+
+    /// Raises the open-files limit, chooses the CPUs, and returns what the host has and what the broker will need.
+    pub fn plan(settings: &Settings) -> (Machine, Facts, Needs) {
         let descriptor_limit = felix_runtime::file::raise_descriptor_limit();
         let facts = Facts::read(buffers(settings));
         let mut cpus = match &settings.cores {
@@ -85,8 +92,7 @@ impl Machine {
             ipv6: settings.quic_bind.is_ipv6(),
             logs: !settings.storage_dirs().is_empty(),
         };
-        report(evaluate(&facts, &needs))?;
-        Ok(Machine { cpus, pin, memory_bytes, descriptor_limit })
+        (Machine { cpus, pin, memory_bytes, descriptor_limit }, facts, needs)
     }
 
     /// Cores to run, at least one.

@@ -33,3 +33,10 @@ pub(super) fn truncate(text: &str, chars: usize) -> String {
         None => escape(text).into_owned(),
     }
 }
+
+/// Quotes `text` as one word for a POSIX shell, if it needs quoting.
+pub fn shell_quote(text: &str) -> String {
+    let is_plain =
+        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-,:".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
