@@ -73,7 +73,7 @@ pub enum Command {
     Campaign(runs::CampaignArgs),
     /// Compare saved run B with baseline A; exits with 4 if B is worse, and 5 if the result is inconclusive.
     Compare(runs::CompareRunsArgs),
-    /// Try several values of one parameter and print the best.
+    /// Try several values of one parameter, plot them, and print a command that uses the best.
     Sweep(runs::SweepArgs),
     /// Check this machine's limits, network, clock and disk.
     Preflight(runs::PreflightArgs),

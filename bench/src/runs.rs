@@ -112,7 +112,15 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode, RunsError> {
     campaign.check()?;
     let (folder, result) = measured(campaign, String::new(), &place.out)?;
     eprintln!("{}", folder.report().display());
-    println!("{}", sweep::best(&tries, &result)?.line);
+    let best = sweep::best(&tries, &result)?;
+    if let Some(chart) = sweep::plot(&tries, &result, best) {
+        let path = folder.report().with_file_name("sweep.svg");
+        std::fs::write(&path, chart)
+            .map_err(|error| RunsError::Io { what: path.display().to_string(), error })?;
+        eprintln!("{}", path.display());
+    }
+    eprintln!("Recommendation: {}. To try it:", best.advice());
+    println!("{}", best.command(&args.shape));
     Ok(status(&result))
 }
 

@@ -4,8 +4,11 @@
 //! otherwise the first of those that cannot be told from the best is taken: the smallest.
 //! Not here: running them (`campaign`).
 
+use felix_wire::input::shell_quote;
+
 use crate::campaign::{Cell, CellResult, RunResult};
 use crate::measure::Spread;
+use crate::report::charts::{Bar, bars, figure};
 
 /// Values whose medians differ by less are equal, percent.
 const EQUAL_PERCENT: f64 = 3.0;
@@ -32,11 +35,59 @@ pub enum SweepError {
     NothingClean,
 }
 
-/// One value as a cell, and as a line of configuration.
+impl Knob {
+    /// The name of the setting or flag.
+    fn name(self) -> &'static str {
+        match self {
+            Knob::Shards => "shards",
+            Knob::Cores => "cores",
+            Knob::Mtu => "mtu_upper_bound",
+            Knob::Batch => "batch",
+        }
+    }
+}
+
+/// One value, and the cell that measures it.
 #[derive(Debug, Clone)]
 pub struct Try {
     pub cell: Cell,
-    pub line: String,
+    knob: Knob,
+    value: String,
+}
+
+impl Try {
+    /// A shell command that uses this value. `shape` is the name or file that the sweep was given.
+    #[must_use]
+    pub fn command(&self, shape: &str) -> String {
+        let value = &self.value;
+        match self.knob {
+            Knob::Shards => {
+                let durable = if self.cell.shape.storage.is_durable() { " --durable" } else { "" };
+                format!("felix stream create my-stream --shards {value}{durable}")
+            }
+            Knob::Cores => format!("felix dev --cores {value}"),
+            Knob::Mtu => format!("felix dev --set mtu_upper_bound={value}"),
+            Knob::Batch => format!("felix-bench load --shape={} --batch {value}", shell_quote(shape)),
+        }
+    }
+
+    /// Where this value goes in production.
+    #[must_use]
+    pub fn advice(&self) -> String {
+        let value = &self.value;
+        match self.knob {
+            Knob::Shards => format!("create streams with {value} shards; the number cannot be changed later"),
+            Knob::Cores => format!("set `cores = \"{value}\"` in the broker's configuration"),
+            Knob::Mtu => format!("set `mtu_upper_bound = {value}` in the broker's configuration"),
+            Knob::Batch => format!("publish batches of {value} records, as with `felix pub --batch {value}`"),
+        }
+    }
+
+    /// The throughput in MB/s, if every trial was clean.
+    fn throughput(&self, result: &RunResult) -> Option<Spread> {
+        let cell = result.cells.iter().find(|cell| cell.cell.name == self.cell.name)?;
+        cell.is_clean().then(|| CellResult::throughput(cell)).flatten()
+    }
 }
 
 /// The cells of a sweep from `first` on, the smallest value first. `cpus` are those a server may use, in order.
@@ -44,19 +95,19 @@ pub struct Try {
 /// # Errors
 /// No value makes a cell that can run.
 pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, SweepError> {
-    let with = |value: String, line: String, change: &dyn Fn(&mut Cell)| {
+    let with = |label: String, value: String, change: &dyn Fn(&mut Cell)| {
         let mut cell = first.clone();
         change(&mut cell);
-        cell.name = format!("{}-{value}", first.name);
+        cell.name = format!("{}-{label}", first.name);
         cell.shape.name.clone_from(&cell.name);
-        Try { cell, line }
+        Try { cell, knob, value }
     };
     let all: Vec<Try> = match knob {
         Knob::Shards => SHARDS
             .iter()
             .map(|shards| {
                 let lanes = first.shape.lanes().max(SHARDS[SHARDS.len() - 1]);
-                with(format!("shards{shards}"), format!("shards = {shards}"), &|cell| {
+                with(format!("shards{shards}"), shards.to_string(), &|cell| {
                     // As many streams for every value, or more shards would mean more load.
                     (cell.shape.shards, cell.shape.streams) = (*shards, lanes);
                     cell.shape.connections = 1;
@@ -67,7 +118,7 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
             .map(|count| {
                 let list: Vec<String> = cpus[..count].iter().map(usize::to_string).collect();
                 let list = list.join(",");
-                with(format!("cores{count}"), format!("cores = \"{list}\""), &|cell| {
+                with(format!("cores{count}"), list.clone(), &|cell| {
                     cell.server_cores.clone_from(&list);
                     // A connection is on one core: with fewer of them than cores, cores idle.
                     cell.shape.connections = cell.shape.connections.max(2 * cpus.len() as u32);
@@ -77,14 +128,12 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
             .collect(),
         Knob::Mtu => MTUS
             .iter()
-            .map(|mtu| {
-                with(format!("mtu{mtu}"), format!("mtu_upper_bound = {mtu}"), &|cell| cell.shape.mtu = *mtu)
-            })
+            .map(|mtu| with(format!("mtu{mtu}"), mtu.to_string(), &|cell| cell.shape.mtu = *mtu))
             .collect(),
         Knob::Batch => BATCHES
             .iter()
             .map(|batch| {
-                with(format!("batch{batch}"), format!("batch_records = {batch}"), &|cell| {
+                with(format!("batch{batch}"), batch.to_string(), &|cell| {
                     cell.shape.batch_records = *batch;
                 })
             })
@@ -94,17 +143,13 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
     if possible.is_empty() { Err(SweepError::NothingToTry) } else { Ok(possible) }
 }
 
-/// The line of the best value: of the highest throughput, or the first that cannot be told from it.
+/// The first value whose throughput is indistinguishable from the highest.
 ///
 /// # Errors
 /// Nothing of the result is clean.
 pub fn best<'t>(tries: &'t [Try], result: &RunResult) -> Result<&'t Try, SweepError> {
-    let clean = |each: &Try| {
-        let cell = result.cells.iter().find(|cell| cell.cell.name == each.cell.name)?;
-        cell.is_clean().then(|| CellResult::throughput(cell)).flatten()
-    };
     let rated: Vec<(&Try, Spread)> =
-        tries.iter().filter_map(|each| clean(each).map(|spread| (each, spread))).collect();
+        tries.iter().filter_map(|each| each.throughput(result).map(|spread| (each, spread))).collect();
     let highest = rated
         .iter()
         .map(|(_, spread)| *spread)
@@ -112,6 +157,25 @@ pub fn best<'t>(tries: &'t [Try], result: &RunResult) -> Result<&'t Try, SweepEr
         .ok_or(SweepError::NothingClean)?;
     let first = rated.into_iter().find(|(_, spread)| is_equal(spread, &highest));
     first.map(|(each, _)| each).ok_or(SweepError::NothingClean)
+}
+
+/// An SVG chart of each value's throughput, with `best` highlighted.
+#[must_use]
+pub fn plot(tries: &[Try], result: &RunResult, best: &Try) -> Option<String> {
+    let bar = |each: &Try| {
+        let (spread, is_best) = (each.throughput(result), each.value == best.value);
+        let note = |spread: Spread| figure(spread.median) + if is_best { ", recommended" } else { "" };
+        Bar {
+            label: format!("{} {}", each.knob.name(), each.value),
+            value: spread.map_or(0.0, |spread| spread.median),
+            range: spread.map(|spread| (spread.min, spread.max)),
+            mark: None,
+            note: spread.map_or_else(|| "not clean".to_owned(), note),
+            colour: usize::from(is_best),
+        }
+    };
+    let title = format!("Throughput by {}", best.knob.name());
+    bars((&title, "MB/s of payload"), &tries.iter().map(bar).collect::<Vec<_>>(), None, false)
 }
 
 /// Within the noise of either, or their trials overlap and they are close.
@@ -139,10 +203,10 @@ mod tests {
         let large =
             Cell { shape: Shape { record_bytes: 1 << 20, batch_records: 1, ..Shape::canonical() }, ..cell() };
         let batches = tries(Knob::Batch, &large, &[0]).unwrap();
-        assert_eq!(batches.last().unwrap().line, "batch_records = 4", "larger ones do not fit a frame");
+        assert_eq!(batches.last().unwrap().value, "4", "larger ones do not fit a frame");
         assert_eq!(tries(Knob::Cores, &cell(), &[]).unwrap_err(), SweepError::NothingToTry);
         let cores = tries(Knob::Cores, &cell(), &[0, 2]).unwrap();
-        assert_eq!(cores[1].line, "cores = \"0,2\"");
+        assert_eq!(cores[1].value, "0,2");
         assert_eq!(
             cores[0].cell.shape,
             Shape { name: "canonical-cores1".into(), ..cores[1].cell.shape.clone() }

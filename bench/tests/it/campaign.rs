@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::campaign::{RunFolder, RunResult};
+use felix_bench::campaign::{Cell, RunFolder, RunResult};
 use felix_bench::cluster::{DevBroker, binary};
+use felix_bench::shape::Shape;
+use felix_bench::sweep::{self, Knob};
 use serde_json::Value;
 
 const TOKEN: &str = "words that only a driver knows";
@@ -348,4 +350,54 @@ fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
         .unwrap();
     assert!(listed.status.success(), "{}", said(&listed));
     assert!(!said(&listed).contains("bench-"), "{}", said(&listed));
+}
+
+fn brief_shape() -> String {
+    toml::to_string(&Shape { warmup_s: 0.05, duration_s: 0.2, ..Shape::canonical() }).unwrap()
+}
+
+/// Runs a line in a shell that finds our binaries.
+fn shell(line: &str, home: &Path) -> Output {
+    let binaries = Path::new(env!("CARGO_BIN_EXE_felix-bench")).parent().unwrap();
+    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap());
+    let mut shell = Command::new("sh");
+    shell.args(["-c", line]).current_dir(home).env_clear().env("HOME", home).env("PATH", path);
+    let output = shell.output().unwrap();
+    assert!(output.status.success(), "{line}: {}", said(&output));
+    output
+}
+
+#[test]
+fn a_sweep_plots_its_values_and_prints_one_command() {
+    let place = folder();
+    std::fs::write(place.path().join("brief.toml"), brief_shape()).unwrap();
+    let output =
+        shell("felix-bench sweep mtu --shape brief.toml --trials 1 --cpu 0 --out runs", place.path());
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let best = printed.strip_prefix("felix dev --set mtu_upper_bound=").unwrap();
+    assert!(best.trim_end().parse::<u16>().is_ok(), "{printed}");
+    let run = std::fs::read_dir(place.path().join("runs")).unwrap().next().unwrap().unwrap();
+    let chart = std::fs::read_to_string(run.path().join("sweep.svg")).unwrap();
+    assert_eq!((chart.matches("mtu_upper_bound ").count(), chart.matches("recommended").count()), (5, 1));
+}
+
+/// A real sweep of cores needs three CPUs, so this takes the commands from the library.
+#[test]
+fn the_command_of_every_sweep_works() {
+    let place = folder();
+    std::fs::write(place.path().join("it's brief.toml"), brief_shape()).unwrap();
+    let dev = place.path().join("dev");
+    std::fs::create_dir(&dev).unwrap();
+    let broker = DevBroker::start(&dev, "0", &[]).unwrap();
+    for knob in [Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
+        let tries = sweep::tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
+        let command = tries[1].command("it's brief.toml");
+        let line = match knob {
+            Knob::Shards => format!("FELIX_DEV_FILE='{}' {command}", broker.ready_file().display()),
+            // Otherwise it would serve forever, on a fixed port.
+            Knob::Cores | Knob::Mtu => format!("{command} --port 0 --demo --demo-file *.toml"),
+            Knob::Batch => command,
+        };
+        shell(&line, place.path());
+    }
 }
