@@ -197,6 +197,17 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
         first.run(f"apt purge -y felix; [ $({pid}) = 0 ]; {install}\nsystemctl start felix-ctrl felix-broker")
         assert first.run(f"{healthy} >&2; felix sub orders --from earliest --count 1") == "hello\n"
 
+        # Two more control-plane instances join from the packaged settings.
+        first.run("""echo 'storage_backend = "raft"' >> /etc/felix/ctrl.toml; systemctl restart felix-ctrl""")
+        for number, machine in [(2, second), (3, third)]:
+            (machine.root / "root/ctrl.token").write_text(first.run("felix cluster invite"))
+            shutil.copy(first.root / "etc/felix/store.key", machine.root / "root")
+            machine.run(f"""
+                install -o felix -m 600 ctrl.token store.key /etc/felix/
+                (cat /usr/share/felix/ctrl.toml; echo 'advertise_host = "10.0.0.{number}"') > /etc/felix/ctrl.toml
+                systemctl enable --now felix-ctrl""")
+        first.run("""until [ "$(felix cluster members | grep -c standby)" = 2 ]; do sleep 0.2; done""")
+
 
 class Pod:
     """Runs the containers of a rendered StatefulSet's pod in the image, with its user, mounts and variables."""
