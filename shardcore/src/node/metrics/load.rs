@@ -70,6 +70,6 @@ impl Collector for LoadCollector {
 fn histogram(mut series: MetricEncoder<'_>, micros: &Histogram) -> Result<(), fmt::Error> {
     let (bounded, rest) = micros.buckets.split_at(BUCKETS);
     let bounded = bounded.iter().zip(0..).map(|(count, bucket)| (f64::from(1 << bucket) / 1e6, *count));
-    let buckets: Vec<_> = bounded.chain([(f64::MAX, rest.iter().sum())]).collect();
+    let buckets: Vec<_> = bounded.chain([(f64::INFINITY, rest.iter().sum())]).collect();
     series.encode_histogram::<NoLabelSet>(micros.sum as f64 / 1e6, micros.count, &buckets, None)
 }
