@@ -65,7 +65,12 @@ impl ReplicaRoute {
 
     /// The replica's core on a broker with `cores` cores.
     pub fn core(&self, cores: u16) -> CoreId {
-        CoreId(u16::try_from(self.pin.map_or(self.spread, u64::from) % u64::from(cores.max(1))).unwrap_or(0))
+        self.core_with(self.pin, cores)
+    }
+
+    /// The same with another pin.
+    pub fn core_with(&self, pin: Option<u16>, cores: u16) -> CoreId {
+        CoreId(u16::try_from(pin.map_or(self.spread, u64::from) % u64::from(cores.max(1))).unwrap_or(0))
     }
 }
 

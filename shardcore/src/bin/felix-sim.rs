@@ -12,7 +12,7 @@ use felix_shardcore::sim;
 #[derive(Parser)]
 #[command(about = "Simulates brokers, their clients and a bad network from one seed")]
 struct Args {
-    /// Seeds to run, from..to. Seeds from 1000000 on add mixed sizes, long pauses, clock steps and many restarts.
+    /// Seeds to run, from..to. Seeds from 1000000 on add mixed sizes, long pauses, clock steps and many restarts; those from 2000000 on add moves between cores instead.
     #[arg(long, default_value = "0..1000", value_parser = range)]
     seeds: Range<u64>,
     /// Replay one seed and print its plan and final events.

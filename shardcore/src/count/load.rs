@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use felix_logstore::engine::Histogram;
+use felix_wire::client::Records;
 use felix_wire::control::{CoreLoad, ShardSample, Traffic};
 
 use crate::id::ShardId;
@@ -57,6 +58,18 @@ impl Timings {
     pub fn add(&mut self, stage: Stage, took: Duration) {
         self.stages[stage as usize].add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), 1);
     }
+}
+
+/// One append.
+#[inline]
+pub fn append_work(records: &Records) -> Traffic {
+    Traffic { records: records.count().into(), ..request_work(records.payload_bytes(), 0) }
+}
+
+/// One request.
+#[inline]
+pub fn request_work(bytes_in: usize, bytes_out: usize) -> Traffic {
+    Traffic { requests: 1, records: 0, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 }
 }
 
 /// Adds the values of `other` to `total`.

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use felix_logstore::engine::Histogram;
-use felix_wire::client::Records;
 use felix_wire::control::{CoreLoad, GroupSample, LOAD_GROUPS_MAX, ShardRef, ShardSample, Traffic};
 
 use super::{Host, Hosts, Machine};
@@ -43,7 +42,8 @@ impl Hosts {
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
         let mut total = Traffic::default();
         for host in self.all.values_mut().filter(|host| !matches!(host.machine, Machine::Closed)) {
-            let served = std::mem::take(&mut host.work);
+            let mut served = std::mem::take(&mut host.work);
+            host.stream().into_iter().for_each(|shard| served += std::mem::take(&mut shard.appended));
             total += served;
             let sample =
                 host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
@@ -105,16 +105,6 @@ impl Host {
             if self.logs.is_empty() { memory_bytes as u64 } else { logs.map(|log| log.disk_bytes()).sum() };
         ShardSample { leader: true, size_bytes, ..sample }
     }
-}
-
-#[inline]
-pub(super) fn publish_work(records: &Records) -> Traffic {
-    Traffic { records: records.count().into(), ..request_work(records.payload_bytes(), 0) }
-}
-
-#[inline]
-pub(super) fn request_work(bytes_in: usize, bytes_out: usize) -> Traffic {
-    Traffic { requests: 1, records: 0, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 }
 }
 
 fn new_sample(id: ShardId, route: &StreamRoute, per_second: Traffic, env: &Env) -> ShardSample {

@@ -13,8 +13,8 @@ use felix_wire::id::{Generation, NodeId, Offset};
 
 use super::Shared;
 use super::commit::committed_by;
-use super::load::request_work;
 use crate::cluster::{Phase, ReplicaReport, ReplicaRoute};
+use crate::count::load::request_work;
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
 use crate::shard::instance::Instance;

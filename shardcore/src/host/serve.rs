@@ -10,9 +10,9 @@ use felix_wire::client::{KeyRequest, Records};
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::confirm::Unconfirmed;
-use super::load::{publish_work, request_work};
 use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
 use crate::access::Granted;
+use crate::count::load::request_work;
 use crate::env::Env;
 use crate::id::{Recipient, Requester, ShardId};
 use crate::projection::cache::Condition;
@@ -164,10 +164,9 @@ impl Hosts {
         };
         let (shared, requester) = (&mut self.shared, |token| Requester { core: from, token });
         let mut host = self.all.get_mut(&id);
-        match (&mut host, &input) {
-            (Some(host), ShardInput::Publish { job, .. }) => host.work += publish_work(&job.records),
-            (Some(host), ShardInput::Ask { ask, .. }) => host.work += request_work(ask.payload_bytes(), 0),
-            _ => {}
+        if let (ShardInput::Ask { ask, .. }, Some(host)) = (&input, &mut host) {
+            host.work +=
+                request_work(if let Request::CachePut { value, .. } = ask { value.len() } else { 0 }, 0);
         }
         match (admit(host, generation, needs, shared, env), input) {
             (Admission::Stream(shard), ShardInput::Publish { at, job }) => {
@@ -222,20 +221,13 @@ impl Hosts {
         records: Records,
         env: &Env,
     ) -> Served<Offset, Records> {
-        let Some(host) = self.all.get_mut(&place.shard).filter(|host| !self.frozen.contains(&host.id)) else {
-            return Served::Later(records);
-        };
-        let work = publish_work(&records);
-        let served = match admit(Some(host), place.generation, Needs::Stream, &mut self.shared, env) {
+        let host = self.all.get_mut(&place.shard).filter(|host| !self.frozen.contains(&host.id));
+        match admit(host, place.generation, Needs::Stream, &mut self.shared, env) {
             Admission::Stream(shard) => {
                 self.shared.stream(shard, env, |shard, cx| shard.append_now(env.core, run, records, cx))
             }
             _ => Served::Later(records),
-        };
-        if let Served::Now(_) = served {
-            host.work += work;
         }
-        served
     }
 
     /// Serves a get or put straight from the receive buffer, if it need not wait. `Later` means that nothing was done.

@@ -12,18 +12,25 @@ use super::storage::CarriesOrders;
 use crate::id::ShardId;
 use crate::snapshot::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
 
-/// How long after a failed move it is tried again.
-const RETRY: Duration = Duration::from_secs(10);
+/// How long after a failed move it is tried again. It doubles five times.
+const RETRY_FIRST: Duration = Duration::from_millis(500);
 
 /// See the module. For each new snapshot, call `pin` for every local shard and then `follow`.
 #[derive(Default)]
 pub struct CoreMoves {
-    /// The pins in the routes.
-    pins: BTreeMap<ShardId, u16>,
+    /// Every shard that has been here, because a replica stays on its core while it has no route.
+    shards: BTreeMap<ShardId, Placed>,
     moves: BTreeMap<ShardId, Move>,
     serial: u64,
     /// A move needs new routes to continue.
     stale: bool,
+}
+
+struct Placed {
+    /// The pin in the routes.
+    pin: Option<u16>,
+    /// Moves that have failed since it was set.
+    failures: u32,
 }
 
 struct Move {
@@ -48,38 +55,32 @@ enum Step {
 }
 
 impl CoreMoves {
-    /// The pin to put in the routes, given the one that is `wanted`. The shard is `current`ly on a core if it is here at all,
-    /// and the wanted pin puts it on `target`.
+    /// The pin to put in the routes, given the one that is `wanted`. `core_of` says where a pin puts the shard.
     pub fn pin(
         &mut self,
         shard: ShardId,
         wanted: Option<u16>,
-        current: Option<CoreId>,
-        target: CoreId,
+        core_of: impl Fn(Option<u16>) -> CoreId,
     ) -> Option<u16> {
-        let applied = self.pins.get(&shard).copied();
-        let from = current.filter(|core| *core != target && wanted != applied);
-        let applies = match (self.moves.get(&shard).map(|own| own.step), from) {
-            (Some(Step::Packed), _) | (None | Some(Step::Resting { .. }), None) => true,
-            (None, Some(from)) => {
+        let placed = self.shards.entry(shard).or_insert(Placed { pin: wanted, failures: 0 });
+        let from = core_of(placed.pin);
+        match (self.moves.get(&shard).map(|own| own.step), from == core_of(wanted)) {
+            (Some(Step::Packed), _) | (None | Some(Step::Resting { .. }), true) => {
+                *placed = Placed { pin: wanted, failures: 0 }
+            }
+            (None, false) => {
                 self.serial += 1;
                 self.moves.insert(shard, Move { serial: self.serial, from, step: Step::Wanted });
-                false
             }
-            (Some(_), _) => false,
-        };
-        match wanted {
-            _ if !applies => return applied,
-            Some(core) => self.pins.insert(shard, core),
-            None => self.pins.remove(&shard),
-        };
-        wanted
+            (Some(_), _) => {}
+        }
+        placed.pin
     }
 
     /// Starts and continues moves. Call it before sending the routes.
     pub fn follow(&mut self, routes: &Routes, cores: u16, orders: &mut impl CarriesOrders) {
         self.stale = false;
-        self.pins.retain(|shard, _| routes.owner(*shard).is_some());
+        self.shards.retain(|shard, _| routes.owner(*shard).is_some());
         for (&shard, Move { serial, from, step }) in &mut self.moves {
             let order = |order| LogOrder::Move(MoveId { shard, serial: *serial }, order);
             if *step == Step::Wanted {
@@ -112,7 +113,11 @@ impl CoreMoves {
                 tracing::warn!(
                     "a shard cannot move to its pinned core, because its disk is slow or has failed; retrying"
                 );
-                *step = Step::Resting { until: now + RETRY };
+                let failures = self.shards.get_mut(&id.shard).map_or(0, |placed| {
+                    placed.failures += 1;
+                    placed.failures - 1
+                });
+                *step = Step::Resting { until: now + RETRY_FIRST * (1 << failures.min(5)) };
             }
             (Step::Sent { failed: false }, MoveReport::Arrived) => {
                 self.moves.remove(&id.shard);

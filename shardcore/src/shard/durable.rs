@@ -15,6 +15,7 @@ use super::mail::{PageLoss, Reader, ShardOutput};
 use super::numbers::Numbers;
 use super::standby::Projection;
 use super::{Shard, ShardCx};
+use crate::count::load::append_work;
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::OwnIds;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
@@ -122,6 +123,7 @@ impl Shard {
         log.ack_after(offsets.clone(), writer, cx);
         let kept =
             batch.filter(|_| self.links.is_empty()).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
+        self.appended += append_work(records);
         self.claimed.push_back(Claimed { offsets, kept, commit: commit.clone() });
         Ok(base)
     }

@@ -27,10 +27,12 @@ use std::ops::Range;
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
+use felix_wire::control::Traffic;
 use felix_wire::id::{CoreId, Generation, Offset};
 use logged::Write;
 use smallvec::SmallVec;
 
+use crate::count::load::append_work;
 use crate::id::{Requester, ShardId, SubToken};
 use crate::projection::producer::Numbered;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
@@ -114,6 +116,8 @@ pub struct Shard {
     snapshots: Snapshots,
     /// Requests about its records, once there was one.
     requests: Option<Box<Requests>>,
+    /// What was appended since the host last took this.
+    pub appended: Traffic,
 }
 
 impl Shard {
@@ -132,6 +136,7 @@ impl Shard {
             numbers: Numbers::in_memory(),
             snapshots: Snapshots::default(),
             requests: None,
+            appended: Traffic::default(),
         }
     }
 
@@ -250,6 +255,7 @@ impl Shard {
         let (Some(count), true) = (count, room && self.ring.make_room(needed, pin)) else {
             return Err(records);
         };
+        self.appended += append_work(&records);
         let claim = self.ring.claim(count);
         Ok(self.ring.append(claim, records, pin).base())
     }

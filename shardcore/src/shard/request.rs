@@ -215,15 +215,6 @@ impl Request {
         }
     }
 
-    /// Bytes of the value or records that it writes.
-    pub fn payload_bytes(&self) -> usize {
-        match self {
-            Request::CachePut { value, .. } => value.len(),
-            Request::Stream(request) => request.held_bytes(),
-            _ => 0,
-        }
-    }
-
     /// Bytes it holds.
     pub fn bytes(&self) -> usize {
         let held = match self {

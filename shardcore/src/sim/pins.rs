@@ -13,7 +13,7 @@ use super::plan::{Happening, Plan, before, chance};
 use crate::cluster::Cluster;
 use crate::id::{Resource, ShardId};
 use crate::node::moves::CoreMoves;
-use crate::snapshot::{Owner, Routes, StreamRoute};
+use crate::snapshot::{Owner, StreamRoute};
 
 pub const FIRST_SEED: u64 = 2_000_000;
 
@@ -31,7 +31,6 @@ pub struct Pin {
 pub struct Pins {
     pub wanted: BTreeMap<(String, u32), Option<u16>>,
     pub moves: CoreMoves,
-    pub last: Arc<Routes>,
 }
 
 pub fn add(plan: &mut Plan) {
@@ -67,16 +66,14 @@ impl Pins {
 
     /// Forgets the moves of a process that has ended.
     pub fn restart(&mut self) {
-        (self.moves, self.last) = Default::default();
+        self.moves = CoreMoves::default();
     }
 
     /// Puts the pins into a snapshot that is being made, as the real admin thread does.
     pub fn apply(&mut self, routes: &mut [StreamRoute], cluster: &mut Cluster, cores: u16) {
         for route in routes {
             for (shard, owner) in (0..).zip(&mut route.owners) {
-                let Some(&wanted) = self.wanted.get(&(route.name.stream.to_string(), shard)) else {
-                    continue;
-                };
+                let wanted = self.wanted.get(&(route.name.stream.to_string(), shard)).copied().flatten();
                 let id = ShardId { stream: route.uid, shard: ShardIndex(shard) };
                 let replica = cluster.replicas.get_mut(&id).map(Arc::make_mut);
                 let unpinned = match (&replica, &owner) {
@@ -84,8 +81,7 @@ impl Pins {
                     (None, Owner::Here { core, .. }) => *core,
                     _ => continue,
                 };
-                let pin =
-                    self.moves.pin(id, wanted, self.last.core_of(id, cores), wanted.map_or(unpinned, CoreId));
+                let pin = self.moves.pin(id, wanted, |pin| pin.map_or(unpinned, CoreId));
                 replica.into_iter().for_each(|replica| replica.pin = pin);
                 if let Owner::Here { core, .. } = owner {
                     *core = pin.map_or(unpinned, CoreId);

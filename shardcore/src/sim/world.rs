@@ -104,8 +104,10 @@ impl World {
             }
         }
         self.each(|scenario, _| scenario.check_and_disconnect())?;
-        let cool = self.now + COOL_DOWN;
-        // A cluster never stops pinging, so it runs only until it is idle.
+        // A cluster never stops pinging, so it runs only until it is idle. Its pauses inflate the round-trip times on
+        // which the closing of a connection depends.
+        let clustered = self.scenarios.iter().any(|scenario| scenario.plan.brokers > 1);
+        let cool = self.now + COOL_DOWN * if clustered { 4 } else { 1 };
         while self.now < cool
             && self
                 .scenarios

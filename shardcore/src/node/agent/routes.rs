@@ -141,9 +141,7 @@ impl RouteMaker {
             }
             let mut replicas = self.replicas(catalog, &spec, life);
             for (id, replica) in &mut replicas {
-                let cores = self.plan.cores();
-                let pin =
-                    self.moves.pin(*id, replica.pin, self.last.core_of(*id, cores), replica.core(cores));
+                let pin = self.moves.pin(*id, replica.pin, |pin| replica.core_with(pin, self.plan.cores()));
                 if pin != replica.pin {
                     Arc::make_mut(replica).pin = pin;
                 }
@@ -217,11 +215,12 @@ impl RouteMaker {
                     let id = ShardId { stream: life.uid, shard: ShardIndex(row.key.shard) };
                     if row.leader == node && row.quorum.is_none() {
                         // A shard whose pin is removed stays where it is.
-                        let core_of = |pin: Option<u16>| pin.map(|pin| CoreId(pin % self.plan.cores()));
-                        let current = self.plan.core_of(id);
-                        let target = core_of(row.pinned_core).or(current).unwrap_or(CoreId(0));
-                        let core = core_of(self.moves.pin(id, row.pinned_core, current, target));
-                        core.into_iter().for_each(|core| self.plan.pin(id, core));
+                        let (cores, current) =
+                            (self.plan.cores(), self.plan.core_of(id).unwrap_or(CoreId(0)));
+                        let core_of = |pin: Option<u16>| pin.map_or(current, |pin| CoreId(pin % cores));
+                        if let pin @ Some(_) = self.moves.pin(id, row.pinned_core, core_of) {
+                            self.plan.pin(id, core_of(pin));
+                        }
                         shards.push(id.shard);
                     }
                 }

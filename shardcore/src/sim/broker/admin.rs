@@ -139,7 +139,6 @@ impl Broker {
         for (core, order) in orders.0 {
             self.send(now, usize::from(core.0), ToCore::Logs([order].into()));
         }
-        self.pins.last = Arc::clone(&routes);
         self.broadcast(now, |_| ToCore::Routes(Arc::clone(&routes)));
     }
 

@@ -153,7 +153,7 @@ impl Core {
         let (env, hosts) = (&self.cx.env, &self.cx.hosts);
         let is_ready = |arrival: &mut Arrival| {
             let awaits_logs = arrival.parcel.as_ref().is_some_and(|parcel| !hosts.has_logs_of(parcel))
-                && env.routes.core_of(arrival.id.shard, env.cores) == Some(env.core)
+                && env.routes.owner(arrival.id.shard).is_some()
                 && env.now < arrival.until;
             env.routes.version >= arrival.routes_version && !awaits_logs
         };
