@@ -25,13 +25,13 @@ peer_layout!(enum Body {
     11 => Lagging { log },
     12 => Detached,
 });
-peer_layout!(struct Vote { replica, intact, ends, ceilings, time_ms });
+peer_layout!(struct Vote { replica, intact, starts, ends, ceilings, time_ms });
 peer_layout!(struct ReplicaId { 0 });
 peer_layout!(struct Position { term, end });
 peer_layout!(struct Status { round, time_ms, logs });
 peer_layout!(struct LogStatus { start, committed, barrier });
 peer_layout!(struct Ack { intact, round, logs });
-peer_layout!(struct LogAck { stored, synced, ceiling });
+peer_layout!(struct LogAck { start, stored, synced, ceiling });
 peer_layout!(struct Batch { term, offsets, content } if has_offsets);
 peer_layout!(enum Content { 0 => Records(bytes), 1 => Start, 2 => Skip });
 

@@ -14,7 +14,9 @@ use crate::peer::Peer;
 use crate::planted::Defect;
 use crate::promotion::Promotion;
 use crate::storage::{Storage, Ticket};
-use crate::{Ack, Assignment, Batch, Body, FollowerReport, Halt, LOGS, Output, Phase, Read, Session, Status};
+use crate::{
+    Ack, Assignment, Batch, Body, FollowerReport, Halt, LOGS, Output, Phase, Position, Read, Session, Status,
+};
 
 /// How long a write or read may go without progress before the leader stops serving.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +69,8 @@ pub struct Leader {
     handover: Handover,
     /// Where each log will start once its barrier is complete.
     trims: [Option<Offset>; LOGS],
+    /// The starts that a majority has stored.
+    pub stored_starts: [Offset; LOGS],
     /// When the commit of each log, and the confirmation, time out.
     deadlines: [Option<Tick>; LOGS + 1],
 }
@@ -96,6 +100,7 @@ impl Leader {
             reconfigured: None,
             handover: Handover::Idle,
             trims: [None; LOGS],
+            stored_starts: [Offset(0); LOGS],
             deadlines: [None; LOGS + 1],
         }
     }
@@ -282,8 +287,20 @@ impl Leader {
         {
             // The inherited start may rely on any inherited batch, so the first trim needs this barrier too.
             self.raise_barrier(inherited);
+            self.trims = std::array::from_fn(|log| self.missed_trim(log, inherited[log], storage));
             self.stage = Stage::Leading { inherited };
         }
+    }
+
+    /// The highest start among the votes, if it is above this replica's. A trim that reached a majority must outlive its leader.
+    fn missed_trim(&self, log: usize, inherited: Offset, storage: &Storage) -> Option<Offset> {
+        let history = &storage.logs[log].history;
+        // After a forced promotion, a voter's start may belong to a history that was abandoned.
+        let in_log = |start: &Position| {
+            start.end > history.first().end && start.end <= inherited && history.at(start.end) == *start
+        };
+        let starts = self.peers.iter().filter_map(Peer::counted_vote).map(|vote| vote.starts[log]);
+        starts.filter(in_log).map(|start| start.end).max()
     }
 
     /// Collects the votes again. A page that a source still sends must not reach the next promotion.
@@ -404,7 +421,9 @@ impl Leader {
             storage.commit(log, stored);
             self.deadlines[log] = None;
         }
-        if let Some(start) = self.trims[log] {
+        if let Some(start) = self.trims[log]
+            && (start <= storage.state.committed[log] || Defect::TrimAboveCommit.planted())
+        {
             let barrier = self.status.logs[log].barrier;
             storage.sync_to(log, barrier);
             if self.quorum(own, |ack| ack.logs[log].synced) >= barrier || Defect::TrimWithoutBarrier.planted()
@@ -413,6 +432,7 @@ impl Leader {
                 self.trims[log] = None;
             }
         }
+        self.stored_starts[log] = self.quorum(own, |ack| ack.logs[log].start);
         self.status.logs[log].committed = storage.state.committed[log];
         self.status.logs[log].start = storage.logs[log].history.first().end;
     }

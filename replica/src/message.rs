@@ -103,6 +103,7 @@ pub enum Body {
 pub struct Vote {
     pub replica: ReplicaId,
     pub intact: bool,
+    pub starts: [Position; LOGS],
     pub ends: [Position; LOGS],
     pub ceilings: [Offset; LOGS],
     /// The latest [`Status::time_ms`] that it has seen. This alone is not durable.
@@ -139,6 +140,8 @@ pub struct Ack {
 /// How much of the leader's log a replica holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogAck {
+    /// Its durable start.
+    pub start: Offset,
     pub stored: Offset,
     pub synced: Offset,
     /// Its durable ceiling.

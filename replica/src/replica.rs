@@ -169,6 +169,11 @@ impl Replica {
         self.storage.state.committed[log]
     }
 
+    /// The start that a majority has stored, so that no later leader serves anything below it. Only a leader knows it.
+    pub fn stored_start(&self, log: usize) -> Offset {
+        self.leader().map_or(Offset(0), |leader| leader.stored_starts[log])
+    }
+
     /// One past the last offset that clients may see. It exceeds the commit offset only under a lease.
     pub fn visible(&self, log: usize) -> Offset {
         self.committed(log).max(self.leader().map_or(Offset(0), |leader| leader.released[log]))
@@ -280,7 +285,7 @@ impl Replica {
         Some(round)
     }
 
-    /// Moves the start of a log to the batch boundary `start`, once a majority has synced everything committed so far, such as
+    /// Moves the start of a log to `start`, once a majority has synced everything committed so far, such as
     /// the copies that compaction made. Returns false if it is not serving, `start` is uncommitted or a trim is in progress.
     pub fn trim(&mut self, log: usize, start: Offset) -> bool {
         self.role.serving().is_some_and(|leader| leader.trim(log, start, &self.storage))

@@ -21,6 +21,9 @@ pub struct Log {
     pub synced: Offset,
     /// The end that the latest sync covers.
     syncing: Offset,
+    /// The start as of the latest sync, and as of the latest completed sync.
+    syncing_start: Position,
+    durable_start: Position,
     /// The sync that makes the latest truncation durable. Until then, completions may refer to dropped batches.
     pub cut: Ticket,
 }
@@ -53,7 +56,15 @@ impl Storage {
         let none = Ticket::default();
         let logs = histories.map(|history| {
             let start = history.first().end;
-            Log { settled: history.last().end, synced: start, syncing: start, cut: none, history }
+            Log {
+                settled: history.last().end,
+                synced: start,
+                syncing: start,
+                syncing_start: history.first(),
+                durable_start: history.first(),
+                cut: none,
+                history,
+            }
         });
         Storage {
             logs,
@@ -95,6 +106,7 @@ impl Storage {
             intact,
             ceilings,
             time_ms: self.time_ms,
+            starts: self.logs.each_ref().map(|log| log.durable_start),
             ends: self.logs.each_ref().map(|log| log.history.last()),
         }
     }
@@ -111,6 +123,7 @@ impl Storage {
             };
         // A synced batch is always below the ceiling, and this keeps the result on a batch boundary.
         LogAck {
+            start: self.logs[log].durable_start.end,
             stored: if stored <= self.durable.ceilings[log] { stored } else { *synced },
             synced: *synced,
             ceiling: self.durable.ceilings[log],
@@ -148,6 +161,7 @@ impl Storage {
         if start > history.first().end {
             history.trim(start);
             self.out.push(Output::Disk(DiskOp::Trim { log, start: history.first() }));
+            self.sync();
         }
     }
 
@@ -188,7 +202,7 @@ impl Storage {
             return;
         }
         for (log, ceiling) in self.logs.iter_mut().zip(&mut self.state.ceilings) {
-            log.syncing = log.history.last().end;
+            (log.syncing_start, log.syncing) = (log.history.first(), log.history.last().end);
             if log.syncing > Offset(0) {
                 ceiling.0 = ceiling.0.max(log.syncing.0.saturating_add(CEILING_STEP));
             }
@@ -200,7 +214,7 @@ impl Storage {
     pub fn synced(&mut self) {
         (self.done, self.durable) = (self.started, self.syncing);
         for log in &mut self.logs {
-            log.synced = log.syncing;
+            (log.durable_start, log.synced) = (log.syncing_start, log.syncing);
             log.settled = log.settled.max(log.synced);
         }
     }

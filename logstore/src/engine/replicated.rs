@@ -89,7 +89,7 @@ impl Engine {
         }
     }
 
-    /// Moves the start of a replicated log to a batch boundary that follows a batch of `term`. `Event::StartMoved` and
+    /// Moves the start of a replicated log to an offset that follows a record of `term`. `Event::StartMoved` and
     /// `Event::Saved` follow.
     ///
     /// # Panics

@@ -8,7 +8,7 @@ use felix_wire::peer_layout;
 use super::link::Purpose;
 
 /// The protocol versions that this release speaks.
-pub(super) const VERSIONS: Versions = Versions { oldest: 2, newest: 2 };
+pub(super) const VERSIONS: Versions = Versions { oldest: 3, newest: 3 };
 pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -68,6 +68,7 @@ fn replication_frames_survive_fuzzing() {
     let bodies = [
         Body::Fence,
         Body::Vote(Vote {
+            starts: [Position { term: Generation(1), end: Offset(1) }; 2],
             replica: ReplicaId(8),
             intact: true,
             ends: [start; 2],

@@ -1,5 +1,5 @@
 //! Converts between the protocol's batches and the log's. Scope: functions.
-//! Invariants: records are never copied here; bytes from a peer never panic.
+//! Invariants: records are copied only to cut a batch that a trim divides; bytes from a peer never panic.
 
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::Lineage;
@@ -68,6 +68,25 @@ pub(super) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record:
         encoder.push(0, &[]);
     }
     Ok(encoder.finish())
+}
+
+/// The part of a batch from `from` on. A log starts inside a batch after a trim, and a new replica gets only the rest.
+pub(super) fn suffix(batch: Batch, from: Offset) -> Batch {
+    if from <= batch.offsets.start || from >= batch.offsets.end {
+        return batch;
+    }
+    let mut content = batch.content.clone();
+    if let Content::Records(bytes) = &mut content {
+        let Ok(whole) = record::Batch::from_replica(bytes) else { return batch };
+        let count = whole.head().count - (from.0 - batch.offsets.start.0) as u32;
+        // A part of a batch cannot identify a retry of the whole, so it names no producer.
+        let head = BatchHead { base: from, count, producer: None, ..*whole.head() };
+        let rest = || whole.record_refs().filter(|record| record.offset >= from);
+        let mut encoder = Encoder::new(head, Epoch(0), rest().map(|record| record.payload.len()).sum());
+        rest().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
+        *bytes = encoder.finish().bytes().clone();
+    }
+    Batch { term: batch.term, offsets: from..batch.offsets.end, content }
 }
 
 /// Splits off the first part of a skip that is too long for one stored batch. Every replica splits at the same offsets.

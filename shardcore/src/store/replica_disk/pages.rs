@@ -10,7 +10,7 @@ use felix_logstore::record;
 use felix_replica::{Batch, Read};
 use felix_wire::id::{Generation, Offset};
 
-use super::batches::{size, to_replica};
+use super::batches::{size, suffix, to_replica};
 use super::{DiskEvent, IDLE_CAPACITY};
 use crate::store::replica_reads::Attempt;
 use crate::store::{LogAt, Store};
@@ -37,6 +37,7 @@ impl Page {
 
     fn extend(&mut self, batches: impl Iterator<Item = Batch>, bytes_max: usize) {
         for batch in batches {
+            let batch = suffix(batch, self.end());
             self.closed |= batch.offsets.start != self.end()
                 || (self.bytes > 0 && self.bytes + size(&batch) > bytes_max);
             if self.closed {
@@ -171,7 +172,7 @@ impl Pages {
                     Some(store.read_for_replica(self.at, from..tail_start, PAGE_BYTES - page.bytes));
                 continue;
             }
-            let first = self.tail.partition_point(|batch| batch.offsets.start < from);
+            let first = self.tail.partition_point(|batch| batch.offsets.end <= from);
             page.extend(self.tail.range(first..).cloned(), LAST_PAGE_BYTES);
             let Page { read, batches, .. } = self.reading.remove(index);
             self.reading.shrink_to_fit();
