@@ -449,6 +449,26 @@ impl Store {
         }
     }
 
+    /// Takes the next step towards starting a log at exactly `start`. Call it until the log starts there.
+    pub fn trim(&mut self, at: LogAt, start: Offset) {
+        let Some(log) = self.log(at).filter(|log| log.start() < start) else { return };
+        if log.is_replicated() {
+            self.move_start(at, start);
+        } else if log.durable_end() < start {
+            self.ask(at).make_durable(at.log);
+        } else {
+            self.ask(at).move_start(at.log, start);
+            self.roll_below(at, start);
+        }
+    }
+
+    /// Seals the active segment if it begins below `start`, because only sealed segments can be removed.
+    pub fn roll_below(&mut self, at: LogAt, start: Offset) {
+        if self.log(at).and_then(|log| log.open().next()).is_some_and(|open| open.base < start) {
+            self.ask(at).roll(at.log);
+        }
+    }
+
     /// Applies retention to the served logs. `limit` gives the offset that it must not pass, or `None` to skip a log.
     pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, limit: impl Fn(&Log) -> Option<Offset>) {
         for at in self.serving.keys() {

@@ -117,6 +117,8 @@ impl Features {
         GROUP_STATUS = (0, 0x0010_0000);
         /// Private: `stream_read` returns a record that is too large for JSON as a binary `group_records` page.
         LARGE_READS = (0, 0x0020_0000);
+        /// Private: serves `shard_stats` and `stream_trim`.
+        STREAM_EXTENT = (0, 0x0040_0000);
         /// Private: serves `count` on `group_ack`.
         GROUP_RANGES = (0, 0x4000_0000);
         /// Private: serves `group_list` and `key_list`.

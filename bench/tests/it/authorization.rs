@@ -16,7 +16,8 @@ const RESTRICTED: &str = "stream_shards cache_shards shard_owners publish publis
     publish_idempotent publish_if subscribe cache_put cache_get cache_delete cache_put_if cache_delete_if cache_watch \
     counter_add counter_get commit state_get group_poll group_ack group_nack group_extend group_dead_letter \
     group_dead_letters group_discard group_redrive group_seek group_describe group_delete group_join group_heartbeat \
-    group_leave group_members group_list key_list offset_for_time stream_read shard_inspect";
+    group_leave group_members group_list key_list offset_for_time stream_read shard_inspect \
+    shard_stats stream_trim";
 
 /// Every message type, so that a new request cannot be left out.
 fn message_types() -> impl Iterator<Item = &'static str> {
@@ -33,7 +34,7 @@ fn request(name: &str) -> Value {
         request[field] = json!("AAAA");
     }
     let numbers = "request_id shards at_micros version producer_id sequence expected_offset max_records offset \
-        attempts extend_ms delta instance session";
+        attempts extend_ms delta instance session before";
     numbers.split(' ').for_each(|field| request[field] = json!(1));
     // `key_list` has another kind of `from`.
     request["from"] = json!((name == "stream_read").then_some(0));

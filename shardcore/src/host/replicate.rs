@@ -308,11 +308,12 @@ impl Hosts {
                 }
             }
             Output::Disk(op) => {
-                if let (DiskOp::Trim { log, .. }, Some(store), false) =
-                    (&op, &mut self.shared.store, replica.serving)
-                    && LogRole::of(replica.stream.resource)[*log] != LogRole::Records
-                {
-                    fit_segments(store, files.logs[*log]);
+                if let (&DiskOp::Trim { log, start }, Some(store)) = (&op, &mut self.shared.store) {
+                    if LogRole::of(replica.stream.resource)[log] == LogRole::Records {
+                        store.roll_below(files.logs[log], start.end);
+                    } else if !replica.serving {
+                        fit_segments(store, files.logs[log]);
+                    }
                 }
                 replica.submit(op);
             }
@@ -367,6 +368,13 @@ impl Hosts {
         let protocol = replica.protocol.as_ref().filter(|protocol| {
             protocol.is_serving() && (0..LOGS).all(|log| protocol.committed(log) == protocol.ends()[log])
         })?;
+        // Records that an earlier leader trimmed must not reappear while this log adopts its start.
+        let (logs, store) = (replica.files.as_ref()?.logs, self.shared.store.as_ref()?);
+        if (0..LOGS).any(|log| {
+            store.log(logs[log]).is_some_and(|own| own.start() < protocol.history(log).first().end)
+        }) {
+            return None;
+        }
         let host = self
             .all
             .get_mut(&replica.id)

@@ -71,12 +71,19 @@ impl Hosts {
             match &mut host.machine {
                 Machine::Stream { records, groups } => {
                     records.handle_timeout(timeouts, &mut self.shared.cx(env));
+                    if records.is_trimming() {
+                        let protocol =
+                            host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
+                        let replicated = protocol.map(|protocol| protocol.stored_start(0));
+                        records.advance_trims(replicated, timeouts, &mut self.shared.cx(env));
+                    }
                     let Some(groups) = groups else { continue };
                     self.shared.groups(groups, env, |groups, cx| {
                         groups.handle_timeout(timeouts, records.records_end(), cx)
                     });
                     for (group, notice) in groups.take_notices() {
-                        report_notice(env, host.id, &group, notice);
+                        let trimmed = records.starts_at_trim(&self.shared.cx(env));
+                        report_notice(env, host.id, &group, notice, trimmed);
                     }
                     group_count += groups.counts().0;
                     polls += groups.counts().1;
@@ -146,12 +153,21 @@ impl Hosts {
     }
 }
 
-/// Logs and counts a loss or a rewind.
-fn report_notice(env: &Env, id: ShardId, group: &str, Notice { lost, rewind }: Notice) {
+/// Logs and counts a loss or a rewind. A loss to a trim was intended, so it is not counted.
+fn report_notice(env: &Env, id: ShardId, group: &str, Notice { lost, rewind }: Notice, trimmed: bool) {
     let Some(name) = env.routes.route(id.stream).map(|route| &route.name) else { return };
     let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
-    if !lost.is_empty() {
-        let (records, dead_letters) = (lost.records, lost.dead_letters);
+    let (records, dead_letters) = (lost.records, lost.dead_letters);
+    if !lost.is_empty() && trimmed {
+        tracing::info!(
+            stream,
+            shard,
+            group,
+            records,
+            dead_letters,
+            "a trim removed records that a group had not finished"
+        );
+    } else if !lost.is_empty() {
         env.counters.add(Counter::GroupRecordsLost, records);
         env.counters.add(Counter::GroupDeadLettersLost, dead_letters);
         tracing::warn!(

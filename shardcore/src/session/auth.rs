@@ -60,6 +60,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::LARGE_READS)
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
+    .union(Features::STREAM_EXTENT)
     .union(Features::LISTINGS);
 
 /// What is served only where there are folders for logs.
@@ -88,6 +89,7 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::LARGE_READS)
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
+    .union(Features::STREAM_EXTENT)
     .union(Features::LISTINGS);
 
 impl Session {

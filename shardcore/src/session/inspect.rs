@@ -16,6 +16,7 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Action, Cx, ListAction, Session, queue_request, write_error};
 use crate::access::Principal;
+use crate::id::ShardId;
 use crate::route::{Placing, place};
 use crate::shard::request::{Request, StreamRequest};
 use crate::snapshot::{Owner, StreamName};
@@ -56,7 +57,12 @@ pub(super) fn shard_inspect(
         queue_request(stream, granted.map(|()| placed), ask, answering, cx);
         return;
     }
-    let view = owner_view(owner, shards);
+    let mut view = owner_view(owner, shards);
+    if !view.serving
+        && cx.routes.cluster.replicas.contains_key(&ShardId { stream: route.uid, shard: m.shard })
+    {
+        view.role = "follower".into();
+    }
     Message::ShardInspectInfo(Box::new(ShardInspectInfo { view, request_id: m.request_id }))
         .encode_frame(stream.answers());
 }

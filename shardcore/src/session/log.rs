@@ -7,8 +7,8 @@
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{
     Change, Commit, CommitOk, CursorErrorReason, Message, OffsetValue, PageRecord, PublishIf, PublishOk,
-    PublishRefused, RefusalReason, StateValue, StreamRecord, StreamRecords, SubscribeCursorError,
-    encode_page,
+    PublishRefused, RefusalReason, ShardStatsInfo, StateValue, StreamRecord, StreamRecords, StreamTrimmed,
+    SubscribeCursorError, encode_page,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
@@ -25,7 +25,7 @@ use crate::access::Principal;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Placing, RouteError, place};
-use crate::shard::request::{ReadRecord, Reply, Request, StreamRequest};
+use crate::shard::request::{ReadRecord, Reply, Request, Stats, StreamRequest};
 
 /// An encoded commit: its event and its values must fit the frames that bring them to clients, as base64.
 const COMMIT_BYTES_MAX: usize = 11 << 20;
@@ -46,6 +46,8 @@ enum Answered {
     State,
     Records,
     Time,
+    Stats,
+    Trim,
     /// A page of keys of a cache.
     Keys,
     /// The width and generation of the shard.
@@ -111,6 +113,8 @@ fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
         Message::StateGet(m) => of!(m, StreamSubscribe, State, keyed(m.shard, Some(&m.entity_key[..]))),
         Message::StreamRead(m) => of!(m, StreamSubscribe, Records, Placing::Shard(m.shard)),
         Message::OffsetForTime(m) => of!(m, StreamSubscribe, Time, Placing::Shard(m.shard)),
+        Message::ShardStats(m) => of!(m, StreamSubscribe, Stats, Placing::Shard(m.shard)),
+        Message::StreamTrim(m) => of!(m, StreamManage, Trim, Placing::Shard(m.shard)),
         _ => None,
     }
 }
@@ -122,9 +126,14 @@ fn hand_on(
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
     let Wanted { right, name, by, request_id, of } = *wanted;
-    let granted = principal.stream(right, name, ()).map_err(Refusal::forbidden)?;
+    let granted = principal.stream(right, name, ()).or_else(|missing| match of {
+        // These reveal no records, and an operator needs them to choose where to trim.
+        Answered::Time | Answered::Stats => principal.inspects(name, false, ()).map_err(|_| missing),
+        _ => Err(missing),
+    });
+    let granted = granted.map_err(Refusal::forbidden)?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
-    if !route.is_durable() {
+    if !route.is_durable() && !matches!(of, Answered::Stats | Answered::Trim) {
         return Err(Refusal::invalid("this request needs a durable stream"));
     }
     // A declared width counts for every publish that is routed by its key (client-protocol 10.6).
@@ -179,6 +188,10 @@ fn understood(message: &Message<'_>, features: Features) -> Result<StreamRequest
         },
         // A record has whole milliseconds.
         Message::OffsetForTime(m) => StreamRequest::TimeOf { at_ms: m.at_micros.div_ceil(1_000) },
+        Message::ShardStats(m) => {
+            StreamRequest::Stats { from: m.from, end: m.end, records_max: m.max_records.unwrap_or(u64::MAX) }
+        }
+        Message::StreamTrim(m) => StreamRequest::Trim { before: m.before },
         _ => return Err(Refusal::invalid("not a request about a log")),
     })
 }
@@ -244,6 +257,28 @@ fn write_large_record(request_id: RequestId, record: &ReadRecord, out: &mut Byte
     encode_page((request_id, true), std::iter::once(record), out);
 }
 
+fn stream_record(record: &ReadRecord) -> StreamRecord<'static> {
+    StreamRecord {
+        offset: record.offset,
+        payload: record.payload.clone(),
+        publisher: None,
+        timestamp_micros: record.timestamp_ms.saturating_mul(1_000),
+    }
+}
+
+fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
+    let Stats { start, tail, bytes, disk_bytes, records, next: next_offset } = stats;
+    Message::ShardStatsInfo(ShardStatsInfo {
+        start,
+        tail,
+        bytes,
+        disk_bytes,
+        records,
+        next_offset,
+        request_id,
+    })
+}
+
 /// Writes the answer of a request about a log. False when it is the answer of another one.
 pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMut) -> bool {
     let request_id = told.request_id;
@@ -277,13 +312,7 @@ pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMu
                 write_large_record(request_id, record, out);
                 return true;
             }
-            let record = |record: &ReadRecord| StreamRecord {
-                offset: record.offset,
-                payload: record.payload.clone(),
-                publisher: None,
-                timestamp_micros: record.timestamp_ms.saturating_mul(1_000),
-            };
-            let records = records.iter().map(record).collect();
+            let records = records.iter().map(stream_record).collect();
             Message::StreamRecords(StreamRecords { records, next_offset: *next, request_id })
         }
         (Answered::Records, Reply::Cursor { too_old, requested, available }) => {
@@ -293,6 +322,10 @@ pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMu
         }
         (Answered::Time, Reply::TimeOf(offset)) => {
             Message::OffsetValue(OffsetValue { offset: *offset, request_id })
+        }
+        (Answered::Stats, Reply::Stats(stats)) => stats_info(**stats, request_id),
+        (Answered::Trim, &Reply::Trimmed(start)) => {
+            Message::StreamTrimmed(StreamTrimmed { start, request_id })
         }
         (Answered::Keys, Reply::Keys(page)) => listed(page, request_id),
         (Answered::Inspect(shards, generation), Reply::Ends { end, .. }) => {

@@ -118,6 +118,8 @@ pub struct Shard {
     requests: Option<Box<Requests>>,
     /// What was appended since the host last took this.
     pub appended: Traffic,
+    /// The highest offset that a trim has requested since the shard opened.
+    trimmed_to: Offset,
 }
 
 impl Shard {
@@ -137,6 +139,7 @@ impl Shard {
             snapshots: Snapshots::default(),
             requests: None,
             appended: Traffic::default(),
+            trimmed_to: Offset(0),
         }
     }
 
@@ -314,7 +317,7 @@ impl Shard {
         appended.ok()
     }
 
-    /// Retention moved the start of its log.
+    /// Retention or a trim moved the start of its log.
     pub fn log_start_moved(&mut self, start: Offset) {
         self.numbers.forget_below(start);
         if let Some(requests) = &mut self.requests {
@@ -326,7 +329,7 @@ impl Shard {
     pub fn start(&self, store: Option<&Store>) -> Offset {
         match self.log.as_ref().zip(store) {
             Some((log, store)) => log.start(store),
-            None => self.ring.start(),
+            None => self.ring.start().max(self.trimmed_to),
         }
     }
 

@@ -1,12 +1,15 @@
-//! Requests about the records of a durable shard: atomic commits, conditional publishes, state reads, pages of the log
-//! and offsets by time. Sans-io. Scope: one per shard that has had such a request. Owns: reads in flight, and the state.
+//! Requests about the records of a durable shard: atomic commits, conditional publishes, state reads, pages of the log,
+//! offsets by time, statistics and trims. Sans-io. Scope: one per shard that has had such a request.
+//! Owns: reads and trims in flight, and the state.
 //! Invariants: a condition is checked against everything appended so far, and its result is sent when that is committed;
 //! reads see only committed records.
 //! Not here: plain publishes (`super`), waiting writes (`log`), what a commit does to keys (`projection::commit`).
 
 mod page;
 mod state;
+mod stats;
 mod time;
+mod trim;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,7 +34,9 @@ use crate::projection::commit::record::event_of;
 use crate::store::{PageFor, PageReader};
 use page::PageRead;
 use state::{Looked, ShardState, StateRead};
+use stats::CountRead;
 use time::TimeRead;
+use trim::PendingTrim;
 
 /// Reads under way; more are refused.
 const READS_MAX: usize = 1_024;
@@ -48,6 +53,7 @@ struct Reading {
 enum What {
     Page(PageRead),
     Time(TimeRead),
+    Count(CountRead),
     State(StateRead),
 }
 
@@ -67,22 +73,27 @@ enum Step {
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     reads: Slab<Reading>,
+    trims: Vec<PendingTrim>,
     pub state: ShardState,
 }
 
 impl Shard {
     /// Handles a request. Afterwards `flush` must run.
     pub fn request(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
-        if *request == StreamRequest::Ends {
-            let (start, end) = (self.start(cx.store.as_deref()), self.records_end());
-            return self.instance.reply(requester, Reply::Ends { start, end }, cx.out);
+        if self.log.is_some() {
+            self.requests.get_or_insert_default();
         }
-        if self.log.is_none() || cx.store.is_none() {
-            let why = Arc::from("this request needs a durable stream");
-            return self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);
-        }
-        self.requests.get_or_insert_default();
         match &*request {
+            StreamRequest::Ends => {
+                let (start, end) = (self.start(cx.store.as_deref()), self.records_end());
+                self.instance.reply(requester, Reply::Ends { start, end }, cx.out);
+            }
+            StreamRequest::Stats { .. } => self.report_stats(requester, request, cx),
+            StreamRequest::Trim { before } => self.trim(requester, *before, cx),
+            _ if self.log.is_none() || cx.store.is_none() => {
+                let why = Arc::from("this request needs a durable stream");
+                self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);
+            }
             StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => {
                 let write = Parked { asker: requester, ask: Request::Stream(request), since: cx.now };
                 let queued = self.log.as_ref().is_some_and(ShardLog::has_parked);
@@ -94,7 +105,6 @@ impl Shard {
             StreamRequest::State { .. } => self.read_state(requester, request, cx),
             StreamRequest::Read { .. } => self.read_records(requester, request, cx),
             StreamRequest::TimeOf { .. } => self.find_time(requester, request, cx),
-            StreamRequest::Ends => {}
         }
     }
 
@@ -207,9 +217,12 @@ impl Shard {
         }
     }
 
-    /// Fails the reads in flight, because the shard is closing.
+    /// Fails the reads and trims in flight, because the shard is closing.
     pub(super) fn end_reads(&mut self, why: Ending, out: &mut Outputs) {
         let Some((requests, log)) = self.requests.take().zip(self.log.as_ref()) else { return };
+        for trim in &requests.trims {
+            Writer::Request(trim.requester).fail(&self.instance, Failure::Closed(why), out);
+        }
         for (_, read) in requests.reads {
             log.reject(read.requester, Request::Stream(read.request), Failure::Closed(why), out);
         }
@@ -270,6 +283,7 @@ impl Shard {
         let Some(reading) = requests.reads.get_mut(slot) else { return };
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
+            What::Count(count) => count.take(read),
             What::Time(time) => match time.use_index(self.log.as_ref().map(ShardLog::at), cx) {
                 true => time.step(),
                 false => time.take(read, end),

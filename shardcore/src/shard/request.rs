@@ -81,6 +81,23 @@ pub enum StreamRequest {
     TimeOf { at_ms: u64 },
     /// Where the records begin and end.
     Ends,
+    /// The shard's offsets and size, and a count of the records in `from..end`.
+    Stats { from: Offset, end: Offset, records_max: u64 },
+    /// Removes the records below `before`.
+    Trim { before: Offset },
+}
+
+/// A shard's offsets and size, and the result of a count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stats {
+    pub start: Offset,
+    pub tail: Offset,
+    pub bytes: u64,
+    /// `None` in memory.
+    pub disk_bytes: Option<u64>,
+    pub records: u64,
+    /// Where counting continues.
+    pub next: Offset,
 }
 
 /// A request for a page of keys.
@@ -245,7 +262,11 @@ impl StreamRequest {
             StreamRequest::Commit { record, .. } => record.len(),
             StreamRequest::PublishIf { records, .. } => records.encoded_len(),
             StreamRequest::State { key } => key.len(),
-            StreamRequest::Read { .. } | StreamRequest::TimeOf { .. } | StreamRequest::Ends => 0,
+            StreamRequest::Read { .. }
+            | StreamRequest::TimeOf { .. }
+            | StreamRequest::Ends
+            | StreamRequest::Stats { .. }
+            | StreamRequest::Trim { .. } => 0,
         }
     }
 }
@@ -314,6 +335,9 @@ pub enum Reply {
         start: Offset,
         end: Offset,
     },
+    Stats(Box<Stats>),
+    /// The start after a trim.
+    Trimmed(Offset),
     Refused(RequestRefused),
 }
 

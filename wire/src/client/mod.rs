@@ -12,6 +12,7 @@ pub mod cache;
 pub mod commit;
 pub mod counter;
 pub mod events;
+pub mod extent;
 pub mod group;
 mod incarnation;
 pub mod inspect;
@@ -47,6 +48,7 @@ pub use cache::{
 pub use commit::{Change, Commit, CommitOk, StateGet, StateValue};
 pub use counter::{CounterAdd, CounterGet, CounterValue};
 pub use events::{Event, EventBatch, EventIter, encode_shared_head};
+pub use extent::{ShardStats, ShardStatsInfo, StreamTrim, StreamTrimmed};
 pub use group::{
     GroupDeadLetterList, GroupDeleted, GroupExtend, GroupExtended, GroupInfo, GroupNack, GroupOffset,
     GroupPoll, GroupPosition, GroupRecord, GroupRecords, GroupRequest, GroupSeek,
@@ -312,6 +314,14 @@ messages! {
     StreamRead(StreamRead<'a>) = "stream_read";
     /// A page of records.
     StreamRecords(StreamRecords<'a>) = "stream_records";
+    /// Asks for a shard's offsets and size, and counts its records.
+    ShardStats(ShardStats<'a>) = "shard_stats";
+    /// A shard's offsets and size.
+    ShardStatsInfo(ShardStatsInfo) = "shard_stats_info";
+    /// Removes a shard's records below an offset.
+    StreamTrim(StreamTrim<'a>) = "stream_trim";
+    /// A shard's start after a trim.
+    StreamTrimmed(StreamTrimmed) = "stream_trimmed";
     /// Asks how a shard is doing.
     ShardInspect(ShardInspect<'a>) = "shard_inspect";
     /// How a shard is doing.

@@ -1,0 +1,93 @@
+//! A shard's offsets and size, and the number of records in a range. Sans-io. Scope: one [`CountRead`] per request.
+//! Invariants: offsets without a record are not counted; a request reads one page of the log at most.
+
+use felix_logstore::limits::BLOCK;
+use felix_logstore::log::Log;
+use felix_logstore::record::{Batch, BatchKind};
+use felix_wire::id::Offset;
+
+use super::{Reading, Step, What};
+use crate::id::Requester;
+use crate::shard::mail::PageLoss;
+use crate::shard::request::{Reply, RequestRefused, Stats, StreamRequest};
+use crate::shard::{Shard, ShardCx};
+
+/// Bytes of the log that one request reads.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// A count that waits for its page.
+#[derive(Debug)]
+pub(super) struct CountRead {
+    stats: Stats,
+    until: Offset,
+    records_max: u64,
+}
+
+impl Shard {
+    pub(super) fn report_stats(
+        &mut self,
+        requester: Requester,
+        request: Box<StreamRequest>,
+        cx: &mut ShardCx<'_>,
+    ) {
+        let StreamRequest::Stats { from, end, records_max } = *request else { return };
+        let start = self.start(cx.store.as_deref());
+        let tail = self.records_end().max(start);
+        let log = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.log(at));
+        let bytes = if start == tail { 0 } else { log.map_or(self.ring.bytes() as u64, used_bytes) };
+        let from = self.after_gap(from.max(start)).unwrap_or(from.max(start));
+        let stats =
+            Stats { start, tail, bytes, disk_bytes: log.map(Log::disk_bytes), records: 0, next: from };
+        let mut count = CountRead { stats, until: end.min(tail), records_max };
+        if log.is_some() && from < count.until && records_max > 0 {
+            let step = Step::Read { from, until: count.until, bytes_max: PAGE_BYTES };
+            return self.begin_read(Reading { requester, request, what: What::Count(count) }, step, cx);
+        }
+        // In memory, every offset has a record.
+        count.add(tail);
+        self.instance.reply(requester, Reply::Stats(Box::new(count.stats)), cx.out);
+    }
+}
+
+impl CountRead {
+    pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>) -> Step {
+        match read {
+            Ok([]) => self.stats.next = self.until,
+            Ok(batches) => {
+                for head in batches.iter().map(Batch::head) {
+                    if self.stats.records == self.records_max {
+                        break;
+                    }
+                    self.stats.next = self.stats.next.max(head.base.min(self.until));
+                    match head.kind {
+                        BatchKind::Data | BatchKind::Commit => self.add(head.end()),
+                        BatchKind::Skip | BatchKind::GenerationStart => {
+                            self.stats.next = head.end().min(self.until);
+                        }
+                    }
+                }
+            }
+            Err(PageLoss::TooOld(start)) => (self.stats.start, self.stats.next) = (start, start),
+            Err(PageLoss::Damaged { from, next }) => {
+                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
+            }
+            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
+        }
+        Step::Done(Reply::Stats(Box::new(self.stats)))
+    }
+
+    /// Counts consecutive records from the current position up to `end`.
+    fn add(&mut self, end: Offset) {
+        let Stats { records, next, .. } = &mut self.stats;
+        let count = end.min(self.until).0.saturating_sub(next.0).min(self.records_max - *records);
+        *records += count;
+        next.0 += count;
+    }
+}
+
+/// Bytes written to the segments that still hold records.
+fn used_bytes(log: &Log) -> u64 {
+    let sealed = log.sealed().filter(|sealed| sealed.end.offset > log.start());
+    let sealed: u64 = sealed.map(|sealed| sealed.end.byte.saturating_sub(BLOCK)).sum();
+    sealed + log.open_bytes().saturating_sub(BLOCK * log.open().count() as u64)
+}

@@ -1,0 +1,87 @@
+//! Trims that an operator requests. Sans-io. Scope: part of [`Shard`].
+//! Invariants: no record at or after the requested offset is removed; the reply leaves only when the new start is durable,
+//! and on a majority of the replicas.
+//! Not here: retention (`host::timers`), how replicas agree on a start (`felix_replica`).
+
+use felix_runtime::clock::Tick;
+use felix_wire::id::Offset;
+
+use crate::id::Requester;
+use crate::shard::log::{Failure, Timeouts, Writer};
+use crate::shard::request::{Reply, RequestRefused};
+use crate::shard::{Shard, ShardCx};
+use crate::store::NotWritten;
+
+/// Trims that may wait at one shard.
+const TRIMS_MAX: usize = 64;
+
+/// A trim whose new start is not durable yet.
+#[derive(Debug)]
+pub(super) struct PendingTrim {
+    pub requester: Requester,
+    before: Offset,
+    since: Tick,
+}
+
+impl Shard {
+    pub(super) fn trim(&mut self, requester: Requester, before: Offset, cx: &mut ShardCx<'_>) {
+        let end = self.ring.end();
+        if before > end {
+            let why = format!("offset {before} is past the end; the next offset is {end}");
+            return self.instance.refuse(requester, RequestRefused::Invalid(why.into()), cx.out);
+        }
+        let Some(log) = &self.log else {
+            self.trimmed_to = self.trimmed_to.max(before);
+            // Records that a current subscriber still waits for stay in the ring, but no new subscriber sees them.
+            while self.ring.evict_oldest(self.pin().min(before)) > 0 {}
+            return self.instance.reply(requester, Reply::Trimmed(self.start(None)), cx.out);
+        };
+        if log.is_stopped() {
+            return self.instance.refuse(requester, RequestRefused::NotWritten(NotWritten::Stopped), cx.out);
+        }
+        let trims = &mut self.requests.get_or_insert_default().trims;
+        if trims.len() >= TRIMS_MAX {
+            return self.instance.refuse(requester, RequestRefused::Overloaded, cx.out);
+        }
+        trims.push(PendingTrim { requester, before, since: cx.now });
+        self.trimmed_to = self.trimmed_to.max(before);
+        self.request_start(before, cx);
+    }
+
+    /// Whether [`Shard::advance_trims`] has work to do.
+    pub fn is_trimming(&self) -> bool {
+        self.requests.as_ref().is_some_and(|requests| !requests.trims.is_empty())
+    }
+
+    /// Whether a trim, rather than retention, put the start where it is.
+    pub fn starts_at_trim(&self, cx: &ShardCx<'_>) -> bool {
+        self.trimmed_to >= self.start(cx.store.as_deref())
+    }
+
+    /// Replies to the trims that are complete or have timed out, and continues the others. `replicated` is the start that a
+    /// majority has stored, if the shard has replicas.
+    pub fn advance_trims(&mut self, replicated: Option<Offset>, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+        let start = self.start(cx.store.as_deref());
+        let Some(requests) = &mut self.requests else { return };
+        requests.trims.retain(|trim| {
+            if trim.before <= start.min(replicated.unwrap_or(start)) {
+                self.instance.reply(trim.requester, Reply::Trimmed(start), cx.out);
+            } else if cx.now.saturating_since(trim.since) >= timeouts.commit {
+                Writer::Request(trim.requester).fail(&self.instance, Failure::TimedOut, cx.out);
+            } else {
+                return true;
+            }
+            false
+        });
+        // The store ignores a request while the records are not synced or another trim is in progress.
+        if let Some(before) = requests.trims.iter().map(|trim| trim.before).max() {
+            self.request_start(before, cx);
+        }
+    }
+
+    fn request_start(&self, start: Offset, cx: &mut ShardCx<'_>) {
+        if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) {
+            store.trim(at, start);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Measuring and trimming one shard of a stream, behind `Features::STREAM_EXTENT`.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use super::json;
+use crate::id::{Offset, RequestId, ShardIndex};
+
+/// `shard_stats`. It also counts the records in `from..end`, which is empty by default.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardStats<'a> {
+    /// Tenant.
+    #[serde(borrow)]
+    pub tenant_id: Cow<'a, str>,
+    /// Namespace.
+    #[serde(borrow)]
+    pub namespace: Cow<'a, str>,
+    /// Stream.
+    #[serde(borrow)]
+    pub stream: Cow<'a, str>,
+    /// Shard.
+    pub shard: ShardIndex,
+    /// The first offset to count.
+    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+    pub from: Offset,
+    /// Stop counting before this offset.
+    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+    pub end: Offset,
+    /// Stop counting after this many records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_records: Option<u64>,
+    /// The request, echoed by its response.
+    pub request_id: RequestId,
+}
+
+/// `shard_stats_info`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardStatsInfo {
+    /// The oldest available offset.
+    pub start: Offset,
+    /// One past the last committed record.
+    pub tail: Offset,
+    /// Bytes stored for the records, including their headers.
+    pub bytes: u64,
+    /// The size of the leader's segment files; absent for an in-memory stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
+    /// Records counted. One response covers a few megabytes of the log at most.
+    pub records: u64,
+    /// Where counting continues.
+    pub next_offset: Offset,
+    /// The request that this responds to.
+    pub request_id: RequestId,
+}
+
+/// `stream_trim`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamTrim<'a> {
+    /// Tenant.
+    #[serde(borrow)]
+    pub tenant_id: Cow<'a, str>,
+    /// Namespace.
+    #[serde(borrow)]
+    pub namespace: Cow<'a, str>,
+    /// Stream.
+    #[serde(borrow)]
+    pub stream: Cow<'a, str>,
+    /// Shard.
+    pub shard: ShardIndex,
+    /// Remove every record below this offset.
+    pub before: Offset,
+    /// The request, echoed by its response.
+    pub request_id: RequestId,
+}
+
+/// `stream_trimmed`: the new start is durable, and on a majority of the replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamTrimmed {
+    /// The oldest available offset.
+    pub start: Offset,
+    /// The request that this responds to.
+    pub request_id: RequestId,
+}
