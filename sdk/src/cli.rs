@@ -19,6 +19,7 @@ mod init;
 mod inspect;
 mod interrupt;
 mod keys;
+mod moment;
 mod named;
 mod nouns;
 mod output;
@@ -38,7 +39,7 @@ use felix_wire::input::manual::Manual;
 use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
 use self::nouns::{
-    Context, cache, cluster, commit, counter, group, idp, key, namespace, node, placement, rbac, shard,
+    Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
     signing_key, stream, tenant, token,
 };
 use self::output::Format;
@@ -96,6 +97,9 @@ enum Command {
     /// Consume a stream as a queue, and manage consumer groups
     #[command(subcommand)]
     Group(group::Verb),
+    /// List live subscriptions
+    #[command(subcommand)]
+    Subscription(live::SubscriptionVerb),
     /// Atomically append an event and update keyed state
     Commit(commit::CommitArgs),
     /// Read the keyed state written by commits
@@ -186,6 +190,7 @@ impl Command {
             Command::Cache(verb) => verb.run(&context(settings()?)),
             Command::Counter(verb) => verb.run(&context(settings()?)),
             Command::Group(verb) => verb.run(&context(settings()?)),
+            Command::Subscription(verb) => verb.run(&context(settings()?)),
             Command::Commit(args) => args.run(&context(settings()?)),
             Command::State(verb) => verb.run(&context(settings()?)),
             Command::Shard(verb) => verb.run(&context(settings()?)),
@@ -209,6 +214,7 @@ impl Command {
             Command::Cache(verb) => verb.output().output,
             Command::Counter(verb) => verb.output().output,
             Command::Group(verb) => verb.output().output,
+            Command::Subscription(verb) => verb.output().output,
             Command::Commit(args) => args.output.output,
             Command::State(verb) => verb.output().output,
             Command::Shard(verb) => verb.output().output,

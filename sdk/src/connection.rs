@@ -56,6 +56,7 @@ fn client_features() -> Features {
         .union(Features::LARGE_READS)
         .union(Features::GROUP_LEASES)
         .union(Features::GROUP_RANGES)
+        .union(Features::STREAM_EXTENT)
         .union(Features::LISTINGS)
 }
 

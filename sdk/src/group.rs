@@ -470,6 +470,30 @@ impl Group {
         Ok(positions)
     }
 
+    /// Like [`Group::create`], but starts each shard at its first record appended at or after a time.
+    ///
+    /// # Errors
+    /// As [`Group::create`] and [`Log::offset_since`].
+    pub async fn create_since(&self, at: SystemTime) -> Result<Vec<GroupPosition>, RequestError> {
+        let mut positions = Vec::new();
+        for shard in 0..self.shard_count().await? {
+            positions.push(self.seek_to(shard, self.position_since(shard, at).await?, true).await?);
+        }
+        Ok(positions)
+    }
+
+    /// Like [`Group::seek`], to the shard's first record appended at or after a time, or to its end if there is none.
+    ///
+    /// # Errors
+    /// As [`Group::seek`] and [`Log::offset_since`].
+    pub async fn seek_since(&self, shard: u32, at: SystemTime) -> Result<GroupPosition, RequestError> {
+        self.seek(shard, self.position_since(shard, at).await?).await
+    }
+
+    async fn position_since(&self, shard: u32, at: SystemTime) -> Result<SeekTo, RequestError> {
+        Log::of(self.place.clone()).offset_since(shard, at).await.map(SeekTo::Offset)
+    }
+
     /// Moves the group's position on one shard and cancels its current claims.
     ///
     /// # Errors

@@ -89,7 +89,7 @@ pub use group::listing::{GroupListing, GroupSummary};
 pub use group::status::GroupStatus;
 pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
 pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
-pub use log::{Log, LogRecord, Page, PageLimits, Target};
+pub use log::{Log, LogRecord, Page, PageLimits, ShardStats, Target};
 pub use name::StreamName;
 pub use publish::{AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt};
 pub use request::{ConditionError, ReadError, RequestError};

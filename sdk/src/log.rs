@@ -3,6 +3,8 @@
 //! Invariants: a write whose outcome is unknown is not sent again: that it is there would look like another's write.
 //! Not here: publishing without conditions (`publish`), following (`subscribe`).
 
+mod extent;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -25,7 +27,10 @@ use crate::publish::Published;
 use crate::request::{Ask, ConditionError, Place, ReadError, Repeat, RequestError, Said};
 use crate::state::{check, checked_shard};
 
-/// A handle for paged reads and conditional publishes on a durable stream. Clones share their state.
+pub use extent::ShardStats;
+
+/// A handle for statistics and trims of a stream, and for paged reads and conditional publishes if it is durable. Clones
+/// share their state.
 #[derive(Clone)]
 pub struct Log {
     place: Arc<Place>,

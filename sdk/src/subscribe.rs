@@ -13,6 +13,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use felix_wire::client::{Event as WireEvent, EventBatch, ShardKind, StartPosition};
@@ -23,10 +24,11 @@ use tokio::task::JoinSet;
 
 use crate::client::Shared;
 use crate::debug::debug_fields;
-use crate::error::{Error, SubscribeError};
-use crate::leaders::Leaders;
+use crate::error::{CursorReason, Error, SubscribeError};
 use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
+use crate::log::Log;
 use crate::name::StreamName;
+use crate::request::{Place, RequestError};
 use cursor::Cursor;
 pub use progress::{Item, Notice, ShardProgress};
 use reader::{Outlet, Reader};
@@ -93,12 +95,36 @@ pub struct Gap {
     pub to: Option<Offset>,
 }
 
+/// A start that has to be looked up in each shard.
+#[derive(Debug, Clone, Copy)]
+enum Lookup {
+    Since(SystemTime),
+    Last(u64),
+}
+
+impl Lookup {
+    async fn offset(self, log: &Log, shard: u32) -> Result<Offset, SubscribeError> {
+        let found = match self {
+            Lookup::Since(at) => log.offset_since(shard, at).await,
+            Lookup::Last(records) => log.offset_of_last(shard, records).await,
+        };
+        found.map_err(|error| {
+            SubscribeError::Open(match error {
+                RequestError::Refused(refusal) => Error::Refused(refusal),
+                RequestError::Unavailable(error) => error,
+                other => Error::config(other.to_string()),
+            })
+        })
+    }
+}
+
 /// Options for a subscription.
 #[must_use = "a builder does nothing until `open`"]
 pub struct SubscribeBuilder {
     shared: Arc<Shared>,
     stream: StreamName,
     start: Start,
+    lookup: Option<Lookup>,
     incarnation: Option<u64>,
     shards: Shards,
     buffer_bytes: u32,
@@ -112,6 +138,7 @@ impl SubscribeBuilder {
             shared,
             stream,
             start: Start::default(),
+            lookup: None,
             incarnation: None,
             shards: Shards::default(),
             buffer_bytes: SUBSCRIPTION_BUFFER_BYTES,
@@ -120,7 +147,19 @@ impl SubscribeBuilder {
 
     /// Where to begin; [`Start::Latest`] by default.
     pub fn from(mut self, start: Start) -> Self {
-        self.start = start;
+        (self.start, self.lookup) = (start, None);
+        self
+    }
+
+    /// Begins each shard at its first record appended at or after a time. Needs a durable stream.
+    pub fn since(mut self, at: SystemTime) -> Self {
+        self.lookup = Some(Lookup::Since(at));
+        self
+    }
+
+    /// Begins each shard with its last `records` records, or with all of them if it has fewer.
+    pub fn last(mut self, records: u64) -> Self {
+        self.lookup = Some(Lookup::Last(records));
         self
     }
 
@@ -150,8 +189,8 @@ impl SubscribeBuilder {
     /// [`SubscribeError::UnknownStream`], [`SubscribeError::UnknownShard`], [`SubscribeError::Cursor`] for an offset
     /// out of range, or the broker's error.
     pub async fn open(self) -> Result<Subscription, SubscribeError> {
-        let name = self.shared.resolve(self.stream)?;
-        let leaders = Leaders::new(self.shared, name, ShardKind::Stream);
+        let place = Place::new(self.shared, self.stream, ShardKind::Stream)?;
+        let (leaders, log) = (place.leaders.clone(), Log::of(place));
         let route = leaders.route().await.map_err(|error| {
             if error.is_code(&ErrorCode::NotFound) {
                 SubscribeError::UnknownStream
@@ -170,15 +209,25 @@ impl SubscribeBuilder {
         let mut opening = JoinSet::new();
         let gate = Arc::new(Semaphore::new(OPENING_MAX));
         for shard in wanted {
-            let outlet =
-                Outlet { queue: queue.clone(), budget: budget.clone(), budget_bytes: self.buffer_bytes };
-            let mut cursor = cursor_for(shard, &self.start);
-            cursor.enter(self.incarnation);
-            let reader = Reader::new(leaders.clone(), shard, cursor, outlet);
-            let gate = gate.clone();
+            let (leaders, queue, budget) = (leaders.clone(), queue.clone(), budget.clone());
+            let open = move |mut cursor: Cursor| {
+                let outlet =
+                    Outlet { queue: queue.clone(), budget: budget.clone(), budget_bytes: self.buffer_bytes };
+                cursor.enter(self.incarnation);
+                Reader::new(leaders.clone(), shard, cursor, outlet).open()
+            };
+            let (gate, log, cursor) = (gate.clone(), log.clone(), cursor_for(shard, &self.start));
             opening.spawn(async move {
                 let _turn = gate.acquire().await;
-                reader.open().await
+                let Some(lookup) = self.lookup else { return open(cursor).await };
+                match open(Cursor::new(shard, StartPosition::Offset(lookup.offset(&log, shard).await?))).await
+                {
+                    // The offset was removed after the lookup, so everything that is left is wanted.
+                    Err(SubscribeError::Cursor { reason: CursorReason::TooOld, .. }) => {
+                        open(Cursor::new(shard, StartPosition::Earliest)).await
+                    }
+                    opened => opened,
+                }
             });
         }
         drop(queue);

@@ -10,6 +10,7 @@ pub mod counter;
 pub mod group;
 pub mod idp;
 pub mod key;
+pub mod live;
 pub mod namespace;
 pub mod node;
 pub mod placement;
@@ -22,6 +23,8 @@ pub mod signing_key;
 pub mod stream;
 pub mod tenant;
 pub mod token;
+
+use std::ops::Range;
 
 use super::api::{Answer, Api};
 use super::failure::{Failure, Kind, Outcome};
@@ -38,6 +41,20 @@ pub struct Context {
 fn show_created<T: serde::Serialize>(format: Format, answer: &Answer<T>) -> Outcome {
     remark(if answer.created { "created" } else { "already exists with these settings" });
     format.one(&answer.document)
+}
+
+/// The shard that `--shard` names, or else all of them. An offset applies to one shard only.
+fn selected_shards(shards: u32, named: Option<u32>, by_offset: bool) -> Outcome<Range<u32>> {
+    match named {
+        Some(shard) if shard >= shards => {
+            Err(Failure::usage(format!("there is no shard {shard}; the stream has {shards} shards")))
+        }
+        Some(shard) => Ok(shard..shard + 1),
+        None if shards > 1 && by_offset => {
+            Err(Failure::usage(format!("the stream has {shards} shards: name one with --shard")))
+        }
+        None => Ok(0..shards),
+    }
 }
 
 /// A table cell with a list of names, or a dash.

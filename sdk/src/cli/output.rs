@@ -246,7 +246,7 @@ fn flattened(value: &Value) -> Vec<(String, String)> {
 }
 
 /// A value in a table.
-fn cell(value: &Value) -> String {
+pub fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),

@@ -8,18 +8,20 @@ mod remarks;
 mod render;
 
 use std::io::{self, BufWriter, Write};
+use std::time::SystemTime;
 
 use clap::Args;
 use felix_wire::id::Offset;
+use felix_wire::input;
 
 use self::remarks::Remarks;
 pub use self::render::Rendering;
 use super::connect::connect;
 use super::failure::{Failure, Kind, Outcome, output_failed};
-use super::interrupt;
 use super::named::Named;
 use super::output::{output_closed, remark, warn_of_skipped};
 use super::settings::Settings;
+use super::{interrupt, moment};
 use crate::error::SubscribeError;
 use crate::subscribe::{Event, Item, Shards, Start, Subscription};
 
@@ -33,6 +35,12 @@ pub struct SubArgs {
     /// Where to start: latest, earliest or an offset
     #[arg(long, default_value = "latest", value_parser = start)]
     from: Start,
+    /// Start at a time: 10m (ago), 2026-03-01 or RFC 3339 (UTC without a zone). Needs a durable stream
+    #[arg(long, value_name = "TIME", value_parser = moment::past, conflicts_with_all = ["from", "last"])]
+    since: Option<SystemTime>,
+    /// Start with this many of the newest records of each shard
+    #[arg(long, value_name = "RECORDS", value_parser = input::number, conflicts_with = "from")]
+    last: Option<u64>,
     /// Only this shard
     #[arg(long)]
     shard: Option<u32>,
@@ -74,7 +82,12 @@ impl SubArgs {
         let opened = async {
             let client = connect(settings).await?;
             let shards = self.shard.map_or(Shards::All, Shards::One);
-            let builder = client.subscribe(self.stream.as_str()).from(self.from.clone()).shards(shards);
+            let builder = client.subscribe(self.stream.as_str()).shards(shards);
+            let builder = match (self.since, self.last) {
+                (Some(at), _) => builder.since(at),
+                (_, Some(records)) => builder.last(records),
+                _ => builder.from(self.from.clone()),
+            };
             let opening = async { Ok(builder.open().await?) };
             let subscription = Named::stream(&self.stream, settings).ask(&client, opening).await?;
             Ok::<_, Failure>((subscription, client))
@@ -83,7 +96,8 @@ impl SubArgs {
             opened = opened => opened?,
             () = interrupted.wait() => return Ok(()),
         };
-        remark(&format!("reading `{}`, {} shard(s)", self.stream, subscription.live_shards()));
+        let since = self.since.map(|at| format!(", since {}", moment::show(at))).unwrap_or_default();
+        remark(&format!("reading `{}`, {} shard(s){since}", self.stream, subscription.live_shards()));
         let mut out = Output::new(&self, client.shared.monitor.is_running());
         let read = tokio::select! {
             read = out.read(&mut subscription) => read,

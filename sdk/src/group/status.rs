@@ -22,9 +22,9 @@ pub struct GroupStatus {
     pub shard: u32,
     /// The oldest available offset. A group without a position starts here.
     pub start: Offset,
-    /// Records that retention removed before the group finished them, since the group was created.
+    /// Records that retention or a trim removed before the group finished them, since the group was created.
     pub lost_records: u64,
-    /// Dead letters that retention removed, since the group was created.
+    /// Dead letters that retention or a trim removed, since the group was created.
     pub lost_dead_letters: u64,
     /// Where the broker moved the group after finding it past the end of the log, for example after a restore. Reported
     /// until the broker restarts.

@@ -78,6 +78,7 @@ impl Tokens {
             own("stream.manage:stream", "*/*"),
             own("cache.read:cache", "*/*"),
             own("cache.write:cache", "*/*"),
+            own("cache.manage:cache", "*/*"),
         ];
         let controlplane = vec![
             format!("tenant.manage:tenant:{TENANT}"),

@@ -9,7 +9,7 @@ mod values;
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
 use felix_wire::id::Offset;
@@ -18,8 +18,9 @@ use serde::Serialize;
 
 use self::losses::{Losses, Lost};
 use self::poll::PollArgs;
-use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, remark};
+use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, remark, selected_shards};
 use crate::cli::connect::connect;
+use crate::cli::moment::{self, Point};
 use crate::cli::named::Named;
 use crate::cli::on_runtime;
 use crate::group::lease::GroupMember;
@@ -41,9 +42,9 @@ pub enum Verb {
     Create {
         #[command(flatten)]
         group: GroupArgs,
-        /// Where to start: earliest, latest or an offset
+        /// Where to start: earliest, latest, an offset, or a time such as 10m or 2026-03-01T14:30 (UTC without a zone)
         #[arg(long, default_value = "earliest", value_parser = position)]
-        at: SeekTo,
+        at: Destination,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -91,9 +92,9 @@ pub enum Verb {
     Seek {
         #[command(flatten)]
         group: GroupArgs,
-        /// New position: earliest, latest or an offset
+        /// New position: earliest, latest, an offset, or a time such as 10m or 2026-03-01T14:30 (UTC without a zone)
         #[arg(long, value_parser = position)]
-        to: SeekTo,
+        to: Destination,
         /// Only this shard; required with an offset if the stream has several
         #[arg(long)]
         shard: Option<u32>,
@@ -134,15 +135,25 @@ pub struct GroupArgs {
     group: String,
 }
 
-fn position(text: &str) -> Result<SeekTo, String> {
-    match text {
-        "earliest" => Ok(SeekTo::Earliest),
-        "latest" => Ok(SeekTo::Latest),
-        offset => match offset.parse() {
-            Ok(offset) => Ok(SeekTo::Offset(Offset(offset))),
-            Err(_) => Err("expected `earliest`, `latest` or an offset".to_owned()),
+/// Where a group starts or seeks to.
+#[derive(Clone, Copy, Debug)]
+pub enum Destination {
+    Position(SeekTo),
+    Time(SystemTime),
+}
+
+fn position(text: &str) -> Result<Destination, String> {
+    Ok(match text {
+        "earliest" => Destination::Position(SeekTo::Earliest),
+        "latest" => Destination::Position(SeekTo::Latest),
+        _ => match moment::point(text) {
+            Ok(Point::Offset(offset)) => Destination::Position(SeekTo::Offset(offset)),
+            Ok(Point::Time(at)) => Destination::Time(at),
+            Err(why) => {
+                return Err(format!("expected `earliest`, `latest`, an offset or a past time: {why}"));
+            }
         },
-    }
+    })
 }
 
 /// `shard/offset`, with `/attempts` behind it for one certain delivery.
@@ -228,7 +239,10 @@ impl Verb {
         match self {
             Verb::Ls { stream, .. } => list::run(context, &stream),
             Verb::Create { group, at, .. } => {
-                let positions = group.with(context, async |group| Ok(group.create(at).await?))?;
+                let positions = group.with(context, async |group| match at {
+                    Destination::Position(at) => Ok(group.create(at).await?),
+                    Destination::Time(at) => Ok(group.create_since(at).await?),
+                })?;
                 show_positions(context.format, &positions)
             }
             Verb::Poll(args) => on_runtime(args.run(&context.settings)),
@@ -295,18 +309,14 @@ async fn each(claims: &[ClaimArg], request: impl AsyncFn(Claim) -> Outcome) -> O
     Ok(())
 }
 
-async fn seek(group: &Group, to: SeekTo, shard: Option<u32>) -> Outcome<Vec<GroupPosition>> {
-    let shards = group.shard_count().await?;
-    let wanted = match shard {
-        Some(shard) => shard..shard.saturating_add(1),
-        None if shards > 1 && matches!(to, SeekTo::Offset(_)) => {
-            return Err(Failure::usage(format!("the stream has {shards} shards: name one with --shard")));
-        }
-        None => 0..shards,
-    };
+async fn seek(group: &Group, to: Destination, shard: Option<u32>) -> Outcome<Vec<GroupPosition>> {
+    let by_offset = matches!(to, Destination::Position(SeekTo::Offset(_)));
     let mut positions = Vec::new();
-    for shard in wanted {
-        positions.push(group.seek(shard, to).await?);
+    for shard in selected_shards(group.shard_count().await?, shard, by_offset)? {
+        positions.push(match to {
+            Destination::Position(to) => group.seek(shard, to).await?,
+            Destination::Time(at) => group.seek_since(shard, at).await?,
+        });
     }
     Ok(positions)
 }

@@ -42,6 +42,8 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Ask every broker how it sees the shards of a stream or cache
+    Inspect(super::live::InspectArgs),
     /// Make another broker the leader of a shard, copying the shard there if needed
     Move(MoveArgs),
     /// Move a shard to a core and keep it there, on every broker that holds it
@@ -73,6 +75,7 @@ impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
             Verb::Ls { output, .. } | Verb::Info { output, .. } => *output,
+            Verb::Inspect(args) => args.output,
             Verb::Move(args) => args.output(),
             Verb::Promote { shard, .. } | Verb::Pin { shard, .. } | Verb::Unpin(shard) => shard.output,
             Verb::Balance(args) => args.output,
@@ -82,13 +85,17 @@ impl Verb {
     /// # Errors
     /// What the control plane said; `NotFound` for a shard that is not assigned.
     pub fn run(self, context: &Context) -> Outcome {
-        let api = Api::of(&context.settings)?;
+        let api = match self {
+            Verb::Inspect(args) => return args.run(context),
+            _ => Api::of(&context.settings)?,
+        };
         let list = |query: &str| api.list::<ShardView>(&["v1", "shard-assignments"], query);
         let here = |item: &Assignment| -> Outcome<bool> {
             Ok(item.key.tenant_id == context.settings.tenant()?
                 && item.key.namespace == context.settings.namespace())
         };
         match self {
+            Verb::Inspect(_) => unreachable!("it needs no control plane"),
             Verb::Move(args) => args.run(context, &api),
             Verb::Pin { shard, core } => pin(&shard, Some(core), context, &api),
             Verb::Unpin(shard) => pin(&shard, None, context, &api),

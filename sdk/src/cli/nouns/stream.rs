@@ -1,17 +1,29 @@
 //! `felix stream`: the streams of the namespace in use.
 
+mod stats;
+mod trim;
+
+use std::ops::Range;
+
 use clap::{Args, Subcommand, ValueEnum};
 use felix_wire::control::{
     Consistency, Delivery, KeyRouting, Retention, Stream, StreamCreate, StreamKind, StreamPatch, StreamView,
 };
 use felix_wire::input::{self, TimeUnit};
+use futures::StreamExt;
 use serde_json::{Value, json};
 
 use super::redundancy::Requested;
 use super::served::wait_until_served;
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm, remark, show_created};
 use crate::cli::api::Answer;
-use crate::cli::named::{absent, absent_in};
+use crate::cli::connect::connect;
+use crate::cli::named::{Named, absent, absent_in};
+use crate::cli::on_runtime;
+use crate::log::Log;
+
+/// Shards that have a request in flight at once.
+const SHARDS_AT_ONCE: usize = 256;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -25,10 +37,19 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Show each shard's offsets, record count and size
+    ///
+    /// START: the oldest available offset. TAIL: one past the last record. SIZE: stored bytes, including headers. ON DISK:
+    /// the leader's files, including preallocated space.
+    Stats(stats::StatsArgs),
     /// Create a stream
     Create(CreateArgs),
     /// Change a stream
     Set(SetArgs),
+    /// Remove a stream's oldest records
+    Trim(trim::TrimArgs),
+    /// Remove all records but keep the stream, its offsets and its groups
+    Purge(trim::PurgeArgs),
     /// Delete a stream and its records
     Rm {
         /// Stream name
@@ -189,14 +210,22 @@ impl Verb {
             Verb::Ls(output) | Verb::Info { output, .. } => *output,
             Verb::Create(args) => args.output,
             Verb::Set(args) => args.output,
+            Verb::Stats(args) => args.output,
+            Verb::Trim(args) => args.target.output,
+            Verb::Purge(args) => args.output,
             Verb::Rm { .. } => OutputArgs::default(),
         }
     }
 
     /// # Errors
-    /// What the control plane said.
+    /// The error of the control plane or the brokers.
     pub fn run(self, context: &Context) -> Outcome {
-        let api = Api::of(&context.settings)?;
+        let api = match self {
+            Verb::Stats(args) => return args.run(context),
+            Verb::Trim(args) => return args.run(context),
+            Verb::Purge(args) => return args.run(context),
+            _ => Api::of(&context.settings)?,
+        };
         let tenant = context.settings.tenant()?;
         let namespace = context.settings.namespace();
         let all = ["v1", "tenants", tenant, "namespaces", namespace, "streams"];
@@ -234,6 +263,7 @@ impl Verb {
                 args.mutable.check_retention(held.durable)?;
                 context.format.one(&details(context.format, &api.patch(&path, &args.body(&held)?)?))
             }
+            Verb::Stats(_) | Verb::Trim(_) | Verb::Purge(_) => unreachable!("these need no control plane"),
             Verb::Rm { stream, yes } => {
                 confirm(&format!("delete the stream `{stream}` and its records"), yes)?;
                 api.delete(&[&all[..], &[&stream]].concat()).map_err(no_stream(&stream))?;
@@ -242,6 +272,29 @@ impl Verb {
             }
         }
     }
+}
+
+/// Runs requests against the brokers of a stream.
+fn with_log<T>(
+    context: &Context,
+    stream: &str,
+    requests: impl AsyncFnOnce(&Log) -> Outcome<T>,
+) -> Outcome<T> {
+    on_runtime(async {
+        let client = connect(&context.settings).await?;
+        let log = client.log(stream)?;
+        let outcome = Named::stream(stream, &context.settings).ask(&client, requests(&log)).await;
+        client.close().await;
+        outcome
+    })
+}
+
+/// Runs `request` for several shards concurrently, and returns the results in shard order.
+async fn each_shard<T>(shards: Range<u32>, request: impl AsyncFn(u32) -> T) -> Vec<T> {
+    let requests = futures::stream::iter(shards).map(async |shard| (shard, request(shard).await));
+    let mut results: Vec<_> = requests.buffer_unordered(SHARDS_AT_ONCE).collect().await;
+    results.sort_by_key(|(shard, _)| *shard);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 fn list(format: Format, streams: &[StreamView]) -> Outcome {

@@ -48,7 +48,8 @@ For brokers:
   group.manage      group:TENANT/NAMESPACE/STREAM/GROUP   create, seek, describe and delete a group
   cache.read        cache:TENANT/NAMESPACE/CACHE, or cache:TENANT/NAMESPACE/CACHE/KEY, where KEY may end in a star
   cache.write       the same
-  stream.manage     stream:TENANT/NAMESPACE/STREAM   manage its groups, inspect its shards
+  stream.manage     stream:TENANT/NAMESPACE/STREAM   manage its groups, inspect its shards, trim and purge it
+  cache.manage      cache:TENANT/NAMESPACE/CACHE     inspect its shards
 
 For the control plane (--audience controlplane):
   stream.manage     stream:TENANT/NAMESPACE/STREAM   list, create, change and delete streams

@@ -95,7 +95,7 @@ impl Losses {
         {
             remark(&format!(
                 "warning: this group has lost {records} unfinished record(s) and {dead_letters} dead letter(s) to \
-                 retention so far; raise the limit with `felix stream set`"
+                 retention or trims so far; if it was retention, raise the limit with `felix stream set`"
             ));
         }
         for (shard, status) in statuses {
