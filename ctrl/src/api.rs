@@ -77,7 +77,7 @@ fn routes() -> Routes {
     routes.add("GET /v1/fleet/features", "List the features that brokers support", fleet::list);
     routes.add(
         "POST /v1/fleet/features/{feature}/finalize?dry_run",
-        "Enable a feature for good",
+        "Enable a feature permanently",
         fleet::finalize,
     );
     routes.add("GET /v1/system/info", "Describe this deployment", system::info);

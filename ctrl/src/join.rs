@@ -45,7 +45,7 @@ pub fn invite(
     Ok(JoinToken { node_id, secret, peer_urls, ca: authority.public().controlplane }.encode())
 }
 
-/// Spends a join token. Returns false if it is unknown, expired, for another name, or was used by somebody else.
+/// Spends a join token. Returns false if it is unknown, expired, for another name, or was used by another caller.
 pub fn redeem(
     tx: &mut Tx<'_>,
     secret: &str,

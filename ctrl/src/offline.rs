@@ -62,7 +62,7 @@ pub async fn recover(config: &Config, alone: bool) -> Outcome<String> {
     if !alone {
         return Ok(format!(
             "Member {}: the last entry has term {term} and index {index}.\n\
-             If most members are lost for good, add --alone on the one with the highest term; break ties by the highest index.",
+             If most members are permanently lost, add --alone on the one with the highest term; break ties by the highest index.",
             String::from(RandomId(files.member()))
         ));
     }

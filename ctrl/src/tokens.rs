@@ -150,7 +150,7 @@ impl SigningKeys {
         Ok(self)
     }
 
-    /// Signs with a staged key from now on. Returns false if there is none with that id.
+    /// Signs with a staged key from now on. Returns false if no staged key has that id.
     pub fn activate(&mut self, kid: &str) -> bool {
         let Some(at) = self.staged.iter().position(|staged| staged.key.kid == kid) else { return false };
         let SigningKey { kid, public, .. } = std::mem::replace(&mut self.current, self.staged.remove(at).key);

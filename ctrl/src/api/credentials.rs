@@ -1,5 +1,5 @@
 //! What a tenant's administrators hand out and take back: tokens, service keys and client certificates.
-//! Invariants: nobody hands out a permission that they lack, except that a cluster's operators manage every tenant.
+//! Invariants: no caller grants a permission that it lacks, except that a cluster's operators manage every tenant.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! A store that several instances share. One of them is active and uses it; the others stand by.
-//! Invariants: a write succeeds only if nobody else has written since its instance became active, so a deposed instance
+//! Invariants: a write succeeds only if no other instance has written since its instance became active, so a deposed instance
 //! can change nothing; after a write with an unknown outcome, the instance must activate again.
 
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl Group {
         }
     }
 
-    /// Lets another instance take over, for good. Returns false if there is none.
+    /// Lets another instance take over permanently. Returns false if no other instance can.
     pub async fn resign(&self) -> bool {
         match self {
             Group::Raft(raft) => raft.resign(),

@@ -174,7 +174,7 @@ impl PostgresStore {
         Ok(Arc::new(Session { store: Arc::clone(self), rows, head: Mutex::new(Some(head)) }))
     }
 
-    /// Reads every row. If somebody commits meanwhile, the next commit at this head fails.
+    /// Reads every row. If another instance commits meanwhile, the next commit at this head fails.
     async fn load(&self) -> Result<(Head, MemoryStore), StoreError> {
         let head = self.head().await?;
         let mut image = Image { version: head.commit.cast_unsigned(), ..Image::default() };

@@ -281,7 +281,7 @@ struct Session {
 }
 
 impl Session {
-    /// The rows, unless somebody else has written: a decision must not see them change.
+    /// The rows, unless another instance has written: a decision must not see them change.
     fn image(&self) -> Result<RwLockReadGuard<'_, Image>, StoreError> {
         Some(self.store.state.rows.image())
             .filter(|image| image.version <= self.proposed.load(Ordering::SeqCst))

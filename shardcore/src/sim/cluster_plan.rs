@@ -41,7 +41,7 @@ pub enum ClusterFault {
     Rebuild,
     Demote,
     HandOver,
-    /// Somebody copies its volumes.
+    /// Its volumes are copied.
     Snapshot,
     /// It restarts from that copy.
     RollBack,

@@ -13,7 +13,7 @@ impl<'a> Planner<'a, '_> {
         self.eligible().map(|at| self.refund_of(at)).max() > self.eligible().map(|at| self.price_of(at)).min()
     }
 
-    /// The handovers of one chain, which start together. Empty if there is none.
+    /// The handovers of one chain, which start together. Empty if no chain helps.
     pub(super) fn chain(&self, shards: &[&'a Shard]) -> Vec<(&'a Shard, Step<'a>)> {
         let mut led = BTreeMap::<usize, Vec<&Shard>>::new();
         for shard in shards {

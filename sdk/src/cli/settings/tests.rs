@@ -53,7 +53,7 @@ fn a_flag_beats_the_dev_file_which_beats_the_environment_which_beats_the_context
     let settings = Settings::resolve(TargetArgs::default(), &variable).unwrap();
     assert_eq!(settings.brokers().unwrap(), ["127.0.0.1:5000"]);
     assert_eq!(settings.token().unwrap(), &Secret::Text("text".to_owned()));
-    assert_eq!(settings.controlplane_token(), None, "that of the context is somebody else's");
+    assert_eq!(settings.controlplane_token(), None, "the context's token belongs to another principal");
     let contexts_alone = |name: &str| variable(name).filter(|_| name == "FELIX_CONTEXT_DIR");
     let settings = Settings::resolve(TargetArgs::default(), &contexts_alone).unwrap();
     assert_eq!(settings.controlplane_token(), Some(&Secret::File("/d/ctrl.token".into())));
