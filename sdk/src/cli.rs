@@ -29,6 +29,7 @@ mod retries;
 mod settings;
 mod subscribe;
 mod tied;
+mod top;
 mod watch;
 
 use std::process::ExitCode;
@@ -77,6 +78,8 @@ enum Command {
     Pub(publish::PubArgs),
     /// Subscribe to a stream and print its records
     Sub(subscribe::SubArgs),
+    /// Watch the load of brokers, cores, shards, streams and groups
+    Top(top::TopArgs),
     /// Check a stopped broker's files (exit status 0 intact, 1 damaged, 2 unreadable)
     Inspect(inspect::InspectArgs),
     /// Manage tenants
@@ -184,6 +187,7 @@ impl Command {
                 let settings = settings()?;
                 on_runtime(async move { args.run(&settings).await })
             }
+            Command::Top(args) => args.run(&context(settings()?)),
             Command::Tenant(verb) => verb.run(&context(settings()?)),
             Command::Namespace(verb) => verb.run(&context(settings()?)),
             Command::Stream(verb) => verb.run(&context(settings()?)),
@@ -208,6 +212,7 @@ impl Command {
     fn format(&self) -> Format {
         match self {
             Command::Pub(args) => args.output.output,
+            Command::Top(args) => args.output.output,
             Command::Tenant(verb) => verb.output().output,
             Command::Namespace(verb) => verb.output().output,
             Command::Stream(verb) => verb.output().output,
