@@ -10,6 +10,7 @@ mod backup;
 mod bootstrap;
 mod caches;
 mod cluster;
+mod console;
 mod credentials;
 pub(crate) mod error;
 mod feeds;
@@ -48,9 +49,10 @@ use self::openapi::Routes;
 use crate::limits::BODY_BYTES_MAX;
 use crate::plane::Plane;
 
-/// The public listener: everything under `/v1`.
+/// The public listener: everything under `/v1`, and the web console.
 pub fn public(plane: Arc<Plane>) -> Router {
-    finished(routes().router.route("/internal/bootstrap/{*path}", any(bootstrap::not_here)), plane)
+    let router = routes().router.merge(console::router());
+    finished(router.route("/internal/bootstrap/{*path}", any(bootstrap::not_here)), plane)
 }
 
 fn routes() -> Routes {

@@ -15,7 +15,7 @@ mod server;
 mod supervisor;
 mod tokens;
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use tokio::sync::oneshot;
@@ -146,6 +146,16 @@ fn print(text: &str) {
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
+/// The console's address. On a terminal it is also a hyperlink (OSC 8) that signs in; logs never get the token.
+fn console_link(file: &DevFile) -> String {
+    let url = format!("{}/ui", file.controlplane_url);
+    let has_links = std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
+    match std::fs::read_to_string(&file.controlplane_token_file) {
+        Ok(token) if has_links => format!("\x1b]8;;{url}#token={}\x1b\\{url}\x1b]8;;\x1b\\", token.trim()),
+        _ => url,
+    }
+}
+
 fn welcome(file: &DevFile, flag: Option<&std::path::Path>, has_logs: bool) -> String {
     let program = std::env::args().next().unwrap_or_else(|| "felix".to_owned());
     let felix = match flag {
@@ -165,10 +175,12 @@ fn welcome(file: &DevFile, flag: Option<&std::path::Path>, has_logs: bool) -> St
     };
     let brokers: String = file.nodes.iter().map(line).collect();
     format!(
-        "felix dev is ready\n\n{brokers}  control plane  {ctrl}\n  metrics        {metrics}/metrics\n  \
-         data           {data}\n\nIn another terminal, try the in-memory stream `{STREAM}`:\n\n  {felix} sub {STREAM}\n  \
+        "felix dev is ready\n\n{brokers}  control plane  {ctrl}\n  console        {console}\n  \
+         metrics        {metrics}/metrics\n  data           {data}\n\n\
+         In another terminal, try the in-memory stream `{STREAM}`:\n\n  {felix} sub {STREAM}\n  \
          echo hello | {felix} pub {STREAM}\n\n{on_disk}Press Ctrl-C to stop.",
         ctrl = file.controlplane_url,
+        console = console_link(file),
         metrics = file.metrics_url,
         data = file.data_dir.display(),
     )

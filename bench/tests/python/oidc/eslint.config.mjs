@@ -1,3 +1,4 @@
 import js from "@eslint/js";
 
-export default [js.configs.recommended];
+// tsc checks the console's names against the browser's types.
+export default [js.configs.recommended, { files: ["**/console.js"], rules: { "no-undef": "off" } }];
