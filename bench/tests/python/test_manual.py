@@ -146,6 +146,10 @@ def test_the_security_guide_runs_on_that_cluster(terminal):
     run_with_init([commands("production")[0], *commands("security")], terminal)
 
 
+def test_the_monitoring_guide_runs_on_that_cluster(terminal):
+    run_with_init([commands("production")[0], *commands("monitoring")], terminal)
+
+
 def test_the_high_availability_guide_runs(terminal):
     run_with_init(commands("high-availability"), terminal)
 
@@ -202,7 +206,7 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide.
     others = ["install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "monitoring", *others}
 
 
 def test_every_rust_block_is_a_compiled_example():
