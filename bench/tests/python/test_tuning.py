@@ -46,7 +46,8 @@ def move_back_and_forth(cluster, name, progress, **how):
     first = 1 - cluster.shard(name)["core"]
     for core in itertools.islice(itertools.cycle([first, 1 - first]), MOVES):
         cluster.move(name, core, **how)
-        until("the clients continue", lambda before=len(progress): len(progress) > before + 5)
+        wanted = len(progress) + 5
+        until("the clients continue", lambda wanted=wanted: len(progress) > wanted)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -151,22 +151,6 @@ fn cluster_routes() -> Vec<Route> {
         route("POST", "/v1/placement/resume", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/promote/t/n/s/0", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/abandon/t/n/s/0", None, MANAGE, NO_MANAGE),
-        route(
-            "POST",
-            "/v1/nodes/b/load",
-            Some(json!({"process": "1", "seq": 0, "cores": [], "shards": [], "removed": []})),
-            NODE,
-            NO_NODE,
-        ),
-        route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
-        route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
-        route(
-            "POST",
-            "/v1/shard-pins",
-            Some(json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "core": 0})),
-            MANAGE,
-            NO_MANAGE,
-        ),
         route("POST", "/v1/nodes/b/replicas", Some(report), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/orphans", Some(json!({"items": []})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/usage", Some(json!({"tenants": {}})), NODE, NO_NODE),
@@ -181,7 +165,7 @@ fn cluster_routes() -> Vec<Route> {
         route("GET", "/v1/cluster/backup", None, ROOT, NO_ROOT),
         route("GET", "/v1/audit", None, TENANT, NO_TENANT),
     ];
-    routes.extend(credential_routes());
+    routes.extend(credential_routes().into_iter().chain(load_routes()));
     for path in [
         "/v1/auth/snapshot",
         "/v1/cluster/events",
@@ -204,6 +188,17 @@ fn cluster_routes() -> Vec<Route> {
 }
 
 /// Routes for the administrators of tenant `t` and for the cluster's operators.
+fn load_routes() -> Vec<Route> {
+    let report = json!({"process": "1", "seq": 0, "cores": [], "shards": [], "removed": []});
+    let pin = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "core": 0});
+    vec![
+        route("POST", "/v1/nodes/b/load", Some(report), NODE, NO_NODE),
+        route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
+        route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
+        route("POST", "/v1/shard-pins", Some(pin), MANAGE, NO_MANAGE),
+    ]
+}
+
 fn credential_routes() -> Vec<Route> {
     let grant = Some(json!({"principal": "p", "permissions": ["stream.manage:stream:t/n/s"]}));
     let issuer = Some(json!({"issuer": "https://idp.example", "audiences": ["felix"]}));

@@ -72,12 +72,6 @@ impl Hosts {
                 Machine::Stream { records, groups } => {
                     records.handle_timeout(timeouts, &mut self.shared.cx(env));
                     if records.is_trimming() {
-                        // The log's own report is lost if the shard was between two cores when the start moved.
-                        let start = records.start(self.shared.store.as_ref());
-                        records.log_start_moved(start);
-                        if let Some(groups) = groups {
-                            self.shared.groups(groups, env, |groups, cx| groups.shard_starts(start, cx));
-                        }
                         let protocol =
                             host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
                         let replicated = protocol.map(|protocol| protocol.stored_start(0));

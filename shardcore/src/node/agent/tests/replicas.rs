@@ -43,7 +43,7 @@ fn quorum(term: u64) -> Quorum {
 }
 
 /// Rewrites the rows of eight shards, at a new generation.
-fn assign(world: &mut World, [leader, follower]: [&str; 2], quorum: Option<Quorum>) -> Routes {
+fn assign(world: &mut World, [leader, follower]: [&str; 2], quorum: Option<Quorum>) -> Arc<Routes> {
     let row = |shard| Assignment {
         replicas: vec![follower.into()],
         quorum: quorum.clone(),

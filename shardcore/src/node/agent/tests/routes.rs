@@ -31,7 +31,7 @@ impl World {
     }
 
     /// What the control plane says now, as complete snapshots of a later sequence.
-    pub fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Routes {
+    pub fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Arc<Routes> {
         self.seq += 1;
         let answers = [
             Answer::Tenants(FeedAnswer::Snapshot(snapshot(vec![tenant("t"), tenant("bare")], self.seq))),
