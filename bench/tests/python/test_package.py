@@ -55,12 +55,12 @@ def package():
 
 @pytest.fixture(scope="module")
 def debian():
-    """A clean Debian 12 root, which tests copy."""
+    """A clean Debian 12 root, which tests copy. It has Prometheus, because the machines cannot reach a mirror."""
     need("debootstrap")
     with tempfile.TemporaryDirectory() as directory:
         root = os.environ.get("FELIX_DEBIAN_ROOT") or f"{directory}/root"
         if not os.path.exists(root):
-            sh("debootstrap", "--variant=minbase", "--include=systemd,dbus", "bookworm", root)
+            sh("debootstrap", "--variant=minbase", "--include=systemd,dbus,prometheus", "bookworm", root)
         yield root
 
 
@@ -158,7 +158,7 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
     with network(3) as namespaces, contextlib.ExitStack() as running:
         machines = [running.enter_context(Machine(scratch / f"m{at}", path)) for at, path in enumerate(namespaces)]
         first, second, third = machines
-        install, create, join, publish, *more = commands("install")
+        install, create, join, publish, expose, monitor, *more = commands("install")
         for machine in machines:
             sh("cp", "-a", debian, machine.root)
             shutil.copy(package, machine.root / "root")
@@ -173,6 +173,16 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
             shutil.move(first.root / f"root/broker-{number}.token", machine.root / "root")
             machine.run(join)
         first.run("\n".join([publish, *more]))
+        for machine in machines:
+            machine.run(expose)
+        first.run(monitor)
+
+        def query(expression):
+            return first.run(f"promtool query instant http://127.0.0.1:9090 '{expression}' || true")
+
+        until("all four servers are scraped", lambda: "=> 4 @" in query("sum(up)"), 120)
+        until("Prometheus sees three live brokers", lambda: "=> 3 @" in query("sum(felix_broker_membership_live)"), 120)
+        until("the stream has a size", lambda: "orders" in query("felix_stream_size_bytes > 0"), 120)
         # Its warnings depend on the host's UDP buffers.
         report = second.run("runuser -u felix -- felix doctor || true")
         assert "joined as broker-2" in report and "errors: 0" in report, report

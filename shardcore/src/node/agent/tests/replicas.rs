@@ -89,7 +89,7 @@ fn a_replica_is_never_served_without_its_voters() {
 }
 
 fn reporter() -> (Reporter, Arc<Routes>) {
-    let routes = Arc::new(assign(&mut world(), ["me", "other"], Some(quorum(5))));
+    let routes = assign(&mut world(), ["me", "other"], Some(quorum(5)));
     let mut reporter = Reporter::new(1);
     reporter.set_routes(&routes);
     (reporter, routes)
