@@ -162,6 +162,21 @@ def test_the_cluster_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("cluster")[:2], terminal)
 
 
+def test_the_tuning_guide_evens_out_the_cores(terminal):
+    dev, load, balance, pins = commands("tuning")
+    # Saturating both CPUs would starve the other tests, so only `make test-long` runs the example at full speed.
+    long = "FELIX_TEST_LONG" in os.environ
+    if not long:
+        load = load.replace("--key $key", "--key $key --rate 500")
+    save = "felix shard balance --cores --dry-run --output json > {}.json".format
+    run_against_dev([dev, load, save("before"), balance, save("after"), pins], terminal)
+    plans = [json.loads((terminal["cwd"] / f"{name}.json").read_text()) for name in ("before", "after")]
+    before, after = ([core["before_percent"] for core in plan["cores"]] for plan in plans)
+    assert before[0] > 10 * before[1]
+    if long:
+        assert min(after) >= 0.8 * max(after)
+
+
 def test_three_brokers_started_by_hand_follow_the_runbooks(terminal):
     setup = itertools.takewhile(lambda block: "broker.toml" not in block, commands("operating"))
     blocks = [*setup, *commands("cluster")[2:], *commands("runbooks")]
@@ -206,7 +221,8 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide.
     others = ["install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, "monitoring", *others}
+    others += ["monitoring", "tuning"]
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
 
 
 def test_every_rust_block_is_a_compiled_example():
