@@ -305,8 +305,8 @@ impl<'a> Planner<'a> {
             incarnation: shard.incarnation,
             leader: self.nodes[leader].facts.node_id.clone(),
             replicas,
-            // A first leader has nobody to take over from.
-            state: if shard.seat.is_some() { AssignmentState::Assigning } else { AssignmentState::Active },
+            // The leader serves as soon as it sees the assignment, and nothing would advance `Assigning`.
+            state: AssignmentState::Active,
             routing: shard.routing,
             replaces: shard.seat.as_ref().map(|seat| seat.generation),
             quorum: replicated.then(Quorum::default),

@@ -118,7 +118,7 @@ fn a_shard_without_a_log_fails_over_and_one_with_a_log_waits() {
         assert_eq!(plan.seats.len(), 1);
         let moved = &plan.seats[0];
         assert_eq!((moved.leader.as_str(), moved.replaces), ("new", Some(3)));
-        assert_eq!(moved.state, AssignmentState::Assigning);
+        assert_eq!(moved.state, AssignmentState::Active);
         assert_eq!(plan.unplaceable, [(durable.key, Unplaceable::LeaderGone)]);
     }
 }
