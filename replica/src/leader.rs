@@ -336,7 +336,7 @@ impl Leader {
         if leased {
             // With two voters, no other leader can win without this one's vote.
             let exclusive = self.assignment.sets().all(|(_, set)| set.len() <= 2);
-            self.lease.confirmed(round, self.has_in_sync_majority(1), now);
+            self.lease.confirmed(round, self.has_in_sync_majority(1));
             let valid = exclusive || self.lease.is_valid(now);
             round = if valid { round.max(self.wanted) } else { round };
             if valid || Defect::LeaseOnlyAtAdmission.planted() {

@@ -39,12 +39,26 @@ impl Lease {
 
     /// Takes the latest round that a majority has confirmed. Followers that lag grant nothing, which bounds what a
     /// failover can lose.
-    pub fn confirmed(&mut self, round: u64, in_sync: bool, now: Tick) {
+    pub fn confirmed(&mut self, round: u64, in_sync: bool) {
         let unconfirmed = Defect::LeaseWithoutMajority.planted();
         if let Some(renewal) = self.renewal.take_if(|renewal| renewal.round <= round || unconfirmed)
             && in_sync
         {
-            self.end = if Defect::LeaseFromReply.planted() { now } else { renewal.sent_at } + LEASE;
+            self.end = renewal.sent_at + LEASE;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_is_counted_from_when_its_round_was_sent() {
+        let mut lease = Lease::default();
+        lease.renew(1, Tick::ZERO);
+        assert!(!lease.is_valid(Tick::ZERO));
+        lease.confirmed(1, true);
+        assert!(lease.is_valid(Tick::ZERO + LEASE / 2) && !lease.is_valid(Tick::ZERO + LEASE));
     }
 }

@@ -37,7 +37,6 @@ defects! {
     OldSessionConfirmed,
     OldVotersIgnored,
     ChangeWithoutBarrier,
-    LeaseFromReply,
     LeaseWithoutMajority,
     LeaseOnlyAtAdmission,
     NoSkipAfterLease,
