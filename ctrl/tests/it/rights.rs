@@ -358,8 +358,11 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
     }
     let own = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
     let own = world.token("u", &own).await;
+    // The load view, like the audit log, shows a tenant only its own part.
+    let load = world.send("GET", "/v1/cluster/load", Some(&own), None).await.json();
+    assert!(load["brokers"].is_null() && load["streams"] == json!([]), "{load}");
     for route in cluster_routes() {
-        if route.path != "/v1/audit" {
+        if route.path != "/v1/audit" && route.path != "/v1/cluster/load" {
             assert_eq!(ask(&world, &route, Some(&own)).await.0, 403, "{} {}", route.method, route.path);
         }
         let (status, _) = ask(&world, &route, Some(&other)).await;

@@ -141,7 +141,14 @@ fn a_reader_reaches_the_end_of_a_log_that_keeps_growing() {
 }
 
 #[test]
-fn a_page_is_empty_if_its_offset_is_trimmed_cut_or_inside_a_batch() {
+fn a_page_that_starts_inside_a_batch_has_the_rest_of_it() {
+    let page = filled(Fsync::OnCommit, 4).read(0, Offset(5));
+    let offsets: Vec<_> = page.into_iter().map(|batch| batch.offsets).collect();
+    assert_eq!(offsets, [Offset(5)..Offset(6), Offset(6)..Offset(8)]);
+}
+
+#[test]
+fn a_page_is_empty_if_its_offset_is_trimmed_or_cut() {
     let start = Position { term: Generation(9), end: Offset(10) };
     for op in [
         DiskOp::Trim { log: 0, start },
@@ -149,7 +156,6 @@ fn a_page_is_empty_if_its_offset_is_trimmed_cut_or_inside_a_batch() {
         DiskOp::Truncate { log: 0, end: Offset(2) },
     ] {
         let mut world = filled(Fsync::OnCommit, 20);
-        assert_eq!(world.read(0, Offset(5)), []);
         (0..20).for_each(|_| world.request(0, Offset(4)));
         world.push(op);
         world.settle();
