@@ -169,9 +169,11 @@ def test_a_trim_outlives_its_leader_on_a_replica_that_missed_it(three):
     Broker.start(brokers[late])
     three.env["FELIX_BROKERS"] = brokers[late].addr
     listing = Job(lambda: three.json("subscription ls", status=3))
+    purge = Job(lambda: three.run("stream purge held --yes", status=3))
     stats = three.json("stream stats held", status=3)
     assert stats["total"] is None and list(stats["shards"][0]) == ["shard", "unreachable"]
     assert {entry["node_id"] for entry in listing.result()["unreachable"]} == {first, witness}
+    assert "nothing was removed" in purge.result(60).stderr
 
     # It has all of `held` and leads nothing, so it takes over, and must learn of the trim from the other voter.
     Broker.start(brokers[witness])

@@ -45,7 +45,7 @@ pub fn check(configured: &Settings, ca_file: Option<&Path>) -> Vec<Row> {
                 (settings, joined) = (enrollment::settings(configured, &directory, &node), Some(saved));
             }
             Err(why) => rows.push(row(Status::Error, why).remedy(
-                "check that the broker's user can read the file; `felix node invite` creates a join token",
+                "check that the data directory is this broker's and that its user can read it; `felix node invite` creates a join token",
             )),
         }
     }

@@ -2,12 +2,13 @@
 //! Invariants: every shard's new start is fixed before the prompt, so records published afterwards are kept.
 
 use clap::{ArgGroup, Args};
+use felix_wire::error_code::RetryClass;
 use felix_wire::id::Offset;
 use felix_wire::input;
 use serde::Serialize;
 
 use super::{each_shard, with_log};
-use crate::cli::failure::{Failure, Outcome};
+use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::moment::{self, Point};
 use crate::cli::nouns::{Context, OutputArgs, confirm, remark, selected_shards};
 use crate::log::{Log, ShardStats};
@@ -80,7 +81,8 @@ impl PurgeArgs {
             let by_offset = matches!(keep, Keep::From(Point::Offset(_)));
             let shards = selected_shards(log.shard_count().await?, self.shard, by_offset)?;
             let plans = each_shard(shards.clone(), async |shard| {
-                plan(log, shard, keep).await.map_err(|failure| failure.while_doing(&format!("shard {shard}")))
+                let doing = format!("nothing was removed: shard {shard}");
+                plan(log, shard, keep).await.map_err(|failure| failure.while_doing(&doing))
             });
             let plans = plans.await.into_iter().collect::<Outcome<Vec<_>>>()?;
             let summary = self.summary(keep, &plans);
@@ -126,7 +128,10 @@ impl PurgeArgs {
 
 /// A shard's current offsets and its new start.
 async fn plan(log: &Log, shard: u32, keep: Keep) -> Outcome<(ShardStats, Offset)> {
-    let stats = log.stats(shard).await?;
+    let stats = log.stats(shard).await.map_err(|error| match error.retry_class() {
+        RetryClass::Fatal => Failure::from(error),
+        _ => Failure::new(Kind::Unreachable, format!("{error}; --shard selects another shard")),
+    })?;
     let start = match keep {
         Keep::From(Point::Offset(offset)) if offset > stats.tail => {
             return Err(Failure::usage(format!(
