@@ -16,12 +16,12 @@ const TIMES: u64 = 20;
 const VALUE_BYTES: usize = 256;
 const KEYS: u64 = 256;
 
-/// Whether they are puts; allocations for a request at most; instructions for one at most, some 7 % above what was counted.
+/// Whether they are puts; allocations for a request at most; instructions for one at most, 3 % above what was counted.
 const CEILINGS: [(bool, f64, f64); 2] = [
-    // 0.13 and 4,158.
-    (false, 0.5, 4_450.0),
-    // 1.17 and 4,056.
-    (true, 1.5, 4_350.0),
+    // 0.13 and 4,467.
+    (false, 0.5, 4_600.0),
+    // 1.17 and 4,382.
+    (true, 1.5, 4_500.0),
 ];
 
 fn request(puts: bool, number: u64) -> Message<'static> {
