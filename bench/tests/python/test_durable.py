@@ -140,7 +140,10 @@ def test_an_offset_below_retention_is_a_cursor_error_with_the_oldest_that_is_hel
         assert disk_client.publish(stream, b"%08d" % number + payload) == number
 
     def oldest():
-        first, _ = events(disk_client.subscribe(stream, start="earliest"), 1)[0]
+        try:
+            first, _ = events(disk_client.subscribe(stream, start="earliest"), 1)[0]
+        except felix.CursorError:
+            return None  # Retention overtook the subscriber.
         # At most what is to be kept, and the segment that is written.
         return first if (count - first) * len(payload) <= 4 * MIB else None
 

@@ -15,6 +15,7 @@ NAMES = {"tenant_id": "main", "namespace": "default", "stream": "s", "cache": "c
 BODIES = {
     "/v1/nodes": {"node_id": "b", "advertise_addr": "127.0.0.1:1"},
     "/v1/shard-moves": {"tenant_id": "main", "namespace": "default", "stream": "s", "shard": 0},
+    "/v1/shard-pins": {"tenant_id": "main", "namespace": "default", "stream": "s", "shard": 0},
 }
 # One run uses names that exist, to get past the lookups. Long polls return at once.
 ANY_NAMES = "[parameters]\nwait_ms = 0\n"

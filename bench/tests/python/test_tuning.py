@@ -123,7 +123,8 @@ def test_figures_follow_permissions_and_the_label_limit(one):
     until("the lag is reported", lambda: [own["lag"] for own in one.load()["groups"]] == [10])
     assert one.metric('felix_group_lag{tenant="main"', [one.plane]) == 10
     until("every record is counted", lambda: one.metric("felix_stream_records_total") == 12)
-    assert one.metric('felix_stream_records_total{tenant="_overflow"') == 2
+    # Any one of the streams, with 10 records or 1, may have taken the label.
+    assert one.metric('felix_stream_records_total{tenant="_overflow"') in (2, 11)
     assert one.metric('felix_publish_stage_seconds_count{stage="total"}') > 0
     assert one.metric("felix_log_sync_seconds_count") > 0
 
