@@ -258,10 +258,14 @@ impl Engine {
     }
 
     fn insert(&mut self, log: Log, known_elsewhere: bool) -> Option<LogId> {
-        let full = self.logs.len() + self.tombstones.len() >= self.config.logs_max();
+        // A log that returns takes the place of its own tombstone.
+        let own = |mark: &Mark| mark.kind == MarkKind::Released && mark.key == log.key();
+        let others = self.tombstones.iter().filter(|tombstone| !own(&tombstone.mark)).count();
+        let full = self.logs.len() + others >= self.config.logs_max();
         if full || self.by_key.contains_key(&log.key()) || self.closing != stop::Closing::No {
             return None;
         }
+        self.tombstones.retain(|tombstone| !own(&tombstone.mark));
         let id = LogId(self.next_log);
         self.next_log += 1;
         self.by_key.insert(log.key(), id);

@@ -39,7 +39,7 @@ pub(super) fn is_leaving(shard: &Shard) -> bool {
     matches!(shard.change, Some(Change::Leaving | Change::Delete | Change::Release))
 }
 
-/// A log that is gone, as the commit file has to remember it.
+/// A deleted or released log, whose last mark every new slot repeats.
 #[derive(Debug)]
 pub(super) struct Tombstone {
     pub mark: Mark,
@@ -374,6 +374,9 @@ impl Engine {
         let Some(mut shard) = self.logs.remove(&log) else { return };
         let key = shard.log.key();
         self.forget_log(log, key, &shard.log);
+        // Until another engine has marked the log, which may be never, its state is only in this engine's slots.
+        let mark = shard.log.mark(MarkKind::Released);
+        self.tombstones.push(Tombstone { mark, keep: true, removed: false });
         let handles = shard.log.handles();
         let bare = shard.log.seal_for_move();
         let bare = bare.iter().map(|open| names::segment(self.config.volume, key, open.seq));

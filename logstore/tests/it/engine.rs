@@ -128,6 +128,30 @@ fn a_released_log_goes_on_with_another_engine() {
 }
 
 #[test]
+fn a_released_log_keeps_its_state_while_no_engine_has_it() {
+    let mut world = World::empty(4);
+    let mut rng = SimRng::new(4);
+    let [log, other] = [1, 2].map(|name| world.create(key(name, 1), Fsync::OnCommit));
+    for _ in 0..4 {
+        world.publish(log, &[payload(&mut rng, 100)]);
+    }
+    world.settle(log);
+    world.engine.move_start(log, Offset(3));
+    world.run_until(|world| world.engine.log(log).is_some_and(|log| log.start() == Offset(3)));
+    world.engine.release(log);
+    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Released { .. })));
+    // This recycles every slot that was written before the release.
+    for _ in 0..500 {
+        world.publish(other, &[payload(&mut rng, 3_000)]);
+        world.settle(other);
+    }
+    world.disk.sim().crash(&mut SimRng::new(1));
+    let world = World::start(world.disk, 1);
+    let log = world.engine.find(key(1, 1)).and_then(|log| world.engine.log(log)).expect("recovered");
+    assert_eq!((log.start(), log.claimed_end()), (Offset(3), Offset(4)));
+}
+
+#[test]
 fn retention_removes_whole_segments_recycles_them_and_keeps_the_end() {
     let mut world = World::empty(5);
     let key = key(1, 1);

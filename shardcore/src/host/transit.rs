@@ -17,7 +17,7 @@ use crate::shard::mail::Ending;
 use crate::shard::membership::Leases;
 use crate::store::{LogAt, Store};
 
-/// A shard on its way to another core.
+/// A shard in transit to another core.
 pub struct Parcel {
     id: ShardId,
     host: Option<Host>,
