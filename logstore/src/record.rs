@@ -8,6 +8,7 @@ mod decode;
 mod encode;
 
 use bytes::Bytes;
+use felix_wire::client::Entry;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use crate::checksum::Epoch;
@@ -20,8 +21,11 @@ pub use encode::Encoder;
 
 /// First bytes of a batch.
 pub const BATCH_MAGIC: [u8; 4] = *b"FLXB";
-/// Version of the batch layout that is written.
+/// Version of a batch whose records are bare values.
 pub const BATCH_VERSION: u8 = 1;
+/// Version of a batch whose records are [`Entry`] encodings. Older releases refuse a newer version, whereas they could
+/// mistake an unknown flag for a torn tail.
+pub const BATCH_VERSION_ANNOTATED: u8 = 2;
 /// Bytes before the first record.
 pub const BATCH_HEAD_BYTES: usize = 96;
 /// Bytes before each record's payload: length, checksum, time after the batch's.
@@ -70,7 +74,7 @@ impl BatchKind {
 mod flag {
     /// A producer and its sequence are in the head.
     pub const PRODUCER: u16 = 1 << 2;
-    /// Bits this version understands. Bit 0 is for a key per record, bit 1 for headers per record.
+    /// Bits this version understands.
     pub const KNOWN: u16 = PRODUCER;
 }
 
@@ -88,6 +92,8 @@ pub struct BatchHead {
     /// Milliseconds since 1970; records give the difference.
     pub timestamp_ms: u64,
     pub producer: Option<(ProducerId, Sequence)>,
+    /// Each payload is an [`Entry`] instead of a bare value.
+    pub annotated: bool,
 }
 
 impl BatchHead {
@@ -135,6 +141,12 @@ impl Batch {
     #[must_use]
     pub fn record_refs(&self) -> RecordRefs<'_> {
         RecordRefs::new(self)
+    }
+
+    /// A record of this batch with its metadata.
+    #[must_use]
+    pub fn entry<'r>(&self, record: &RecordRef<'r>) -> Entry<'r> {
+        Entry::stored(record.payload, self.head.annotated)
     }
 
     /// Checks `bytes`, which may go on behind the batch, and takes the batch out of them.

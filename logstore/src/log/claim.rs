@@ -68,6 +68,8 @@ pub struct AppendMeta {
     /// Milliseconds since 1970.
     pub timestamp_ms: u64,
     pub producer: Option<(ProducerId, Sequence)>,
+    /// See [`BatchHead::annotated`].
+    pub annotated: bool,
 }
 
 impl Log {
@@ -113,7 +115,8 @@ impl Log {
                 self.skip_to = Some(next);
                 return false;
             };
-            let meta = AppendMeta { generation: Generation(0), timestamp_ms: 0, producer: None };
+            let meta =
+                AppendMeta { generation: Generation(0), timestamp_ms: 0, producer: None, annotated: false };
             self.append(claim, meta, std::iter::empty());
         }
         true
@@ -191,6 +194,7 @@ impl Log {
         let segment = self.open.iter().find(|open| !open.full)?;
         let same = segment.seq == last.segment
             && head.generation == meta.generation
+            && head.annotated == meta.annotated
             && head.producer.or(meta.producer).is_none();
         (fits && same && segment.fits(grown - len)).then_some(grown - len)
     }
@@ -205,6 +209,7 @@ impl Log {
             durable_end: self.durable.end,
             timestamp_ms: meta.timestamp_ms,
             producer: meta.producer,
+            annotated: meta.annotated,
         }
     }
 

@@ -82,6 +82,7 @@ impl Log {
             generation: head.generation,
             timestamp_ms: head.timestamp_ms,
             producer: head.producer,
+            annotated: head.annotated,
         };
         self.append(claim, meta, batch.record_refs().map(|record| (record.timestamp_ms, record.payload)))
     }

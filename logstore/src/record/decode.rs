@@ -6,8 +6,8 @@
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, Batch, BatchHead, BatchKind, RECORD_HEAD_BYTES, Record,
-    RecordRef, flag,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, Batch, BatchHead, BatchKind,
+    RECORD_HEAD_BYTES, Record, RecordRef, flag,
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::Fields;
@@ -66,10 +66,11 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
     }
     let stored = late.u32().ok_or(short)? as usize;
     let zero = late.u32().ok_or(short)?;
-    match fields.u8().ok_or(short)? {
-        BATCH_VERSION => {}
+    let annotated = match fields.u8().ok_or(short)? {
+        BATCH_VERSION => false,
+        BATCH_VERSION_ANNOTATED => true,
         later => return Err(BatchFault::Version(later)),
-    }
+    };
     let kind = BatchKind::from_code(fields.u8().ok_or(short)?).ok_or(BatchFault::Unsupported("a kind"))?;
     let flags = fields.u16().ok_or(short)?;
     if flags & !flag::KNOWN != 0 {
@@ -83,6 +84,7 @@ fn raw_head(bytes: &[u8], epoch: Epoch) -> Result<RawHead, BatchFault> {
     let head = BatchHead {
         kind,
         count,
+        annotated,
         base: Offset(number()?),
         generation: Generation(number()?),
         lineage: Lineage(number()?),

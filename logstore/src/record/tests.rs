@@ -16,6 +16,7 @@ fn head(count: u32) -> BatchHead {
         durable_end: Offset(990),
         timestamp_ms: 1_700_000_000_000,
         producer: Some((ProducerId(u64::MAX), Sequence(7))),
+        annotated: false,
     }
 }
 

@@ -195,6 +195,7 @@ impl SegmentWriter<'_> {
                 durable_end: base,
                 timestamp_ms: 0,
                 producer: None,
+                annotated: false,
             };
             self.write(&Encoder::new(head, self.head.epoch, 0).finish())?;
         }

@@ -267,6 +267,7 @@ impl Run {
             generation: felix_wire::id::Generation(1),
             timestamp_ms: base,
             producer: None,
+            annotated: false,
         };
         self.note(key, Fact::Appended { base, payloads: payloads.clone() });
         let records = payloads.iter().map(|payload| (base, payload.as_ref()));
@@ -283,6 +284,7 @@ impl Run {
             generation: felix_wire::id::Generation(1),
             timestamp_ms: next,
             producer: None,
+            annotated: false,
         };
         let Ok(base) = self.world.engine.write(log, meta, &payload) else {
             self.world.turn();

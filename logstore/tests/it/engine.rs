@@ -255,6 +255,7 @@ fn small_pieces_of_many_logs_share_one_write_and_large_ones_go_straight_to_their
         generation: felix_wire::id::Generation(1),
         timestamp_ms: at,
         producer: None,
+        annotated: false,
     };
     for (index, log) in logs.iter().enumerate() {
         let bytes = vec![1; if index < 2 { 100_000 } else { 1_000 }];
@@ -291,6 +292,7 @@ fn records_that_are_written_one_by_one_share_batches_until_they_are_submitted() 
             generation: Generation(generation),
             timestamp_ms: 1_000 + model.len() as u64,
             producer: producer.map(|of| (ProducerId(of), Sequence(0))),
+            annotated: false,
         };
         while world.engine.write(log, meta, &bytes) == Err(ClaimError::NoRoom) {
             world.step();

@@ -44,6 +44,7 @@ fn try_publish(world: &mut World, log: felix_logstore::engine::LogId, bytes: &[u
         generation: felix_wire::id::Generation(1),
         timestamp_ms: 1,
         producer: None,
+        annotated: false,
     };
     world.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
     world.turn();
@@ -253,6 +254,7 @@ fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
                     generation: felix_wire::id::Generation(1),
                     timestamp_ms: 1,
                     producer: None,
+                    annotated: false,
                 };
                 world.engine.append(log, claim, meta, std::iter::once((1, bytes.as_slice()))).expect("there");
                 taken += 1;
@@ -292,6 +294,7 @@ fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
                     generation: felix_wire::id::Generation(1),
                     timestamp_ms: 1,
                     producer: None,
+                    annotated: false,
                 };
                 world.engine.append(log, claim, meta, std::iter::once((1, bytes.as_slice()))).expect("there");
                 world.turn();
@@ -334,6 +337,7 @@ fn no_error_of_the_disk_loses_what_was_settled() {
                     generation: felix_wire::id::Generation(1),
                     timestamp_ms: 1,
                     producer: None,
+                    annotated: false,
                 };
                 let records = std::iter::once((1, payload.as_slice()));
                 world.engine.append(logs[pick], claim, meta, records).expect("there");

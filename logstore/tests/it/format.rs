@@ -27,6 +27,7 @@ fn example_batch() -> Batch {
         durable_end: Offset(40),
         timestamp_ms: 1_700_000_000_000,
         producer: Some((ProducerId(0xfeed), Sequence(5))),
+        annotated: false,
     };
     let mut encoder = Encoder::new(head, EPOCH, 8);
     encoder.push(1_700_000_000_000, b"felix");

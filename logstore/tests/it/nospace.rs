@@ -51,7 +51,12 @@ async fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
         match engine.claim(log, BatchKind::Data, NonZeroU32::MIN, RECORD_BYTES) {
             Ok(claim) => {
                 let bytes = record(name, claim.base().0);
-                let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None };
+                let meta = AppendMeta {
+                    generation: Generation(1),
+                    timestamp_ms: 1,
+                    producer: None,
+                    annotated: false,
+                };
                 engine.append(log, claim, meta, std::iter::once((1, bytes.as_slice()))).expect("there");
                 core.turn(engine);
             }

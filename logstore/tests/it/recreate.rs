@@ -74,7 +74,7 @@ fn try_publish(world: &mut World, log: LogId, payloads: &[Vec<u8>]) -> bool {
         world.step();
         return false;
     };
-    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None };
+    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
     let records = payloads.iter().map(|payload| (1, payload.as_slice()));
     world.engine.append(log, claim, meta, records).expect("the log is there");
     world.turn();

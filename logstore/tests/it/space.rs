@@ -105,7 +105,12 @@ impl Cores {
             let (core, log) = self.logs[rng.below(self.logs.len() as u64) as usize];
             match self.engines[core].claim(log, BatchKind::Data, NonZeroU32::MIN, payload.len()) {
                 Ok(claim) => {
-                    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None };
+                    let meta = AppendMeta {
+                        generation: Generation(1),
+                        timestamp_ms: 1,
+                        producer: None,
+                        annotated: false,
+                    };
                     let one = std::iter::once((1, payload.as_slice()));
                     self.engines[core].append(log, claim, meta, one).expect("there");
                 }

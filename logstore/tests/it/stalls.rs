@@ -23,7 +23,7 @@ fn try_publish(world: &mut World, log: LogId, bytes: &[u8]) -> bool {
     let Ok(claim) = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
         return false;
     };
-    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None };
+    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
     world.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
     world.turn();
     true

@@ -35,6 +35,7 @@ impl TestLog {
             durable_end: base,
             timestamp_ms: now_ms,
             producer,
+            annotated: false,
         };
         let mut encoder = Encoder::new(head, Epoch(7), payloads.iter().map(Vec::len).sum());
         payloads.iter().for_each(|payload| encoder.push(now_ms, payload));

@@ -100,8 +100,9 @@ impl Shard {
     ) -> Result<Offset, NoClaim> {
         let log = self.log.as_mut().ok_or(NoClaim::Gone)?;
         let Write { records, commit, producer } = write;
-        let count = records.count() as usize;
-        let info = |kind, payload_bytes| BatchInfo { kind, count, payload_bytes, producer: *producer };
+        let (count, annotated) = (records.count() as usize, records.is_annotated() && commit.is_none());
+        let info =
+            |kind, payload_bytes| BatchInfo { kind, count, payload_bytes, producer: *producer, annotated };
         let stored = |batch: Batch| (batch.head().base, Some(batch));
         let (base, batch) = match (commit, records.iter().next()) {
             (Some(commit), _) => stored(log.append_batch(
@@ -111,7 +112,8 @@ impl Shard {
             )?),
             // Small single records share a batch, which saves a header and most of the work for each.
             (None, Some(record)) if count == 1 && record.len() <= SHARED_RECORD_BYTES_MAX => {
-                (log.append(*producer, record, cx)?, None)
+                let append = if annotated { ShardLog::append_annotated } else { ShardLog::append };
+                (append(log, *producer, record, cx)?, None)
             }
             _ => stored(log.append_batch(
                 info(BatchKind::Data, records.payload_bytes()),
@@ -209,7 +211,7 @@ fn records_of(batch: &Batch) -> Records {
             _ => run.push(&record.payload),
         }
     }
-    run.finish()
+    if batch.head().annotated { run.finish_annotated() } else { run.finish() }
 }
 
 /// What readers see of a commit. One that cannot be read, though its checksum is right, keeps its place and is empty.

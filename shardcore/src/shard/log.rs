@@ -48,6 +48,8 @@ pub struct BatchInfo {
     pub count: usize,
     pub payload_bytes: usize,
     pub producer: Option<(ProducerId, Sequence)>,
+    /// The records carry metadata.
+    pub annotated: bool,
 }
 
 /// See the module.
@@ -153,7 +155,30 @@ impl ShardLog {
         record: &[u8],
         cx: &mut ShardCx<'_>,
     ) -> Result<Offset, NoClaim> {
-        let (log, meta) = (self.at.log, self.meta(producer, cx));
+        self.append_shared(self.meta(producer, cx), record, cx)
+    }
+
+    /// Like `append`, for the encoding of a record with metadata.
+    ///
+    /// # Errors
+    /// Nothing was appended.
+    pub fn append_annotated(
+        &mut self,
+        producer: Option<(ProducerId, Sequence)>,
+        entry: &[u8],
+        cx: &mut ShardCx<'_>,
+    ) -> Result<Offset, NoClaim> {
+        self.append_shared(AppendMeta { annotated: true, ..self.meta(producer, cx) }, entry, cx)
+    }
+
+    #[inline]
+    fn append_shared(
+        &mut self,
+        meta: AppendMeta,
+        record: &[u8],
+        cx: &mut ShardCx<'_>,
+    ) -> Result<Offset, NoClaim> {
+        let log = self.at.log;
         let offset = self.engine(cx)?.write(log, meta, record).map_err(|why| self.no_claim(why, cx))?;
         self.count_appended(record.len(), cx);
         Ok(offset)
@@ -171,7 +196,8 @@ impl ShardLog {
     ) -> Result<Batch, NoClaim> {
         let count = u32::try_from(batch.count).ok().and_then(NonZeroU32::new);
         let count = count.ok_or(NoClaim::Refused(NotWritten::TooLarge))?;
-        let (log, meta) = (self.at.log, self.meta(batch.producer, cx));
+        let (log, meta) =
+            (self.at.log, AppendMeta { annotated: batch.annotated, ..self.meta(batch.producer, cx) });
         let engine = self.engine(cx)?;
         let claim = match engine.claim(log, batch.kind, count, batch.payload_bytes) {
             Ok(claim) => claim,
@@ -184,7 +210,7 @@ impl ShardLog {
     }
 
     fn meta(&self, producer: Option<(ProducerId, Sequence)>, cx: &ShardCx<'_>) -> AppendMeta {
-        AppendMeta { generation: self.shard.generation, timestamp_ms: cx.unix_ms, producer }
+        AppendMeta { generation: self.shard.generation, timestamp_ms: cx.unix_ms, producer, annotated: false }
     }
 
     /// The engine to append to.

@@ -11,6 +11,7 @@ pub mod binary;
 pub mod cache;
 pub mod commit;
 pub mod counter;
+pub mod entry;
 pub mod events;
 pub mod extent;
 pub mod group;
@@ -47,6 +48,7 @@ pub use cache::{
 };
 pub use commit::{Change, Commit, CommitOk, StateGet, StateValue};
 pub use counter::{CounterAdd, CounterGet, CounterValue};
+pub use entry::{Entry, Headers};
 pub use events::{Event, EventBatch, EventIter, encode_shared_head};
 pub use extent::{ShardStats, ShardStatsInfo, StreamTrim, StreamTrimmed};
 pub use group::{

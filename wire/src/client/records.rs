@@ -1,11 +1,13 @@
 //! A run of records as publish and event frames carry it: `count` times (u32 length, bytes).
 //! Owns: the one walk that validates a run, and cutting it at record borders.
 //! Invariants: a `Records` always holds exactly `count` whole records and nothing after them.
+//! In an *annotated* run, every record is a valid [`Entry`] instead of a bare value.
 //! The same bytes leave in a shared event frame, so a broker delivers what it received without touching it.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::entry::Entry;
 use crate::cursor::Cursor;
 use crate::frame::DecodeError;
 
@@ -71,6 +73,7 @@ struct Marks(u64);
 
 impl Marks {
     const DETACHED: u64 = 1 << 32;
+    const ANNOTATED: u64 = 1 << 33;
 
     const fn shared(count: u32) -> Self {
         Self(count as u64)
@@ -84,6 +87,11 @@ impl Marks {
         self.0 as u32
     }
 
+    /// The same marks, for records of the same kind as those of `other`.
+    const fn like(self, other: Self) -> Self {
+        Self(self.0 | other.0 & Self::ANNOTATED)
+    }
+
     const fn is_detached(self) -> bool {
         self.0 & Self::DETACHED != 0
     }
@@ -91,7 +99,8 @@ impl Marks {
 
 impl PartialEq for Records {
     fn eq(&self, other: &Self) -> bool {
-        (self.count(), &self.bytes) == (other.count(), &other.bytes)
+        (self.count(), self.is_annotated(), &self.bytes)
+            == (other.count(), other.is_annotated(), &other.bytes)
     }
 }
 
@@ -145,7 +154,33 @@ impl Records {
         if self.marks.is_detached() {
             return self;
         }
-        Self { marks: Marks::detached(self.count()), bytes: Bytes::copy_from_slice(&self.bytes) }
+        Self { marks: Marks(self.marks.0 | Marks::DETACHED), bytes: Bytes::copy_from_slice(&self.bytes) }
+    }
+
+    /// Copies entries into a new annotated run.
+    pub fn from_entries<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> Self {
+        let mut builder = RecordsBuilder::default();
+        entries.into_iter().for_each(|entry| builder.push_entry(&entry));
+        builder.finish_annotated()
+    }
+
+    /// Marks a received run as annotated. Returns `None` unless every record is a valid entry.
+    #[must_use]
+    pub fn into_annotated(self) -> Option<Self> {
+        let valid = self.iter().all(|record| Entry::decode(record).is_some());
+        valid.then_some(Self { marks: Marks(self.marks.0 | Marks::ANNOTATED), ..self })
+    }
+
+    /// Whether the records are entries. `iter` then yields their encodings, not their values.
+    #[must_use]
+    pub fn is_annotated(&self) -> bool {
+        self.marks.0 & Marks::ANNOTATED != 0
+    }
+
+    /// The records with their metadata, whether or not the run is annotated.
+    pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> + Clone {
+        let annotated = self.is_annotated();
+        self.iter().map(move |record| Entry::stored(record, annotated))
     }
 
     /// How many records.
@@ -203,7 +238,7 @@ impl Records {
             head.next();
         }
         let at = self.bytes.len() - head.rest.len();
-        let part = |count, bytes| Self { marks: Marks::shared(count), bytes };
+        let part = |count, bytes| Self { marks: Marks::shared(count).like(self.marks), bytes };
         let first = part(self.count() - head.left, self.bytes.slice(..at));
         (first, part(head.left, self.bytes.slice(at..)))
     }
@@ -267,6 +302,20 @@ impl RecordsBuilder {
     pub fn push(&mut self, payload: &[u8]) {
         put_record(&mut self.bytes, payload);
         self.count += 1;
+    }
+
+    /// Copies one entry to the end. Do not mix entries with bare values, and end with `finish_annotated`.
+    #[inline]
+    pub fn push_entry(&mut self, entry: &Entry<'_>) {
+        self.bytes.put_u32(entry.encoded_len() as u32);
+        entry.encode(&mut self.bytes);
+        self.count += 1;
+    }
+
+    /// The run of the entries that were pushed, as values or in their encoding.
+    #[must_use]
+    pub fn finish_annotated(self) -> Records {
+        Records { marks: Marks(Marks::shared(self.count).0 | Marks::ANNOTATED), bytes: self.bytes.freeze() }
     }
 
     /// How many records so far.

@@ -192,7 +192,12 @@ impl Core {
             match self.engine.claim(log, BatchKind::Data, count, bytes * records.len()) {
                 Ok(claim) => {
                     let end = claim.base().0 + u64::from(count.get());
-                    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None };
+                    let meta = AppendMeta {
+                        generation: Generation(1),
+                        timestamp_ms: 1,
+                        producer: None,
+                        annotated: false,
+                    };
                     let records = records.iter().map(|record| (1, record.as_slice()));
                     self.engine.append(log, claim, meta, records).expect("there");
                     let settled = |event: &Event| matches!(event, Event::Settled { log: of, end: to } if *of == log && to.0 >= end);

@@ -208,7 +208,12 @@ impl Core {
             if room {
                 match engine.claim(log, BatchKind::Data, NonZeroU32::MIN, record.len()) {
                     Ok(claim) => {
-                        let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None };
+                        let meta = AppendMeta {
+                            generation: Generation(1),
+                            timestamp_ms: 1,
+                            producer: None,
+                            annotated: false,
+                        };
                         let one = std::iter::once((1, record.as_slice()));
                         engine.append(log, claim, meta, one).expect("there");
                         next += 1;

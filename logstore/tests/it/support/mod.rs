@@ -244,7 +244,12 @@ impl World {
             match self.engine.claim(log, BatchKind::Data, count, bytes) {
                 Ok(claim) => {
                     let base = claim.base();
-                    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1_000, producer: None };
+                    let meta = AppendMeta {
+                        generation: Generation(1),
+                        timestamp_ms: 1_000,
+                        producer: None,
+                        annotated: false,
+                    };
                     let records = payloads.iter().map(|payload| (1_000, payload.as_slice()));
                     self.engine.append(log, claim, meta, records).expect("the log is there");
                     self.turn();

@@ -93,7 +93,13 @@ impl GroupShard {
             })
             .collect();
         let payload_bytes = records.iter().map(Vec::len).sum();
-        let batch = BatchInfo { kind: BatchKind::Data, count: records.len(), payload_bytes, producer: None };
+        let batch = BatchInfo {
+            kind: BatchKind::Data,
+            count: records.len(),
+            payload_bytes,
+            producer: None,
+            annotated: false,
+        };
         self.unsaved.short = false;
         match self.log.append_batch(batch, records.iter().map(Vec::as_slice), cx) {
             Ok(batch) => {

@@ -62,6 +62,7 @@ pub(super) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record:
         durable_end: base,
         timestamp_ms: 0,
         producer: None,
+        annotated: false,
     };
     let mut encoder = Encoder::new(head, Epoch(0), 0);
     if kind == BatchKind::GenerationStart {

@@ -38,6 +38,7 @@ fn records(term: u64, base: u64, bytes: usize) -> Batch {
         durable_end: Offset(0),
         timestamp_ms: 1_000,
         producer: Some((ProducerId(7), Sequence(base))),
+        annotated: false,
     };
     let mut encoder = Encoder::new(head, Epoch(5), 2 * bytes);
     encoder.push(990, &vec![base as u8; bytes]);
@@ -70,7 +71,7 @@ fn assert_history(world: &World, log: usize, start: Position, batches: &[Batch])
 
 /// Appends a record as a leader's machine does.
 fn write(world: &mut World, at: LogAt, payload: &[u8]) {
-    let meta = AppendMeta { generation: Generation(9), timestamp_ms: 1, producer: None };
+    let meta = AppendMeta { generation: Generation(9), timestamp_ms: 1, producer: None, annotated: false };
     while let Err(error) = world.store.ask(at).write(at.log, meta, payload) {
         assert_eq!(error, ClaimError::NoRoom);
         world.step();
