@@ -14,6 +14,7 @@ pub mod probe;
 pub mod quic;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
+pub mod tcp;
 pub mod udp;
 pub mod waker;
 

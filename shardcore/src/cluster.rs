@@ -26,12 +26,22 @@ pub struct Cluster {
     pub id_mask: u64,
     /// For each stream or cache with a region, the brokers that its data must not pass through.
     pub barred: BTreeMap<StreamUid, Arc<[NodeId]>>,
+    /// Every broker can store records with metadata, so this one may write them.
+    pub record_metadata: bool,
+    /// Streams record the subject of each publisher's token.
+    pub record_publishers: bool,
+    /// The cluster's id. Empty until this broker has registered.
+    pub id: Arc<str>,
+    /// The brokers that hold each replicated shard of a stream. Empty without a Kafka listener.
+    pub replica_sets: BTreeMap<ShardId, Arc<[NodeId]>>,
 }
 
 /// A broker as it last registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
     pub client_addr: Option<Arc<str>>,
+    /// The `host:port` of its Kafka listener.
+    pub kafka_addr: Option<Arc<str>>,
     /// `None` if it has no peer listener.
     pub peer_addr: Option<SocketAddr>,
     pub cores: u16,

@@ -16,7 +16,7 @@ use felix_logstore::retention::Retention;
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
-use felix_wire::control::{Allowance, AuthSnapshot, Usage};
+use felix_wire::control::{Allowance, AuthSnapshot, TopicChanged, TopicRequest, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 use jsonwebtoken::DecodingKey;
@@ -335,6 +335,39 @@ pub struct CoreLimits {
     pub group_wait_max: Duration,
     /// There are folders for logs, so consumer groups are served.
     pub has_logs: bool,
+    pub kafka: KafkaLimits,
+}
+
+/// The settings of a core's Kafka listener.
+#[derive(Clone, Debug)]
+pub struct KafkaLimits {
+    /// Connections of this core, and from one address.
+    pub connections_max: u32,
+    pub connections_per_ip_max: u32,
+    /// From the accept to the login.
+    pub auth_timeout: Duration,
+    /// The tenant of clients that do not log in. Without one they must.
+    pub anonymous_tenant: Option<Arc<str>>,
+    /// The namespace of topic names without a dot.
+    pub default_namespace: Option<Arc<str>>,
+    /// Clients may create, alter and delete topics.
+    pub admin: bool,
+    /// Requests and responses of all connections together.
+    pub buffer_bytes_max: usize,
+}
+
+impl Default for KafkaLimits {
+    fn default() -> KafkaLimits {
+        KafkaLimits {
+            connections_max: 1_024,
+            connections_per_ip_max: 128,
+            auth_timeout: Duration::from_secs(10),
+            anonymous_tenant: None,
+            default_namespace: None,
+            admin: false,
+            buffer_bytes_max: 256 << 20,
+        }
+    }
 }
 
 impl CoreLimits {
@@ -395,6 +428,7 @@ impl Default for CoreLimits {
             groups: GroupSettings::default(),
             group_wait_max: Duration::from_secs(30),
             has_logs: true,
+            kafka: KafkaLimits::default(),
         }
     }
 }
@@ -471,6 +505,14 @@ pub struct PeerTls {
     pub client: Arc<rustls::ClientConfig>,
 }
 
+/// Why the control plane did not change a topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicError {
+    /// The HTTP status, or 0 if there was no response.
+    pub status: u16,
+    pub message: String,
+}
+
 /// From the admin thread to a core.
 pub enum ToCore {
     Routes(Arc<Routes>),
@@ -487,6 +529,11 @@ pub enum ToCore {
     Logs(VecDeque<LogOrder>),
     /// `FromCore::Load` follows.
     Measure,
+    /// The outcome of a `FromCore::Topic`.
+    Topic {
+        token: u64,
+        outcome: Result<TopicChanged, TopicError>,
+    },
     /// Refuse new connections, settle, answer what runs, close; then `FromCore::Drained`.
     Drain,
     /// Close everything at once and end the loop.
@@ -541,6 +588,16 @@ pub enum FromCore {
     Peer(PeerReport),
     Load(Box<CoreSample>),
     Move(MoveId, MoveReport),
+    /// A Kafka client changes a topic. `ToCore::Topic` follows exactly once.
+    Topic {
+        core: CoreId,
+        token: u64,
+        request: Box<TopicRequest>,
+    },
+    /// A Kafka client needs the cache that stores the tenant's groups, and the routes lack it.
+    NeedGroupsCache {
+        tenant: Arc<str>,
+    },
     /// All connections are closed.
     Drained {
         core: CoreId,

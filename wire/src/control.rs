@@ -14,6 +14,7 @@ mod grants;
 mod health;
 mod identity;
 mod join;
+mod kafka;
 mod load;
 mod moves;
 mod name;
@@ -49,6 +50,10 @@ pub use join::{
     Authorities, ClientCertificate, ClientCertificateRequest, Enrollment, Initialized, Instance, Invite,
     InviteRequest, JoinRequest, JoinToken, MemberRemoval, MemberView, PRINCIPAL_URI, TENANT_URI,
     percent_encode,
+};
+pub use kafka::{
+    KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, TopicChange, TopicChanged, TopicRequest,
+    kafka_broker_id,
 };
 pub use load::{
     BrokerLoad, ClusterLoad, CoreForecast, CoreLoad, CoreMove, CorePlan, GroupLoad, GroupSample,

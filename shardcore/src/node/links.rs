@@ -37,6 +37,8 @@ struct Link {
     volumes: Option<Vec<VolumeStart>>,
     /// About logs, in order; none is replaced.
     logs: VecDeque<LogOrder>,
+    /// `ToCore::Topic` messages, in order.
+    topics: VecDeque<ToCore>,
     measure: bool,
     order: Option<Order>,
     /// The core's end is gone.
@@ -60,6 +62,7 @@ impl Links {
             routes: None,
             volumes: None,
             logs: VecDeque::new(),
+            topics: VecDeque::new(),
             measure: false,
             order: None,
             closed: false,
@@ -162,6 +165,7 @@ impl Link {
             && self.allowances.is_none()
             && self.volumes.is_none()
             && self.logs.is_empty()
+            && self.topics.is_empty()
             && !self.measure
             && self.order.is_none()
     }
@@ -179,6 +183,7 @@ impl Link {
                     (self.tls, self.keys, self.routes, self.order) = (None, None, None, None);
                     (self.volumes, self.peer_tls, self.allowances) = (None, None, None);
                     self.logs.clear();
+                    self.topics.clear();
                     self.measure = false;
                     return;
                 }
@@ -209,6 +214,9 @@ impl Link {
         if let Some(routes) = self.routes.take() {
             return Some(ToCore::Routes(routes));
         }
+        if let Some(topic) = self.topics.pop_front() {
+            return Some(topic);
+        }
         if std::mem::take(&mut self.measure) {
             return Some(ToCore::Measure);
         }
@@ -227,6 +235,7 @@ impl Link {
             ToCore::Routes(routes) => self.routes = Some(routes),
             ToCore::Volumes(volumes) => self.volumes = Some(volumes),
             ToCore::Logs(orders) => self.logs = orders,
+            ToCore::Topic { .. } => self.topics.push_front(message),
             ToCore::Measure => self.measure = true,
             ToCore::Drain => self.order = Some(Order::Drain),
             ToCore::Stop => self.order = Some(Order::Stop),

@@ -219,6 +219,7 @@ impl Cores<'_> {
                 boot,
                 storage: self.storage(),
                 peers: peers.next(),
+                kafka: None,
             });
             match started {
                 Ok(join) => joins.push(join),

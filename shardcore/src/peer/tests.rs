@@ -36,7 +36,14 @@ pub fn cluster(index: usize, processes: &[u64]) -> Cluster {
     let broker = |(index, &process)| {
         (
             node(index),
-            Broker { client_addr: None, peer_addr: Some(addr(index)), cores: 1, process, live: true },
+            Broker {
+                client_addr: None,
+                kafka_addr: None,
+                peer_addr: Some(addr(index)),
+                cores: 1,
+                process,
+                live: true,
+            },
         )
     };
     Cluster {

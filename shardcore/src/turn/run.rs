@@ -57,6 +57,14 @@ pub struct CoreArgs {
     /// Where its logs are, if it is to have any.
     pub storage: Option<CoreStorage>,
     pub peers: Option<PeerListener>,
+    pub kafka: Option<KafkaListener>,
+}
+
+/// A core's socket for Kafka clients.
+pub struct KafkaListener {
+    pub socket: std::net::TcpListener,
+    /// Connections use TLS with the QUIC listener's certificate.
+    pub tls: bool,
 }
 
 /// A core's socket for other brokers, which queues ICMP errors, and its certificates.

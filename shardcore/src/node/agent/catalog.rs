@@ -386,6 +386,7 @@ impl Catalog {
 fn broker(node: &Node) -> Broker {
     let process = node.status.process.unwrap_or_default();
     Broker {
+        kafka_addr: node.spec.kafka_addr.as_deref().map(Arc::from),
         client_addr: node.spec.client_addr.as_deref().map(Arc::from),
         peer_addr: node.spec.advertise_addr.parse().ok().filter(|_| process.peer_listener),
         cores: process.cores.max(1),

@@ -168,6 +168,7 @@ impl RouteMaker {
             replicas: self.lives.values().flat_map(|life| life.replicas.clone()).collect(),
             id_mask: self.id_mask,
             barred,
+            ..Cluster::default()
         };
         self.last = Arc::new(routes);
         Arc::clone(&self.last)

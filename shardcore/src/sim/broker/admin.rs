@@ -44,6 +44,8 @@ impl Broker {
                 }
                 FromCore::Drained { .. } => self.threads[id].drained = true,
                 FromCore::Ready { .. }
+                | FromCore::Topic { .. }
+                | FromCore::NeedGroupsCache { .. }
                 | FromCore::Tenants(_)
                 | FromCore::Usage { .. }
                 | FromCore::Load(_) => {}

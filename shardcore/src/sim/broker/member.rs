@@ -42,6 +42,7 @@ impl Broker {
             return;
         }
         let registration = cluster::Broker {
+            kafka_addr: None,
             client_addr: Some(self.machine.addr().to_string().into()),
             peer_addr: Some(self.machine.peer_addr()),
             cores: self.plan.cores,

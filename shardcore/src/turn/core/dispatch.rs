@@ -75,7 +75,7 @@ impl Core {
                 self.reroute();
             }
             // Stale routes are ignored. The loop has the disks, so it opens the store.
-            ToCore::Routes(_) | ToCore::Volumes(_) => {}
+            ToCore::Routes(_) | ToCore::Volumes(_) | ToCore::Topic { .. } => {}
             ToCore::Keys(keys) => {
                 clients.set_keys(keys);
                 clients.retry_auth(hosts, env);

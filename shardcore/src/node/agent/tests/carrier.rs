@@ -214,6 +214,7 @@ impl World {
                         | ToCore::Volumes(_)
                         | ToCore::Logs(_)
                         | ToCore::Drain
+                        | ToCore::Topic { .. }
                         | ToCore::Measure
                         | ToCore::PeerTls(_)
                         | ToCore::Stop => {}

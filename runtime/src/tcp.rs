@@ -1,0 +1,5 @@
+//! TCP connections of a core, with optional TLS.
+
+mod bind;
+
+pub use bind::bind;

@@ -1,0 +1,65 @@
+//! What brokers ask of the control plane for their Kafka clients. Scope: values.
+
+use serde::{Deserialize, Serialize};
+
+use super::catalog::Retention;
+
+/// The cache in which each tenant's Kafka consumer groups are stored. Users cannot create names that start with `_`.
+pub const KAFKA_NAMESPACE: &str = "__kafka";
+/// See [`KAFKA_NAMESPACE`].
+pub const KAFKA_GROUPS_CACHE: &str = "groups";
+/// The shards of that cache. Each shard's leader coordinates the groups that hash to it.
+pub const KAFKA_GROUP_SHARDS: u32 = 8;
+
+/// A change of a topic, on behalf of a Kafka client.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TopicRequest {
+    pub tenant_id: String,
+    pub namespace: String,
+    pub stream: String,
+    /// The client's broker token.
+    pub token: String,
+    /// Checks the change without applying it.
+    #[serde(default)]
+    pub validate_only: bool,
+    pub change: TopicChange,
+}
+
+/// See [`TopicRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum TopicChange {
+    /// Creates a durable quorum stream, by default with up to 3 replicas.
+    Create {
+        shards: u32,
+        replication_factor: Option<u32>,
+        retention: Retention,
+    },
+    Delete,
+    /// Replaces the retention limits that are flagged.
+    Alter {
+        retention: Retention,
+        sets_age: bool,
+        sets_size: bool,
+    },
+}
+
+/// The topic after a change, or before its deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TopicChanged {
+    pub shards: u32,
+    pub replication_factor: u32,
+    pub incarnation: u64,
+}
+
+/// The 31-bit id under which Kafka clients know a broker: FNV-1a of its node id.
+#[must_use]
+pub fn kafka_broker_id(node_id: &str) -> i32 {
+    let hash = node_id
+        .bytes()
+        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    (hash & 0x7fff_ffff).cast_signed()
+}
