@@ -245,12 +245,16 @@ impl<T: Field> Field for Box<T> {
 
 impl Field for Records {
     fn put(&self, out: &mut Writer) {
+        self.is_annotated().put(out);
         self.count().put(out);
         self.bytes().put(out);
     }
 
     fn get(from: &mut Bytes) -> Result<Self, Malformed> {
-        Records::decode(u32::get(from)?, &Field::get(from)?).map_err(|_| Malformed::Value("run of records"))
+        let annotated = bool::get(from)?;
+        let records = Records::decode(u32::get(from)?, &Field::get(from)?).ok();
+        let records = if annotated { records.and_then(Records::into_annotated) } else { records };
+        records.ok_or(Malformed::Value("run of records"))
     }
 }
 

@@ -30,6 +30,7 @@ pub struct Frame {
 
 impl Frame {
     fn new(base: Offset, run: Records) -> Frame {
+        let run = run.into_values();
         let mut buf = BytesMut::with_capacity(64);
         encode_shared_head(&mut buf, run.count(), run.encoded_len(), None, 0);
         let plain_head = buf.split().freeze();

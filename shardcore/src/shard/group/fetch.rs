@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use felix_logstore::record::{Batch, BatchKind};
+use felix_wire::client::Entry;
 use felix_wire::id::Offset;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 
@@ -147,6 +148,9 @@ impl Fetching {
                 let timestamp_ms = record.timestamp_ms;
                 let payload = match kind {
                     BatchKind::Commit => event_of(&record.payload).ok(),
+                    _ if batch.head().annotated => {
+                        Some(record.payload.slice_ref(Entry::stored(&record.payload, true).payload()))
+                    }
                     _ => Some(record.payload),
                 };
                 self.bytes += payload.as_ref().map_or(0, Bytes::len);
@@ -164,7 +168,12 @@ impl Fetching {
             match batch.head().kind {
                 BatchKind::Data => {
                     for record in batch.record_refs() {
-                        self.copy(record.offset, record.timestamp_ms, Some(record.payload), &mut copy);
+                        self.copy(
+                            record.offset,
+                            record.timestamp_ms,
+                            Some(batch.entry(&record).payload()),
+                            &mut copy,
+                        );
                     }
                 }
                 BatchKind::Commit => {

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use felix_logstore::record::{Batch, BatchKind};
+use felix_wire::client::Entry;
 use felix_wire::id::Offset;
 
 use super::Step;
@@ -112,7 +113,9 @@ impl PageRead {
                 }
                 let payload = match kind {
                     BatchKind::Commit => event_of(&record.payload).unwrap_or_default(),
-                    _ => record.payload,
+                    _ => record
+                        .payload
+                        .slice_ref(Entry::stored(&record.payload, batch.head().annotated).payload()),
                 };
                 if payload.len() > self.record_bytes_max {
                     return Err(record.offset);
