@@ -16,6 +16,9 @@ pub mod generated;
 pub mod id;
 #[doc(hidden)]
 pub mod input;
+#[cfg(feature = "kafka")]
+#[doc(hidden)]
+pub mod kafka;
 pub mod limits;
 #[cfg(feature = "peer")]
 #[doc(hidden)]

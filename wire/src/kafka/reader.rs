@@ -1,0 +1,255 @@
+//! Converts a produced Kafka batch to annotated records, in steps of bounded work. Scope: one batch.
+//! Invariants: nothing is decompressed before the CRC is checked; the limits hold during conversion, not just after.
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+
+use super::ResponseError;
+use super::batch::{
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, CRC_END, HEADER_LEN, LENGTH_END, MAGIC, Producer,
+    take_varint,
+};
+use super::decompress::{Codec, Decompressor};
+use crate::client::{Entry, Headers, RECORD_PREFIX_LEN, Records, RecordsBuilder};
+
+const MAGIC_AT: usize = 16;
+/// Bits of a batch's attributes.
+const CODEC: u16 = 0b111;
+const TRANSACTIONAL: u16 = 1 << 4;
+const CONTROL: u16 = 1 << 5;
+/// The shortest Kafka record.
+const RECORD_LEN_MIN: usize = 7;
+/// How much longer a record with a key and no headers can become, apart from its publisher.
+const RECORD_GROWTH: usize = 10;
+
+const MALFORMED: BatchError = BatchError::invalid("a record is malformed");
+const WRONG_COUNT: BatchError = BatchError::invalid("the record count does not match the records");
+
+/// Reads the one batch that a Produce request carries for a partition.
+pub struct BatchReader {
+    producer: Option<Producer>,
+    codec: Option<Codec>,
+    /// The records as sent. If they are uncompressed, only those that are not converted yet.
+    body: Bytes,
+    decompressor: Option<Box<Decompressor>>,
+    /// Decompressed bytes that are not converted yet.
+    pending: Vec<u8>,
+    converter: Converter,
+}
+
+impl BatchReader {
+    /// Checks the batch's header and CRC. Every record will name `publisher`.
+    ///
+    /// # Errors
+    /// Unless `batch` is exactly one intact, non-transactional batch with at least one record.
+    pub fn new(batch: Bytes, publisher: Option<Arc<str>>) -> Result<BatchReader, BatchError> {
+        let mut header = checked_header(&batch)?;
+        let (attributes, last_delta) = (header.get_u16(), header.get_i32());
+        let (base_time_ms, _max_time_ms) = (header.get_i64(), header.get_i64());
+        let producer = Producer { id: header.get_i64(), epoch: header.get_i16(), sequence: header.get_i32() };
+        let count = header.get_i32();
+        let codec = codec(attributes)?;
+        if count <= 0 {
+            return Err(BatchError::invalid("the batch has no records"));
+        }
+        if last_delta != count - 1 {
+            return Err(WRONG_COUNT);
+        }
+        if count as u32 > BATCH_RECORDS_MAX {
+            return Err(BatchError::TOO_LARGE);
+        }
+        let producer = (producer.id >= 0).then_some(producer);
+        if producer.is_some_and(|producer| producer.epoch < 0 || producer.sequence < 0) {
+            return Err(BatchError::invalid("the batch has a producer id but a negative epoch or sequence"));
+        }
+        let (records, headers) = Default::default();
+        let converter = Converter { count: count as u32, base_time_ms, publisher, records, headers };
+        let body = batch.slice(HEADER_LEN..);
+        Ok(BatchReader { producer, codec, body, decompressor: None, pending: Vec::new(), converter })
+    }
+
+    /// The producer, if the batch is idempotent.
+    #[must_use]
+    pub fn producer(&self) -> Option<Producer> {
+        self.producer
+    }
+
+    /// Converts about `*budget` uncompressed bytes and subtracts them. A record, or a block of lz4 or snappy, is never
+    /// split. Returns `None` if the budget ran out first; call again with a new one.
+    ///
+    /// # Errors
+    /// If the records are malformed or exceed the limits. After an error or the records, drop the reader.
+    pub fn step(&mut self, budget: &mut usize) -> Result<Option<Records>, BatchError> {
+        if *budget == 0 {
+            return Ok(None);
+        }
+        let done = match self.codec {
+            Some(codec) => self.step_compressed(codec, budget)?,
+            None => self.step_plain(budget)?,
+        };
+        if !done {
+            return Ok(None);
+        }
+        if self.converter.records.count() != self.converter.count {
+            return Err(WRONG_COUNT);
+        }
+        Ok(Some(std::mem::take(&mut self.converter.records).finish_annotated()))
+    }
+
+    /// An estimate of the memory that conversion holds now, not counting the batch itself.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        let decompressor = self.decompressor.as_ref().map_or(0, |decompressor| decompressor.held_bytes());
+        let converter = self.converter.records.encoded_len() + self.converter.headers.capacity();
+        decompressor + self.pending.capacity() + converter
+    }
+
+    fn step_plain(&mut self, budget: &mut usize) -> Result<bool, BatchError> {
+        let used = self.converter.convert(&self.body, *budget)?;
+        self.body.advance(used);
+        if used < *budget && !self.body.is_empty() {
+            return Err(MALFORMED);
+        }
+        *budget = budget.saturating_sub(used);
+        Ok(self.body.is_empty())
+    }
+
+    fn step_compressed(&mut self, codec: Codec, budget: &mut usize) -> Result<bool, BatchError> {
+        let decompressor = match &mut self.decompressor {
+            Some(decompressor) => decompressor,
+            none => none.insert(Box::new(Decompressor::new(codec, std::mem::take(&mut self.body))?)),
+        };
+        while *budget > 0 {
+            let Some(processed) = decompressor.read(&mut self.pending)? else {
+                return if self.pending.is_empty() { Ok(true) } else { Err(MALFORMED) };
+            };
+            *budget = budget.saturating_sub(processed.max(1));
+            let used = self.converter.convert(&self.pending, usize::MAX)?;
+            self.pending.drain(..used);
+        }
+        Ok(false)
+    }
+}
+
+/// Checks the magic, length and CRC. Returns the fields of the header after the CRC.
+fn checked_header(batch: &[u8]) -> Result<&[u8], BatchError> {
+    const TRUNCATED: BatchError = BatchError::corrupt("the batch is truncated");
+    const NOT_ONE: BatchError = BatchError::invalid("a partition must carry exactly one batch");
+    if batch.is_empty() {
+        return Err(NOT_ONE);
+    }
+    if *batch.get(MAGIC_AT).ok_or(TRUNCATED)? != MAGIC {
+        return Err(BatchError::invalid("only message format 2 is supported; upgrade the client"));
+    }
+    let mut header = batch.get(..HEADER_LEN).ok_or(TRUNCATED)?;
+    let (_base_offset, len) = (header.get_i64(), header.get_u32() as usize);
+    let (_leader_epoch, _magic, crc) = (header.get_i32(), header.get_u8(), header.get_u32());
+    let covered = batch.get(CRC_END..len.saturating_add(LENGTH_END)).ok_or(TRUNCATED)?;
+    if crc32c::crc32c(covered) != crc {
+        return Err(BatchError::corrupt("the batch fails its CRC check"));
+    }
+    if CRC_END + covered.len() == batch.len() { Ok(header) } else { Err(NOT_ONE) }
+}
+
+fn codec(attributes: u16) -> Result<Option<Codec>, BatchError> {
+    if attributes & CONTROL != 0 {
+        return Err(BatchError::invalid("clients may not write control batches"));
+    }
+    if attributes & TRANSACTIONAL != 0 {
+        let code = ResponseError::TransactionalIdAuthorizationFailed;
+        return Err(BatchError { code, message: "transactions are not supported" });
+    }
+    let codecs = [None, Some(Codec::Gzip), Some(Codec::Snappy), Some(Codec::Lz4), Some(Codec::Zstd)];
+    codecs.get(usize::from(attributes & CODEC)).copied().ok_or(BatchError {
+        code: ResponseError::UnsupportedCompressionType,
+        message: "unknown compression type; use gzip, snappy, lz4 or zstd",
+    })
+}
+
+/// Turns uncompressed Kafka records into entries.
+struct Converter {
+    /// The record count in the batch's header.
+    count: u32,
+    base_time_ms: i64,
+    publisher: Option<Arc<str>>,
+    records: RecordsBuilder,
+    /// The current record's headers, in our layout.
+    headers: Vec<u8>,
+}
+
+impl Converter {
+    /// Sizes the output for `len` bytes of Kafka records.
+    fn reserve(&mut self, len: usize) {
+        let growth = RECORD_GROWTH + self.publisher.as_ref().map_or(0, |name| 4 + name.len());
+        let count = (len / RECORD_LEN_MIN).min(self.count as usize);
+        self.records = RecordsBuilder::with_capacity((len + count * growth).min(BATCH_BYTES_MAX));
+    }
+
+    /// Converts the whole records at the start of `bytes`, stopping after `budget` bytes. Returns the bytes used.
+    fn convert(&mut self, bytes: &[u8], budget: usize) -> Result<usize, BatchError> {
+        let (mut rest, mut used) = (bytes, 0);
+        while used < budget {
+            let Some(len) = take_varint(&mut rest) else {
+                // Ten bytes hold any varint, so only a shorter one can be incomplete.
+                return if bytes.len() - used < 10 { Ok(used) } else { Err(MALFORMED) };
+            };
+            let len = usize::try_from(len).map_err(|_| MALFORMED)?;
+            if len > BATCH_BYTES_MAX - self.records.encoded_len() {
+                return Err(BatchError::TOO_LARGE);
+            }
+            let Some(record) = rest.split_off(..len) else { break };
+            if self.records.count() == 0 {
+                self.reserve(bytes.len());
+            }
+            self.push(record)?;
+            used = bytes.len() - rest.len();
+        }
+        Ok(used)
+    }
+
+    fn push(&mut self, mut record: &[u8]) -> Result<(), BatchError> {
+        let rest = &mut record;
+        let _attributes = rest.split_off_first().ok_or(MALFORMED)?;
+        let time_ms = self.base_time_ms.wrapping_add(take_varint(rest).ok_or(MALFORMED)?);
+        if self.records.count() == self.count {
+            return Err(WRONG_COUNT);
+        }
+        if take_varint(rest) != Some(self.records.count().into()) {
+            return Err(BatchError::invalid("the offsets in the batch are not consecutive"));
+        }
+        let (key, value) = (take_field(rest)?, take_field(rest)?);
+        let room = BATCH_BYTES_MAX - self.records.encoded_len();
+        self.headers.clear();
+        for _ in 0..take_varint(rest).filter(|count| *count >= 0).ok_or(MALFORMED)? {
+            Headers::push(&mut self.headers, take_field(rest)?.ok_or(MALFORMED)?, take_field(rest)?);
+            if self.headers.len() > room {
+                return Err(BatchError::TOO_LARGE);
+            }
+        }
+        if !rest.is_empty() {
+            return Err(MALFORMED);
+        }
+        let entry = Entry {
+            event_time_ms: u64::try_from(time_ms).ok(),
+            key,
+            headers: Headers::decode(&self.headers).ok_or(MALFORMED)?,
+            publisher: self.publisher.as_deref().map(str::as_bytes),
+            value,
+        };
+        if RECORD_PREFIX_LEN + entry.encoded_len() > room {
+            return Err(BatchError::TOO_LARGE);
+        }
+        self.records.push_entry(&entry);
+        Ok(())
+    }
+}
+
+/// Takes a length-prefixed field, which may be null, from the start of `rest`.
+#[inline]
+fn take_field<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, BatchError> {
+    match take_varint(rest).ok_or(MALFORMED)? {
+        -1 => Ok(None),
+        len => usize::try_from(len).ok().and_then(|len| rest.split_off(..len)).map(Some).ok_or(MALFORMED),
+    }
+}
