@@ -6,12 +6,13 @@
 
 use felix_wire::control::{Assignment, AssignmentChange, AssignmentOp, Cache, ResourceKind, Stream};
 
+use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::{Counter, Tx, WriteError};
 use crate::placement::PlannedSeat;
 use crate::redundancy::Redundancy;
+use crate::row;
 use crate::store::StoreError;
-use crate::{features, row};
 
 /// Seats written in one batch: bounds the batch, not the plan.
 pub const SEATS_PER_WRITE_MAX: usize = 4_096;
@@ -67,7 +68,10 @@ pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> R
         let key = row::assignment(&seat.key);
         let current: Option<Assignment> = tx.get(&key)?;
         let same_state = current.as_ref().map(|a| a.generation) == seat.replaces;
-        if !same_state || !is_wanted(tx, seat)? || seat.quorum.is_some() && !features::enable(tx)? {
+        if !same_state
+            || !is_wanted(tx, seat)?
+            || seat.quorum.is_some() && !Feature::Replication.enable(tx)?
+        {
             applied.stale += 1;
             continue;
         }

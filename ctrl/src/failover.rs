@@ -8,7 +8,7 @@ use std::time::Duration;
 use felix_wire::control::{Assignment, AssignmentChange, Cache, ShardRef, Stream};
 
 use crate::assignment::{self, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
-use crate::features::{self, Replication};
+use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
 use crate::metrics::ReasonLabel;
@@ -43,11 +43,12 @@ impl Tracker {
         let nodes_version = Some(*ledger.watch_nodes().borrow());
         if self.nodes_version != nodes_version {
             self.supervisor.set_nodes(ledger.list(&row::nodes())?, now);
-            self.supervisor.policy.replication = ledger.view(Replication::read)?.is_usable();
+            self.supervisor.policy.replication =
+                ledger.view(|tx| Feature::Replication.state(tx))?.is_usable();
             self.nodes_version = nodes_version;
         }
         let policy = &mut self.supervisor.policy;
-        policy.replication = policy.replication || ledger.view(features::is_enabled)?;
+        policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
         policy.paused = ledger.get(row::placement_paused())?.unwrap_or(false);
         self.load_specs(ledger)?;
         if !self.apply_changes(ledger, now)? {
@@ -204,7 +205,8 @@ pub(crate) fn apply(
 ) -> Result<Vec<Decision>, ApplyError> {
     token.map_or(Ok(()), |token| token.check(tx))?;
     let (floor, now_ms) = (tx.counter(Counter::GenerationFloor)?, clock::wall_millis());
-    let replicated = decisions.iter().any(|decision| decision.row.quorum.is_some()) && features::enable(tx)?;
+    let replicated =
+        decisions.iter().any(|decision| decision.row.quorum.is_some()) && Feature::Replication.enable(tx)?;
     let mut written = Vec::new();
     for decision in decisions.iter().filter(|decision| replicated || decision.row.quorum.is_none()) {
         let mut row = decision.row.clone();

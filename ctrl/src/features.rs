@@ -1,93 +1,139 @@
-//! Which features the cluster may use. Only `replication` can be off, because every release has the others.
-//! Invariants: no row has voters before `replication` is enabled; from then on, the store has format 2 and brokers without
-//! the feature cannot register. Enabling is permanent.
+//! Which features the cluster may use.
+//! Invariants: enabling is permanent; from then on, the store has format 2 and brokers without the feature cannot register.
+//! No row has voters before `replication` is enabled.
 
-use felix_wire::control::{FeatureView, FleetFeatures, Node, REPLICATION_FEATURE};
+use felix_wire::control::{
+    FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE,
+    REPLICATION_FEATURE,
+};
 
 use crate::ledger::Tx;
 use crate::registry::FLEET_FEATURES;
 use crate::row;
 use crate::store::StoreError;
 
-/// The state of the `replication` feature.
+/// A feature that older brokers lack. Every release has those in [`FLEET_FEATURES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replication {
+pub enum Feature {
+    /// A new cluster enables it with its first replicated shard.
+    Replication,
+    /// A new cluster enables it when its first broker registers.
+    RecordMetadata,
+    /// Only an operator enables it, by name.
+    PublisherPrincipal,
+}
+
+/// The state of a feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FeatureState {
     Enabled,
-    /// This release created the store, so the first replicated shard enables it.
+    /// This release created the store, so the first use enables it.
     Automatic,
     /// It waits for `felix cluster upgrade finish`.
     Ready,
     /// A serving broker lacks it.
     Blocked,
+    /// It is off, and finishing an upgrade leaves it off.
+    Optional,
 }
 
-impl Replication {
-    /// The current state.
-    pub fn read(tx: &mut Tx<'_>) -> Result<Replication, StoreError> {
-        Ok(if is_enabled(tx)? {
-            Replication::Enabled
-        } else if serving_nodes(tx)?.iter().any(lacks_replication) {
-            Replication::Blocked
+impl Feature {
+    pub const ALL: [Feature; 3] =
+        [Feature::Replication, Feature::RecordMetadata, Feature::PublisherPrincipal];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Feature::Replication => REPLICATION_FEATURE,
+            Feature::RecordMetadata => RECORD_METADATA_FEATURE,
+            Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
+        }
+    }
+
+    /// The feature that must be enabled first.
+    pub fn prerequisite(self) -> Option<Feature> {
+        (self == Feature::PublisherPrincipal).then_some(Feature::RecordMetadata)
+    }
+
+    pub fn is_missing_on(self, node: &Node) -> bool {
+        !node.status.features.iter().any(|feature| feature == self.name())
+    }
+
+    pub fn is_enabled(self, tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+        Ok(tx.get(&row::feature(self.name()))?.unwrap_or(false))
+    }
+
+    pub fn state(self, tx: &mut Tx<'_>) -> Result<FeatureState, StoreError> {
+        Ok(if self.is_enabled(tx)? {
+            FeatureState::Enabled
+        } else if self == Feature::PublisherPrincipal {
+            FeatureState::Optional
+        } else if !self.lacking(tx)?.is_empty() {
+            FeatureState::Blocked
         } else if tx.get(&row::automatic_features())?.unwrap_or(false) {
-            Replication::Automatic
+            FeatureState::Automatic
         } else {
-            Replication::Ready
+            FeatureState::Ready
         })
     }
 
-    /// Whether new shards may be replicated.
+    /// Enables the feature. Returns false if a serving broker lacks it.
+    pub fn enable(self, tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+        if !self.is_enabled(tx)? {
+            if !self.lacking(tx)?.is_empty() {
+                return Ok(false);
+            }
+            tx.put(row::feature(self.name()), &true);
+        }
+        Ok(true)
+    }
+
+    /// The serving brokers without the feature.
+    fn lacking(self, tx: &Tx<'_>) -> Result<Vec<String>, StoreError> {
+        let nodes = serving_nodes(tx)?.into_iter();
+        Ok(nodes.filter(|node| self.is_missing_on(node)).map(|node| node.node_id).collect())
+    }
+}
+
+impl FeatureState {
+    /// Whether the feature may be used without an operator's step.
     pub fn is_usable(self) -> bool {
-        matches!(self, Replication::Enabled | Replication::Automatic)
+        matches!(self, FeatureState::Enabled | FeatureState::Automatic)
     }
-}
 
-/// Whether replication is enabled.
-pub fn is_enabled(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
-    Ok(tx.get(&row::replication_enabled())?.unwrap_or(false))
-}
-
-/// Enables replication. Returns false if a serving broker lacks it.
-pub fn enable(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
-    let state = Replication::read(tx)?;
-    if matches!(state, Replication::Automatic | Replication::Ready) {
-        tx.put(row::replication_enabled(), &true);
+    fn as_str(self) -> &'static str {
+        match self {
+            FeatureState::Enabled => "enabled",
+            FeatureState::Automatic => "automatic",
+            FeatureState::Ready => "ready",
+            FeatureState::Blocked => "blocked",
+            FeatureState::Optional => "optional",
+        }
     }
-    Ok(state != Replication::Blocked)
 }
 
 /// The names of the enabled features.
 pub fn enabled(tx: &mut Tx<'_>) -> Result<Vec<String>, StoreError> {
-    Ok(names(is_enabled(tx)?))
+    let mut names = FLEET_FEATURES.map(str::to_owned).to_vec();
+    for feature in Feature::ALL {
+        names.extend(feature.is_enabled(tx)?.then(|| feature.name().to_owned()));
+    }
+    Ok(names)
 }
 
 /// Every feature, and the brokers that lack it.
 pub fn describe(tx: &mut Tx<'_>) -> Result<FleetFeatures, StoreError> {
-    let nodes = serving_nodes(tx)?;
-    let lacking: Vec<_> =
-        nodes.iter().filter(|node| lacks_replication(node)).map(|node| node.node_id.clone()).collect();
-    let state = match Replication::read(tx)? {
-        Replication::Enabled => "enabled",
-        Replication::Automatic => "automatic",
-        Replication::Ready => "ready",
-        Replication::Blocked => "blocked",
-    };
-    let supported = names(lacking.is_empty());
-    let view = |feature: &str, state: &str, lacking| FeatureView {
+    let view = |feature: &str, state: FeatureState, lacking| FeatureView {
         feature: feature.into(),
-        state: state.into(),
+        state: state.as_str().into(),
         lacking,
     };
-    let mut features = FLEET_FEATURES.map(|feature| view(feature, "enabled", Vec::new())).to_vec();
-    features.push(view(REPLICATION_FEATURE, state, lacking));
-    Ok(FleetFeatures { supported, enabled: enabled(tx)?, serving_nodes: nodes.len(), features })
-}
-
-pub(crate) fn lacks_replication(node: &Node) -> bool {
-    !node.status.features.iter().any(|feature| feature == REPLICATION_FEATURE)
-}
-
-fn names(replication: bool) -> Vec<String> {
-    FLEET_FEATURES.into_iter().chain(replication.then_some(REPLICATION_FEATURE)).map(str::to_owned).collect()
+    let mut features = FLEET_FEATURES.map(|name| view(name, FeatureState::Enabled, Vec::new())).to_vec();
+    for feature in Feature::ALL {
+        features.push(view(feature.name(), feature.state(tx)?, feature.lacking(tx)?));
+    }
+    let supported = features.iter().filter(|view| view.lacking.is_empty());
+    let supported = supported.map(|view| view.feature.clone()).collect();
+    Ok(FleetFeatures { supported, enabled: enabled(tx)?, serving_nodes: serving_nodes(tx)?.len(), features })
 }
 
 fn serving_nodes(tx: &Tx<'_>) -> Result<Vec<Node>, StoreError> {

@@ -8,7 +8,7 @@ use felix_wire::control::{
     Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem, ShardRef,
 };
 
-use crate::features::Replication;
+use crate::features::{Feature, FeatureState};
 use crate::ledger::Tx;
 use crate::load::Loads;
 use crate::row;
@@ -22,7 +22,7 @@ const INFO: &str = "info";
 /// What the supervisor does not know.
 pub struct Facts {
     pub resources: Vec<Definition>,
-    pub replication: Replication,
+    pub replication: FeatureState,
     pub orphans: Vec<OrphanView>,
 }
 
@@ -33,7 +33,7 @@ impl Facts {
         let caches = tx.list(&row::caches())?.into_iter().map(|(_, cache)| Definition::Cache(cache));
         Ok(Facts {
             resources: streams.chain(caches).collect(),
-            replication: Replication::read(tx)?,
+            replication: Feature::Replication.state(tx)?,
             orphans: Vec::new(),
         })
     }

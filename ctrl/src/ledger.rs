@@ -60,7 +60,7 @@ pub struct Ledger {
     turn: Arc<Mutex<()>>,
     /// Next sequence of each feed, in the order of [`Feed::ALL`].
     next_seqs: [watch::Sender<u64>; Feed::ALL.len()],
-    /// Changes with every write of a node row.
+    /// Changes with every write of a node or fleet feature.
     nodes_version: watch::Sender<u64>,
     /// Changes with every write that the auth feed depends on.
     auth_version: watch::Sender<u64>,
@@ -177,8 +177,12 @@ impl Ledger {
             }
             match self.store.commit(&batch) {
                 Ok(()) => {
-                    let nodes = row::nodes();
-                    if batch.writes.iter().any(|(key, _)| key.starts_with(&nodes)) {
+                    let (nodes, features) = (row::nodes(), row::features());
+                    if batch
+                        .writes
+                        .iter()
+                        .any(|(key, _)| key.starts_with(&nodes) || key.starts_with(&features))
+                    {
                         self.nodes_version.send_modify(|version| *version += 1);
                     }
                     if batch.writes.iter().any(|(key, _)| row::is_auth(key)) {
@@ -203,7 +207,7 @@ impl Ledger {
         read(&mut Tx::new(&*self.store, self.retention_rows))
     }
 
-    /// A number that changes whenever a node row does, and at every start.
+    /// A number that changes whenever a node or a fleet feature does, and at every start.
     pub fn watch_nodes(&self) -> watch::Receiver<u64> {
         self.nodes_version.subscribe()
     }

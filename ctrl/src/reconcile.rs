@@ -8,7 +8,7 @@ use felix_wire::control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stre
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::assignment::{self, Applied, ApplyError, PlacementToken, SEATS_PER_WRITE_MAX};
-use crate::features::Replication;
+use crate::features::Feature;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
@@ -110,7 +110,7 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     let nodes: Vec<Node> = nodes.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
     count_nodes(plane, &nodes);
     let now = clock::since_boot();
-    let replication = plane.ledger.view(Replication::read)?.is_usable();
+    let replication = plane.ledger.view(|tx| Feature::Replication.state(tx))?.is_usable();
     let facts: Vec<NodeFacts> = plane.supervise(|supervisor, _| {
         let leases = plane.leases();
         nodes.iter().map(|node| facts_of(node, &leases, supervisor, now)).collect()

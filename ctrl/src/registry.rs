@@ -12,20 +12,18 @@ use std::net::SocketAddr;
 
 use felix_wire::control::{
     Assignment, Capacity, Lifecycle, NameError, Node, NodeSpec, NodeStatus, NodeStorage, RegisterNode,
-    Rejection, check_node_id,
+    Rejection, check_node_id, kafka_broker_id,
 };
 use serde::Deserialize;
 
+use crate::features::{Feature, FeatureState};
 use crate::ledger::{Tx, WriteError};
 use crate::limits::{NODE_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::store::StoreError;
-use crate::{features, join, row};
+use crate::{join, row};
 
 /// Features every broker of this control plane has to know of; what is announced here is served here.
 pub const FLEET_FEATURES: [&str; 3] = ["jump_hash_routing", "stream_incarnations", "cache_incarnations"];
-
-pub(crate) const BROKER_TOO_OLD: &str =
-    "this cluster uses the `replication` feature, which the broker lacks; upgrade felix-broker";
 
 /// Why the registry is as it was.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +36,10 @@ pub enum RegistryError {
     NotFound,
     #[error("{0}")]
     Conflict(&'static str),
+    #[error("this cluster uses the `{0}` feature, which the broker lacks; upgrade felix-broker")]
+    LacksFeature(&'static str),
+    #[error("this node id has the same Kafka broker id as the node `{0}`; choose another node id")]
+    KafkaIdTaken(String),
     #[error("{1}")]
     Rejected(Rejection, String),
     #[error(transparent)]
@@ -71,6 +73,13 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
         if serving && other.node_id != body.node_id && other.spec.advertise_addr == body.spec.advertise_addr {
             return Err(RegistryError::Conflict("another serving node has this advertise_addr"));
         }
+        if body.spec.kafka_addr.is_some()
+            && other.spec.kafka_addr.is_some()
+            && other.node_id != body.node_id
+            && kafka_broker_id(&other.node_id) == kafka_broker_id(&body.node_id)
+        {
+            return Err(RegistryError::KafkaIdTaken(other.node_id));
+        }
     }
     let previous = match tx.get::<Node>(&row::node(&body.node_id))? {
         Some(known) => known.status.incarnation,
@@ -89,10 +98,16 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             storage: NodeStorage::default(),
         },
     };
-    if features::is_enabled(tx)? && features::lacks_replication(&node) {
-        return Err(RegistryError::Conflict(BROKER_TOO_OLD));
+    for feature in Feature::ALL {
+        if feature.is_missing_on(&node) && feature.is_enabled(tx)? {
+            return Err(RegistryError::LacksFeature(feature.name()));
+        }
     }
     tx.put(row::node(&node.node_id), &node);
+    let metadata = Feature::RecordMetadata;
+    if !metadata.is_missing_on(&node) && metadata.state(tx)? == FeatureState::Automatic {
+        metadata.enable(tx)?;
+    }
     Ok(node)
 }
 

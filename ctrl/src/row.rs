@@ -286,9 +286,13 @@ pub fn cluster_id() -> Key {
     key(&["cluster", "id"])
 }
 
-/// Present once shards may have voters. It makes the store format 2.
-pub fn replication_enabled() -> Key {
-    key(&["feature", "replication"])
+pub fn features() -> Key {
+    prefix(&["feature"])
+}
+
+/// Present once the fleet feature is enabled. It makes the store format 2.
+pub fn feature(name: &str) -> Key {
+    key(&["feature", name])
 }
 
 /// Marks a store that no older release created, so that features need no manual step.

@@ -28,10 +28,10 @@ pub type Key = Vec<u8>;
 const FORMAT: u32 = 2;
 
 /// The oldest format that can hold these rows. Format 2 has the layout of format 1, and only keeps out the releases that
-/// would drop voters from a row or bypass a Raft log.
+/// would ignore a fleet feature or bypass a Raft log.
 fn format_for<'a>(mut keys: impl Iterator<Item = &'a Key>) -> u32 {
-    let markers = [crate::row::replication_enabled(), crate::row::moved_to_raft()];
-    if keys.any(|key| markers.contains(key)) { 2 } else { 1 }
+    let markers = [crate::row::features(), crate::row::moved_to_raft()];
+    if keys.any(|key| markers.iter().any(|marker| key.starts_with(marker))) { 2 } else { 1 }
 }
 
 /// One stored value and the commit that wrote it.

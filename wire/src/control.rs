@@ -43,7 +43,8 @@ pub use catalog::{
 };
 pub use grants::Grants;
 pub use health::{
-    ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, ReplicaView, ShardStatus, ShardView,
+    ClusterEvent, ClusterHealth, FeatureView, Finding, FleetFeatures, PUBLISHER_PRINCIPAL_FEATURE,
+    RECORD_METADATA_FEATURE, ReplicaView, ShardStatus, ShardView,
 };
 pub use identity::{CLUSTER_HEADER, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME};
 pub use join::{

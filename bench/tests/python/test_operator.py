@@ -93,7 +93,7 @@ def test_replicas_survive_a_restart_of_everything(cluster):
     try:
         again.wait_for("")
         assert again.felix("cache get c key").stdout == "value"
-        assert {row["STATE"] for row in again.table("cluster upgrade finish")} == {"enabled"}
+        assert {row["STATE"] for row in again.table("cluster upgrade finish")} == {"enabled", "optional"}
     finally:
         again.stop()
 

@@ -19,10 +19,11 @@ use super::error::ApiError;
 use super::feeds::{changes_of, snapshot_of};
 use super::openapi::{Encoded, Routes};
 use super::page::Params;
+use crate::features::Feature;
 use crate::feed::Feed;
 use crate::plane::Plane;
-use crate::registry::BROKER_TOO_OLD;
-use crate::{features, row};
+use crate::registry::RegistryError;
+use crate::row;
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/shard-assignments?limit&cursor&leader", "List shards and their brokers", list);
@@ -86,9 +87,9 @@ fn reject_old_broker(plane: &Plane, headers: &HeaderMap) -> Result<(), ApiError>
     let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if agent.starts_with("felix-broker/")
         && !agent.contains(REPLICATION_FEATURE)
-        && plane.ledger.view(features::is_enabled)?
+        && plane.ledger.view(|tx| Feature::Replication.is_enabled(tx))?
     {
-        return Err(ApiError::conflict(BROKER_TOO_OLD));
+        return Err(RegistryError::LacksFeature(REPLICATION_FEATURE).into());
     }
     Ok(())
 }

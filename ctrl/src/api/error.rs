@@ -168,7 +168,9 @@ impl From<RegistryError> for ApiError {
             RegistryError::Name(_) | RegistryError::Invalid(_) => ApiError::invalid(e.to_string()),
             RegistryError::NotFound => ApiError::not_found(e.to_string()),
             RegistryError::Rejected(why, message) => ApiError::new(StatusCode::CONFLICT, why.code(), message),
-            RegistryError::Conflict(_) => ApiError::conflict(e.to_string()),
+            RegistryError::Conflict(_) | RegistryError::LacksFeature(_) | RegistryError::KafkaIdTaken(_) => {
+                ApiError::conflict(e.to_string())
+            }
         }
     }
 }

@@ -63,6 +63,7 @@ async fn list(
         next_cursor: page.next_cursor,
         version,
         region_bridges,
+        fleet_features: since.map(|_| plane.ledger.view(features::enabled)).transpose()?.unwrap_or_default(),
     }))
 }
 

@@ -12,11 +12,12 @@ use felix_wire::control::{
 use serde::Deserialize;
 
 use super::{CatalogError, cache, create_namespace, create_tenant, stream};
+use crate::features::Feature;
 use crate::ledger::{Counter, Ledger, Tx};
 use crate::limits::SHARDS_MAX;
 use crate::store::{Key, StoreError};
 use crate::tokens::SigningKeys;
-use crate::{features, row, tombstones};
+use crate::{row, tombstones};
 
 /// Adoption raises the incarnation counter, which must keep room to count.
 const INCARNATION_MAX: u64 = 1 << 62;
@@ -63,7 +64,7 @@ pub fn adopt_orphan(
     }
     require_free_name(tx, definition)?;
     let frozen = holders.iter().any(|holder| holder.orphan.replicated);
-    if frozen && !features::enable(tx)? {
+    if frozen && !Feature::Replication.enable(tx)? {
         return Err(CatalogError::Conflict(format!("{id} is replicated; upgrade all brokers first")));
     }
     let leaders = match frozen {

@@ -16,10 +16,11 @@ use felix_wire::control::{
 use serde::{Deserialize, Serialize};
 
 use super::{RegistryError, register};
+use crate::features::Feature;
 use crate::ledger::{Counter, Tx};
 use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
 use crate::store::StoreError;
-use crate::{events, features, row, tombstones};
+use crate::{events, row, tombstones};
 
 /// What the last registration of a node presented.
 #[derive(Default, Serialize, Deserialize)]
@@ -63,7 +64,7 @@ pub fn admit(
     let node_id = &body.node.node_id;
     let before: Option<Node> = tx.get(&row::node(node_id))?;
     let mut node = register(tx, &body.node, now_millis)?;
-    if body.process.is_some_and(|process| process.cores == 0 || features::lacks_replication(&node)) {
+    if body.process.is_some_and(|process| process.cores == 0 || Feature::Replication.is_missing_on(&node)) {
         return Err(RegistryError::Invalid(
             "`process` needs at least one core and the `replication` feature",
         ));

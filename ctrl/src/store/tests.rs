@@ -141,7 +141,7 @@ fn enabling_replication_makes_both_copies_format_2() {
     let row: Assignment =
         serde_json::from_str(include_str!("../../tests/golden/v2-assignment.json")).unwrap();
     let writes = vec![
-        (row::replication_enabled(), Some(b"true"[..].into())),
+        (row::feature("replication"), Some(b"true"[..].into())),
         (row::assignment(&row.key), Some(serde_json::to_vec(&row).unwrap().into())),
     ];
     SledStore::open(directory.path()).unwrap().commit(&Batch { expect: Vec::new(), writes }).unwrap();

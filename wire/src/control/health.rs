@@ -75,6 +75,11 @@ pub struct ClusterEvent {
     pub message: String,
 }
 
+/// The fleet feature that lets brokers store keys, headers and event times, in a format that 0.1.0 cannot read.
+pub const RECORD_METADATA_FEATURE: &str = "record_metadata";
+/// The fleet feature that makes every broker store the subject of the publisher's token with each record.
+pub const PUBLISHER_PRINCIPAL_FEATURE: &str = "publisher_principal";
+
 /// Response of `GET /v1/fleet/features`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -91,7 +96,7 @@ pub struct FleetFeatures {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FeatureView {
     pub feature: String,
-    /// `enabled`, `automatic` (enabled on first use), `ready` or `blocked`.
+    /// `enabled`, `automatic` (enabled on first use), `ready`, `blocked` or `optional` (not part of an upgrade).
     pub state: String,
     /// The live or draining brokers without it.
     pub lacking: Vec<String>,

@@ -188,6 +188,9 @@ pub struct NodePage {
     pub version: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub region_bridges: RegionBridges,
+    /// The enabled fleet features. Returned to requests with `since`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fleet_features: Vec<String>,
 }
 
 /// Body of `POST /v1/nodes`.

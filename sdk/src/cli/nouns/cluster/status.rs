@@ -78,7 +78,7 @@ pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {
     let read =
         || api.get::<FleetFeatures>(&["v1", "fleet", "features"]).map(|all| all.features).map_err(too_old);
     if finish {
-        for pending in read()?.iter().filter(|row| row.state != "enabled") {
+        for pending in read()?.iter().filter(|row| !matches!(&*row.state, "enabled" | "optional")) {
             api.post_empty::<Value>(&["v1", "fleet", "features", &pending.feature, "finalize"])?;
         }
     }
