@@ -86,6 +86,7 @@ pub struct AgentSettings {
     /// How the node presents itself.
     pub registration: RegisterNode,
     pub default_retention: Retention,
+    pub record_publishers: bool,
 }
 
 /// A call that ended.
@@ -154,9 +155,12 @@ pub struct Agent {
 impl Agent {
     /// Asks nothing before `ask`.
     pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
+        let mut routes = RouteMaker::new(settings.node.clone(), settings.cores, settings.shards_per_core);
+        routes.serves_kafka = settings.registration.spec.kafka_addr.is_some();
+        routes.record_publishers = settings.record_publishers;
         Agent {
             phase: Phase::Recovering,
-            node: settings.node.clone(),
+            node: settings.node,
             missing_below: 0,
             memberships_due: false,
             process: NodeProcess {
@@ -180,7 +184,7 @@ impl Agent {
             keys: KeyCache::default(),
             auth: AuthFeed::new(settings.cores),
             auth_trouble: Trouble::new("reading revocations"),
-            routes: RouteMaker::new(settings.node, settings.cores, settings.shards_per_core),
+            routes,
             calls: JoinSet::new(),
             early: BTreeSet::new(),
             answer_keys: false,
@@ -486,6 +490,7 @@ impl Agent {
             self.auth.restart();
             self.answer_keys = true;
         }
+        self.routes.cluster_id = cluster.unwrap_or_default().into();
         Arc::make_mut(&mut self.api).cluster = cluster.map(str::to_owned);
         Ok(())
     }
@@ -509,7 +514,10 @@ impl Agent {
             }
         };
         match &said {
-            Said::Registered(_) => self.status.set_registered(),
+            Said::Registered(answer) => {
+                self.catalog.add_features(&answer.fleet_features);
+                self.status.set_registered();
+            }
             Said::Heard(_) => {
                 self.status.heartbeats.fetch_add(1, Relaxed);
             }

@@ -15,6 +15,7 @@ mod values;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_logstore::limits::SEGMENT_BYTES_MIN;
@@ -26,7 +27,7 @@ pub use self::settings::{SETTINGS, Setting, Settings};
 pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, Size};
 
 use crate::projection::group::GroupSettings;
-use crate::snapshot::CoreLimits;
+use crate::snapshot::{CoreLimits, KafkaLimits};
 use crate::store::StoreSettings;
 
 /// Names the configuration file when no flag does.
@@ -80,6 +81,10 @@ const QUEUE_MEMORY_PERCENT: u64 = 15;
 const PAIR_MEMORY_PERCENT: u64 = 10;
 /// Smallest and largest byte credit of a pair of cores: at least one largest frame must fit.
 const PAIR_BYTES: (u64, u64) = (16 << 20, 64 << 20);
+/// Share of a core's memory for Kafka requests and responses, in percent.
+const KAFKA_MEMORY_PERCENT: u64 = 15;
+/// Room for a few of the largest Kafka frames.
+const KAFKA_BUFFER_BYTES_MIN: u64 = 32 << 20;
 
 /// Buffers for rounds, headers and reads beside what is on its way to the disk.
 const POOL_EXTRA_BYTES: usize = 32 << 20;
@@ -202,7 +207,22 @@ impl Settings {
             shed: self.shed,
             tenant_labels_max: count(self.tenant_metrics_max),
             drain_timeout: self.drain_timeout(),
+            kafka: self.kafka_limits(cores, share),
             ..CoreLimits::default()
+        }
+    }
+
+    fn kafka_limits(&self, cores: u64, core_bytes: u64) -> KafkaLimits {
+        KafkaLimits {
+            connections_max: count(self.kafka_max_connections.div_ceil(cores)),
+            connections_per_ip_max: count(self.kafka_max_connections_per_ip),
+            auth_timeout: Duration::from_millis(self.kafka_auth_timeout_ms),
+            anonymous_tenant: self.kafka_anonymous_tenant.as_deref().map(Arc::from),
+            default_namespace: self.kafka_default_namespace.as_deref().map(Arc::from),
+            // The control plane's `kafka_admin` setting decides.
+            admin: true,
+            buffer_bytes_max: Size((core_bytes / 100 * KAFKA_MEMORY_PERCENT).max(KAFKA_BUFFER_BYTES_MIN))
+                .get(),
         }
     }
 

@@ -4,7 +4,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-use felix_wire::control::{Capacity, NodeSpec, REPLICATION_FEATURE, RegisterNode};
+use felix_wire::control::{
+    Capacity, NodeSpec, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
+    RegisterNode,
+};
 
 use super::config::Settings;
 
@@ -21,7 +24,9 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             labels: std::collections::BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: vec![REPLICATION_FEATURE.to_owned()],
+        features: [REPLICATION_FEATURE, RECORD_METADATA_FEATURE, PUBLISHER_PRINCIPAL_FEATURE]
+            .map(str::to_owned)
+            .to_vec(),
     }
 }
 
@@ -33,7 +38,8 @@ pub fn local_address(bound: SocketAddr) -> SocketAddr {
 /// Replaces wildcard addresses with the local address that routes to the control plane. Called for every registration,
 /// because DNS and routes may not be up when the broker starts.
 pub async fn resolve(spec: &mut NodeSpec, controlplane_url: &str) -> Result<(), String> {
-    if spec.client_addr.iter().chain([&spec.advertise_addr]).all(|addr| wildcard(addr).is_none()) {
+    let addresses = spec.client_addr.iter().chain(&spec.kafka_addr).chain([&spec.advertise_addr]);
+    if addresses.filter_map(|addr| wildcard(addr)).count() == 0 {
         return Ok(());
     }
     let url = reqwest::Url::parse(controlplane_url).map_err(|error| error.to_string())?;
@@ -56,6 +62,11 @@ fn replace_wildcards(spec: &mut NodeSpec, sources: &[IpAddr]) -> Result<(), Stri
     };
     if let Some(bound) = spec.client_addr.as_deref().and_then(wildcard) {
         spec.client_addr = Some(address(served(bound), bound)?);
+    }
+    if let Some(bound) = spec.kafka_addr.as_deref().and_then(wildcard) {
+        let no_route =
+            |_| format!("no route from kafka_listen {bound}; bind to [::] or set kafka_advertise_addr");
+        spec.kafka_addr = Some(address(served(bound), bound).map_err(no_route)?);
     }
     if let Some(bound) = wildcard(&spec.advertise_addr) {
         // Clients do not dial this address, so the other family is no reason to refuse.
@@ -101,7 +112,9 @@ mod tests {
     #[tokio::test]
     async fn all_addresses_become_the_one_that_the_control_plane_sees() {
         let mut node = registration(&settings(), "n", "[::]:5000".parse().unwrap());
+        node.spec.kafka_addr = Some("0.0.0.0:9092".to_owned());
         resolve(&mut node.spec, "http://127.0.0.1:8443").await.unwrap();
+        assert_eq!(node.spec.kafka_addr.as_deref(), Some("127.0.0.1:9092"));
         assert_eq!(node.spec.client_addr.as_deref(), Some("127.0.0.1:5000"));
         assert_eq!(node.spec.advertise_addr, "127.0.0.1:5000");
     }

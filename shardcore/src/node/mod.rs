@@ -13,6 +13,7 @@ mod enrollment;
 mod http;
 mod identity;
 mod inspect;
+mod kafka;
 mod links;
 mod load;
 mod log_names;
@@ -54,6 +55,7 @@ use self::config::{Config, ConfigError, Settings};
 pub use self::doctor::Doctor;
 use self::enrollment::Enroller;
 pub use self::inspect::{InspectLog, Shown};
+use self::kafka::KafkaSetup;
 use self::logs::LogError;
 use self::metrics::Metrics;
 use self::peers::PeerSetup;
@@ -188,9 +190,8 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let (certificate, tls) = certificate(settings)?;
     let group = machine.bind(settings)?;
     let peers = PeerSetup::open(settings, &node, cores)?;
-    let listener = TcpListener::bind(settings.metrics_bind).await;
-    let listener = listener.map_err(NodeError::io(format!("metrics_bind {}", settings.metrics_bind)))?;
-    let metrics_addr = listener.local_addr().map_err(NodeError::io("metrics_bind"))?;
+    let kafka = KafkaSetup::open(settings, cores)?;
+    let (listener, metrics_addr) = bind_metrics(settings.metrics_bind).await?;
     let broker_addr = group.local_addr;
     let data_dir = settings.data_dir.as_deref();
     let keys = TransportKeys::load(data_dir.map(Path::new))
@@ -198,6 +199,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let status = Arc::new(NodeStatus::new(cores));
     let mut registration = identity::registration(settings, node_id, broker_addr);
     peers.advertise(settings, &mut registration.spec);
+    registration.spec.kafka_addr = kafka.advertised(settings);
     tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, "starting");
     let roots = storage::make_roots(&settings.storage_dirs())
         .map_err(|(dir, error)| NodeError::Storage(format!("storage_dir {}: {error}", dir.display())))?;
@@ -206,7 +208,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let logs = LogBook::new(roots.clone(), kernel_boot);
     let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
-    let started = started.start(group, peers.listeners)?;
+    let started = started.start(group, peers.listeners, kafka.listeners)?;
     let StartedCores { links, from_cores, counters, watchdog, joins, boot } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
@@ -231,7 +233,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         peer_certificate: peers.certificate,
         signals,
         shutdown: Shutdown::new(cores, predrain, settings.drain_timeout()),
-        when_ready: || write_ready_file(settings, node_id, broker_addr, metrics_addr),
+        when_ready: || write_ready_file(settings, node_id, broker_addr, kafka.addr, metrics_addr),
     };
     let outcome = admin.run().await;
     // Also when the loop ended by itself.
@@ -243,6 +245,12 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let _ = end_http.send(());
     let _ = tokio::time::timeout(HTTP_END, http).await;
     outcome
+}
+
+async fn bind_metrics(addr: SocketAddr) -> Result<(TcpListener, SocketAddr), NodeError> {
+    let listener = TcpListener::bind(addr).await.map_err(NodeError::io(format!("metrics_bind {addr}")))?;
+    let bound = listener.local_addr().map_err(NodeError::io("metrics_bind"))?;
+    Ok((listener, bound))
 }
 
 fn agent_settings(
@@ -261,6 +269,7 @@ fn agent_settings(
         stream_metrics_max: usize::try_from(settings.stream_metrics_max).unwrap_or(usize::MAX),
         sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
         registration,
+        record_publishers: settings.record_publishers,
         default_retention: settings.default_retention(),
     }
 }
@@ -304,11 +313,13 @@ fn write_ready_file(
     settings: &Settings,
     node_id: &str,
     broker: SocketAddr,
+    kafka: Option<SocketAddr>,
     metrics: SocketAddr,
 ) -> Result<Option<ReadyFile>, NodeError> {
     let Some(path) = &settings.ready_file else { return Ok(None) };
     let ready = Ready {
         broker_addr: identity::local_address(broker).to_string(),
+        kafka_addr: kafka.map(|addr| identity::local_address(addr).to_string()),
         metrics_url: format!("http://{}", identity::local_address(metrics)),
         node_id,
         pid: std::process::id(),

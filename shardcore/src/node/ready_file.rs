@@ -14,6 +14,8 @@ use serde::Serialize;
 pub struct Ready<'a> {
     /// Client address, `ip:port`.
     pub broker_addr: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kafka_addr: Option<String>,
     /// Base of `/metrics`, `/live` and `/ready`.
     pub metrics_url: String,
     pub node_id: &'a str,
@@ -66,6 +68,7 @@ mod tests {
         let ready = Ready {
             broker_addr: "127.0.0.1:5000".to_owned(),
             metrics_url: "http://127.0.0.1:8080".to_owned(),
+            kafka_addr: None,
             node_id: "broker-0",
             pid: 7,
         };

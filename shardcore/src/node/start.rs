@@ -27,8 +27,8 @@ use super::links::{LANE_SLOTS, Links};
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
 use crate::count::counters::Counter;
-use crate::snapshot::FromCore;
-use crate::turn::{CoreArgs, CoreStorage, PeerListener, run_core};
+use crate::snapshot::{CoreLimits, FromCore};
+use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
 
 /// Slots of the lane from each core to the admin thread: requests for keys beyond it are made again by the core.
 const FROM_CORE_SLOTS: u32 = 256;
@@ -154,15 +154,28 @@ pub struct StartedCores {
 }
 
 impl Cores<'_> {
-    fn storage(&self) -> Option<CoreStorage> {
+    /// The limits of each core, and its descriptors for segment files.
+    fn limits(&self) -> (Arc<CoreLimits>, usize) {
+        let Machine { ref cpus, memory_bytes, descriptor_limit, .. } = *self.machine;
+        let mut limits = self.settings.core_limits(self.machine.cores(), memory_bytes);
+        let wanted = self.settings.kafka_listen.map_or(0, |_| limits.kafka.connections_max);
+        let shares = descriptors::shares(descriptor_limit, cpus.len(), self.roots.len(), wanted);
+        if shares.kafka_connections < wanted {
+            tracing::warn!(
+                descriptor_limit,
+                connections = shares.kafka_connections as usize * cpus.len(),
+                "the open-files limit allows fewer connections than kafka_max_connections; raise `ulimit -n`"
+            );
+            limits.kafka.connections_max = shares.kafka_connections;
+        }
+        (Arc::new(limits), shares.segments)
+    }
+
+    fn storage(&self, segment_descriptors: usize) -> Option<CoreStorage> {
         (!self.roots.is_empty()).then(|| CoreStorage {
             settings: self.settings.store_settings(),
             files: self.settings.files_settings(),
-            segment_descriptors: descriptors::for_segments(
-                self.machine.descriptor_limit,
-                self.machine.cpus.len(),
-                self.roots.len(),
-            ),
+            segment_descriptors,
             roots: self.roots.to_vec(),
             boot: self.kernel_boot,
             entropy: rand::random(),
@@ -173,7 +186,12 @@ impl Cores<'_> {
     ///
     /// # Errors
     /// The first core that does not start.
-    pub fn start(self, group: ReusePortGroup, peers: Vec<PeerListener>) -> Result<StartedCores, NodeError> {
+    pub fn start(
+        self,
+        group: ReusePortGroup,
+        peers: Vec<PeerListener>,
+        kafka: Vec<KafkaListener>,
+    ) -> Result<StartedCores, NodeError> {
         report(self.roots.iter().filter_map(|root| probe_volume(root)))?;
         let data_dir = self.settings.data_dir.as_ref().map(PathBuf::from);
         let directories = if self.roots.is_empty() { data_dir.as_slice() } else { self.roots };
@@ -181,7 +199,7 @@ impl Cores<'_> {
             .map_err(NodeError::io("clock thread"))?;
         let cores = self.machine.cores();
         let slots = sizing::mailbox_slots(cores, self.settings.memory_budget(self.machine.memory_bytes));
-        let limits = Arc::new(self.settings.core_limits(cores, self.machine.memory_bytes));
+        let (limits, segment_descriptors) = self.limits();
         let boot = boot_number();
         let wakers: Vec<CoreWaker> = (0..cores).map(|_| CoreWaker::new()).collect();
         let (to_admin, from_cores) = lane_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
@@ -189,7 +207,7 @@ impl Cores<'_> {
         let mut readers = Vec::new();
         let mut joins = Vec::new();
         let mut watchdog = Watchdog::default();
-        let mut peers = peers.into_iter();
+        let (mut peers, mut kafka) = (peers.into_iter(), kafka.into_iter());
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for (core, ((socket, mailboxes), waker)) in (0..cores).zip(sockets) {
             let (to_core, from_admin) = lane_to_core(LANE_SLOTS, waker);
@@ -217,9 +235,9 @@ impl Cores<'_> {
                 to_admin: to_admin.clone(),
                 counters,
                 boot,
-                storage: self.storage(),
+                storage: self.storage(segment_descriptors),
                 peers: peers.next(),
-                kafka: None,
+                kafka: kafka.next(),
             });
             match started {
                 Ok(join) => joins.push(join),

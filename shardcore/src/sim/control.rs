@@ -258,8 +258,12 @@ impl View {
 
     /// Sets the owners of `routes` as `node` sees them, and returns its replicas.
     pub fn route(&self, node: &NodeId, routes: &mut [StreamRoute]) -> Cluster {
-        let mut cluster =
-            Cluster { node: Some(node.clone()), brokers: self.brokers.clone(), ..Cluster::default() };
+        let mut cluster = Cluster {
+            node: Some(node.clone()),
+            brokers: self.brokers.clone(),
+            record_metadata: true,
+            ..Cluster::default()
+        };
         for route in routes {
             for shard in (0..route.shards()).map(ShardIndex) {
                 let id = ShardId { stream: route.uid, shard };

@@ -326,6 +326,7 @@ impl ControlPlane {
             let page: NodePage = self.call(call).await?;
             nodes.items.extend(page.items);
             nodes.region_bridges = page.region_bridges;
+            nodes.fleet_features = page.fleet_features;
             nodes.version = nodes.version.or(page.version);
             cursor = page.next_cursor.filter(|cursor| !cursor.is_empty());
             if cursor.is_none() {

@@ -4,7 +4,7 @@
 //! first snapshots come in the order tenants, namespaces, caches, streams, assignments.
 //! Not here: HTTP (`api`), what a core is told (`routes`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +111,8 @@ pub struct Catalog {
     brokers: BTreeMap<NodeId, Broker>,
     regions: BTreeMap<NodeId, String>,
     bridges: RegionBridges,
+    /// The enabled fleet features. Enabling is permanent, so the set only grows.
+    features: BTreeSet<String>,
     /// `None` if the control plane cannot wait for node changes.
     nodes_version: Option<u64>,
     paces: [Pace; KINDS.len()],
@@ -133,6 +135,7 @@ impl Catalog {
             brokers: BTreeMap::new(),
             regions: BTreeMap::new(),
             bridges: RegionBridges::default(),
+            features: BTreeSet::new(),
             nodes_version: None,
             paces: [Pace::default(); KINDS.len()],
             changed: false,
@@ -297,6 +300,17 @@ impl Catalog {
         &self.brokers
     }
 
+    /// Notes fleet features that the control plane reports as enabled.
+    pub fn add_features(&mut self, names: &[String]) {
+        for name in names {
+            self.changed |= self.features.insert(name.clone());
+        }
+    }
+
+    pub fn has_feature(&self, name: &str) -> bool {
+        self.features.contains(name)
+    }
+
     /// Ends all backoffs, because the control plane is reachable again.
     pub fn retry_now(&mut self) {
         self.paces.iter_mut().for_each(|pace| pace.due = Tick::ZERO);
@@ -344,6 +358,7 @@ impl Catalog {
     }
 
     fn take_nodes(&mut self, page: NodePage) -> Taken {
+        self.add_features(&page.fleet_features);
         let entry = |view: &NodeView| Some((view.node.node_id.parse().ok()?, broker(&view.node)));
         let brokers = page.items.iter().filter_map(entry).collect();
         let region = |view: &NodeView| Some((view.node.node_id.parse().ok()?, view.node.spec.region.clone()));

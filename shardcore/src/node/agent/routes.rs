@@ -10,7 +10,10 @@ use std::sync::Arc;
 use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
 use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
-use felix_wire::control::{self, Assignment, AssignmentState, Cache, KeyRouting, Stream, StreamKey};
+use felix_wire::control::{
+    self, Assignment, AssignmentState, Cache, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
+    RECORD_METADATA_FEATURE, Stream, StreamKey,
+};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
@@ -103,6 +106,10 @@ pub struct RouteMaker {
     next_uid: u64,
     pub memberships: Memberships,
     pub id_mask: u64,
+    pub cluster_id: Arc<str>,
+    pub serves_kafka: bool,
+    /// The broker's own setting.
+    pub record_publishers: bool,
     pub moves: CoreMoves,
     /// The last snapshot.
     pub last: Arc<Routes>,
@@ -118,6 +125,9 @@ impl RouteMaker {
             next_uid: 1,
             memberships: Memberships::default(),
             id_mask: 0,
+            cluster_id: Arc::default(),
+            serves_kafka: false,
+            record_publishers: false,
             moves: CoreMoves::default(),
             last: Arc::default(),
         }
@@ -131,6 +141,7 @@ impl RouteMaker {
             streams.chain(caches).filter(|spec| (1..=SHARDS_MAX).contains(&spec.shards)).collect();
         self.follow_lives(&specs);
         self.follow_plan(catalog, &specs);
+        let replica_sets = self.replica_sets(catalog, &specs);
         let mut shared = Vec::with_capacity(specs.len());
         let (mut barred, mut by_region) = (BTreeMap::new(), BTreeMap::new());
         for spec in specs {
@@ -162,16 +173,35 @@ impl RouteMaker {
             catalog.tenants().map(|t| Arc::from(t.tenant_id.as_str())),
         );
         routes.keys = self.lives.values().map(|life| (life.uid, Arc::clone(&life.keys))).collect();
+        let record_metadata = catalog.has_feature(RECORD_METADATA_FEATURE);
         routes.cluster = Cluster {
             node: Some(self.node.clone()),
             brokers: catalog.brokers().clone(),
             replicas: self.lives.values().flat_map(|life| life.replicas.clone()).collect(),
             id_mask: self.id_mask,
             barred,
-            ..Cluster::default()
+            record_metadata,
+            record_publishers: record_metadata
+                && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
+            id: Arc::clone(&self.cluster_id),
+            replica_sets,
         };
         self.last = Arc::new(routes);
         Arc::clone(&self.last)
+    }
+
+    /// The members of every replicated stream shard, for Kafka's Metadata response.
+    fn replica_sets(&self, catalog: &Catalog, specs: &[Spec]) -> BTreeMap<ShardId, Arc<[NodeId]>> {
+        let mut sets = BTreeMap::new();
+        for spec in specs.iter().filter(|spec| self.serves_kafka && spec.key.0 == Resource::Stream) {
+            let Some(life) = self.lives.get(&spec.key) else { continue };
+            let rows = (0..spec.shards).filter_map(|shard| current(catalog, spec, shard));
+            for row in rows.filter(|row| row.quorum.is_some()) {
+                let id = ShardId { stream: life.uid, shard: ShardIndex(row.key.shard) };
+                sets.insert(id, row.members().filter_map(|name| name.parse().ok()).collect());
+            }
+        }
+        sets
     }
 
     fn follow_lives(&mut self, specs: &[Spec]) {

@@ -3,7 +3,7 @@
 //! Invariants: every problem is reported, not only the first, and each names the settings by their keys.
 //! Not here: whether files exist or addresses can be bound; the start finds that out.
 
-use felix_wire::control::check_node_id;
+use felix_wire::control::{NameKind, check_name, check_node_id};
 use felix_wire::input::excerpt;
 
 use super::{ConfigError, Settings, Size, is_loopback};
@@ -46,6 +46,7 @@ impl Settings {
         self.check_storage(&mut problems);
         self.check_tls(&mut problems);
         self.check_peers(&mut problems);
+        self.check_kafka(&mut problems);
         self.check_node(&mut problems);
         if let Err(error) = crate::node::logs::filter(&self.log_level) {
             problems.push(error.to_string());
@@ -213,6 +214,8 @@ impl Settings {
             ("preauth_max_streams_per_conn", self.preauth_max_streams_per_conn),
             ("max_client_connections", self.max_client_connections),
             ("max_connections_per_ip", self.max_connections_per_ip),
+            ("kafka_max_connections", self.kafka_max_connections),
+            ("kafka_max_connections_per_ip", self.kafka_max_connections_per_ip),
             ("publish_window", self.publish_window),
             ("event_batch_max_events", self.event_batch_max_events),
             ("subscriber_queue_capacity", self.subscriber_queue_capacity),
@@ -253,6 +256,7 @@ impl Settings {
         );
         for (name, value, least) in [
             ("auth_timeout_ms", self.auth_timeout_ms, 1),
+            ("kafka_auth_timeout_ms", self.kafka_auth_timeout_ms, 1),
             ("publish_queue_wait_ms", self.publish_queue_wait_ms, 0),
             ("publish_confirm_wait_ms", self.publish_confirm_wait_ms, 1_000),
             ("max_idle_timeout_ms", self.max_idle_timeout_ms, 100),
@@ -310,6 +314,36 @@ impl Settings {
         let overlap = peer.ip() == client.ip() || peer.ip().is_unspecified() || client.ip().is_unspecified();
         if self.has_peers() && overlap && peer.port() != 0 && peer.port() == client.port() {
             problems.push(format!("peer_bind ({peer}) and quic_bind ({client}) need different ports"));
+        }
+    }
+
+    fn check_kafka(&self, problems: &mut Vec<String>) {
+        let Some(listen) = self.kafka_listen else { return };
+        if self.storage_dirs().is_empty() {
+            problems.push(
+                "kafka_listen needs data_dir or storage_dir, because topics are durable streams".into(),
+            );
+        }
+        if self.kafka_tls && self.tls_cert.is_none() && !self.joins() && !is_loopback(listen) {
+            problems.push("kafka_listen is not a loopback address: set tls_cert and tls_key".into());
+        }
+        if !self.kafka_tls && (self.tls_client_ca.is_some() || self.tls_client_cert_bind_subject) {
+            problems
+                .push("kafka_tls is off, so Kafka clients would bypass the client certificate check".into());
+        }
+        if let Some(addr) = self.kafka_advertise_addr.as_deref().filter(|addr| !is_dialable(addr)) {
+            problems.push(format!(
+                "kafka_advertise_addr is `{}`; expected a host:port that clients can connect to",
+                excerpt(addr)
+            ));
+        }
+        for (key, kind, name) in [
+            ("kafka_anonymous_tenant", NameKind::Tenant, &self.kafka_anonymous_tenant),
+            ("kafka_default_namespace", NameKind::Namespace, &self.kafka_default_namespace),
+        ] {
+            if let Some(Err(error)) = name.as_deref().map(|name| check_name(kind, name)) {
+                problems.push(format!("{key}: {error}"));
+            }
         }
     }
 
@@ -376,9 +410,32 @@ impl Settings {
         if !self.has_peers() && !self.joins() && self.peer_bind != Settings::default().peer_bind {
             doubts.push("peer_bind has no effect without peer_cert, peer_key and peer_ca".to_owned());
         }
+        if self.kafka_listen.is_some_and(|listen| !self.kafka_tls && !is_loopback(listen)) {
+            doubts.push("kafka_tls is off: tokens and records cross the network unencrypted".to_owned());
+        }
+        if let (Some(listen), Some(tenant)) = (self.kafka_listen, &self.kafka_anonymous_tenant) {
+            doubts.push(format!(
+                "kafka_anonymous_tenant is set: anyone who can reach {listen} can read and write the streams of `{tenant}`"
+            ));
+        }
+        if self.kafka_listen.is_none() && self.kafka_advertise_addr.is_some() {
+            doubts.push("kafka_advertise_addr has no effect without kafka_listen".to_owned());
+        }
         if self.shed {
             doubts.push("shed is on: unacknowledged publishes of a full shard are dropped".to_owned());
         }
         doubts
     }
+}
+
+/// Whether `addr` is `host:port` with a specific host and port.
+fn is_dialable(addr: &str) -> bool {
+    if let Ok(addr) = addr.parse::<std::net::SocketAddr>() {
+        return addr.port() != 0 && !addr.ip().is_unspecified();
+    }
+    addr.split_once(':').is_some_and(|(host, port)| {
+        let is_name =
+            !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
+        is_name && matches!(port.parse::<u16>(), Ok(1..))
+    })
 }

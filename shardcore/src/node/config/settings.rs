@@ -142,6 +142,23 @@ settings! {
     /// Certificate authority (PEM) that issues the peer certificates, and no others.
     peer_ca: Option<String> = None, "FELIX_INTERNAL_TLS_CA", Path;
 
+    /// Listen address for Kafka clients (TCP), such as `[::]:9092`. Unset, there is no Kafka listener.
+    kafka_listen: Option<SocketAddr> = None, "FELIX_KAFKA_LISTEN";
+    /// Address advertised to Kafka clients (`host:port`). The default is the bound address.
+    kafka_advertise_addr: Option<String> = None, "FELIX_KAFKA_ADVERTISE_ADDR";
+    /// Encrypt Kafka connections with `tls_cert`.
+    kafka_tls: bool = true, "FELIX_KAFKA_TLS";
+    /// Let Kafka clients that do not log in read and write every stream of this tenant.
+    kafka_anonymous_tenant: Option<String> = None, "FELIX_KAFKA_ANONYMOUS_TENANT";
+    /// Namespace of Kafka topic names without a dot.
+    kafka_default_namespace: Option<String> = None, "FELIX_KAFKA_DEFAULT_NAMESPACE";
+    /// Maximum Kafka connections to the broker.
+    kafka_max_connections: u64 = 1_024, "FELIX_KAFKA_MAX_CONNECTIONS";
+    /// Maximum Kafka connections per client address on each core.
+    kafka_max_connections_per_ip: u64 = 128, "FELIX_KAFKA_MAX_CONNECTIONS_PER_IP";
+    /// How long a new Kafka connection has to log in.
+    kafka_auth_timeout_ms: u64 = 10_000, "FELIX_KAFKA_AUTH_TIMEOUT_MS";
+
     /// File with a token from `felix node invite`. It replaces the node id, control plane, token and certificate settings.
     join_token_file: Option<String> = None, "FELIX_JOIN_TOKEN_FILE", Path;
     /// Comma-separated addresses of the control plane, `http://` or `https://`. Required without a join token.
@@ -189,6 +206,8 @@ settings! {
     publish_queue_wait_ms: u64 = 2_000, "FELIX_PUBLISH_QUEUE_WAIT_MS";
     /// How long a publish waits for a stalled disk before it fails with an unknown outcome.
     publish_confirm_wait_ms: u64 = 60_000, "FELIX_PUBLISH_CONFIRM_WAIT_MS";
+    /// Store the subject of the publisher's token with each record that this broker writes.
+    record_publishers: bool = false, "FELIX_RECORD_PUBLISHERS";
     /// Maximum unacknowledged publishes per QUIC stream.
     publish_window: u64 = 256, "FELIX_BROKER_PUBLISH_WINDOW";
     /// Receive window per QUIC stream, which also limits the requests it can queue.

@@ -33,6 +33,9 @@ impl SettingType for Option<String> {
 impl SettingType for SocketAddr {
     const KIND: Kind = Kind::Address;
 }
+impl SettingType for Option<SocketAddr> {
+    const KIND: Kind = Kind::Address;
+}
 impl SettingType for Size {
     const KIND: Kind = Kind::Size;
 }

@@ -1,4 +1,5 @@
-//! Divides the process's file descriptors between segment files and everything else. Scope: per process, once at start.
+//! Divides the process's file descriptors between segment files, Kafka connections and everything else.
+//! Scope: per process, once at start.
 //! Not here: closing and reopening segment files to stay within the share (`felix_runtime::file`).
 
 use felix_runtime::probe::FILES_PER_EXECUTOR;
@@ -18,8 +19,31 @@ pub fn needed(cores: usize, volumes: usize) -> u64 {
     PER_PROCESS + cores as u64 * storage
 }
 
-/// The descriptors each core may use for segment files when the process has `limit`.
-pub fn for_segments(limit: u64, cores: usize, volumes: usize) -> usize {
+/// The descriptors that each core may use.
+#[derive(Clone, Copy, Debug)]
+pub struct Shares {
+    pub segments: usize,
+    pub kafka_connections: u32,
+}
+
+/// Divides `limit`. Each core gets up to `kafka_wanted` connections, but at most half of what is spare.
+pub fn shares(limit: u64, cores: usize, volumes: usize, kafka_wanted: u32) -> Shares {
     let spare = limit.saturating_sub(needed(cores, volumes) + cores as u64 * FILES_PER_EXECUTOR);
-    usize::try_from(SEGMENTS_MIN + spare / cores.max(1) as u64).unwrap_or(usize::MAX)
+    let spare = spare / cores.max(1) as u64;
+    let kafka_connections = kafka_wanted.min(u32::try_from(spare / 2).unwrap_or(u32::MAX).max(1));
+    let segments = SEGMENTS_MIN + spare.saturating_sub(kafka_connections.into());
+    Shares { segments: usize::try_from(segments).unwrap_or(usize::MAX), kafka_connections }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kafka_connections_leave_the_logs_half_of_a_low_limit() {
+        let (without, with) = (shares(1_024, 2, 1, 0), shares(1_024, 2, 1, 512));
+        assert_eq!(with.segments + with.kafka_connections as usize, without.segments);
+        assert!(with.segments > without.segments / 2 && with.kafka_connections > 100, "{with:?}");
+        assert_eq!(shares(65_536, 2, 1, 512).kafka_connections, 512);
+    }
 }

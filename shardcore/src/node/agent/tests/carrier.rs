@@ -177,6 +177,7 @@ impl World {
             peer_listener: false,
             shards_per_core: 0,
             stream_metrics_max: 0,
+            record_publishers: false,
             sync_interval: Duration::from_millis(20),
             registration: serde_json::from_value(json!({"node_id": "me", "advertise_addr": "127.0.0.1:1"}))
                 .unwrap(),
