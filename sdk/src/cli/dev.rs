@@ -18,6 +18,7 @@ mod tokens;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
+use felix_wire::input;
 use tokio::sync::oneshot;
 
 use self::cluster::{BrokerKiller, Cluster};
@@ -84,6 +85,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
     let demo_file = plan.demo.clone();
     let ready_file = plan.ready_file.clone();
     let has_logs = plan.has_logs;
+    let kafka_tls = plan.broker_settings.get("kafka_tls").is_none_or(|on| input::boolean(on) != Ok(false));
     let data_dir = plan.data_dir.clone();
     let mut cluster = Cluster::prepare(plan)?;
     let places = context.and_then(|context| make_places(context, &data_dir));
@@ -107,7 +109,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
             }
         }
         None => {
-            print(&welcome(&file, needs_flag.as_deref(), has_logs));
+            print(&welcome(&file, needs_flag.as_deref(), has_logs, kafka_tls));
             if let Some(before) = before {
                 let folder = before.data_dir.display();
                 remark(&format!(
@@ -156,7 +158,25 @@ fn console_link(file: &DevFile) -> String {
     }
 }
 
-fn welcome(file: &DevFile, flag: Option<&std::path::Path>, has_logs: bool) -> String {
+/// A kcat command that reads the durable stream; empty without a Kafka listener.
+fn kafka_example(file: &DevFile, tls: bool) -> String {
+    let Some(addr) = &file.kafka_addr else { return String::new() };
+    let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let security = match tls {
+        true => format!("SASL_SSL -X ssl.ca.location={}", quoted(&file.ca_file)),
+        false => "SASL_PLAINTEXT".to_owned(),
+    };
+    format!(
+        "Kafka clients see it as a topic. Replace `-C -e` with `-P` to produce:\n\n  \
+         kcat -b {addr} -t {DURABLE_STREAM} -C -e \\\n    \
+         -X security.protocol={security} \\\n    \
+         -X sasl.mechanism=PLAIN -X sasl.username={TENANT}/{NAMESPACE} \\\n    \
+         -X sasl.password=\"$(cat {})\"\n\n",
+        quoted(&file.token_file)
+    )
+}
+
+fn welcome(file: &DevFile, flag: Option<&Path>, has_logs: bool, kafka_tls: bool) -> String {
     let program = std::env::args().next().unwrap_or_else(|| "felix".to_owned());
     let felix = match flag {
         Some(path) => format!("{program} --dev {}", path.display()),
@@ -168,12 +188,16 @@ fn welcome(file: &DevFile, flag: Option<&std::path::Path>, has_logs: bool) -> St
          seq 1000 | {felix} pub {DURABLE_STREAM} --key-column 1\n  kill -9 {pid}\n  \
          {felix} sub {DURABLE_STREAM} --from earliest --until-end\n\n"
     );
-    let on_disk = if has_logs { on_disk } else { String::new() };
+    let on_disk = if has_logs { on_disk + &kafka_example(file, kafka_tls) } else { String::new() };
     let line = |node: &DevNode| match file.nodes.len() {
         1 => format!("  broker         {}\n", node.broker_addr),
         _ => format!("  broker {:<8}{} (pid {})\n", node.node_id, node.broker_addr, node.pid),
     };
-    let brokers: String = file.nodes.iter().map(line).collect();
+    let mut brokers: String = file.nodes.iter().map(line).collect();
+    let kafka: Vec<_> = file.nodes.iter().filter_map(|node| node.kafka_addr.as_deref()).collect();
+    if !kafka.is_empty() {
+        brokers += &format!("  kafka          {}\n", kafka.join(","));
+    }
     format!(
         "felix dev is ready\n\n{brokers}  control plane  {ctrl}\n  console        {console}\n  \
          metrics        {metrics}/metrics\n  data           {data}\n\n\

@@ -30,6 +30,8 @@ pub struct DevNode {
     pub node_id: String,
     pub pid: u32,
     pub broker_addr: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kafka_addr: Option<String>,
     pub metrics_url: String,
     pub data_dir: PathBuf,
 }
@@ -39,6 +41,9 @@ pub struct DevNode {
 pub struct DevFile {
     /// The first broker's client address, `ip:port`.
     pub broker_addr: String,
+    /// The first broker's Kafka address, with `--kafka`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kafka_addr: Option<String>,
     pub controlplane_url: String,
     /// Base of the broker's `/metrics`, `/live` and `/ready`.
     pub metrics_url: String,

@@ -10,6 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use felix_wire::control::{RECORD_METADATA_FEATURE, REPLICATION_FEATURE};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -57,6 +58,7 @@ struct CtrlReady {
 #[derive(Clone, Debug, Deserialize)]
 struct BrokerReady {
     broker_addr: String,
+    kafka_addr: Option<String>,
     metrics_url: String,
 }
 
@@ -195,13 +197,15 @@ impl Cluster {
         let (api, first) = (self.api()?, self.first_streams());
         let adopt = self.plan.broker_settings.contains_key(ADOPT_SETTING);
         let nodes = self.brokers.len();
+        // A catalog from an older release has these switched off. Enabling them needs a running broker.
+        let kafka = self.plan.has_kafka() && self.brokers[0].ready().is_ok();
+        let features = [(nodes > 1).then_some(REPLICATION_FEATURE), kafka.then_some(RECORD_METADATA_FEATURE)];
         Self::blocking(move || {
-            // A catalog from a release without replication has it switched off.
-            let enable = ["v1", "fleet", "features", "replication", "finalize"];
-            if nodes > 1
-                && let Err(failure) = api.post_empty::<serde_json::Value>(&enable)
-            {
-                remark(&format!("cannot enable replication: {failure}"));
+            for feature in features.into_iter().flatten() {
+                let enable = ["v1", "fleet", "features", feature, "finalize"];
+                if let Err(failure) = api.post_empty::<serde_json::Value>(&enable) {
+                    remark(&format!("cannot enable {feature}: {failure}"));
+                }
             }
             // The commands that resolve a failed adoption need a running cluster.
             if adopt && let Err(failure) = orphans::adopt(&api, Vec::new(), false) {
@@ -357,6 +361,9 @@ impl Cluster {
             "metrics_bind",
             bind_address(before.map(|ready| &*ready.metrics_url), self.plan.second_port(node)),
         );
+        if let Some(port) = self.plan.kafka_port(node) {
+            set("kafka_listen", bind_address(before.and_then(|ready| ready.kafka_addr.as_deref()), port));
+        }
         set("cores", self.plan.cores[index].clone().into());
         if let Some(PeerListener { port, certificates }) = self.peers.get(index) {
             set("peer_bind", bind_address(None, *port));
@@ -422,13 +429,21 @@ impl Cluster {
         let ctrl = self.ctrl.ready()?;
         let mut nodes = Vec::new();
         for (node, broker) in Node::all(self.plan.nodes).zip(&self.brokers) {
-            let BrokerReady { broker_addr, metrics_url } = broker.ready()?.clone();
+            let BrokerReady { broker_addr, kafka_addr, metrics_url } = broker.ready()?.clone();
             let data_dir = self.folder.data_folder(&node.name("broker"));
-            nodes.push(DevNode { node_id: node.id(), pid: broker.pid(), broker_addr, metrics_url, data_dir });
+            nodes.push(DevNode {
+                node_id: node.id(),
+                pid: broker.pid(),
+                broker_addr,
+                kafka_addr,
+                metrics_url,
+                data_dir,
+            });
         }
         let broker = &nodes[0];
         Ok(DevFile {
             broker_addr: broker.broker_addr.clone(),
+            kafka_addr: broker.kafka_addr.clone(),
             controlplane_url: ctrl.controlplane_url.clone(),
             metrics_url: broker.metrics_url.clone(),
             ca_file: self.certificates.ca_file.clone(),

@@ -15,10 +15,12 @@ use crate::cli::failure::{Failure, Outcome};
 
 /// Client port when none is given, as the broker's own default.
 const DEFAULT_PORT: u16 = 5_000;
+const DEFAULT_KAFKA_PORT: u16 = 9_092;
 /// More brokers than this on one machine is probably a typing error.
 const NODES_MAX: u16 = 16;
 /// Broker settings that `felix dev` decides.
-const OWN_SETTINGS: [&str; 15] = [
+const OWN_SETTINGS: [&str; 16] = [
+    "kafka_listen",
     "peer_bind",
     "peer_cert",
     "peer_key",
@@ -66,6 +68,12 @@ pub struct DevArgs {
     /// further broker the next two. 0 picks free ports
     #[arg(long, default_value_t = DEFAULT_PORT, value_parser = clap::value_parser!(u16).range(..=65_534))]
     port: u16,
+    /// Also serve Kafka clients, with TLS and SASL
+    #[arg(long, conflicts_with = "memory")]
+    kafka: bool,
+    /// Kafka (TCP) port; each further broker uses the next one. 0 picks free ports [default: 9092, or 0 with --port 0]
+    #[arg(long, value_name = "PORT", requires = "kafka")]
+    kafka_port: Option<u16>,
     /// Once ready, write the addresses and credential paths to this JSON file
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
@@ -111,6 +119,8 @@ pub struct Plan {
     pub cores: Vec<String>,
     /// 0: any free ones.
     pub port: u16,
+    /// The first broker's Kafka port, if there is a Kafka listener; 0 for any.
+    kafka_port: Option<u16>,
     pub ready_file: Option<PathBuf>,
     /// The file of the demonstration, when one is wanted.
     pub demo: Option<PathBuf>,
@@ -142,12 +152,12 @@ impl Plan {
         let mut broker_settings: BTreeMap<String, String> =
             DEV_SETTINGS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let nodes = node_count(args.nodes, &args.data_dir)?;
-        if args.port.checked_add(2 * nodes - 1).is_none() {
-            return Err(Failure::usage(format!(
-                "--port {} is too high: {nodes} brokers need {} ports",
-                args.port,
-                2 * nodes
-            )));
+        let kafka_port = args.kafka_port.unwrap_or(if args.port == 0 { 0 } else { DEFAULT_KAFKA_PORT });
+        for (flag, first, count) in [("--port", args.port, 2 * nodes), ("--kafka-port", kafka_port, nodes)] {
+            if first.checked_add(count - 1).is_none() {
+                let message = format!("{flag} {first} is too high: {nodes} brokers need {count} ports");
+                return Err(Failure::usage(message));
+            }
         }
         let divided = nodes > 1 && args.cores == "auto";
         let cores = if divided { divide(&allowed_cpus()?, nodes) } else { vec![args.cores; nodes.into()] };
@@ -173,6 +183,7 @@ impl Plan {
             nodes,
             cores,
             port: args.port,
+            kafka_port: args.kafka.then_some(kafka_port),
             ready_file: args.ready_file.map(absolute).transpose()?,
             demo,
             token_ttl: args.token_ttl,
@@ -192,34 +203,52 @@ impl Plan {
         if self.port == 0 { 0 } else { self.client_port(node) + 1 }
     }
 
+    /// A broker's Kafka port, if it has a listener; 0 for any.
+    pub fn kafka_port(&self, node: Node) -> Option<u16> {
+        self.kafka_port.map(|first| if first == 0 { 0 } else { first + node.0 })
+    }
+
+    pub fn has_kafka(&self) -> bool {
+        self.kafka_port.is_some()
+    }
+
     /// Looks whether the ports are free, so that a taken one is said clearly. Somebody may still be faster.
     ///
     /// # Errors
     /// `Other` that names the port and what to do.
     pub fn check_ports(&self) -> Outcome {
-        let taken = |protocol: &str, port: u16, error: std::io::Error| {
+        let taken = |flag: &str, protocol: &str, port: u16, error: std::io::Error| {
             Failure::other(format!(
-                "{protocol} port {port} on 127.0.0.1 cannot be used: {error}. Choose another with --port, or --port 0"
+                "{protocol} port {port} on 127.0.0.1 cannot be used: {error}. Choose another with {flag}, or {flag} 0"
             ))
         };
+        for port in Node::all(self.nodes).filter_map(|node| self.kafka_port(node)) {
+            bind_soon(|| TcpListener::bind((Ipv4Addr::LOCALHOST, port)))
+                .map_err(|error| taken("--kafka-port", "TCP", port, error))?;
+        }
         if self.port == 0 {
             return Ok(());
         }
         let seconds = || Node::all(self.nodes).map(|node| self.second_port(node));
         let clients = Node::all(self.nodes).map(|node| self.client_port(node));
         for port in clients.chain(seconds().filter(|_| self.nodes > 1)) {
-            // The kernel releases a killed broker's port shortly after the process is gone.
-            let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
-            if bind().is_err() {
-                std::thread::sleep(Duration::from_millis(500));
-            }
-            bind().map_err(|error| taken("UDP", port, error))?;
+            bind_soon(|| UdpSocket::bind((Ipv4Addr::LOCALHOST, port)))
+                .map_err(|error| taken("--port", "UDP", port, error))?;
         }
         for port in [self.port].into_iter().chain(seconds()) {
-            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken("TCP", port, error))?;
+            TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+                .map_err(|error| taken("--port", "TCP", port, error))?;
         }
         Ok(())
     }
+}
+
+/// Tries twice, because the kernel releases a killed broker's port shortly after the process is gone.
+fn bind_soon<T>(bind: impl Fn() -> std::io::Result<T>) -> std::io::Result<T> {
+    bind().or_else(|_| {
+        std::thread::sleep(Duration::from_millis(500));
+        bind()
+    })
 }
 
 /// A directory cannot shrink, because its shards would stay on the missing brokers.
@@ -294,6 +323,17 @@ mod tests {
         assert!(with(&["--nodes", "2"]).unwrap_err().contains("--nodes 3"));
         assert!(with(&["--port", "65531"]).unwrap_err().contains("too high"));
         assert!(plan(&["--nodes", "0"]).is_err());
+    }
+
+    #[test]
+    fn each_broker_gets_the_next_kafka_port() {
+        let third =
+            |flags: &[&str]| plan(&[&["--nodes", "3"], flags].concat()).map(|plan| plan.kafka_port(Node(2)));
+        assert_eq!(third(&[]), Ok(None));
+        assert_eq!(third(&["--kafka"]), Ok(Some(9_094)));
+        assert_eq!(third(&["--kafka", "--port", "0"]), Ok(Some(0)));
+        assert!(third(&["--kafka", "--kafka-port", "65534"]).unwrap_err().contains("too high"));
+        assert!(third(&["--kafka", "--memory"]).is_err());
     }
 
     #[test]

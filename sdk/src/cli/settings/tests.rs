@@ -4,6 +4,7 @@ use crate::cli::dev_file::Pids;
 fn dev_file(tenant: &str) -> DevFile {
     DevFile {
         broker_addr: "127.0.0.1:5000".to_owned(),
+        kafka_addr: None,
         controlplane_url: "http://127.0.0.1:5000".to_owned(),
         metrics_url: "http://127.0.0.1:5001".to_owned(),
         ca_file: "/d/ca.pem".into(),
