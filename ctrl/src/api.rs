@@ -16,6 +16,7 @@ pub(crate) mod error;
 mod feeds;
 mod fleet;
 mod join;
+mod kafka;
 mod load;
 mod members;
 mod mint;
@@ -64,6 +65,7 @@ fn routes() -> Routes {
         credentials::routes,
         feeds::routes,
         join::routes,
+        kafka::routes,
         load::routes,
         members::routes,
         nodes::routes,

@@ -8,13 +8,14 @@ mod cache;
 mod orphan;
 mod stream;
 
-pub use cache::{create_cache, delete_cache, patch_cache};
+pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
 pub use orphan::{adopt_orphan, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};
 
 use felix_wire::control::{
-    AssignmentChange, AssignmentOp, CatalogOp, NameError, NameKind, Namespace, NamespaceChange,
-    NamespaceCreate, NamespaceKey, ResourceKind, Stream, Tenant, TenantChange, TenantCreate, check_name,
+    AssignmentChange, AssignmentOp, CatalogOp, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameError, NameKind,
+    Namespace, NamespaceChange, NamespaceCreate, NamespaceKey, ResourceKind, Stream, Tenant, TenantChange,
+    TenantCreate, check_name,
 };
 
 use crate::feed::Feed;
@@ -100,6 +101,9 @@ pub fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> 
     }
     for (_, namespace) in tx.list::<Namespace>(&row::namespaces_of(tenant))? {
         delete_namespace(tx, tenant, &namespace.namespace)?;
+    }
+    if tx.exists(&row::cache(tenant, KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE))? {
+        delete_cache(tx, tenant, KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE)?;
     }
     tx.delete(row::tenant(tenant));
     tx.delete(row::signing_keys(tenant));

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_wire::control::{
-    Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem, ShardRef,
+    Assignment, ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, Lifecycle, Node, OrphanView, PlanItem,
+    ShardRef,
 };
 
 use crate::features::{Feature, FeatureState};
@@ -284,6 +285,11 @@ fn check_moves(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
 fn check_resource(supervisor: &Supervisor, resource: &Definition, now: Duration, health: &mut ClusterHealth) {
     let (noun, wanted) = match resource {
         Definition::Stream(stream) => ("stream", stream.replication_factor as usize),
+        // Nobody requested these replicas, so a small cluster does not lack them.
+        Definition::Cache(cache) if cache.namespace == KAFKA_NAMESPACE => {
+            let brokers = supervisor.nodes().filter(|node| node.replicates());
+            ("cache", brokers.take(cache.replication_factor as usize).count())
+        }
         Definition::Cache(cache) => ("cache", cache.replication_factor as usize),
     };
     let mut found = BTreeMap::<Kind, Affected<'_>>::new();

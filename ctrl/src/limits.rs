@@ -57,3 +57,5 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request, from its head to its answer. Above the longest wait for a change.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::feed::WAIT_MAX.as_secs());
+/// Replicas of the cache for Kafka groups, and of a new topic by default.
+pub const KAFKA_REPLICAS: u32 = 3;

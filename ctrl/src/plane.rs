@@ -53,6 +53,7 @@ pub struct Settings {
     /// Exchanges, refreshes and joins from one address.
     pub token_requests_per_second: NonZeroU32,
     pub delegate_unbound_tokens: bool,
+    pub kafka_admin: bool,
     pub idp: IdpSettings,
 }
 
@@ -93,6 +94,7 @@ impl Default for Settings {
             refresh_ttl: Duration::from_secs(30 * 86_400),
             token_requests_per_second: const { NonZeroU32::new(20).unwrap() },
             delegate_unbound_tokens: false,
+            kafka_admin: false,
             idp: IdpSettings::default(),
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Allowance, Cache, PerCore, Quota, Stream, Usage};
+use felix_wire::control::{Allowance, Cache, KAFKA_NAMESPACE, PerCore, Quota, Stream, Usage};
 
 use crate::catalog::CatalogError;
 use crate::ledger::Tx;
@@ -33,7 +33,7 @@ impl Counts {
 
     fn of(streams: impl Iterator<Item = Stream>, caches: impl Iterator<Item = Cache>) -> Counts {
         let mut counts = Counts::default();
-        for cache in caches {
+        for cache in caches.filter(|cache| cache.namespace != KAFKA_NAMESPACE) {
             (counts.streams, counts.shards) = (counts.streams + 1, counts.shards + u64::from(cache.shards));
         }
         for stream in streams {

@@ -53,8 +53,8 @@ pub use join::{
     percent_encode,
 };
 pub use kafka::{
-    KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, TopicChange, TopicChanged, TopicRequest,
-    kafka_broker_id,
+    KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, TopicChange, TopicChanged,
+    TopicRequest, kafka_broker_id,
 };
 pub use load::{
     BrokerLoad, ClusterLoad, CoreForecast, CoreLoad, CoreMove, CorePlan, GroupLoad, GroupSample,

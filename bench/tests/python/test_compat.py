@@ -65,7 +65,11 @@ def request(dev, line):
     method, path, *body = line.replace("$NS", "/v1/tenants/demo/namespaces/default").split(" ", 2)
     token = pathlib.Path(dev.ready["controlplane_token_file"]).read_text().strip()
     url = dev.ready["controlplane_url"] + path
-    return list(http(method, url, json.loads(body[0]) if body else None, {"authorization": f"Bearer {token}"}))
+    document = json.loads(body[0]) if body else None
+    if (method, path) == ("POST", "/v1/nodes"):
+        # A new cluster enables this feature at once, and then admits only brokers that have it.
+        document.setdefault("features", ["record_metadata"])
+    return list(http(method, url, document, {"authorization": f"Bearer {token}"}))
 
 
 def play(dev, script):
@@ -123,7 +127,7 @@ def differences(released, current, path=""):
     if isinstance(released, dict) and isinstance(current, dict):
         for key, value in released.items():
             yield from differences(value, current[key], f"{path}/{key}") if key in current else [f"{path}/{key}: gone"]
-    elif path.endswith("/status/features"):
+    elif path.endswith(("/status/features", "/fleet_features")):
         yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):
@@ -140,6 +144,16 @@ def test_released_data_and_interfaces_still_work(case, tmp_path):
     released = json.loads((COMPAT / f"{case}.json").read_text())
     broken = list(differences(released, observe(case, tmp_path)))
     assert not broken, "\n".join(broken)
+
+
+def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finished(tmp_path):
+    register = 'POST /v1/nodes {"node_id": "extra", "advertise_addr": "127.0.0.1:1", "features": []}'
+    with cluster(tmp_path, stored="clean") as dev:
+        assert request(dev, register)[0] == 200
+        assert request(dev, "POST /v1/nodes/extra/deregister")[0] == 200
+        assert command(dev, "cluster upgrade finish")[0] == 0
+        assert request(dev, "GET /v1/fleet/features")[1]["enabled"][3:] == ["replication", "record_metadata"]
+        assert request(dev, register)[0] == 409
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

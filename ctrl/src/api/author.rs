@@ -62,6 +62,11 @@ impl Author {
         Author(AuditEntry { actor, ..self.0.clone() })
     }
 
+    /// Names the tenant, on a route whose path does not.
+    pub fn in_tenant(&self, tenant: &str) -> Author {
+        Author(AuditEntry { tenant_id: Some(tenant.to_owned()), ..self.0.clone() })
+    }
+
     /// Describes a change that its rows would not.
     pub fn about(&self, object: String) -> Author {
         Author(AuditEntry { object, ..self.0.clone() })

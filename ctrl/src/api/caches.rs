@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use felix_wire::control::{
-    Action, Cache, CacheCreate, CachePatch, CacheView, Namespace, Object, ObjectKind, Page,
+    Action, Cache, CacheCreate, CachePatch, CacheView, KAFKA_NAMESPACE, Namespace, Object, ObjectKind, Page,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -93,6 +93,11 @@ pub async fn delete(
     Path((tenant, namespace, name)): CachePath,
 ) -> Result<StatusCode, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
+    if namespace == KAFKA_NAMESPACE && !caller.is_operator() {
+        return Err(ApiError::denied(
+            "this cache stores the tenant's Kafka groups; only an operator can delete it",
+        ));
+    }
     caller.author.write(&plane, move |tx| catalog::delete_cache(tx, &tenant, &namespace, &name)).await?;
     plane.wake_placement();
     Ok(StatusCode::NO_CONTENT)

@@ -61,6 +61,11 @@ impl ApiError {
         ApiError::new(StatusCode::NOT_FOUND, "not_enabled", message)
     }
 
+    /// A valid request that a setting or a quota rules out, on a route where 404 and 409 mean something else.
+    pub fn against_policy(code: &'static str, message: impl Into<String>) -> ApiError {
+        ApiError::new(StatusCode::PRECONDITION_FAILED, code, message)
+    }
+
     pub fn conflict(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, "conflict", message)
     }

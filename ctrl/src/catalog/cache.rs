@@ -1,8 +1,8 @@
 //! Creating, changing and deleting one cache.
 
 use felix_wire::control::{
-    Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, NameKind, ResourceKind, check_name,
-    incarnation_id,
+    Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, Consistency, KAFKA_GROUP_SHARDS,
+    KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameKind, ResourceKind, check_name, incarnation_id,
 };
 
 use super::{
@@ -11,6 +11,7 @@ use super::{
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
+use crate::limits::KAFKA_REPLICAS;
 use crate::{row, tombstones};
 
 /// Creates the cache, or finds it there with the same settings.
@@ -36,6 +37,30 @@ pub fn create_cache(
     tx.put(key, &cache);
     announce(tx, CatalogOp::Created, &cache)?;
     Ok(Creation::Created(cache))
+}
+
+/// Creates the cache that stores the tenant's Kafka groups, unless it exists. Its namespace has no row, so users can
+/// neither list it nor create anything in it.
+pub fn ensure_kafka_groups(tx: &mut Tx<'_>, tenant: &str) -> Result<Cache, CatalogError> {
+    if !tx.exists(&row::tenant(tenant))? {
+        return Err(CatalogError::NotFound("the tenant"));
+    }
+    let key = row::cache(tenant, KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE);
+    if let Some(cache) = tx.get(&key)? {
+        return Ok(cache);
+    }
+    let body = CacheCreate {
+        cache: KAFKA_GROUPS_CACHE.to_owned(),
+        display_name: "Kafka consumer groups".to_owned(),
+        shards: KAFKA_GROUP_SHARDS,
+        replication_factor: KAFKA_REPLICAS,
+        consistency: Consistency::Quorum,
+        region: None,
+    };
+    let cache = cache_of(tenant, KAFKA_NAMESPACE, &body, next_incarnation(tx)?);
+    tx.put(key, &cache);
+    announce(tx, CatalogOp::Created, &cache)?;
+    Ok(cache)
 }
 
 /// Changes what the request names and leaves the rest.

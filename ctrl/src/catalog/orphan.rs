@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use felix_wire::control::{
-    Assignment, AssignmentKey, AssignmentState, Definition, Namespace, NamespaceCreate, Orphan, OrphanView,
-    Quorum, ResourceKind, Tenant,
+    Assignment, AssignmentKey, AssignmentState, Definition, KAFKA_NAMESPACE, Namespace, NamespaceCreate,
+    Orphan, OrphanView, Quorum, ResourceKind, Tenant,
 };
 use serde::Deserialize;
 
@@ -75,7 +75,7 @@ pub fn adopt_orphan(
     if tx.get::<Tenant>(&row::tenant(tenant))?.is_none() {
         create_tenant(tx, &Tenant { tenant_id: tenant.into(), display_name: String::new() }, keys)?;
     }
-    if tx.get::<Namespace>(&row::namespace(tenant, namespace))?.is_none() {
+    if namespace != KAFKA_NAMESPACE && tx.get::<Namespace>(&row::namespace(tenant, namespace))?.is_none() {
         let body = NamespaceCreate { namespace: namespace.into(), display_name: String::new() };
         create_namespace(tx, tenant, &body)?;
     }

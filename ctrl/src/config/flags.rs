@@ -148,6 +148,10 @@ pub struct Flags {
     #[arg(long, global = true)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub delegate_unbound_tokens: bool,
+    /// Let Kafka clients create, alter and delete topics. Brokers can then do so with their clients' tokens
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub kafka_admin: bool,
     /// Signature algorithms accepted from identity providers
     #[arg(long, global = true, value_name = "LIST")]
     pub oidc_allowed_algorithms: Option<String>,

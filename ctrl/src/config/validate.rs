@@ -178,6 +178,7 @@ impl Config {
             refresh_ttl: Duration::from_secs(self.refresh_token_ttl_seconds),
             token_requests_per_second: NonZeroU32::new(self.token_requests_per_second.min(1_000_000) as u32)
                 .unwrap_or(NonZeroU32::MIN),
+            kafka_admin: self.kafka_admin,
             delegate_unbound_tokens: self.delegate_unbound_tokens,
             idp: IdpSettings {
                 algorithms: self.oidc_algorithms().unwrap_or_default(),

@@ -5,6 +5,7 @@ mod bootstrap;
 mod cluster;
 mod harness;
 mod identity;
+mod kafka;
 mod kill;
 mod placement;
 mod process;

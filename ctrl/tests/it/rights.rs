@@ -165,7 +165,7 @@ fn cluster_routes() -> Vec<Route> {
         route("GET", "/v1/cluster/backup", None, ROOT, NO_ROOT),
         route("GET", "/v1/audit", None, TENANT, NO_TENANT),
     ];
-    routes.extend(credential_routes().into_iter().chain(load_routes()));
+    routes.extend(credential_routes().into_iter().chain(load_routes()).chain(kafka_routes()));
     for path in [
         "/v1/auth/snapshot",
         "/v1/cluster/events",
@@ -196,6 +196,14 @@ fn load_routes() -> Vec<Route> {
         route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
         route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
         route("POST", "/v1/shard-pins", Some(pin), MANAGE, NO_MANAGE),
+    ]
+}
+
+fn kafka_routes() -> Vec<Route> {
+    let topic = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "token": "x", "change": "delete"});
+    vec![
+        route("POST", "/v1/nodes/b/kafka/groups", Some(json!({"tenant_id": "t"})), NODE, NO_NODE),
+        route("POST", "/v1/nodes/b/kafka/topics", Some(topic), NODE, NO_NODE),
     ]
 }
 

@@ -11,6 +11,13 @@ pub const KAFKA_GROUPS_CACHE: &str = "groups";
 /// The shards of that cache. Each shard's leader coordinates the groups that hash to it.
 pub const KAFKA_GROUP_SHARDS: u32 = 8;
 
+/// Body of `POST /v1/nodes/{id}/kafka/groups`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct KafkaGroupsRequest {
+    pub tenant_id: String,
+}
+
 /// A change of a topic, on behalf of a Kafka client.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -31,7 +38,7 @@ pub struct TopicRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum TopicChange {
-    /// Creates a durable quorum stream, by default with up to 3 replicas.
+    /// Creates a durable quorum stream, by default with 3 replicas if there are 3 brokers, else 1.
     Create {
         shards: u32,
         replication_factor: Option<u32>,

@@ -327,6 +327,7 @@ impl Cluster {
         let ready_file = self.folder.ready_file("ctrl");
         let mut arguments: Vec<OsString> =
             ["--dev", "--bootstrap-enabled", "--bootstrap-dev-tokens"].map(OsString::from).to_vec();
+        arguments.extend(self.plan.has_kafka().then(|| "--kafka-admin".into()));
         let mut flag = |name: &str, value: OsString| arguments.extend([OsString::from(name), value]);
         flag("--data-dir", self.folder.data_folder("ctrl").into());
         flag("--ready-file", ready_file.clone().into());

@@ -1,0 +1,151 @@
+//! `/v1/nodes/{id}/kafka`: catalog changes that brokers request for their Kafka clients.
+//! Invariants: a topic change needs both the broker's credential and the client's token, and is audited as the client;
+//! its status is 409 only if the topic exists.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use felix_wire::control::{
+    Action, Audience, Cache, Consistency, Delivery, Grants, KafkaGroupsRequest, Node, Object, Retention,
+    Stream, StreamCreate, StreamKind, StreamPatch, TopicChange, TopicChanged, TopicRequest,
+};
+
+use super::auth::{self, Caller};
+use super::author::Author;
+use super::error::ApiError;
+use super::openapi::Routes;
+use super::request::Document;
+use crate::catalog::{self, CatalogError, Creation};
+use crate::features::Feature;
+use crate::ledger::Tx;
+use crate::limits::KAFKA_REPLICAS;
+use crate::plane::Plane;
+use crate::{quota, row};
+
+pub fn routes(routes: &mut Routes) {
+    routes.add("POST /v1/nodes/{node_id}/kafka/groups", "Create a tenant's store for Kafka groups", groups);
+    routes.add("POST /v1/nodes/{node_id}/kafka/topics", "Change a topic for a Kafka client", topics);
+}
+
+async fn groups(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    Document(body): Document<KafkaGroupsRequest>,
+) -> Result<Json<Cache>, ApiError> {
+    caller.require_node(&node_id)?;
+    let author = caller.author.in_tenant(&body.tenant_id);
+    let cache = author.write(&plane, move |tx| catalog::ensure_kafka_groups(tx, &body.tenant_id)).await?;
+    plane.wake_placement();
+    Ok(Json(cache))
+}
+
+async fn topics(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    Document(body): Document<TopicRequest>,
+) -> Result<Json<TopicChanged>, ApiError> {
+    caller.require_node(&node_id)?;
+    if !plane.settings.kafka_admin {
+        return Err(ApiError::against_policy(
+            "not_enabled",
+            "Kafka clients may not change topics; use `felix stream`, or set kafka_admin on felix-ctrl",
+        ));
+    }
+    let author = authorize(&plane, &caller.author, &body)?;
+    let outcome = if body.validate_only {
+        plane.ledger.view(|tx| {
+            let stream = apply(tx, &body)?;
+            quota::check(tx, &body.tenant_id)?;
+            Ok(stream)
+        })
+    } else {
+        author.write(&plane, move |tx| apply(tx, &body)).await.inspect(|_| plane.wake_placement())
+    };
+    let Stream { shards, replication_factor, incarnation, .. } =
+        outcome.map_err(|error| match error.code {
+            "quota_exceeded" => ApiError::against_policy(error.code, error.message),
+            _ => error,
+        })?;
+    Ok(Json(TopicChanged { shards, replication_factor, incarnation }))
+}
+
+/// Checks the client's token, and returns the author of its change.
+fn authorize(plane: &Plane, broker: &Author, body: &TopicRequest) -> Result<Author, ApiError> {
+    let TopicRequest { tenant_id: tenant, namespace, stream, token, .. } = body;
+    // A 401 would mean that the broker's own credential is bad.
+    let claims = auth::verify(plane, token, tenant, Audience::Broker).map_err(|error| match error.code {
+        "unauthorized" => ApiError::denied("the client's token is invalid, expired or revoked"),
+        _ => error,
+    })?;
+    let author = broker.acting_as(format!("{tenant}/{}", claims.sub)).in_tenant(tenant);
+    let (action, object) = (Action::StreamManage, Object::Stream { tenant, namespace, stream });
+    if !Grants::from_claims(&claims).is_ok_and(|grants| grants.allows(action, object)) {
+        let error = ApiError::forbidden(format_args!("{action} on {object}"));
+        author.log_denial(&error.message);
+        return Err(error);
+    }
+    Ok(author)
+}
+
+fn apply(tx: &mut Tx<'_>, body: &TopicRequest) -> Result<Stream, ApiError> {
+    let TopicRequest { tenant_id: tenant, namespace, stream: name, .. } = body;
+    let existing = tx.get::<Stream>(&row::stream(tenant, namespace, name))?;
+    match (&body.change, existing) {
+        (TopicChange::Create { .. }, Some(stream)) => Err(ApiError::conflict(match stream.durable {
+            true => "the topic already exists",
+            false => "an in-memory stream already has this name",
+        })),
+        (&TopicChange::Create { shards, replication_factor, retention }, None) => {
+            create(tx, body, shards, replication_factor, retention)
+        }
+        (TopicChange::Delete, Some(stream)) if stream.durable => {
+            catalog::delete_stream(tx, tenant, namespace, name)?;
+            Ok(stream)
+        }
+        (&TopicChange::Alter { retention: new, sets_age, sets_size }, Some(stream)) if stream.durable => {
+            let old = stream.retention;
+            let retention = Some(Retention {
+                max_age_seconds: if sets_age { new.max_age_seconds } else { old.max_age_seconds },
+                max_size_bytes: if sets_size { new.max_size_bytes } else { old.max_size_bytes },
+            });
+            let patch = StreamPatch { retention, ..StreamPatch::default() };
+            Ok(catalog::patch_stream(tx, tenant, namespace, name, &patch)?)
+        }
+        _ => Err(ApiError::not_found("the topic does not exist")),
+    }
+}
+
+fn create(
+    tx: &mut Tx<'_>,
+    body: &TopicRequest,
+    shards: u32,
+    replication_factor: Option<u32>,
+    retention: Retention,
+) -> Result<Stream, ApiError> {
+    let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
+    // Two replicas would be less available than one.
+    let replicated = brokers >= KAFKA_REPLICAS as usize && Feature::Replication.state(tx)?.is_usable();
+    let stream = StreamCreate {
+        stream: body.stream.clone(),
+        kind: StreamKind::Stream,
+        shards,
+        replication_factor: replication_factor.unwrap_or(if replicated { KAFKA_REPLICAS } else { 1 }),
+        retention,
+        consistency: Consistency::Quorum,
+        delivery: Delivery::AtLeastOnce,
+        durable: true,
+        region: None,
+        routing: None,
+    };
+    match catalog::create_stream(tx, &body.tenant_id, &body.namespace, &stream) {
+        Ok(Creation::Created(stream) | Creation::Unchanged(stream)) => Ok(stream),
+        Err(CatalogError::NotFound(_)) => Err(ApiError::not_found(format!(
+            "the namespace `{}` does not exist; create it with `felix namespace create`",
+            felix_wire::input::excerpt(&body.namespace)
+        ))),
+        Err(error) => Err(error.into()),
+    }
+}
