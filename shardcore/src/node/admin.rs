@@ -13,7 +13,7 @@ use felix_wire::input::systemd;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::NodeError;
-use super::agent::Agent;
+use super::agent::{Agent, KafkaCalls, TopicReply};
 use super::links::Links;
 use super::peers::PeerCertificate;
 use super::ready_file::ReadyFile;
@@ -22,7 +22,7 @@ use super::status::{NodeStatus, Readiness};
 use super::storage::LogBook;
 use super::tenants::SharedTenants;
 use super::tls::{CertificateFiles, FileWatch};
-use crate::snapshot::FromCore;
+use crate::snapshot::{FromCore, ToCore};
 
 /// How soon a lane without room is tried again.
 const LANE_RETRY: Duration = Duration::from_millis(2);
@@ -69,6 +69,7 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub clock: Clock,
     pub status: Arc<NodeStatus>,
     pub agent: Agent,
+    pub kafka: KafkaCalls,
     pub links: Links,
     pub logs: LogBook,
     pub from_cores: AsyncReceiver<FromCore>,
@@ -84,6 +85,7 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
 /// What ended a wait.
 enum Event {
     Call(super::agent::Done),
+    Topic(TopicReply),
     Core(FromCore),
     /// All cores have dropped their lane.
     CoresGone,
@@ -178,6 +180,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             signal = self.signals.next() => Event::Signal(signal),
             message = self.from_cores.recv() => message.map_or(Event::CoresGone, Event::Core),
             done = self.agent.done() => Event::Call(done),
+            reply = self.kafka.next_reply() => Event::Topic(reply),
             () = touched(self.certificate.as_mut().map(|c| &mut c.watch)) => Event::CertificateTouched,
             () = touched(self.peer_certificate.as_mut().map(|c| &mut c.watch)) => Event::PeerCertificateTouched,
             () = tokio::time::sleep(until.saturating_since(self.clock.now())) => Event::Time,
@@ -193,7 +196,18 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 self.status.core_ready();
             }
             Event::Core(FromCore::NeedKeys { tenant, kid }) => self.agent.request_keys(&tenant, &kid),
-            Event::Core(FromCore::Topic { .. } | FromCore::NeedGroupsCache { .. }) => {}
+            Event::Core(FromCore::NeedGroupsCache { tenant }) => {
+                self.kafka.create_groups_cache(self.agent.api(), tenant);
+            }
+            Event::Core(FromCore::Topic { core, token, request }) => {
+                self.kafka.change_topic(self.agent.api(), core, token, request);
+            }
+            Event::Topic(TopicReply { core, token, outcome }) => {
+                if outcome.is_ok() {
+                    self.agent.refresh_catalog();
+                }
+                self.links.topic(core, ToCore::Topic { token, outcome });
+            }
             Event::Core(FromCore::Replicas(reports)) => self.agent.reporter.replicas_changed(reports),
             Event::Core(FromCore::Peer(report)) => self.agent.reporter.peer_changed(report),
             Event::Core(FromCore::Load(sample)) => self.agent.take_load(*sample),
@@ -230,16 +244,18 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                     self.links.peer_tls(&tls);
                 }
             }
-            Event::Signal(name) => {
-                tracing::info!(signal = name, bound_s = self.shutdown.bound().as_secs(), "shutting down");
-                systemd::stopping();
-                self.agent.reporter.leave();
-                self.shutdown.set_handing_over(self.agent.reporter.is_handing_over(), now);
-                self.shutdown.signal(now);
-            }
+            Event::Signal(name) => self.begin_shutdown(name, now),
             Event::Time => {}
         }
         Ok(())
+    }
+
+    fn begin_shutdown(&mut self, signal: &str, now: Tick) {
+        tracing::info!(signal, bound_s = self.shutdown.bound().as_secs(), "shutting down");
+        systemd::stopping();
+        self.agent.reporter.leave();
+        self.shutdown.set_handing_over(self.agent.reporter.is_handing_over(), now);
+        self.shutdown.signal(now);
     }
 
     fn reload(&mut self) {

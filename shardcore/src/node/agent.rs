@@ -15,6 +15,7 @@ mod credential;
 mod definitions;
 mod endpoints;
 mod feed;
+mod kafka;
 mod keys;
 mod membership;
 mod memberships;
@@ -65,6 +66,7 @@ use crate::snapshot::{MoveId, MoveReport, StreamName};
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
 pub use self::endpoints::{Endpoints, Route};
+pub use self::kafka::{KafkaCalls, TopicReply};
 
 /// Least time between two key snapshots: tokens with made-up key ids must not cost a snapshot each.
 const KEYS_GAP: Duration = Duration::from_millis(20);
@@ -208,6 +210,16 @@ impl Agent {
         self.names = LogNames::new(roots.to_vec());
         self.definitions = Definitions::open(roots);
         self.routes.memberships = Memberships::open(roots);
+    }
+
+    /// The client for the cluster that the broker has joined.
+    pub fn api(&self) -> Arc<ControlPlane> {
+        Arc::clone(&self.api)
+    }
+
+    /// Reads the catalog now instead of at the next interval.
+    pub fn refresh_catalog(&mut self) {
+        self.catalog.hurry_catalog(self.clock.now());
     }
 
     /// A log's files are gone, which may complete a deletion order.

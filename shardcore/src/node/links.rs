@@ -108,6 +108,14 @@ impl Links {
         self.each(|link| link.peer_tls = Some(tls.clone()));
     }
 
+    /// Sends a `ToCore::Topic` to the core that requested the change.
+    pub fn topic(&mut self, core: CoreId, reply: ToCore) {
+        if let Some(link) = self.links.get_mut(usize::from(core.0)).filter(|link| !link.closed) {
+            link.topics.push_back(reply);
+            link.flush();
+        }
+    }
+
     /// Every core is to report its load.
     pub fn measure(&mut self) {
         self.each(|link| link.measure = true);

@@ -10,7 +10,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use felix_logstore::id::ShardKey;
-use felix_wire::control::{NameKind, check_name};
+use felix_wire::control::{KAFKA_NAMESPACE, NameKind, check_name};
 use felix_wire::id::{Incarnation, ShardIndex};
 use tokio::task::JoinHandle;
 
@@ -172,7 +172,9 @@ fn parse(line: &str) -> Option<((StreamName, Resource), u32)> {
         Resource::Cache => NameKind::Cache,
     };
     let kinds = [NameKind::Tenant, NameKind::Namespace, kind];
-    let good = |(kind, name): (NameKind, &str)| check_name(kind, name).is_ok();
+    let good = |(kind, name): (NameKind, &str)| {
+        check_name(kind, name).is_ok() || (kind, name) == (NameKind::Namespace, KAFKA_NAMESPACE)
+    };
     if !kinds.into_iter().zip([tenant, namespace, stream]).all(good) {
         return None;
     }

@@ -49,7 +49,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use self::admin::{Admin, Certificate, EndSignals};
-use self::agent::{Agent, AgentSettings, ApiError, ControlPlane, Credential};
+use self::agent::{Agent, AgentSettings, ApiError, ControlPlane, Credential, KafkaCalls};
 pub use self::args::{ArgsError, Invocation, parse};
 use self::config::{Config, ConfigError, Settings};
 pub use self::doctor::Doctor;
@@ -213,7 +213,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
-    let agent_settings = agent_settings(settings, node, cores, boot, registration);
+    let agent_settings = agent_settings(settings, node.clone(), cores, boot, registration);
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
     let metrics =
         Metrics::new(counters, Arc::clone(&status), tenants.clone()).with_load(agent.load.totals.clone());
@@ -225,6 +225,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         clock,
         status,
         agent,
+        kafka: KafkaCalls::new(node),
         links,
         logs,
         from_cores,

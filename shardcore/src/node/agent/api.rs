@@ -9,9 +9,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
 use felix_wire::control::{
-    Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Enrollment, ErrorBody, Heartbeat, HeartbeatAnswer,
-    Instance, JoinRequest, Jwks, LoadAck, LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore,
-    RegisterAnswer, Registration, Rejection, ReportAck, Snapshot, Usage, percent_encode,
+    Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Cache, Enrollment, ErrorBody, Heartbeat,
+    HeartbeatAnswer, Instance, JoinRequest, Jwks, KafkaGroupsRequest, LoadAck, LoadReport, NodePage,
+    OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection, ReportAck, Snapshot,
+    TopicChanged, TopicRequest, Usage, percent_encode,
 };
 use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
@@ -276,6 +277,21 @@ impl ControlPlane {
         // A node id needs no escaping in a path.
         let path = format!("/v1/nodes/{node_id}/heartbeat");
         self.call(Call::post(path, heartbeat)).await
+    }
+
+    /// `POST /v1/nodes/{id}/kafka/groups`.
+    pub async fn create_kafka_groups(&self, node_id: &str, tenant: &str) -> Result<Cache, ApiError> {
+        let body = KafkaGroupsRequest { tenant_id: tenant.to_owned() };
+        self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/groups"), &body)).await
+    }
+
+    /// `POST /v1/nodes/{id}/kafka/topics`.
+    pub async fn change_topic(
+        &self,
+        node_id: &str,
+        request: &TopicRequest,
+    ) -> Result<TopicChanged, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/topics"), request)).await
     }
 
     /// The key set of a tenant.

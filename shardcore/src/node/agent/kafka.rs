@@ -1,0 +1,110 @@
+//! Calls the control plane on behalf of Kafka clients. Scope: per process, on the admin thread.
+//! Owns: those calls while they are in flight.
+//! Invariants: every topic change gets exactly one reply, by its deadline; each tenant has at most one request for its
+//! groups cache in flight, and a pause follows it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_wire::control::{TopicChanged, TopicRequest};
+use felix_wire::id::{CoreId, NodeId};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::api::{ApiError, ControlPlane};
+use crate::snapshot::TopicError;
+
+/// The control plane writes one change at a time, so more would only delay other writers.
+const TOPICS_IN_FLIGHT_MAX: usize = 4;
+/// Changes in flight or waiting; further ones fail at once.
+const TOPICS_MAX: usize = 4_096;
+/// Includes the wait behind other changes.
+const TOPIC_DEADLINE: Duration = Duration::from_secs(15);
+/// Lets a new groups cache reach the routes, and spaces out failed attempts.
+const GROUPS_PAUSE: Duration = Duration::from_secs(2);
+
+/// The outcome of a topic change, for the core that requested it.
+pub struct TopicReply {
+    pub core: CoreId,
+    pub token: u64,
+    pub outcome: Result<TopicChanged, TopicError>,
+}
+
+/// See the module.
+pub struct KafkaCalls {
+    node: NodeId,
+    topics: JoinSet<TopicReply>,
+    permits: Arc<Semaphore>,
+    /// Each call returns its entry of `tenants`.
+    groups: JoinSet<Arc<str>>,
+    tenants: BTreeSet<Arc<str>>,
+}
+
+impl KafkaCalls {
+    pub fn new(node: NodeId) -> KafkaCalls {
+        KafkaCalls {
+            node,
+            topics: JoinSet::new(),
+            permits: Arc::new(Semaphore::new(TOPICS_IN_FLIGHT_MAX)),
+            groups: JoinSet::new(),
+            tenants: BTreeSet::new(),
+        }
+    }
+
+    /// Starts a topic change. Its reply comes from [`KafkaCalls::next_reply`].
+    pub fn change_topic(
+        &mut self,
+        api: Arc<ControlPlane>,
+        core: CoreId,
+        token: u64,
+        request: Box<TopicRequest>,
+    ) {
+        let (node, permits) = (self.node.clone(), Arc::clone(&self.permits));
+        let is_full = self.topics.len() >= TOPICS_MAX;
+        let unanswered = |message: &str| TopicError { status: 0, message: message.to_owned() };
+        let call = async move {
+            if is_full {
+                return Err(unanswered("too many topic changes are waiting; retry later"));
+            }
+            let _permit = permits.acquire().await;
+            api.change_topic(node.as_str(), &request).await.map_err(|error| match error {
+                ApiError::Refused { status, message } => TopicError { status, message },
+                other => unanswered(&other.to_string()),
+            })
+        };
+        self.topics.spawn(async move {
+            let late = |_| Err(unanswered("timed out; the change may have been applied"));
+            let outcome = tokio::time::timeout(TOPIC_DEADLINE, call).await.unwrap_or_else(late);
+            TopicReply { core, token, outcome }
+        });
+    }
+
+    /// Requests the tenant's groups cache, unless that was done a moment ago.
+    pub fn create_groups_cache(&mut self, api: Arc<ControlPlane>, tenant: Arc<str>) {
+        while let Some(Ok(done)) = self.groups.try_join_next() {
+            self.tenants.remove(&done);
+        }
+        if !self.tenants.insert(Arc::clone(&tenant)) {
+            return;
+        }
+        let node = self.node.clone();
+        self.groups.spawn(async move {
+            if let Err(error) = api.create_kafka_groups(node.as_str(), &tenant).await {
+                tracing::warn!(%tenant, %error, "cannot create the cache for Kafka groups");
+            }
+            tokio::time::sleep(GROUPS_PAUSE).await;
+            tenant
+        });
+    }
+
+    /// Waits for a topic change to end. Dropping the future loses nothing.
+    pub async fn next_reply(&mut self) -> TopicReply {
+        match self.topics.join_next().await {
+            Some(Ok(reply)) => reply,
+            // No task is aborted.
+            Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
+            None => std::future::pending().await,
+        }
+    }
+}
