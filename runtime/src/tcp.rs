@@ -1,5 +1,197 @@
-//! TCP connections of a core, with optional TLS.
+//! The TCP connections of a core, with optional TLS. Scope: one [`Tcp`] per core, used only on its thread.
+//! Owns: the listener, the sockets, and the edge-triggered epoll instance through which the core waits for all of them.
+//! Invariants: nothing blocks; a socket is read only on request, so TCP's window is the backpressure; keys are never reused.
+//! Not here: what the bytes mean, limits on connections.
 
 mod bind;
+mod socket;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::io;
+use std::mem::MaybeUninit;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use foldhash::HashMap;
+use rustix::event::{Timespec, epoll};
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 
 pub use bind::bind;
+use socket::Socket;
+
+const LISTENER: u64 = 0;
+/// Events and accepts per poll. Each accept may cost a handshake.
+const EVENTS_MAX: usize = 128;
+const ACCEPTS_MAX: usize = 8;
+/// Bytes per receive: few enough to stay in the CPU cache while they are decrypted.
+const RECEIVE_BYTES: usize = 128 << 10;
+
+/// Identifies a connection of one core.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct TcpKey(pub u64);
+
+/// What happened to a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TcpEvent {
+    Accepted(SocketAddr),
+    Readable,
+    Writable,
+}
+
+/// How a read or write ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    /// Another call may make progress.
+    Open,
+    /// The next event tells when to continue.
+    Blocked,
+    /// The peer has closed the connection or broken TLS.
+    Closed,
+}
+
+/// Byte streams, as a state machine sees them. Tests implement it in memory.
+pub trait Streams {
+    /// Appends the events since the last call. Returns whether more are waiting.
+    fn poll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool;
+    /// Appends received bytes to `out`: at most `max`, plus one TLS record.
+    fn read(&mut self, key: TcpKey, out: &mut BytesMut, max: usize) -> Flow;
+    /// Sends from the front of `chunks` and removes what was sent. `Open` means that everything has reached the kernel.
+    fn write(&mut self, key: TcpKey, chunks: &mut VecDeque<Bytes>) -> Flow;
+    /// The client's certificate chain, which the handshake has verified.
+    fn peer_certificates(&self, key: TcpKey) -> Vec<CertificateDer<'static>>;
+    fn close(&mut self, key: TcpKey);
+}
+
+/// See the module.
+pub struct Tcp {
+    listener: TcpListener,
+    /// The listener's backlog may hold connections.
+    acceptable: bool,
+    epoll: Arc<OwnedFd>,
+    tls: Option<Arc<ServerConfig>>,
+    sockets: HashMap<TcpKey, Socket>,
+    last_key: u64,
+    scratch: Vec<u8>,
+}
+
+impl Tcp {
+    /// Serves a non-blocking listener. With `tls`, connections use its certificates and client verifier, without ALPN.
+    ///
+    /// # Errors
+    /// The process has no descriptor left.
+    pub fn new(listener: TcpListener, tls: Option<&ServerConfig>) -> io::Result<Tcp> {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let interest = epoll::EventFlags::IN | epoll::EventFlags::ET;
+        epoll::add(&epoll, &listener, epoll::EventData::new_u64(LISTENER), interest)?;
+        Ok(Tcp {
+            listener,
+            acceptable: false,
+            epoll: Arc::new(epoll),
+            tls: tls.map(without_alpn),
+            sockets: HashMap::default(),
+            last_key: LISTENER,
+            scratch: vec![0; RECEIVE_BYTES],
+        })
+    }
+
+    /// A descriptor that is readable while there are events.
+    pub fn events(&self) -> Rc<dyn AsFd> {
+        Rc::new(Arc::clone(&self.epoll))
+    }
+
+    /// New connections use this configuration, unless they are in plaintext.
+    pub fn replace_tls(&mut self, tls: &ServerConfig) {
+        self.tls = self.tls.as_ref().map(|_| without_alpn(tls));
+    }
+
+    fn accept(&mut self) -> io::Result<(TcpKey, TcpEvent)> {
+        let (stream, remote) = self.listener.accept()?;
+        self.last_key += 1;
+        let interest =
+            epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
+        epoll::add(&self.epoll, &stream, epoll::EventData::new_u64(self.last_key), interest)?;
+        self.sockets.insert(TcpKey(self.last_key), Socket::new(stream, self.tls.clone())?);
+        Ok((TcpKey(self.last_key), TcpEvent::Accepted(remote)))
+    }
+}
+
+impl Streams for Tcp {
+    fn poll(&mut self, events: &mut Vec<(TcpKey, TcpEvent)>) -> bool {
+        let mut buffer = [MaybeUninit::uninit(); EVENTS_MAX];
+        let Ok((ready, _)) = epoll::wait(&self.epoll, &mut buffer, Some(&Timespec::default())) else {
+            return true;
+        };
+        for event in &*ready {
+            let (key, flags) = (TcpKey(event.data.u64()), event.flags);
+            self.acceptable |= key.0 == LISTENER;
+            let Some(socket) = self.sockets.get_mut(&key) else { continue };
+            socket.hung_up |=
+                flags.intersects(epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR);
+            if socket.hung_up || flags.contains(epoll::EventFlags::IN) {
+                events.push((key, TcpEvent::Readable));
+            }
+            if (socket.hung_up || flags.contains(epoll::EventFlags::OUT))
+                && std::mem::take(&mut socket.blocked)
+            {
+                events.push((key, TcpEvent::Writable));
+            }
+        }
+        for _ in 0..if self.acceptable { ACCEPTS_MAX } else { 0 } {
+            match self.accept() {
+                Ok(accepted) => events.push(accepted),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    if error.kind() != io::ErrorKind::WouldBlock {
+                        tracing::warn!(%error, "cannot accept a TCP connection; retrying when the next one arrives");
+                    }
+                    self.acceptable = false;
+                    break;
+                }
+            }
+        }
+        self.acceptable || ready.len() == EVENTS_MAX
+    }
+
+    fn read(&mut self, key: TcpKey, out: &mut BytesMut, max: usize) -> Flow {
+        let scratch = &mut self.scratch[..max.clamp(1, RECEIVE_BYTES)];
+        self.sockets.get_mut(&key).map_or(Flow::Closed, |socket| flow(socket.read(scratch, out)))
+    }
+
+    fn write(&mut self, key: TcpKey, chunks: &mut VecDeque<Bytes>) -> Flow {
+        self.sockets
+            .get_mut(&key)
+            .map_or(Flow::Closed, |socket| flow(socket.write(chunks).map(|()| Flow::Open)))
+    }
+
+    fn peer_certificates(&self, key: TcpKey) -> Vec<CertificateDer<'static>> {
+        self.sockets.get(&key).and_then(Socket::peer_certificates).unwrap_or_default().to_vec()
+    }
+
+    fn close(&mut self, key: TcpKey) {
+        if let Some(socket) = self.sockets.remove(&key) {
+            socket.close();
+        }
+    }
+}
+
+fn without_alpn(tls: &ServerConfig) -> Arc<ServerConfig> {
+    let mut tls = tls.clone();
+    tls.alpn_protocols.clear();
+    Arc::new(tls)
+}
+
+fn flow(result: io::Result<Flow>) -> Flow {
+    result.unwrap_or_else(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => Flow::Blocked,
+        _ => {
+            tracing::debug!(%error, "a TCP connection failed");
+            Flow::Closed
+        }
+    })
+}
