@@ -26,6 +26,7 @@ use super::{Cx, is_full, queue_request, write_error};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::projection::cache::Condition;
+use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{ELSEWHERE, Place, Placing, place_or_forward};
 use crate::shard::cache::{KeyReply, Seen};
@@ -261,7 +262,7 @@ fn understood(
         }
         KeyWhat::Add { delta, producer_id, sequence } => {
             let number = match (producer_id, sequence) {
-                (Some(producer), Some(sequence)) => Some((producer, sequence)),
+                (Some(producer), Some(sequence)) => Some((producer, native_sequence(sequence))),
                 (None, None) => None,
                 _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
             };

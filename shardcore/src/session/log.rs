@@ -23,6 +23,7 @@ use super::stream::Stream;
 use super::{Cx, not_leader, queue_request, write_error};
 use crate::access::Principal;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
+use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{ReadRecord, Reply, Request, Stats, StreamRequest};
@@ -198,7 +199,7 @@ fn understood(message: &Message<'_>, features: Features) -> Result<StreamRequest
 
 fn commit(m: &Commit<'_>) -> Result<StreamRequest, Refusal> {
     let number = match (m.producer_id, m.sequence) {
-        (Some(producer), Some(sequence)) => Some((producer, sequence)),
+        (Some(producer), Some(sequence)) => Some((producer, native_sequence(sequence))),
         (None, None) => None,
         _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
     };

@@ -18,7 +18,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
-use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Verdict};
+use crate::projection::producer::{Digest, Numbered, OwnIds, PRODUCERS_MAX, ProducerCore, Verdict};
 use crate::store::{NotWritten, NumberRefusal};
 
 /// How far the producers of a shard are known.
@@ -157,8 +157,13 @@ impl Numbers {
                 return self.check(now, job, readable);
             }
         };
-        let sent = Numbered { producer, sequence, count, digest: job.content.digest() };
-        let verdict = producers.check(&sent, readable.end);
+        let sent = Numbered::new((producer, sequence), count, || job.content.digest());
+        let mut verdict = producers.check(&sent, readable.end);
+        // A Kafka client treats this refusal as fatal, so an idle producer that may have been forgotten can continue.
+        let has_forgotten = readable.start > Offset(0) || producers.producers() >= PRODUCERS_MAX;
+        if verdict == Verdict::Unknown && sent.is_kafka() && has_forgotten {
+            verdict = Verdict::Append;
+        }
         // What the shard has can be answered, and so can what is older than that.
         let open = matches!(verdict, Verdict::Append | Verdict::Gap { .. } | Verdict::Unknown);
         if let Some(damage) = self.damage.as_ref().filter(|damage| open && damage.end > Offset(0))

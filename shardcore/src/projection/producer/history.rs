@@ -7,6 +7,7 @@ use std::num::NonZeroU32;
 
 use felix_wire::id::{Offset, Sequence};
 
+use super::kafka::{advance, is_kafka};
 use super::{BATCHES_PER_PRODUCER_MAX, Digest};
 
 /// One batch of a producer; its sequence follows from where it is.
@@ -65,17 +66,33 @@ impl History {
     }
 
     /// All batches, oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = &Remembered> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Remembered> {
         self.older.iter().chain(std::iter::once(&self.newest))
     }
 
     /// Whether `sequence` follows the newest batch.
     pub fn is_next(&self, sequence: Sequence) -> bool {
-        self.last.0.checked_add(1) == Some(sequence.0)
+        self.next() == sequence
+    }
+
+    /// The sequence that follows the newest batch.
+    pub fn next(&self) -> Sequence {
+        if is_kafka(self.last) {
+            advance(self.last, self.newest.count.get().into())
+        } else {
+            Sequence(self.last.0 + 1)
+        }
     }
 
     /// The batch with this sequence.
     pub fn find(&self, sequence: Sequence) -> Option<Remembered> {
+        if is_kafka(self.last) {
+            let mut at = self.next();
+            return self.iter().rev().copied().find(|batch| {
+                at = advance(at, -i64::from(batch.count.get()));
+                at == sequence
+            });
+        }
         let back = usize::try_from(self.last.0.checked_sub(sequence.0)?).ok()?;
         match back {
             0 => Some(self.newest),
@@ -113,8 +130,10 @@ impl History {
         while self.newest.end() > end {
             let Some(before) = self.older.pop_back() else { return false };
             self.newest = before;
-            // An older batch has a lower sequence.
-            self.last = Sequence(self.last.0 - 1);
+            self.last = match is_kafka(self.last) {
+                true => advance(self.last, -i64::from(before.count.get())),
+                false => Sequence(self.last.0 - 1),
+            };
         }
         true
     }

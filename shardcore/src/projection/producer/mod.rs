@@ -8,6 +8,7 @@
 
 mod digest;
 mod history;
+mod kafka;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,8 @@ use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
 
 pub use digest::Digest;
 use history::{History, Remembered};
+use kafka::{epoch_start, is_kafka};
+pub use kafka::{kafka_sequence, native_sequence};
 pub use snapshot::{PRODUCER_BYTES_MAX, SnapshotError};
 
 /// Producers a shard remembers (semantics 2.5).
@@ -113,14 +116,28 @@ pub struct Numbered {
 }
 
 impl Numbered {
+    /// A batch, whose `digest` is computed only for a native producer. Kafka identifies a retry by its sequence alone.
+    pub fn new(
+        (producer, sequence): (ProducerId, Sequence),
+        count: NonZeroU32,
+        digest: impl FnOnce() -> Digest,
+    ) -> Numbered {
+        Numbered { producer, sequence, count, digest: if is_kafka(sequence) { Digest(0) } else { digest() } }
+    }
+
+    /// Whether it comes from a Kafka producer.
+    pub fn is_kafka(&self) -> bool {
+        is_kafka(self.sequence)
+    }
+
     /// What `batch` of a log says, with its base offset; none when no producer is named. Reads every payload.
     pub fn from_log(batch: &Batch) -> Option<(Numbered, Offset)> {
         let head = batch.head();
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
         let (producer, sequence) = head.producer.filter(|_| ours)?;
         let count = NonZeroU32::new(head.count)?;
-        let digest = Digest::of(batch.records().map(|record| record.payload));
-        Some((Numbered { producer, sequence, count, digest }, head.base))
+        let digest = || Digest::of(batch.records().map(|record| record.payload));
+        Some((Numbered::new((producer, sequence), count, digest), head.base))
     }
 }
 
@@ -147,7 +164,7 @@ pub enum Verdict {
     },
     /// Older than what is remembered; refuse.
     Expired,
-    /// Remembered with other payloads; refuse.
+    /// Remembered with other payloads, or from a Kafka epoch that a later one has fenced; refuse.
     Reused,
     /// Not sequence 0, and nothing of its producer is remembered; refuse.
     Unknown,
@@ -212,6 +229,9 @@ impl ProducerCore {
     /// What to do with `sent` when everything below `settled_end` is settled. Batches that were claimed count, settled
     /// or not. Changes nothing.
     pub fn check(&self, sent: &Numbered, settled_end: Offset) -> Verdict {
+        if sent.is_kafka() {
+            return self.check_kafka(sent, settled_end);
+        }
         let Some(history) = self.producers.get(&sent.producer) else {
             return if sent.sequence == Sequence(0) { Verdict::Append } else { Verdict::Unknown };
         };
@@ -227,6 +247,28 @@ impl ProducerCore {
                 let end = first.end();
                 Verdict::Duplicate { base: first.base, count: first.count, end, settled: end <= settled_end }
             }
+        }
+    }
+
+    fn check_kafka(&self, sent: &Numbered, settled_end: Offset) -> Verdict {
+        let epoch = epoch_start(sent.sequence);
+        let Some(history) =
+            self.producers.get(&sent.producer).filter(|history| epoch_start(history.last()) >= epoch)
+        else {
+            return match (sent.sequence == epoch, self.producers.contains_key(&sent.producer)) {
+                (true, _) => Verdict::Append,
+                (false, true) => Verdict::Gap { expected: epoch },
+                (false, false) => Verdict::Unknown,
+            };
+        };
+        match history.find(sent.sequence).filter(|first| first.count == sent.count) {
+            Some(first) => {
+                let end = first.end();
+                Verdict::Duplicate { base: first.base, count: first.count, end, settled: end <= settled_end }
+            }
+            None if epoch_start(history.last()) > epoch => Verdict::Reused,
+            None if history.is_next(sent.sequence) => Verdict::Append,
+            None => Verdict::Gap { expected: history.next() },
         }
     }
 
@@ -248,7 +290,7 @@ impl ProducerCore {
             Some(history) => history.is_next(sent.sequence),
             None => sent.sequence == Sequence(0),
         };
-        assert!(next, "only the expected sequence is claimed");
+        assert!(next || sent.is_kafka(), "only the expected sequence is claimed");
         let fits = base.0.checked_add(u64::from(sent.count.get())).is_some();
         assert!(fits && base >= self.end(), "batches are claimed in offset order");
         self.remember(sent, base, forgets);

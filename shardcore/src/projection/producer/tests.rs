@@ -42,6 +42,25 @@ fn duplicate(base: u64, count: u32, settled: bool) -> Verdict {
 }
 
 #[test]
+fn kafka_sequences_count_records_and_wrap() {
+    let batch = |sequence| sent(7, kafka_sequence(3, sequence).0, 2);
+    let mut core = ProducerCore::new();
+    core.replay(&batch(i32::MAX - 2), Offset(0));
+    for (sequence, base) in [(i32::MAX, 2), (1, 4)] {
+        assert_eq!(core.check(&batch(sequence), SETTLED), Verdict::Append);
+        core.claimed(&batch(sequence), Offset(base));
+    }
+    let mut bytes = Vec::new();
+    core.encode(Offset(6), &mut bytes);
+    let (mut core, _) = ProducerCore::decode(&bytes).unwrap();
+    assert_eq!(core.check(&batch(i32::MAX), SETTLED), duplicate(2, 2, true));
+    assert_eq!(core.check(&batch(2), SETTLED), Verdict::Gap { expected: kafka_sequence(3, 3) });
+    let _ = core.cut(Offset(4));
+    assert_eq!(core.check(&batch(1), SETTLED), Verdict::Append);
+    assert_eq!(core.check(&sent(8, native_sequence(kafka_sequence(0, 0)).0, 1), SETTLED), Verdict::Unknown);
+}
+
+#[test]
 fn a_machine_goes_to_another_core_with_its_shard() {
     let core = std::thread::spawn(|| with_batches(7, 3, 0)).join().unwrap();
     assert_eq!(core, with_batches(7, 3, 0));
