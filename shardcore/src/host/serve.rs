@@ -23,7 +23,7 @@ use crate::shard::cache::watch::{WatchNo, WatchRequest, WatchTold};
 use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
 use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
-use crate::shard::request::{GroupWhat, Reply, Request, RequestRefused};
+use crate::shard::request::{Fetch, GroupWhat, Reply, Request, RequestRefused, StreamRequest};
 use crate::store::NotWritten;
 
 /// The machine that a request needs.
@@ -104,6 +104,9 @@ impl Hosts {
             }
             // Its own commit proves the leadership.
             ShardInput::Ask { ask: Request::CachePut { condition: Condition::Always, .. }, .. } => {}
+            // Committed records are the same on every replica.
+            ShardInput::Ask { ask: Request::Stream(request), .. }
+                if matches!(**request, StreamRequest::Fetch(Fetch { confirm: false, .. })) => {}
             // Its claims must not expire, and use up attempts, while the reply waits.
             ShardInput::Ask { ask: Request::Group(request), .. }
                 if matches!(request.what, GroupWhat::Poll { .. }) =>
@@ -268,8 +271,11 @@ impl Hosts {
         self.with_members(|members, out| members.answer_all(env.now, out));
     }
 
-    /// Completes a poll or heartbeat that was admitted earlier and whose client has gone.
+    /// Completes a poll, fetch or heartbeat that was admitted earlier and that nobody waits for.
     fn cancel(&mut self, id: ShardId, requester: Requester, env: &Env) {
+        if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {
+            self.shared.stream(shard, env, |shard, cx| shard.cancel_fetch(requester, cx));
+        }
         if id.shard == MEMBERS_SHARD {
             self.with_members(|members, out| members.cancel(requester, id.stream, env.now, out));
         }

@@ -38,6 +38,7 @@ pub struct Write {
 #[derive(Debug)]
 pub struct Claimed {
     offsets: Range<Offset>,
+    appended_ms: u64,
     kept: Kept,
     commit: Option<Bytes>,
 }
@@ -124,21 +125,21 @@ impl Shard {
         let offsets = base..Offset(base.0 + count as u64);
         log.ack_after(offsets.clone(), writer, cx);
         let kept =
-            batch.filter(|_| self.links.is_empty()).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
+            batch.filter(|_| !self.has_readers(cx)).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
         self.appended += append_work(records);
-        self.claimed.push_back(Claimed { offsets, kept, commit: commit.clone() });
+        self.claimed.push_back(Claimed { offsets, appended_ms: cx.unix_ms, kept, commit: commit.clone() });
         Ok(base)
     }
 
     /// Makes the committed batches readable and acknowledges them.
     pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
         let bytes_max = cx.free_bytes + self.ring.bytes();
-        while let Some(Claimed { offsets, kept, commit }) =
+        while let Some(Claimed { offsets, appended_ms, kept, commit }) =
             self.claimed.pop_front_if(|claimed| claimed.offsets.end <= committed.end)
         {
             let Some(count) = NonZeroU32::new((offsets.end.0 - offsets.start.0) as u32) else { continue };
             // Later subscribers, and those that miss an evicted batch, read the log.
-            let base = if self.links.is_empty() {
+            let base = if !self.has_readers(cx) {
                 self.ring.pass(count)
             } else {
                 let records = match kept {
@@ -149,7 +150,9 @@ impl Shard {
                 self.ring.make_room(bytes, pin);
                 while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
                 let claim = self.ring.claim(count);
-                self.ring.append(claim, records, pin).base()
+                let base = self.ring.append(claim, records, pin).base();
+                self.ring.stamp(appended_ms);
+                base
             };
             assert_eq!(base, offsets.start, "the ring follows the log");
             if let Some((commit, requests)) = commit.as_ref().zip(self.requests.as_mut()) {
@@ -159,6 +162,11 @@ impl Shard {
         if let Some(log) = &mut self.log {
             log.commit(committed, cx.out);
         }
+        self.wake_fetches(cx);
+    }
+
+    fn has_readers(&self, cx: &ShardCx<'_>) -> bool {
+        !self.links.is_empty() || cx.now < self.fetched_until
     }
 
     /// Takes a page that this shard requested from its log.
@@ -197,7 +205,7 @@ pub fn page_of(batches: &[Batch], from: Offset) -> Page {
         if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
             continue;
         }
-        page.slots.push(Slot { base: head.base, records: records_of(batch) });
+        page.slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records: records_of(batch) });
     }
     page
 }

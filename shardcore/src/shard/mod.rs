@@ -120,6 +120,8 @@ pub struct Shard {
     pub appended: Traffic,
     /// The highest offset that a trim has requested since the shard opened.
     trimmed_to: Offset,
+    /// Until then the ring keeps committed records for Kafka clients.
+    fetched_until: Tick,
 }
 
 impl Shard {
@@ -140,6 +142,7 @@ impl Shard {
             requests: None,
             appended: Traffic::default(),
             trimmed_to: Offset(0),
+            fetched_until: Tick::ZERO,
         }
     }
 

@@ -5,6 +5,7 @@
 //! reads see only committed records.
 //! Not here: plain publishes (`super`), waiting writes (`log`), what a commit does to keys (`projection::commit`).
 
+mod fetch;
 mod page;
 mod state;
 mod stats;
@@ -26,12 +27,14 @@ use super::log::{Failure, NoClaim, ShardLog, Timeouts, Writer};
 use super::logged::Write;
 use super::mail::{Ending, PageLoss};
 use super::numbers::{Content, Sent};
-use super::request::{Parked, Reply, Request, RequestRefused, StreamRequest};
+use super::request::{Fetch, Parked, Reply, Request, RequestRefused, StreamRequest};
 use super::{Checked, Outputs, Shard, ShardCx};
+use crate::hash::Map;
 use crate::id::Requester;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
 use crate::store::{PageFor, PageReader};
+use fetch::FetchRead;
 use page::PageRead;
 use state::{Looked, ShardState, StateRead};
 use stats::CountRead;
@@ -52,6 +55,7 @@ struct Reading {
 #[derive(Debug)]
 enum What {
     Page(PageRead),
+    Fetch(FetchRead),
     Time(TimeRead),
     Count(CountRead),
     State(StateRead),
@@ -74,6 +78,8 @@ enum Step {
 pub(super) struct Requests {
     reads: Slab<Reading>,
     trims: Vec<PendingTrim>,
+    /// Fetches that wait for a record.
+    polls: Map<Requester, Fetch>,
     pub state: ShardState,
 }
 
@@ -102,6 +108,7 @@ impl Shard {
                     log.park(requester, write.ask, cx);
                 }
             }
+            StreamRequest::Fetch(fetch) => self.fetch(requester, *fetch, cx),
             StreamRequest::State { .. } => self.read_state(requester, request, cx),
             StreamRequest::Read { .. } => self.read_records(requester, request, cx),
             StreamRequest::TimeOf { .. } => self.find_time(requester, request, cx),
@@ -223,6 +230,9 @@ impl Shard {
         for trim in &requests.trims {
             Writer::Request(trim.requester).fail(&self.instance, Failure::Closed(why), out);
         }
+        for (requester, fetch) in requests.polls {
+            self.instance.give_back(requester, Request::Stream(Box::new(StreamRequest::Fetch(fetch))), out);
+        }
         for (_, read) in requests.reads {
             log.reject(read.requester, Request::Stream(read.request), Failure::Closed(why), out);
         }
@@ -283,6 +293,7 @@ impl Shard {
         let Some(reading) = requests.reads.get_mut(slot) else { return };
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
+            What::Fetch(fetch) => fetch.take(read),
             What::Count(count) => count.take(read),
             What::Time(time) => match time.use_index(self.log.as_ref().map(ShardLog::at), cx) {
                 true => time.step(),

@@ -4,10 +4,12 @@
 //! changed nothing.
 //! Not here: who asked and how the answer is written (`session`), when it is asked again (`turn::pending`).
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Records;
 use felix_wire::client::group::status::ShardStatus;
@@ -19,6 +21,7 @@ use crate::access::ManagedGroups;
 use crate::id::Requester;
 use crate::projection::cache::Condition;
 use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused, Handed, Seek};
+use crate::projection::stream::ring::Slot;
 use crate::store::NotWritten;
 
 /// What a request takes in memory beside its key and value.
@@ -72,19 +75,80 @@ pub enum StreamRequest {
         number: Option<(ProducerId, Sequence)>,
     },
     /// A publish when the next offset is `expected`.
-    PublishIf { records: Records, expected: Offset },
+    PublishIf {
+        records: Records,
+        expected: Offset,
+    },
     /// A key of the state that commits have put.
-    State { key: Bytes },
+    State {
+        key: Bytes,
+    },
     /// Records from `from` on, in front of `end`.
-    Read { from: Offset, end: Option<Offset>, records_max: usize, bytes_max: usize, record_bytes_max: usize },
+    Read {
+        from: Offset,
+        end: Option<Offset>,
+        records_max: usize,
+        bytes_max: usize,
+        record_bytes_max: usize,
+    },
     /// The first record that was appended then or later; milliseconds since 1970.
-    TimeOf { at_ms: u64 },
+    TimeOf {
+        at_ms: u64,
+    },
     /// Where the records begin and end.
     Ends,
     /// The shard's offsets and size, and a count of the records in `from..end`.
-    Stats { from: Offset, end: Offset, records_max: u64 },
+    Stats {
+        from: Offset,
+        end: Offset,
+        records_max: u64,
+    },
     /// Removes the records below `before`.
-    Trim { before: Offset },
+    Trim {
+        before: Offset,
+    },
+    Fetch(Fetch),
+}
+
+/// A Kafka client's read of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    pub from: Offset,
+    /// Approximate. With 0, the reply has only the shard's offsets.
+    pub bytes_max: usize,
+    /// Waits for a record at or after `from`, or for a cancel.
+    pub wait: bool,
+    /// The reply must come from the current leader. Otherwise a deposed one may reply, with records that are committed too.
+    pub confirm: bool,
+}
+
+/// The reply to a [`Fetch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fetched {
+    /// From the start of the shard to one past its last committed record.
+    pub held: Range<Offset>,
+    /// They may begin before the requested offset and end after `next`.
+    pub chunks: Vec<Chunk>,
+    /// Where the next fetch continues.
+    pub next: Offset,
+}
+
+impl Fetched {
+    /// The memory that its chunks share.
+    pub fn bytes(&self) -> usize {
+        let bytes = |chunk: &Chunk| match chunk {
+            Chunk::Run(slot) => slot.records.encoded_len(),
+            Chunk::Stored(batch) => batch.bytes().len(),
+        };
+        self.chunks.iter().map(bytes).sum()
+    }
+}
+
+/// Consecutive records, which share the memory of the ring or of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Chunk {
+    Run(Slot),
+    Stored(Batch),
 }
 
 /// A shard's offsets and size, and the result of a count.
@@ -265,6 +329,7 @@ impl StreamRequest {
             StreamRequest::Read { .. }
             | StreamRequest::TimeOf { .. }
             | StreamRequest::Ends
+            | StreamRequest::Fetch(_)
             | StreamRequest::Stats { .. }
             | StreamRequest::Trim { .. } => 0,
         }
@@ -336,6 +401,7 @@ pub enum Reply {
         end: Offset,
     },
     Stats(Box<Stats>),
+    Fetched(Box<Fetched>),
     /// The start after a trim.
     Trimmed(Offset),
     Refused(RequestRefused),
@@ -349,6 +415,7 @@ impl Reply {
             Reply::Value { value: Some(value), version: Some(_) } => Some(value.len()),
             // Its records are released.
             Reply::Polled(records) => Some(records.iter().map(|record| record.payload.len()).sum()),
+            Reply::Fetched(fetched) => Some(fetched.bytes()),
             Reply::State { value, .. } => value.as_ref().map(Bytes::len),
             Reply::Records { records, .. } => Some(records.iter().map(|record| record.payload.len()).sum()),
             _ => None,

@@ -38,9 +38,11 @@ impl Appended {
 }
 
 /// One batch as it lies in the ring. Cheap to clone: the bytes are shared.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub base: Offset,
+    /// Milliseconds since 1970; 0 in an in-memory stream.
+    pub appended_ms: u64,
     pub records: Records,
 }
 
@@ -124,12 +126,17 @@ impl Ring {
         assert_eq!(tail, claim.base, "appends happen in claim order");
         let records =
             if records.encoded_len() < COPY_BELOW_BYTES { records.into_detached() } else { records };
-        let slot = Slot { base: claim.base, records };
+        let slot = Slot { base: claim.base, appended_ms: 0, records };
         self.bytes += slot.cost();
         self.records += u64::from(claim.count.get());
         self.slots.push_back(slot);
         while self.has_spare() && self.evict_oldest(pin) > 0 {}
         Appended { base: claim.base }
+    }
+
+    /// Sets the append time of the newest slot.
+    pub fn stamp(&mut self, appended_ms: u64) {
+        self.slots.back_mut().into_iter().for_each(|slot| slot.appended_ms = appended_ms);
     }
 
     /// Whether the records it is for would be there without the oldest slot.

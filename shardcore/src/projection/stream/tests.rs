@@ -32,7 +32,11 @@ fn slot(base: u64, count: u32, len: usize) -> Slot {
         payload[..8].copy_from_slice(&(base + i).to_be_bytes());
         payload
     };
-    Slot { base: Offset(base), records: Records::from_payloads((0..u64::from(count)).map(payload)) }
+    Slot {
+        base: Offset(base),
+        appended_ms: 0,
+        records: Records::from_payloads((0..u64::from(count)).map(payload)),
+    }
 }
 
 fn frames_of(slot: &Slot, from: u64, limits: FrameLimits) -> Vec<Arc<Frame>> {
@@ -80,7 +84,7 @@ fn a_frame_holds_at_most_64_records_and_256_kib_unless_it_is_one_record() {
 fn a_large_record_among_small_ones_is_alone_in_its_frame() {
     let sizes = [10usize, 300 << 10, 10, 10];
     let records = Records::from_payloads(sizes.iter().map(|len| vec![7u8; *len]));
-    let frames = frames_of(&Slot { base: Offset(5), records }, 5, LIVE);
+    let frames = frames_of(&Slot { base: Offset(5), appended_ms: 0, records }, 5, LIVE);
     let shape: Vec<_> = frames.iter().map(|f| (f.base.0, f.count)).collect();
     assert_eq!(shape, [(5, 1), (6, 1), (7, 2)]);
 }

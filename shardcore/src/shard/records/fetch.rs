@@ -1,0 +1,120 @@
+//! Fetches for Kafka clients: committed records from the ring or the log, and long polls. Scope: part of [`Shard`].
+//! Invariants: a long poll ends when a record is committed at or after its offset, when it is cancelled, or when the shard
+//! closes. The shard keeps no deadline for it.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use felix_logstore::record::{Batch, BatchKind};
+use felix_wire::id::Offset;
+
+use super::{Reading, Step, What};
+use crate::id::Requester;
+use crate::shard::durable::page_of;
+use crate::shard::mail::PageLoss;
+use crate::shard::request::{Chunk, Fetch, Fetched, Reply, RequestRefused, StreamRequest};
+use crate::shard::{Shard, ShardCx};
+
+/// How long after a fetch the ring keeps new records, so that a consumer at the tail does not read the disk.
+const RING_KEPT_FOR: Duration = Duration::from_secs(35);
+
+/// A fetch that reads the log.
+#[derive(Debug)]
+pub(super) struct FetchRead {
+    from: Offset,
+    until: Offset,
+    bytes_max: usize,
+    held: Range<Offset>,
+}
+
+impl FetchRead {
+    fn step(&self) -> Step {
+        Step::Read { from: self.from, until: self.until, bytes_max: self.bytes_max }
+    }
+
+    pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>) -> Step {
+        Step::Done(match read {
+            Ok(batches) => {
+                let next = batches.last().map_or(self.until, |batch| batch.head().end().min(self.until));
+                let mut chunks = Vec::with_capacity(batches.len());
+                for batch in batches {
+                    match batch.head().kind {
+                        BatchKind::Data => chunks.push(Chunk::Stored(batch.clone())),
+                        _ => chunks.extend(
+                            page_of(std::slice::from_ref(batch), self.from).slots.pop().map(Chunk::Run),
+                        ),
+                    }
+                }
+                Reply::Fetched(Box::new(Fetched { held: self.held.clone(), chunks, next }))
+            }
+            Err(PageLoss::Damaged { from, .. }) if from > self.from && from < self.until => {
+                self.until = from;
+                return self.step();
+            }
+            Err(PageLoss::Damaged { from, next }) => Reply::Refused(RequestRefused::Damaged { from, next }),
+            Err(PageLoss::TooOld(available)) => {
+                Reply::Cursor { too_old: true, requested: self.from, available }
+            }
+            Err(PageLoss::Unreadable) => Reply::Refused(RequestRefused::Unreadable),
+        })
+    }
+}
+
+impl Shard {
+    pub(super) fn fetch(&mut self, requester: Requester, fetch: Fetch, cx: &mut ShardCx<'_>) {
+        self.fetched_until = cx.now + RING_KEPT_FOR;
+        let (held, end) = (self.held_records(cx), self.ring.end());
+        if fetch.from < held.start || fetch.from > end {
+            let too_old = fetch.from < held.start;
+            let available = if too_old { held.start } else { end };
+            return self.instance.reply(
+                requester,
+                Reply::Cursor { too_old, requested: fetch.from, available },
+                cx.out,
+            );
+        }
+        if let Some(requests) = self.requests.as_mut().filter(|_| fetch.wait && fetch.from >= held.end) {
+            requests.polls.insert(requester, fetch);
+            return;
+        }
+        let (from, bytes_max) = (self.after_gap(fetch.from).unwrap_or(fetch.from), fetch.bytes_max);
+        let mut fetched = Fetched { held, chunks: Vec::new(), next: fetch.from };
+        if bytes_max > 0 && fetch.from < fetched.held.end {
+            if from < self.ring.start() {
+                let read = FetchRead { from, until: end, bytes_max, held: fetched.held };
+                let (step, request) = (read.step(), Box::new(StreamRequest::Fetch(fetch)));
+                return self.begin_read(Reading { requester, request, what: What::Fetch(read) }, step, cx);
+            }
+            let page = self.ring.page(from, bytes_max);
+            (fetched.chunks, fetched.next) = (page.slots.into_iter().map(Chunk::Run).collect(), page.next);
+        }
+        self.instance.reply(requester, Reply::Fetched(Box::new(fetched)), cx.out);
+    }
+
+    /// Ends a long poll early.
+    pub fn cancel_fetch(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
+        if let Some(fetch) = self.requests.as_mut().and_then(|requests| requests.polls.remove(&requester)) {
+            self.fetch(requester, Fetch { wait: false, ..fetch }, cx);
+        }
+    }
+
+    /// Ends the long polls that have something to read.
+    pub(in crate::shard) fn wake_fetches(&mut self, cx: &mut ShardCx<'_>) {
+        let Some(requests) = self.requests.as_ref().filter(|requests| !requests.polls.is_empty()) else {
+            return;
+        };
+        let end = self.records_end();
+        let ready: Vec<Requester> = requests
+            .polls
+            .iter()
+            .filter(|(_, fetch)| fetch.from < end)
+            .map(|(requester, _)| *requester)
+            .collect();
+        ready.into_iter().for_each(|requester| self.cancel_fetch(requester, cx));
+    }
+
+    fn held_records(&self, cx: &ShardCx<'_>) -> Range<Offset> {
+        let start = self.start(cx.store.as_deref());
+        start..self.records_end().max(start)
+    }
+}
