@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, TOKEN_ISSUER};
+use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, Permission, TOKEN_ISSUER};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 
 use crate::snapshot::Keys;
@@ -67,6 +67,21 @@ pub struct Issue {
 }
 
 impl Principal {
+    /// A client without a token, which may publish to and consume every stream of the tenant.
+    pub fn anonymous(tenant: &Arc<str>) -> Principal {
+        let permission = |action| Permission::parse(&format!("{action}:stream:{tenant}/*/*")).ok();
+        Principal {
+            tenant: Arc::clone(tenant),
+            subject: "anonymous".into(),
+            grants: Grants::from_permissions(
+                [Action::StreamPublish, Action::StreamSubscribe].into_iter().filter_map(permission),
+            ),
+            expires_s: u64::MAX,
+            token: "".into(),
+            issue: Issue::default(),
+        }
+    }
+
     /// Whether its subject or gateway was revoked, or its signing key retired, after the token was issued.
     pub fn is_revoked(&self, keys: &Keys) -> bool {
         let Some(tenant) = keys.auth.tenants.get(&*self.tenant) else { return false };

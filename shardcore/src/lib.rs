@@ -8,6 +8,7 @@ pub mod env;
 mod hash;
 pub mod host;
 pub mod id;
+pub mod kafka;
 pub mod node;
 pub mod peer;
 pub mod projection;

@@ -16,6 +16,8 @@ const DEBT_MAX_S: f64 = 5.0;
 #[derive(Debug, Default)]
 pub struct Quotas {
     tenants: BTreeMap<String, Meter>,
+    /// Open Kafka connections, whether or not their tenant has a quota.
+    kafka_connections: BTreeMap<String, u64>,
     refilled_at: Tick,
     reported_at: Tick,
     /// Some stream may be paused.
@@ -52,6 +54,28 @@ impl Quotas {
         let admitted = meter.allowance.connections.is_none_or(|max| meter.connections < max);
         meter.connections += u64::from(admitted);
         admitted
+    }
+
+    /// Like `admit`, for a Kafka connection, which counts until `release_kafka`.
+    pub fn admit_kafka(&mut self, tenant: &str) -> bool {
+        let admitted = self.admit(tenant);
+        *self.kafka_connections.entry(tenant.to_owned()).or_default() += u64::from(admitted);
+        admitted
+    }
+
+    pub fn release_kafka(&mut self, tenant: &str) {
+        self.kafka_connections.get_mut(tenant).into_iter().for_each(|connections| *connections -= 1);
+        self.kafka_connections.retain(|_, connections| *connections > 0);
+    }
+
+    /// How long the tenant must pause to repay its debt.
+    pub fn debt(&self, tenant: &str) -> Duration {
+        let seconds = |meter: &Meter| Some(-meter.balance / meter.allowance.bytes_per_sec? as f64);
+        self.tenants
+            .get(tenant)
+            .and_then(seconds)
+            .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+            .unwrap_or_default()
     }
 
     /// Counts a publish, and returns whether its stream must pause.
@@ -105,7 +129,7 @@ impl Quotas {
         }
         self.reported_at = now;
         let usage = |(tenant, meter): (&String, &mut Meter)| {
-            meter.connections = connections(tenant) as u64;
+            meter.connections = connections(tenant) as u64 + self.kafka_connections.get(tenant).unwrap_or(&0);
             let bytes_per_sec = (std::mem::take(&mut meter.bytes) as f64 / elapsed.as_secs_f64()) as u64;
             let throttled = std::mem::replace(&mut meter.throttled, meter.balance < 0.0);
             (tenant.clone(), Usage { connections: meter.connections, bytes_per_sec, throttled })

@@ -350,10 +350,10 @@ pub struct KafkaLimits {
     pub anonymous_tenant: Option<Arc<str>>,
     /// The namespace of topic names without a dot.
     pub default_namespace: Option<Arc<str>>,
-    /// Clients may create, alter and delete topics.
-    pub admin: bool,
     /// Requests and responses of all connections together.
     pub buffer_bytes_max: usize,
+    /// The broker's default for streams without their own.
+    pub retention: Retention,
 }
 
 impl Default for KafkaLimits {
@@ -364,8 +364,8 @@ impl Default for KafkaLimits {
             auth_timeout: Duration::from_secs(10),
             anonymous_tenant: None,
             default_namespace: None,
-            admin: false,
             buffer_bytes_max: 256 << 20,
+            retention: Retention::default(),
         }
     }
 }

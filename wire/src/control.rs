@@ -15,6 +15,7 @@ mod health;
 mod identity;
 mod join;
 mod kafka;
+mod kafka_groups;
 mod load;
 mod moves;
 mod name;
@@ -56,6 +57,7 @@ pub use kafka::{
     KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, TopicChange, TopicChanged,
     TopicRequest, kafka_broker_id,
 };
+pub use kafka_groups::{KafkaOffsets, KafkaStreamOffsets};
 pub use load::{
     BrokerLoad, ClusterLoad, CoreForecast, CoreLoad, CoreMove, CorePlan, GroupLoad, GroupSample,
     LOAD_GROUPS_MAX, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, PinRequest, ShardLoad, ShardSample,

@@ -102,6 +102,16 @@ counters! {
     Forwards Counter "broker_forwards" "Forwards sent to a shard's owner: one per cache request, publish or run of small publishes.";
     ForwardsReceived Counter "broker_forwards_received" "Forwards received from other brokers.";
     ForwardsLost Counter "broker_forwards_lost" "Forwards with an unknown outcome because their link failed.";
+    KafkaConnections Gauge "kafka_connections" "Open Kafka connections.";
+    KafkaRefused Counter "kafka_refused" "Kafka connections refused at a connection limit or during shutdown.";
+    KafkaClosed Counter "kafka_closed" "Kafka connections closed for a failed login, a bad request or a stall.";
+    KafkaRequests Counter "kafka_requests" "Kafka requests received.";
+    KafkaProduceRecords Counter "kafka_produce_records" "Records in valid Kafka batches.";
+    KafkaProduceBytes Counter "kafka_produce_bytes" "Uncompressed bytes of those records.";
+    KafkaProduceErrors Counter "kafka_produce_errors" "Partitions of Produce requests that failed.";
+    KafkaFetchRecords Counter "kafka_fetch_records" "Records sent to Kafka clients.";
+    KafkaFetchBytes Counter "kafka_fetch_bytes" "Bytes of record batches sent to Kafka clients.";
+    KafkaGroups Gauge "kafka_groups" "Kafka consumer groups in memory.";
     RingBytes Gauge "ring_bytes" "Bytes held in replay rings.";
     Shards Gauge "shards" "Shards served.";
     LogReadErrors Counter "log_read_errors" "Log reads that failed or found damage.";

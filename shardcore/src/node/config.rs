@@ -219,8 +219,7 @@ impl Settings {
             auth_timeout: Duration::from_millis(self.kafka_auth_timeout_ms),
             anonymous_tenant: self.kafka_anonymous_tenant.as_deref().map(Arc::from),
             default_namespace: self.kafka_default_namespace.as_deref().map(Arc::from),
-            // The control plane's `kafka_admin` setting decides.
-            admin: true,
+            retention: self.store_settings().retention,
             buffer_bytes_max: Size((core_bytes / 100 * KAFKA_MEMORY_PERCENT).max(KAFKA_BUFFER_BYTES_MIN))
                 .get(),
         }

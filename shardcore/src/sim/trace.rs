@@ -86,6 +86,7 @@ pub fn kind_of(mail: &Mail) -> u64 {
         Mail::Stray(datagram) => 3_000 + datagram.data.len() as u64,
         Mail::List(_) => 4_000,
         Mail::Unreachable(_) => 5_000,
+        Mail::Kafka(_) => 5_500,
         Mail::Move(id, _) => 6_000 + id.serial,
     }
 }

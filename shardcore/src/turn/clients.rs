@@ -15,6 +15,7 @@ use crate::count::tenants::Tenants;
 use crate::env::Env;
 use crate::hash::Map;
 use crate::host::Hosts;
+use crate::kafka::Services;
 use crate::projection::group::claims::ConnectionId;
 use crate::projection::producer::ProducerIds;
 use crate::session::topology::leaders_changed;
@@ -193,6 +194,17 @@ impl Clients {
     /// Asks the admin thread for a tenant's keys.
     pub fn request_keys(&mut self, tenant: Arc<str>, kid: Arc<str>) {
         self.admin.push_back(FromCore::NeedKeys { tenant, kid });
+    }
+
+    /// Queues a message for the admin thread.
+    pub fn notify_admin(&mut self, message: FromCore) {
+        self.admin.push_back(message);
+    }
+
+    /// What the Kafka listener shares with the sessions.
+    pub fn services<'a>(&'a mut self, env: &'a Env) -> Services<'a> {
+        let Clients { access, keys, tenants, producer_ids, scratch, .. } = self;
+        Services { env, access, keys, tenants, producer_ids, scratch }
     }
 
     /// Replaces the verification keys. Call `retry_auth` next.

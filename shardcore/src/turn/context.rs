@@ -16,6 +16,7 @@ use crate::access::Principal;
 use crate::env::Env;
 use crate::host::{Hosts, Parcel};
 use crate::id::{Resource, ShardId};
+use crate::kafka::{CallToken, GroupMail, Listener};
 use crate::peer::Peers;
 use crate::route::{ELSEWHERE, Place, can_forward};
 use crate::session::refusal::Refusal;
@@ -43,6 +44,7 @@ pub enum Mail {
     /// Another broker's peer port is closed.
     Unreachable(SocketAddr),
     Move(MoveId, MoveMail),
+    Kafka(Box<GroupMail>),
 }
 
 /// The steps of a shard's move between cores.
@@ -71,6 +73,7 @@ pub enum Origin {
     },
     /// Another broker, which has forwarded it.
     Peer(Ticket),
+    Kafka(CallToken),
 }
 
 /// What publishes, pending requests and readers act on.
@@ -80,6 +83,8 @@ pub struct Context {
     pub hosts: Hosts,
     /// `None` on a broker without a peer listener.
     pub peers: Option<Box<Peers>>,
+    /// `None` on a broker without a Kafka listener.
+    pub kafka: Option<Box<Listener>>,
     pub inbound: Inbound,
     pub outbound: Outbound,
     /// Unsent mail, by destination core.
@@ -123,11 +128,19 @@ impl Context {
         self.clients.call(conn, &mut self.hosts, &self.env, call)
     }
 
+    /// Calls the Kafka listener, if there is one.
+    pub fn kafka(&mut self, call: impl FnOnce(&mut Listener)) {
+        if let Some(kafka) = &mut self.kafka {
+            call(kafka);
+        }
+    }
+
     /// Whether the connection or link is still open.
     pub fn is_open(&mut self, origin: Origin) -> bool {
         match origin {
             Origin::Client { conn, .. } => self.clients.get(conn).is_some(),
             Origin::Peer(ticket) => self.inbound.has_link(ticket.conn),
+            Origin::Kafka(_) => true,
         }
     }
 

@@ -8,6 +8,7 @@ mod drain;
 mod forwards;
 #[cfg(any(test, feature = "sim"))]
 mod held;
+mod kafka;
 mod load;
 mod moves;
 mod peers;
@@ -86,6 +87,7 @@ impl Core {
                 clients: Clients::new(quic, &env),
                 hosts: Hosts::default(),
                 peers: None,
+                kafka: None,
                 inbound: Inbound::default(),
                 outbound: Outbound::default(),
                 env,
@@ -128,6 +130,7 @@ impl Core {
         self.handle_quic_events();
         self.publishes.serve_credit(&mut self.cx);
         self.read_clients();
+        self.run_kafka();
 
         // The logs batch this turn's appends and report earlier commits.
         if self.cx.hosts.run(&self.cx.env) {
@@ -138,6 +141,7 @@ impl Core {
         self.flush_shards();
         self.cx.clients.flush(&mut self.cx.hosts, &self.cx.env);
         self.readers.write(&mut self.cx);
+        self.run_kafka();
         self.deliver();
         self.cx.hosts.retry_starved(&self.cx.env);
         self.flush_shards();
@@ -172,6 +176,7 @@ impl Core {
             self.cx.clients.quic().next_timeout(),
             self.cx.hosts.next_timeout(),
             self.cx.peers.as_mut().and_then(|peers| peers.next_timeout()),
+            self.cx.kafka.as_ref().and_then(|kafka| kafka.next_timeout()),
             self.next_sweep.filter(|_| busy),
         ];
         due.into_iter().flatten().min()

@@ -60,6 +60,7 @@ impl InFlight {
         let (conn, stream) = match self.origin {
             Origin::Client { conn, stream } => (conn, stream),
             Origin::Peer(ticket) => return relay(ticket, response, cx),
+            Origin::Kafka(_) => unreachable!("the Kafka listener tracks its own requests"),
         };
         let Some((slot, answering)) = &self.answering else { return };
         if matches!(response, Err(_) | Ok(Reply::Refused(_))) {

@@ -25,6 +25,8 @@ use crate::count::tenants::{TenantCount, TenantSlot};
 use crate::env::Env;
 use crate::hash::Map;
 use crate::id::{JobToken, Resource, ShardId};
+use crate::kafka;
+use crate::projection::producer::native_sequence;
 use crate::route::{ELSEWHERE, Place};
 use crate::session::acks::{AckSlot, Outcome};
 use crate::session::refusal::Refusal;
@@ -74,7 +76,7 @@ enum Acks {
     One(AckSlot),
     /// Publishes that were joined for forwarding.
     Run(Box<[Part]>),
-    /// The broker that forwarded it owes the ack.
+    /// The broker that forwarded it, or the Kafka listener, owes the ack.
     Remote,
 }
 
@@ -89,15 +91,12 @@ enum Sent {
 
 impl Receipt {
     fn new(conn: ConnKey, stream: StreamId, tenant: TenantSlot, records: &Records) -> Receipt {
+        Receipt::of(Origin::Client { conn, stream }, tenant, records)
+    }
+
+    fn of(origin: Origin, tenant: TenantSlot, records: &Records) -> Receipt {
         let (bytes, payload_bytes) = (records.encoded_len(), records.payload_bytes());
-        Receipt {
-            origin: Origin::Client { conn, stream },
-            tenant,
-            publishes: 1,
-            records: records.count(),
-            bytes,
-            payload_bytes,
-        }
+        Receipt { origin, tenant, publishes: 1, records: records.count(), bytes, payload_bytes }
     }
 
     fn count_written(&self, cx: &mut Context) {
@@ -146,6 +145,13 @@ impl Publishes {
             publish.records = records;
         }
         self.submit(conn, publish, cx);
+    }
+
+    /// Takes a Kafka client's batch, which is never forwarded.
+    pub fn publish_kafka(&mut self, publish: kafka::Publish, cx: &mut Context) {
+        let kafka::Publish { call, tenant, place, records, producer } = publish;
+        let token = self.track(Receipt::of(Origin::Kafka(call), tenant, &records), Acks::Remote, false, cx);
+        self.enqueue(place.get(), Job { token, records, producer }, cx);
     }
 
     /// Takes consecutive publishes to one shard.
@@ -273,7 +279,8 @@ impl Publishes {
         let Publish { stream, tenant, place, records, producer, ack } = publish;
         let receipt = Receipt::new(conn, stream, tenant, &records);
         let token = self.track(receipt, ack.map_or(Acks::None, Acks::One), producer.is_none(), cx);
-        let job = Job { token, records, producer };
+        let job =
+            Job { token, records, producer: producer.map(|(id, sequence)| (id, native_sequence(sequence))) };
         if producer.is_some() && place.get().core == ELSEWHERE {
             return self.redirect(place.get().shard, &job, cx);
         }
@@ -462,6 +469,9 @@ impl Publishes {
         match acks {
             Acks::One(slot) => receipt.complete(std::iter::once((slot, outcome)), cx),
             Acks::Run(parts) => receipt.complete(forwarding::split(&outcome, &parts), cx),
+            Acks::Remote if let Origin::Kafka(call) = receipt.origin => {
+                cx.kafka(|listener| listener.complete(call, kafka::Outcome::Published(outcome)));
+            }
             Acks::None | Acks::Remote => receipt.complete(std::iter::empty(), cx),
         }
     }

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use felix_runtime::clock::{Clock, Tick, Timeline};
 use felix_runtime::counters::CounterWriter;
-use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, spawn_core};
+use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, Interest, spawn_core};
 use felix_runtime::failpoint::{self, Phase};
 use felix_runtime::mailbox::{CoreReceiver, Full, LaneError, LaneSender, Mailboxes};
 use felix_runtime::quic::{Quic, QuicError, QuicSettings, Transmits};
+use felix_runtime::tcp::Tcp;
 use felix_runtime::udp::{DEFAULT_PINNED_BYTES, PortSocket, RecvDatagram, UdpIo};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::id::CoreId;
@@ -80,6 +81,8 @@ pub enum CoreStart {
     Executor(#[from] ExecutorError),
     #[error(transparent)]
     Quic(#[from] QuicError),
+    #[error("cannot start the Kafka listener: {0}")]
+    Kafka(#[from] std::io::Error),
 }
 
 /// Starts the core's thread. It ends after `ToCore::Stop`.
@@ -103,6 +106,8 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         let quic = Quic::new(peer::quic_settings(args.quic.clone()), Some(tls.server.clone()), zero)?;
         peers = Some((socket, PeerParts { quic, tls }));
     }
+    let kafka = args.kafka.map(|listener| (listener.socket, listener.tls.then(|| Arc::clone(&args.tls))));
+    let kafka = kafka.map(|(socket, tls)| Tcp::new(socket, tls.as_deref())).transpose()?;
     let quic = Quic::new(args.quic, Some(args.tls), zero)?;
     let parts = CoreParts {
         id: args.core,
@@ -117,6 +122,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         from_admin: args.from_admin,
         to_admin: args.to_admin,
         unsent: VecDeque::new(),
+        kafka,
         ready: Some(FromCore::Ready { core: args.core, addr }),
     };
     let core = args.core;
@@ -146,12 +152,13 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     })?)
 }
 
-/// The core's ends of everything that is not the socket.
+/// The core's ends of everything that is not a UDP socket.
 struct Links {
     mailboxes: Mailboxes<Mail>,
     from_admin: CoreReceiver<ToCore>,
     to_admin: LaneSender<FromCore>,
     unsent: VecDeque<FromCore>,
+    kafka: Option<Tcp>,
     /// Sent once the core has loaded its shards.
     ready: Option<FromCore>,
 }
@@ -184,6 +191,9 @@ impl Links {
                     self.tell(failed);
                 }
                 continue;
+            }
+            if let (ToCore::Tls(tls), Some(kafka)) = (&message, &mut self.kafka) {
+                kafka.replace_tls(tls);
             }
             if !core.handle_admin(now, message) {
                 return false;
@@ -219,6 +229,10 @@ impl Links {
 fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks>) {
     let mut batch = Unsent { clients: Transmits::new(TRANSMITS), peers: Transmits::new(TRANSMITS) };
     let mut waiting_since = None;
+    if let Some(kafka) = &links.kafka {
+        io.watch(kafka.events(), Interest::Read);
+        core.enable_kafka();
+    }
     loop {
         let now = io.now();
         waiting_since.take().into_iter().for_each(|since| core.count_wait(now.saturating_since(since)));
@@ -234,14 +248,17 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
         let mut lap = timed.then_some(now);
         time(Stage::Receive, &mut lap, &mut core, &io);
         let goes_on = links.receive(&mut core, &mut io, &mut disks, now);
-        let more = turn(&mut core, &mut io, &mut disks);
+        let mut more = links.kafka.as_mut().is_some_and(|kafka| core.receive_kafka(now, kafka));
+        more |= turn(&mut core, &mut io, &mut disks);
         time(Stage::Process, &mut lap, &mut core, &io);
         let sent_all = transmit(&mut core, &mut io, &mut batch);
+        more |= links.kafka.as_mut().is_some_and(|kafka| core.send_kafka(kafka));
         time(Stage::Send, &mut lap, &mut core, &io);
         links.send(&mut core);
         if !goes_on {
             transmit(&mut core, &mut io, &mut batch);
             io.set_peer_udp(None);
+            links.kafka = None;
             return close(core, io, disks);
         }
         if more || !drained {

@@ -7,6 +7,7 @@ use felix_wire::id::CoreId;
 
 use super::Core;
 use crate::count::counters::Counter;
+use crate::kafka::{CallToken, Outcome};
 use crate::session::Action;
 use crate::shard::mail::{FromShard, ShardOutput};
 use crate::snapshot::{FromCore, LogOrder, ToCore};
@@ -46,6 +47,7 @@ impl Core {
                 self.cx.peers.iter_mut().for_each(|peers| peers.handle_unreachable(addr))
             }
             Mail::Move(id, mail) => self.handle_move_mail(id, mail),
+            Mail::Kafka(mail) => self.cx.kafka(|kafka| kafka.handle_mail(mail)),
             Mail::List(mail) => self.listings.handle(from, mail, &self.readers, &mut self.cx),
         }
         self.deliver();
@@ -53,7 +55,7 @@ impl Core {
 
     /// Takes a message from the admin thread. Returns false when the core must stop.
     pub fn handle_admin(&mut self, now: Tick, message: ToCore) -> bool {
-        let Context { env, clients, hosts, peers, .. } = &mut self.cx;
+        let Context { env, clients, hosts, peers, kafka, .. } = &mut self.cx;
         env.now = now;
         match message {
             ToCore::Routes(routes) if routes.version >= env.routes.version => {
@@ -75,8 +77,12 @@ impl Core {
                 self.reroute();
             }
             // Stale routes are ignored. The loop has the disks, so it opens the store.
-            ToCore::Routes(_) | ToCore::Volumes(_) | ToCore::Topic { .. } => {}
+            ToCore::Routes(_) | ToCore::Volumes(_) => {}
+            ToCore::Topic { token, outcome } => {
+                self.cx.kafka(|kafka| kafka.complete(CallToken(token), Outcome::Topic(outcome)));
+            }
             ToCore::Keys(keys) => {
+                kafka.iter_mut().for_each(|kafka| kafka.apply_revocations(&keys));
                 clients.set_keys(keys);
                 clients.retry_auth(hosts, env);
                 self.retry_forwards();
@@ -215,6 +221,13 @@ impl Core {
             | ShardOutput::Refused { .. }
             | ShardOutput::Unknown { .. }
             | ShardOutput::Room => self.publishes.handle(output, cx),
+            ShardOutput::Answered { token, reply } if let Some(call) = CallToken::of(token) => {
+                cx.kafka(|kafka| kafka.complete(call, Outcome::Reply(reply)));
+            }
+            ShardOutput::AskBack { token, ask } if let Some(call) = CallToken::of(token) => {
+                let now = cx.env.now;
+                cx.kafka(|kafka| kafka.returned(call, ask, now));
+            }
             ShardOutput::Answered { token, reply } => self.requests.complete(token, &reply, cx),
             ShardOutput::AskBack { token, ask } => self.requests.returned(token, ask),
             ShardOutput::Watch { token, told } => self.readers.handle_watch(token, told, cx),

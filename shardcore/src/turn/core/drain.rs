@@ -5,6 +5,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 
 use super::Core;
+use crate::kafka::Listener;
 use crate::session::Session;
 use crate::snapshot::FromCore;
 use crate::turn::context::Context;
@@ -56,6 +57,7 @@ impl Core {
         if self.drain == Drain::No {
             self.drain = Drain::Yielding { since: self.cx.env.now };
             self.cx.clients.drain();
+            self.cx.kafka(Listener::drain);
             self.cx.peers.iter_mut().for_each(|peers| self.cx.inbound.drain(peers));
             self.cx.hosts.cancel_all(&self.cx.env);
             self.resign_when_quiet();
@@ -74,12 +76,13 @@ impl Core {
     }
 
     pub(super) fn advance_drain(&mut self) {
-        let Context { env, clients, inbound, peers, .. } = &mut self.cx;
+        let Context { env, clients, inbound, peers, kafka, .. } = &mut self.cx;
         self.drain = match self.drain {
             Drain::Settling(until)
                 if env.now >= until
                     || self.publishes.len() == 0
                         && inbound.is_idle()
+                        && kafka.as_ref().is_none_or(|kafka| kafka.connections() == 0)
                         && clients.sessions().all(Session::is_settled) =>
             {
                 let wait =

@@ -48,6 +48,7 @@ impl Core {
         ];
         held.extend(self.requests.held());
         if connections {
+            held.extend(self.cx.kafka.iter().flat_map(|kafka| kafka.held()));
             held.extend(self.cx.clients.held());
             held.extend(self.readers.held());
             held.extend([

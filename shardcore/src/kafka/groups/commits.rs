@@ -1,0 +1,267 @@
+//! The committed offsets of a group. Scope: one per loaded group.
+//! Invariants: offsets belong to one incarnation of a stream, so a recreated topic starts without any; routes that lag never
+//! hide stored offsets, because a client would reset its position.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use felix_wire::control::{Action as Right, KafkaOffsets, KafkaStreamOffsets};
+use felix_wire::kafka::ResponseError;
+use felix_wire::kafka::messages::offset_commit_request::OffsetCommitRequestPartition;
+use felix_wire::kafka::messages::offset_commit_response::{
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+};
+use felix_wire::kafka::messages::offset_delete_response::{
+    OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+};
+use felix_wire::kafka::messages::offset_fetch_response::{
+    OffsetFetchResponsePartition, OffsetFetchResponseTopic,
+};
+use felix_wire::kafka::messages::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
+    OffsetFetchResponse, TopicName,
+};
+
+use super::group::Asker;
+use crate::kafka::errors::code;
+use crate::kafka::text;
+
+const METADATA_BYTES_MAX: usize = 4 << 10;
+/// The offsets of one group, which are stored as one value. JSON escapes can make metadata six times as long.
+const BYTES_MAX: usize = 1 << 20;
+/// What an offset counts as, apart from its metadata.
+const OFFSET_BYTES: usize = 32;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Commits {
+    stored: KafkaOffsets,
+    bytes: usize,
+    has_changed: bool,
+}
+
+impl Commits {
+    pub fn restore(value: &[u8]) -> serde_json::Result<Commits> {
+        let mut commits = Commits { stored: serde_json::from_slice(value)?, ..Commits::default() };
+        commits.measure();
+        Ok(commits)
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The namespaces and names of the streams with offsets.
+    pub fn streams(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.stored.streams.keys().filter_map(|key| key.split_once('/'))
+    }
+
+    pub fn renew(&mut self) {
+        self.has_changed = true;
+    }
+
+    pub fn clear(&mut self) {
+        *self = Commits { has_changed: true, ..Commits::default() };
+    }
+
+    /// The new value to store, if there is a change. `Some(None)` deletes it.
+    pub fn take_change(&mut self) -> Option<Option<Bytes>> {
+        let encode =
+            || serde_json::to_vec(&self.stored).expect("maps of strings and numbers are JSON").into();
+        std::mem::take(&mut self.has_changed).then(|| (!self.stored.streams.is_empty()).then(encode))
+    }
+
+    pub fn commit(
+        &mut self,
+        request: &OffsetCommitRequest,
+        asker: &Asker<'_>,
+        scratch: &mut String,
+    ) -> OffsetCommitResponse {
+        let response = commit_response(request, |topic, partition| {
+            let unknown = ResponseError::UnknownTopicOrPartition;
+            let name @ (_, namespace, stream) = asker.client.stream_name(topic, asker.env).ok_or(unknown)?;
+            if !asker.may_use(namespace, stream) {
+                return Err(ResponseError::TopicAuthorizationFailed);
+            }
+            let shard = partition.partition_index.cast_unsigned();
+            let route = asker
+                .env
+                .routes
+                .stream(name, scratch)
+                .filter(|route| route.is_durable() && shard < route.shards());
+            self.set(format!("{namespace}/{stream}"), route.ok_or(unknown)?.incarnation.0, partition)
+        });
+        self.measure();
+        response
+    }
+
+    pub fn fetch(
+        &self,
+        request: &OffsetFetchRequest,
+        asker: &Asker<'_>,
+        scratch: &mut String,
+    ) -> OffsetFetchResponse {
+        let tenant = &*asker.client.principal.tenant;
+        let mut incarnation = |namespace: &str, stream: &str| {
+            asker.env.routes.stream((tenant, namespace, stream), scratch).map(|route| route.incarnation.0)
+        };
+        let mut response = OffsetFetchResponse::default();
+        let Some(topics) = &request.topics else {
+            for ((namespace, stream), stored) in self.streams().zip(self.stored.streams.values()) {
+                let is_shown = asker.may_use(namespace, stream)
+                    && incarnation(namespace, stream) == Some(stored.incarnation);
+                if let Some(name) = asker.client.topic_name(namespace, stream).filter(|_| is_shown) {
+                    let indexes = stored.offsets.keys().map(|shard| shard.cast_signed());
+                    response.topics.push(fetched(TopicName(name.into()), indexes, Ok(Some(stored))));
+                }
+            }
+            return response;
+        };
+        let mut seen = BTreeSet::new();
+        for topic in topics {
+            let stored = match asker.client.stream_name(&topic.name, asker.env) {
+                Some((_, namespace, stream)) if asker.may_use(namespace, stream) => {
+                    let stored = self.stored.streams.get(&format!("{namespace}/{stream}"));
+                    Ok(stored.filter(|stored| incarnation(namespace, stream) <= Some(stored.incarnation)))
+                }
+                Some(_) => Err(ResponseError::TopicAuthorizationFailed),
+                None => Ok(None),
+            };
+            let indexes =
+                topic.partition_indexes.iter().copied().filter(|index| seen.insert((&topic.name, *index)));
+            response.topics.push(fetched(topic.name.clone(), indexes, stored));
+        }
+        response
+    }
+
+    /// Deletes offsets, except in the streams that members have `subscribed` to.
+    pub fn delete(
+        &mut self,
+        request: &OffsetDeleteRequest,
+        asker: &Asker<'_>,
+        subscribed: &[(&str, &str)],
+    ) -> OffsetDeleteResponse {
+        let mut response = OffsetDeleteResponse::default();
+        for topic in &request.topics {
+            let mut stored = match asker.client.stream_name(&topic.name, asker.env) {
+                None => Err(ResponseError::UnknownTopicOrPartition),
+                Some((_, namespace, stream)) if !asker.may(Right::GroupManage, namespace, stream) => {
+                    Err(ResponseError::TopicAuthorizationFailed)
+                }
+                Some((_, namespace, stream)) if subscribed.contains(&(namespace, stream)) => {
+                    Err(ResponseError::GroupSubscribedToTopic)
+                }
+                Some((_, namespace, stream)) => {
+                    Ok(self.stored.streams.get_mut(&format!("{namespace}/{stream}")))
+                }
+            };
+            let mut partitions = Vec::new();
+            for index in topic.partitions.iter().map(|partition| partition.partition_index) {
+                if let Ok(Some(stored)) = &mut stored {
+                    self.has_changed |= stored.offsets.remove(&index.cast_unsigned()).is_some();
+                    stored.metadata.remove(&index.cast_unsigned());
+                }
+                partitions.push(
+                    OffsetDeleteResponsePartition::default()
+                        .with_partition_index(index)
+                        .with_error_code(code(&stored)),
+                );
+            }
+            response.topics.push(
+                OffsetDeleteResponseTopic::default()
+                    .with_name(topic.name.clone())
+                    .with_partitions(partitions),
+            );
+        }
+        self.stored.streams.retain(|_, stored| !stored.offsets.is_empty());
+        self.measure();
+        response
+    }
+
+    fn set(
+        &mut self,
+        key: String,
+        incarnation: u64,
+        partition: &OffsetCommitRequestPartition,
+    ) -> Result<(), ResponseError> {
+        let (shard, metadata) = (
+            partition.partition_index.cast_unsigned(),
+            partition.committed_metadata.as_deref().unwrap_or_default(),
+        );
+        let old = self.stored.streams.get(&key).filter(|stored| stored.offsets.contains_key(&shard));
+        let old_bytes =
+            old.map_or(0, |stored| OFFSET_BYTES + stored.metadata.get(&shard).map_or(0, String::len));
+        let bytes = self.bytes.saturating_sub(old_bytes) + OFFSET_BYTES + metadata.len();
+        if metadata.len() > METADATA_BYTES_MAX {
+            return Err(ResponseError::OffsetMetadataTooLarge);
+        } else if bytes > BYTES_MAX.max(self.bytes) {
+            return Err(ResponseError::InvalidCommitOffsetSize);
+        }
+        let stored = self.stored.streams.entry(key).or_default();
+        if stored.incarnation > incarnation {
+            return Err(ResponseError::CoordinatorLoadInProgress);
+        } else if stored.incarnation < incarnation {
+            *stored = KafkaStreamOffsets { incarnation, ..KafkaStreamOffsets::default() };
+        }
+        stored.offsets.insert(shard, partition.committed_offset);
+        stored.metadata.remove(&shard);
+        stored.metadata.extend((!metadata.is_empty()).then(|| (shard, metadata.to_owned())));
+        (self.bytes, self.has_changed) = (bytes, true);
+        Ok(())
+    }
+
+    fn measure(&mut self) {
+        let bytes = |(key, stored): (&String, &KafkaStreamOffsets)| {
+            key.len()
+                + stored.offsets.len() * OFFSET_BYTES
+                + stored.metadata.values().map(String::len).sum::<usize>()
+        };
+        self.bytes = self.stored.streams.iter().map(bytes).sum();
+    }
+}
+
+/// The response with the result that `commit` gives for each partition.
+pub(super) fn commit_response(
+    request: &OffsetCommitRequest,
+    mut commit: impl FnMut(&str, &OffsetCommitRequestPartition) -> Result<(), ResponseError>,
+) -> OffsetCommitResponse {
+    let mut response = OffsetCommitResponse::default();
+    for topic in &request.topics {
+        let partition = |partition: &OffsetCommitRequestPartition| {
+            let response =
+                OffsetCommitResponsePartition::default().with_partition_index(partition.partition_index);
+            response.with_error_code(code(&commit(&topic.name, partition)))
+        };
+        let partitions = topic.partitions.iter().map(partition).collect();
+        response.topics.push(
+            OffsetCommitResponseTopic::default().with_name(topic.name.clone()).with_partitions(partitions),
+        );
+    }
+    response
+}
+
+/// Version 1 has no error of its own, so every partition reports it too.
+pub(super) fn fetch_failure(request: &OffsetFetchRequest, error: ResponseError) -> OffsetFetchResponse {
+    let topics = request.topics.iter().flatten();
+    let topics =
+        topics.map(|topic| fetched(topic.name.clone(), topic.partition_indexes.iter().copied(), Err(error)));
+    OffsetFetchResponse::default().with_error_code(error.code()).with_topics(topics.collect())
+}
+
+fn fetched(
+    name: TopicName,
+    indexes: impl Iterator<Item = i32>,
+    stored: Result<Option<&KafkaStreamOffsets>, ResponseError>,
+) -> OffsetFetchResponseTopic {
+    let partition = |index: i32| {
+        let (shard, found) = (index.cast_unsigned(), stored.unwrap_or(None));
+        OffsetFetchResponsePartition::default()
+            .with_partition_index(index)
+            .with_error_code(code(&stored))
+            .with_committed_offset(found.and_then(|found| found.offsets.get(&shard)).copied().unwrap_or(-1))
+            .with_metadata(Some(text(
+                found.and_then(|found| found.metadata.get(&shard)).map_or("", String::as_str),
+            )))
+    };
+    OffsetFetchResponseTopic::default().with_name(name).with_partitions(indexes.map(partition).collect())
+}

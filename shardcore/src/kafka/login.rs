@@ -1,0 +1,266 @@
+//! SASL, and what a client's topic names mean. Scope: one [`Login`] per connection.
+//! Invariants: a connection keeps its tenant, subject and namespace when it logs in again; permissions are checked before
+//! existence; every bad token gets the same message.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_runtime::clock::Tick;
+use felix_wire::control::{Action as Right, Claims, NameKind, check_name};
+use felix_wire::id::ShardIndex;
+use felix_wire::kafka::messages::{
+    SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+};
+use felix_wire::kafka::{Request, ResponseError};
+use rustls_pki_types::CertificateDer;
+
+use super::request::Step;
+use super::{Action, Cx, Name, errors};
+use crate::access::certificate::names_presenter;
+use crate::access::{Granted, Principal, TokenClock, Verdict};
+use crate::count::counters::Counter;
+use crate::count::tenants::TenantSlot;
+use crate::env::Env;
+use crate::route::{Place, Placing, place};
+use crate::snapshot::{FromCore, Keys, StreamRoute};
+
+/// How long a login waits for its tenant's keys.
+const KEYS_WAIT: Duration = Duration::from_secs(5);
+const BAD_TOKEN: &str = "authentication failed: the password must be a valid broker token, and the user its tenant or tenant/namespace";
+const QUOTA: &str = "the tenant has reached its connection quota";
+
+#[derive(Clone, Copy)]
+enum Mechanism {
+    Plain,
+    OAuthBearer,
+}
+
+/// Who a connection speaks for.
+#[derive(Clone, Debug)]
+pub(super) struct Client {
+    pub principal: Arc<Principal>,
+    /// With one, topics are bare stream names.
+    pub namespace: Option<Name>,
+    pub tenant: TenantSlot,
+    pub ip: IpAddr,
+}
+
+/// See the module.
+pub(super) struct Login {
+    pub ip: IpAddr,
+    pub certificates: Vec<CertificateDer<'static>>,
+    /// Set between the handshake and the authentication.
+    mechanism: Option<Mechanism>,
+    client: Option<Client>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Credentials<'a> {
+    tenant: String,
+    namespace: Option<&'a str>,
+    token: &'a str,
+}
+
+impl Login {
+    pub fn new(ip: IpAddr) -> Login {
+        Login { ip, certificates: Vec::new(), mechanism: None, client: None }
+    }
+
+    /// When its token expires. `None` if it must still log in.
+    pub fn expires_at(&self, env: &Env) -> Option<Tick> {
+        let Some(client) = &self.client else {
+            return env.limits.kafka.anonymous_tenant.as_ref().map(|_| Tick::MAX);
+        };
+        let expires_s = client.principal.expires_s.saturating_add(env.limits.token_leeway.as_secs());
+        Some(env.now + Duration::from_millis(expires_s.saturating_mul(1_000).saturating_sub(env.unix_ms)))
+    }
+
+    pub fn is_revoked(&self, keys: &Keys) -> bool {
+        self.client.as_ref().is_some_and(|client| client.principal.is_revoked(keys))
+    }
+
+    /// Whether its tenant has exceeded the publish quota.
+    pub fn is_throttled(&self, cx: &Cx<'_>) -> bool {
+        self.client.as_ref().is_some_and(|client| cx.core.tenants.quotas.is_in_debt(&client.principal.tenant))
+    }
+
+    /// The client, which is the anonymous one if the broker has that and the connection has not logged in.
+    pub fn client(&mut self, cx: &mut Cx<'_>) -> Result<&Client, &'static str> {
+        if let (None, None, Some(tenant)) =
+            (&self.client, self.mechanism, &cx.core.env.limits.kafka.anonymous_tenant)
+        {
+            self.accept(Arc::new(Principal::anonymous(tenant)), None, cx)?;
+        }
+        self.client
+            .as_ref()
+            .ok_or("it sent a request without logging in; configure SASL PLAIN or OAUTHBEARER")
+    }
+
+    pub fn end(&mut self, cx: &mut Cx<'_>) {
+        if let Some(client) = self.client.take() {
+            cx.core.tenants.quotas.release_kafka(&client.principal.tenant);
+        }
+    }
+
+    pub fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> Step {
+        let response =
+            SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into(), "OAUTHBEARER".into()]);
+        let (error, why) = match request.mechanism.as_str() {
+            _ if version == 0 => (ResponseError::UnsupportedVersion, "it needs SaslHandshake version 1"),
+            name @ ("PLAIN" | "OAUTHBEARER") => {
+                self.mechanism =
+                    Some(if name == "PLAIN" { Mechanism::Plain } else { Mechanism::OAuthBearer });
+                return Step::respond(response);
+            }
+            _ => (ResponseError::UnsupportedSaslMechanism, "its SASL mechanism is not PLAIN or OAUTHBEARER"),
+        };
+        Step::Last(Box::new(response.with_error_code(error.code()).into()), why)
+    }
+
+    pub fn authenticate(&mut self, request: SaslAuthenticateRequest, cx: &mut Cx<'_>) -> Step {
+        let Some(mechanism) = self.mechanism else {
+            return refuse(ResponseError::IllegalSaslState, "SaslHandshake must come first", cx);
+        };
+        let failed = ResponseError::SaslAuthenticationFailed;
+        let Some(Credentials { tenant, namespace, token }) = parse(mechanism, &request.auth_bytes) else {
+            return refuse(failed, BAD_TOKEN, cx);
+        };
+        let env = cx.core.env;
+        let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
+        let answered = !cx.current.is_first_run && cx.core.keys.answers(&tenant, cx.current.arrived);
+        let is_final = answered || env.routes.is_known() && !env.routes.has_tenant(&tenant);
+        let principal = match cx.core.access.verify(&tenant, token, clock, cx.core.keys, is_final) {
+            Verdict::Accepted(principal)
+                if !env.limits.bind_subject || names_presenter(&self.certificates, &principal) =>
+            {
+                principal
+            }
+            Verdict::Accepted(_) | Verdict::Refused { .. } => return refuse(failed, BAD_TOKEN, cx),
+            Verdict::NeedKeys { kid } if cx.polls(KEYS_WAIT) => {
+                if cx.current.is_first_run {
+                    cx.shared.actions.push(Action::Admin(FromCore::NeedKeys { tenant: tenant.into(), kid }));
+                }
+                return Step::Start(Box::new(Request::SaslAuthenticate(request)));
+            }
+            // Clients give up after an authentication error, but reconnect after a close.
+            Verdict::NeedKeys { .. } => return Step::Close("the keys to check its token are not available"),
+        };
+        let lifetime_ms = principal.expires_s.saturating_mul(1_000).saturating_sub(env.unix_ms);
+        if let Err(why) = self.accept(principal, namespace.map(Name::from), cx) {
+            return refuse(failed, why, cx);
+        }
+        env.counters.add(Counter::AuthAccepted, 1);
+        // Some clients keep the lifetime in 32 bits. Zero would mean "unlimited".
+        let lifetime_ms = lifetime_ms.clamp(1, i32::MAX as u64).cast_signed();
+        Step::respond(
+            SaslAuthenticateResponse::default()
+                .with_error_message(None)
+                .with_session_lifetime_ms(lifetime_ms),
+        )
+    }
+
+    fn accept(
+        &mut self,
+        principal: Arc<Principal>,
+        namespace: Option<Name>,
+        cx: &mut Cx<'_>,
+    ) -> Result<(), &'static str> {
+        match &self.client {
+            None if !cx.core.tenants.quotas.admit_kafka(&principal.tenant) => return Err(QUOTA),
+            Some(old)
+                if (&old.principal.tenant, &old.principal.subject, &old.namespace)
+                    != (&principal.tenant, &principal.subject, &namespace) =>
+            {
+                return Err("a connection cannot change its tenant, subject or namespace");
+            }
+            _ => {}
+        }
+        let tenant = cx.core.tenants.slot(&principal.tenant);
+        (self.mechanism, self.client) = (None, Some(Client { principal, namespace, tenant, ip: self.ip }));
+        Ok(())
+    }
+}
+
+impl Client {
+    /// The tenant, namespace and stream that a topic name stands for.
+    pub fn stream_name<'a>(&'a self, topic: &'a str, env: &'a Env) -> Option<(&'a str, &'a str, &'a str)> {
+        let (namespace, stream) = match &self.namespace {
+            Some(namespace) => (&**namespace, topic),
+            None => topic
+                .split_once('.')
+                .or_else(|| Some((env.limits.kafka.default_namespace.as_deref()?, topic)))?,
+        };
+        Some((&self.principal.tenant, namespace, stream))
+    }
+
+    /// The topic name of a stream of its tenant, if the client can name it.
+    pub fn topic_name(&self, namespace: &str, stream: &str) -> Option<String> {
+        match &self.namespace {
+            Some(own) => (**own == *namespace).then(|| stream.to_owned()),
+            None => (!namespace.contains('.')).then(|| format!("{namespace}.{stream}")),
+        }
+    }
+
+    /// The durable stream of a topic, if the client has the permission, or with `None` any permission on it.
+    pub fn topic(
+        &self,
+        topic: &str,
+        right: Option<Right>,
+        cx: &mut Cx<'_>,
+    ) -> Result<Granted<Arc<StreamRoute>>, ResponseError> {
+        let env = cx.core.env;
+        let name = self.stream_name(topic, env).ok_or(ResponseError::UnknownTopicOrPartition)?;
+        let granted = match right {
+            Some(right) => self.principal.stream(right, name, ()),
+            None => self.principal.sees_stream(name, ()),
+        };
+        let granted = granted.map_err(|_| ResponseError::TopicAuthorizationFailed)?;
+        match env.routes.stream(name, cx.core.scratch).filter(|route| route.is_durable()) {
+            Some(route) => Ok(granted.map(|()| Arc::clone(route))),
+            None if env.routes.is_known() => Err(ResponseError::UnknownTopicOrPartition),
+            None => Err(ResponseError::LeaderNotAvailable),
+        }
+    }
+}
+
+/// Where this broker serves a partition of a topic.
+pub(super) fn partition(
+    topic: &Result<Granted<Arc<StreamRoute>>, ResponseError>,
+    index: i32,
+) -> Result<Granted<Place>, ResponseError> {
+    let by = Placing::Shard(ShardIndex(index.cast_unsigned()));
+    topic.as_ref().map_err(|error| *error)?.try_map(|route| place(route, by)).map_err(errors::of_route)
+}
+
+fn refuse(error: ResponseError, why: &'static str, cx: &Cx<'_>) -> Step {
+    cx.core.env.counters.add(Counter::AuthRefused, 1);
+    let response = SaslAuthenticateResponse::default()
+        .with_error_code(error.code())
+        .with_error_message(Some(why.into()));
+    Step::Last(Box::new(response.into()), why)
+}
+
+/// Reads the client's message of RFC 4616 or RFC 7628.
+fn parse(mechanism: Mechanism, message: &[u8]) -> Option<Credentials<'_>> {
+    let message = str::from_utf8(message).ok()?;
+    let credentials = match mechanism {
+        Mechanism::Plain => {
+            let (user, password) = message.split_once('\0')?.1.split_once('\0')?;
+            let (tenant, namespace) =
+                user.split_once('/').map_or((user, None), |(tenant, namespace)| (tenant, Some(namespace)));
+            Credentials { tenant: tenant.to_owned(), namespace, token: password.trim() }
+        }
+        Mechanism::OAuthBearer => {
+            let value = |key| message.split('\x01').skip(1).find_map(|pair| pair.strip_prefix(key));
+            let (scheme, token) = value("auth=")?.split_once(' ')?;
+            let token = scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())?;
+            // The tenant only selects the keys that the token is then checked with.
+            let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token).ok()?;
+            Credentials { tenant: claims.tid, namespace: value("namespace="), token }
+        }
+    };
+    let is_valid = check_name(NameKind::Tenant, &credentials.tenant).is_ok()
+        && credentials.namespace.is_none_or(|name| check_name(NameKind::Namespace, name).is_ok());
+    is_valid.then_some(credentials)
+}

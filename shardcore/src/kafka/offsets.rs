@@ -1,0 +1,93 @@
+//! ListOffsets. Scope: one [`Listing`] per request.
+//! Invariants: the earliest offset is that of the first record, and the latest is one past the last record, so offsets without
+//! records at either end never look like lag.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use felix_wire::kafka::ResponseError;
+use felix_wire::kafka::messages::list_offsets_response::{
+    ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
+};
+use felix_wire::kafka::messages::{ListOffsetsRequest, ListOffsetsResponse};
+
+use super::login::{Client, partition};
+use super::request::{Step, Work};
+use super::{Cx, Outcome, errors};
+use crate::route::Place;
+use crate::shard::request::{Reply, Request, StreamRequest};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The special timestamps.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+
+struct Part {
+    topic: usize,
+    partition: usize,
+    place: Place,
+    timestamp: i64,
+}
+
+struct Listing {
+    response: ListOffsetsResponse,
+    parts: Vec<Part>,
+}
+
+pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
+    let (mut response, mut parts, mut seen) = (ListOffsetsResponse::default(), Vec::new(), BTreeSet::new());
+    for (t, topic) in request.topics.into_iter().enumerate() {
+        let route = client.topic(&topic.name, None, cx);
+        let mut partitions = Vec::new();
+        for (p, wanted) in topic.partitions.into_iter().enumerate() {
+            let timestamp = wanted.timestamp;
+            let error = match partition(&route, wanted.partition_index).map(|place| *place.get()) {
+                Err(error) => error,
+                Ok(place) if timestamp < EARLIEST || !seen.insert(place.shard) => {
+                    ResponseError::InvalidRequest
+                }
+                Ok(place) => {
+                    let request = match timestamp {
+                        LATEST | EARLIEST => StreamRequest::Ends,
+                        at_ms => StreamRequest::TimeOf { at_ms: at_ms.cast_unsigned() },
+                    };
+                    cx.ask(parts.len(), &place, Request::Stream(Box::new(request)));
+                    parts.push(Part { topic: t, partition: p, place, timestamp });
+                    ResponseError::RequestTimedOut
+                }
+            };
+            let response =
+                ListOffsetsPartitionResponse::default().with_partition_index(wanted.partition_index);
+            partitions.push(response.with_error_code(error.code()));
+        }
+        response
+            .topics
+            .push(ListOffsetsTopicResponse::default().with_name(topic.name).with_partitions(partitions));
+    }
+    Step::work(Listing { response, parts })
+}
+
+impl Work for Listing {
+    fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
+        let Part { topic, partition, place, timestamp } = self.parts[part];
+        let response = &mut self.response.topics[topic].partitions[partition];
+        response.error_code = 0;
+        match outcome {
+            Outcome::Reply(Reply::Ends { start, end }) if timestamp == EARLIEST && start < end => {
+                response.offset = start.0.cast_signed();
+                cx.ask(part, &place, Request::Stream(Box::new(StreamRequest::TimeOf { at_ms: 0 })));
+            }
+            Outcome::Reply(Reply::Ends { start, end }) => response.offset = start.max(end).0.cast_signed(),
+            Outcome::Reply(Reply::TimeOf(Some(offset))) => response.offset = offset.0.cast_signed(),
+            Outcome::Reply(Reply::TimeOf(None)) => {}
+            // The start of the log is still a valid offset.
+            _ if response.offset >= 0 => {}
+            failure => response.error_code = errors::of_read(&failure).code(),
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Cx<'_>) -> Option<Step> {
+        (cx.current.open_calls == 0 || cx.is_late(TIMEOUT))
+            .then(|| Step::respond(std::mem::take(&mut self.response)))
+    }
+}

@@ -1,0 +1,217 @@
+//! Produce and InitProducerId. Scope: one [`Produce`] per request.
+//! Invariants: a batch is decompressed only after authorization and its CRC check; batches enter their lanes in request
+//! order and are never split; a failed partition reports offset -1.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_wire::client::Records;
+use felix_wire::control::Action as Right;
+use felix_wire::id::ProducerId;
+use felix_wire::kafka::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use felix_wire::kafka::messages::{
+    InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse,
+};
+use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, ResponseError, StrBytes};
+
+use super::login::{Client, partition};
+use super::request::{Step, Work};
+use super::{Action, Cx, Outcome, Publish, errors, millis, text};
+use crate::access::Granted;
+use crate::count::counters::Counter;
+use crate::projection::producer::kafka_sequence;
+use crate::route::Place;
+use crate::session::acks;
+
+/// Converted bytes of one request.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+/// What a batch in progress is charged: the converted records, their input, and a zstd window.
+const CONVERSION_BYTES: usize = 2 * BATCH_BYTES_MAX + (8 << 20);
+const TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const NO_TRANSACTIONS: BatchError = BatchError {
+    code: ResponseError::TransactionalIdAuthorizationFailed,
+    message: "Felix does not support transactions",
+};
+const NOT_UPGRADED: BatchError = BatchError {
+    code: ResponseError::UnsupportedForMessageFormat,
+    message: "the cluster cannot store Kafka records until `felix cluster upgrade finish` has run",
+};
+
+struct Batch {
+    part: usize,
+    place: Granted<Place>,
+    bytes: Bytes,
+}
+
+struct Produce {
+    client: Client,
+    acks: i16,
+    timeout: Duration,
+    response: ProduceResponse,
+    /// The topic and partition in `response` of each part.
+    parts: Vec<(usize, usize)>,
+    unconverted: VecDeque<Batch>,
+    /// The first of those, if it needs more than one turn.
+    reader: Option<BatchReader>,
+    converted_bytes: usize,
+}
+
+pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
+    let refusal = match request.acks {
+        _ if request.transactional_id.is_some_and(|id| !id.is_empty()) => Some(NO_TRANSACTIONS),
+        -1..=1 => Some(NOT_UPGRADED).filter(|_| !cx.core.env.routes.cluster.record_metadata),
+        _ => {
+            Some(BatchError { code: ResponseError::InvalidRequiredAcks, message: "acks must be 0, 1 or all" })
+        }
+    };
+    let mut produce = Produce {
+        client: client.clone(),
+        acks: request.acks,
+        timeout: millis(request.timeout_ms).max(TIMEOUT_MIN),
+        response: ProduceResponse::default(),
+        parts: Vec::new(),
+        unconverted: VecDeque::new(),
+        reader: None,
+        converted_bytes: 0,
+    };
+    for (t, topic) in request.topic_data.into_iter().enumerate() {
+        let route = client.topic(&topic.name, Some(Right::StreamPublish), cx);
+        produce.response.responses.push(TopicProduceResponse::default().with_name(topic.name));
+        for (p, data) in topic.partition_data.into_iter().enumerate() {
+            let timed_out = ResponseError::RequestTimedOut.code();
+            let response = PartitionProduceResponse::default().with_index(data.index).with_base_offset(-1);
+            produce.response.responses[t].partition_responses.push(response.with_error_code(timed_out));
+            let part = produce.parts.len();
+            produce.parts.push((t, p));
+            match (partition(&route, data.index), refusal) {
+                (Err(error), _) => produce.fail(part, error, None),
+                (_, Some(error)) => produce.fail(part, error.code, Some(error.message.into())),
+                (Ok(place), None) => produce.unconverted.push_back(Batch {
+                    part,
+                    place,
+                    bytes: data.records.unwrap_or_default(),
+                }),
+            }
+        }
+    }
+    Step::work(produce)
+}
+
+/// Ids are random, so brokers need not coordinate. A producer that asks for a new epoch gets a new id instead.
+pub(super) fn init_producer_id(request: &InitProducerIdRequest, cx: &mut Cx<'_>) -> Step {
+    let response = InitProducerIdResponse::default();
+    if request.transactional_id.as_ref().is_some_and(|id| !id.is_empty()) {
+        return Step::respond(response.with_error_code(NO_TRANSACTIONS.code.code()).with_producer_epoch(-1));
+    }
+    let id = std::iter::repeat_with(|| cx.random()).find_map(|id| i64::try_from(id).ok()).unwrap_or(0);
+    Step::respond(response.with_producer_id(id.into()))
+}
+
+impl Produce {
+    fn partition(&mut self, part: usize) -> &mut PartitionProduceResponse {
+        let (topic, partition) = self.parts[part];
+        &mut self.response.responses[topic].partition_responses[partition]
+    }
+
+    fn fail(&mut self, part: usize, error: ResponseError, message: Option<StrBytes>) {
+        let response = self.partition(part);
+        (response.error_code, response.error_message) = (error.code(), message);
+    }
+
+    /// Converts and publishes batches while the turn and the memory allow.
+    fn convert(&mut self, cx: &mut Cx<'_>) {
+        while cx.shared.convert_bytes > 0
+            && !self.unconverted.is_empty()
+            && (self.reader.is_some() || cx.shared.calls.budget.admits(cx.current.connection))
+            && let Some(batch) = self.unconverted.pop_front()
+        {
+            let reader = self.take_reader(cx).map_or_else(|| self.open(&batch, cx), Ok);
+            match reader.and_then(|mut reader| Ok((reader.step(&mut cx.shared.convert_bytes)?, reader))) {
+                Ok((Some(records), reader)) => self.publish(&batch, records, &reader, cx),
+                Ok((None, reader)) => {
+                    cx.shared.calls.budget.held += CONVERSION_BYTES;
+                    (self.reader, cx.shared.convert_bytes) = (Some(reader), 0);
+                    self.unconverted.push_front(batch);
+                }
+                Err(error) => self.fail(batch.part, error.code, Some(error.message.into())),
+            }
+        }
+    }
+
+    fn take_reader(&mut self, cx: &mut Cx<'_>) -> Option<BatchReader> {
+        self.reader.take().inspect(|_| cx.shared.calls.budget.held -= CONVERSION_BYTES)
+    }
+
+    fn open(&self, batch: &Batch, cx: &Cx<'_>) -> Result<BatchReader, BatchError> {
+        if self.converted_bytes > REQUEST_BYTES_MAX {
+            return Err(BatchError {
+                code: ResponseError::MessageTooLarge,
+                message: "the request decompresses to over 64 MiB",
+            });
+        }
+        let publisher =
+            cx.core.env.routes.cluster.record_publishers.then(|| Arc::clone(&self.client.principal.subject));
+        BatchReader::new(batch.bytes.clone(), publisher)
+    }
+
+    fn publish(&mut self, batch: &Batch, records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
+        let producer = reader.producer().map(|producer| {
+            (ProducerId(producer.id.cast_unsigned()), kafka_sequence(producer.epoch, producer.sequence))
+        });
+        let (counters, bytes) = (&cx.core.env.counters, records.payload_bytes());
+        counters.add(Counter::PublishRequests, 1);
+        counters.add(Counter::PublishRecords, records.count().into());
+        counters.add(Counter::PublishBytes, bytes as u64);
+        counters.add(Counter::KafkaProduceRecords, records.count().into());
+        counters.add(Counter::KafkaProduceBytes, bytes as u64);
+        cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
+        self.converted_bytes += bytes;
+        let call = cx.call(batch.part, records.encoded_len());
+        let publish = Publish { call, tenant: self.client.tenant, place: batch.place, records, producer };
+        cx.shared.actions.push(Action::Publish(publish));
+    }
+}
+
+impl Work for Produce {
+    fn take(&mut self, part: usize, outcome: Outcome, _: &mut Cx<'_>) {
+        match outcome {
+            Outcome::Published(acks::Outcome::Written { base, .. }) => {
+                let response = self.partition(part);
+                (response.error_code, response.base_offset) = (0, base.0.cast_signed());
+            }
+            Outcome::Published(acks::Outcome::Refused(refusal)) => {
+                self.fail(part, errors::of_refusal(&refusal), Some(text(&refusal.message)));
+            }
+            _ => {}
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Cx<'_>) -> Option<Step> {
+        self.convert(cx);
+        if (cx.current.open_calls > 0 || self.is_converting()) && !cx.is_past(self.timeout) {
+            return None;
+        }
+        let partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        let failed = partitions.filter(|partition| partition.error_code != 0).count();
+        cx.core.env.counters.add(Counter::KafkaProduceErrors, failed as u64);
+        let debt_ms = cx.core.tenants.quotas.debt(&self.client.principal.tenant).as_millis();
+        Some(match self.acks {
+            0 if failed > 0 => Step::Close("a produce with acks=0 failed"),
+            0 => Step::Silent,
+            _ => Step::respond(
+                std::mem::take(&mut self.response)
+                    .with_throttle_time_ms(debt_ms.try_into().unwrap_or(i32::MAX)),
+            ),
+        })
+    }
+
+    fn abandon(&mut self, cx: &mut Cx<'_>) {
+        self.take_reader(cx);
+    }
+
+    fn is_converting(&self) -> bool {
+        !self.unconverted.is_empty()
+    }
+}

@@ -1,0 +1,89 @@
+//! Starts each kind of request, and the states that a request passes through. Scope: functions.
+//! Invariants: only ApiVersions and SASL are served before login.
+
+use felix_wire::kafka::{self, Header, Request, Response};
+
+use super::login::Login;
+use super::{Cx, Outcome, fetch, groups, metadata, offsets, produce, topics};
+
+/// The state of a request.
+pub(super) enum Step {
+    /// It has had no effect yet. It is started again each time its connection runs.
+    Start(Box<Request>),
+    Work(Box<dyn Work>),
+    Respond(Box<Response>),
+    /// The connection closes after this response, for that reason.
+    Last(Box<Response>, &'static str),
+    /// There is no response.
+    Silent,
+    Close(&'static str),
+}
+
+/// A request that waits for calls.
+pub(super) trait Work {
+    /// Takes the outcome of the call that was begun with `part`.
+    fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>);
+
+    /// Continues, and returns the final step once there is one.
+    fn advance(&mut self, cx: &mut Cx<'_>) -> Option<Step>;
+
+    /// Releases what it holds outside itself, because it is about to be dropped.
+    fn abandon(&mut self, _cx: &mut Cx<'_>) {}
+
+    /// The memory of its response so far.
+    fn held_bytes(&self) -> usize {
+        0
+    }
+
+    /// Whether it has batches to convert, which later requests must not overtake.
+    fn is_converting(&self) -> bool {
+        false
+    }
+}
+
+impl Step {
+    pub fn respond(response: impl Into<Response>) -> Step {
+        Step::Respond(Box::new(response.into()))
+    }
+
+    pub fn work(work: impl Work + 'static) -> Step {
+        Step::Work(Box::new(work))
+    }
+
+    pub fn is_done(&self) -> bool {
+        !matches!(self, Step::Start(_) | Step::Work(_))
+    }
+
+    pub fn held_bytes(&self) -> usize {
+        if let Step::Work(work) = self { work.held_bytes() } else { 0 }
+    }
+}
+
+pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &mut Cx<'_>) -> Step {
+    let version = header.version;
+    let request = match request {
+        Request::ApiVersions(_) => return Step::respond(kafka::api_versions(None)),
+        Request::SaslHandshake(request) => return login.handshake(&request, version),
+        Request::SaslAuthenticate(request) => return login.authenticate(request, cx),
+        other => other,
+    };
+    let client = match login.client(cx) {
+        Ok(client) => client,
+        Err(why) => return Step::Close(why),
+    };
+    match request {
+        Request::Produce(request) => produce::start(request, client, cx),
+        Request::InitProducerId(request) => produce::init_producer_id(&request, cx),
+        Request::Fetch(request) => fetch::start(request, client, cx),
+        Request::ListOffsets(request) => offsets::start(request, client, cx),
+        Request::Metadata(request) => metadata::metadata(request, version, client, cx),
+        Request::DescribeCluster(request) => metadata::describe_cluster(&request, cx),
+        Request::CreateTopics(request) => topics::create(request, client, cx),
+        Request::DeleteTopics(request) => topics::delete(request, client, cx),
+        Request::IncrementalAlterConfigs(request) => topics::alter(request, client, cx),
+        Request::DescribeConfigs(request) => topics::describe(request, client, cx),
+        Request::FindCoordinator(request) => groups::find_coordinator(request, version, client, cx),
+        Request::ListGroups(request) => groups::list(request, header, client, cx),
+        other => groups::forward(other, header, client, cx),
+    }
+}
