@@ -208,6 +208,7 @@ class Broker:
         self._commands = []
         settings = {"cores": ",".join(map(str, range(cores))), "pin": "false", "node_id": "node-1", **dict(settings)}
         self._bind = settings.pop("quic_bind", "127.0.0.1:0")
+        self.kafka_addr = settings.pop("kafka_listen", None)
         self._settings = [f"--{key.replace('_', '-')}={value}" for key, value in settings.items()]
         self._data = [f"--data-dir={self.folder / 'data'}"] if stored else []
         self._shards = self._cache_shards = 0
@@ -234,6 +235,7 @@ class Broker:
                 f"--tls-cert={self.folder / 'leaf.pem'}",
                 f"--tls-key={self.folder / 'leaf.key'}",
                 "--shutdown-predrain-ms=0",
+                *([f"--kafka-listen={self.kafka_addr}"] if self.kafka_addr else []),
                 *self._settings,
             ],
             self.log,
@@ -241,6 +243,7 @@ class Broker:
         )
         addresses = ready.wait(self.process, self.log)
         self.addr = self._bind = addresses["broker_addr"]
+        self.kafka_addr = addresses.get("kafka_addr")
         self.metrics_url = addresses["metrics_url"].rstrip("/")
 
     @property

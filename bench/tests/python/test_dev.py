@@ -28,7 +28,7 @@ PACED_LINES = 40_000
 class Dev:
     """A running `felix dev`, and the `felix` commands against it."""
 
-    def __init__(self, folder, *options):
+    def __init__(self, folder, *options, **more):
         self.folder = pathlib.Path(folder)
         self._commands = itertools.count()
         self.log = self.folder / "dev.log"
@@ -45,7 +45,7 @@ class Dev:
             f"--ready-file={self.ready_file}",
         ]
         arguments += ["--set=pin=false", "--set=spin_us=0", *options]
-        self.process = start([program("felix"), *arguments], self.log, env=self.environment)
+        self.process = start([program("felix"), *arguments], self.log, env=self.environment, **more)
         ReadyFile(self.ready_file).wait(self.process, self.log)
 
     @property
