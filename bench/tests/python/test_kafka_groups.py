@@ -136,7 +136,7 @@ def test_felix_group_list_shows_both_kinds_with_their_lag(dev):
         return [(row["kind"], row["group"], row["shards"], row["lag"]) for row in rows]
 
     dev.produce(topic, [b"v"] * 5)
-    dev.felix(f"group poll {topic} workers --max 1 --ack")
+    dev.felix(f"group poll {topic} workers --max 1 --count 1 --ack")
     consume(dev, topic, 2)
     assert listed() == [("native", "workers", [0], 4), ("kafka", topic, [0], 3)]
     token = dev.felix("token create --permission stream.manage:stream:demo/*/*").strip()

@@ -67,6 +67,12 @@ impl Group {
         })
     }
 
+    /// The stream's current incarnation.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn incarnation(&self) -> Result<Incarnation, RequestError> {
+        Ok(self.request_status(0).await?.incarnation)
+    }
+
     async fn request_status(&self, shard: u32) -> Result<StatusResponse, RequestError> {
         let (tenant_id, namespace, stream) = self.names();
         let body = Body::new(&StatusRequest {

@@ -34,9 +34,10 @@ fn the_groups_of_a_stream_are_listed_to_whoever_manages_them() {
     place.run(&["group", "ack", "orders", "one", "0/0"]).ok();
     place.run(&["group", "nack", "orders", "one", "0/1"]).ok();
     place.run(&["group", "dead", "add", "orders", "one", "0/2"]).ok();
-    let all = json!({ "group": "all", "shards": [0, 1, 2, 3], "lag": 4, "in_flight": 0, "owed": 0, "dead_letters": 0 });
-    let one =
-        json!({ "group": "one", "shards": [0], "lag": 3, "in_flight": 0, "owed": 1, "dead_letters": 1 });
+    let all = json!({ "group": "all", "kind": "native", "shards": [0, 1, 2, 3],
+        "lag": 4, "in_flight": 0, "owed": 0, "dead_letters": 0 });
+    let one = json!({ "group": "one", "kind": "native", "shards": [0],
+        "lag": 3, "in_flight": 0, "owed": 1, "dead_letters": 1 });
     assert_eq!(place.run(&ls).json(), json!([all, one]));
     let table = place.run(&["group", "ls", "orders"]).ok();
     let rows: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();

@@ -1,21 +1,31 @@
-//! `felix group ls`: the groups of a stream, a row each.
+//! `felix group ls`: the native and Kafka groups of a stream, a row each.
 
+use felix_wire::control::{KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets};
+use felix_wire::error_code::ErrorCode;
 use serde::Serialize;
 
 use super::losses::{self, Lost};
+use crate::cache::keys::CacheKey;
 use crate::cli::connect::connect;
 use crate::cli::failure::Outcome;
 use crate::cli::named::Named;
 use crate::cli::nouns::Context;
 use crate::cli::on_runtime;
+use crate::cli::output::remark;
 use crate::client::Client;
 use crate::group::GroupInfo;
 use crate::group::listing::GroupSummary;
+use crate::log::ShardStats;
+use crate::request::RequestError;
+
+const KAFKA: &str = "kafka";
 
 /// Sums over the shards on which the group is.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Row {
     group: String,
+    /// `native` or `kafka`. A Kafka group has only shards and lag.
+    kind: &'static str,
     shards: Vec<u32>,
     /// Records that are not finished; those that are finished out of order among them.
     lag: u64,
@@ -31,6 +41,7 @@ impl From<GroupSummary> for Row {
         let sum = |of: fn(&GroupInfo) -> u64| shards.iter().map(of).sum();
         Row {
             group: name,
+            kind: "native",
             lag,
             in_flight: sum(|info| info.in_flight),
             owed: sum(|info| info.owed),
@@ -56,6 +67,8 @@ pub fn run(context: &Context, stream: &str) -> Outcome {
     if any_lost {
         headers.extend(Lost::HEADERS);
     }
+    let any_kafka = rows.iter().any(|row| row.kind == KAFKA);
+    headers.extend(any_kafka.then_some("KIND"));
     context.format.rows(&rows, &headers, |row| {
         let numbers = [row.lag, row.in_flight, row.owed, row.dead_letters];
         let mut cells = vec![row.group.clone(), ranges(&row.shards)];
@@ -63,6 +76,7 @@ pub fn run(context: &Context, stream: &str) -> Outcome {
         if any_lost {
             cells.extend(row.lost.unwrap_or_default().cells());
         }
+        cells.extend(any_kafka.then(|| row.kind.to_owned()));
         cells
     })
 }
@@ -77,7 +91,52 @@ async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
             Lost::of(losses::statuses(&client.group(stream, &row.group)?, &row.shards).await?.values());
         rows.push(row);
     }
+    match kafka_groups(client, stream).await {
+        Ok(kafka) => rows.extend(kafka),
+        // The token may not read them, or the tenant has never had any.
+        Err(error) if matches!(error.code(), Some(ErrorCode::Forbidden | ErrorCode::NotFound)) => {}
+        Err(error) => remark(&format!("warning: cannot list the Kafka groups: {error}")),
+    }
     Ok(rows)
+}
+
+/// The Kafka groups that have committed offsets in the stream's current incarnation.
+async fn kafka_groups(client: &Client, stream: &str) -> Result<Vec<Row>, RequestError> {
+    let name = client.shared.resolve(stream.into()).map_err(RequestError::Unavailable)?;
+    let path = format!("{}/{}", name.namespace(), name.stream());
+    let cache = client.cache((KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE)).map_err(RequestError::Unavailable)?;
+    let mut keys = cache.keys("");
+    let mut found = Vec::new();
+    while let Some(CacheKey { key, .. }) = keys.next().await? {
+        let Some((_, group)) = KafkaOffsets::parse_key(&key) else { continue };
+        let stored = cache.get(&key).await?.and_then(|entry| serde_json::from_slice(&entry.value).ok());
+        let offsets = stored.and_then(|mut stored: KafkaOffsets| stored.streams.remove(&path));
+        found.extend(offsets.map(|offsets| (group.to_owned(), offsets)));
+    }
+    if found.is_empty() {
+        return Ok(Vec::new());
+    }
+    // The status of any group name has the incarnation.
+    let incarnation = client.group(stream, KAFKA).map_err(RequestError::Unavailable)?.incarnation().await?;
+    let log = client.log(stream).map_err(RequestError::Unavailable)?;
+    let mut extents = Vec::new();
+    for shard in 0..log.shard_count().await? {
+        extents.push(log.stats(shard).await?);
+    }
+    let lag = |(shard, next): (&u32, &i64)| {
+        let ShardStats { start, tail, .. } = extents.get(*shard as usize)?;
+        Some(tail.0.saturating_sub(u64::try_from(*next).unwrap_or(0).max(start.0)))
+    };
+    found.retain(|(_, stored)| stored.incarnation == incarnation.0);
+    found.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let rows = found.into_iter().map(|(group, stored)| Row {
+        group,
+        kind: KAFKA,
+        lag: stored.offsets.iter().filter_map(lag).sum(),
+        shards: stored.offsets.into_keys().collect(),
+        ..Row::default()
+    });
+    Ok(rows.collect())
 }
 
 /// Shards in order, those that follow one another as `first-last`.
