@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Action as Right, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, ObjectKind};
+use felix_wire::control::{Action as Right, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets, ObjectKind};
 use felix_wire::id::{CoreId, ShardIndex};
 use felix_wire::kafka::messages::delete_groups_response::DeletableGroupResult;
 use felix_wire::kafka::messages::describe_groups_response::DescribedGroup;
@@ -179,9 +179,10 @@ fn login_namespace(client: &Client) -> &str {
     client.namespace.as_deref().unwrap_or_default()
 }
 
+/// The shard that the offsets' key hashes to, so that native clients can read them.
 fn shard_of(group: &str, client: &Client, cache: &StreamRoute) -> ShardIndex {
     shard_for(
-        Some(format!("{}/{group}", login_namespace(client)).as_bytes()),
+        Some(KafkaOffsets::key(login_namespace(client), group).as_bytes()),
         cache.shards(),
         KeyMapping::Modulo,
     )
