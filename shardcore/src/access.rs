@@ -13,7 +13,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, Permission, TOKEN_ISSUER};
+use felix_wire::control::{
+    Action, Audience, Claims, Grants, KAFKA_NAMESPACE, Object, ObjectKind, Permission, TOKEN_ISSUER,
+};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 
 use crate::snapshot::Keys;
@@ -201,6 +203,7 @@ impl Principal {
         what: T,
     ) -> Result<Granted<T>, Forbidden<'n>> {
         let (tenant, namespace, cache) = name;
+        let action = needed(action, namespace);
         let allowed = self.grants.allows_cache_key(action, tenant, namespace, cache, key);
         let object = Object::CacheKey { tenant, namespace, cache, key };
         self.granted(allowed, tenant, (Some(action), object), what)
@@ -215,6 +218,7 @@ impl Principal {
         what: T,
     ) -> Result<Granted<T>, Forbidden<'n>> {
         let (tenant, namespace, cache) = name;
+        let action = needed(action, namespace);
         let allowed = self.grants.allows_cache_prefix(action, tenant, namespace, cache, prefix);
         let object = Object::Keys { tenant, namespace, cache, prefix };
         self.granted(allowed, tenant, (Some(action), object), what)
@@ -319,6 +323,11 @@ impl ManagedGroups {
         let name = (&*self.principal.tenant, &*self.namespace, &*self.stream);
         self.principal.group(Action::GroupManage, name, group, ()).is_ok()
     }
+}
+
+/// Writing to the cache of Kafka groups would bypass their permissions, so it takes more than `cache.write`.
+fn needed(action: Action, namespace: &str) -> Action {
+    if action == Action::CacheWrite && namespace == KAFKA_NAMESPACE { Action::CacheManage } else { action }
 }
 
 fn cache_key(tenant: &str, token: &str) -> [u8; 32] {

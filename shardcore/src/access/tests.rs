@@ -205,3 +205,19 @@ fn a_missing_right_is_named_as_a_permission_spells_it() {
     ];
     assert_eq!(told.map(|missing| missing.to_string()), expected);
 }
+
+#[test]
+fn writing_to_the_cache_of_kafka_groups_needs_cache_manage() {
+    let may_write = |permission: &str, namespace| {
+        let grants = Grants::from_permissions([Permission::parse(permission).unwrap()]);
+        let principal = Principal { grants, ..Principal::anonymous(&"t1".into()) };
+        let name = ("t1", namespace, "groups");
+        [
+            principal.cache_key(Action::CacheWrite, name, b"k", ()).is_ok(),
+            principal.cache_prefix(Action::CacheWrite, name, b"", ()).is_ok(),
+        ]
+    };
+    assert_eq!(may_write("cache.write:cache:t1/*/*", "ns"), [true; 2]);
+    assert_eq!(may_write("cache.write:cache:t1/*/*", KAFKA_NAMESPACE), [false; 2]);
+    assert_eq!(may_write("cache.manage:cache:t1/*/*", KAFKA_NAMESPACE), [true; 2]);
+}
