@@ -103,12 +103,9 @@ counters! {
     ForwardsReceived Counter "broker_forwards_received" "Forwards received from other brokers.";
     ForwardsLost Counter "broker_forwards_lost" "Forwards with an unknown outcome because their link failed.";
     KafkaConnections Gauge "kafka_connections" "Open Kafka connections.";
-    KafkaRefused Counter "kafka_refused" "Kafka connections refused at a connection limit or during shutdown.";
     KafkaClosed Counter "kafka_closed" "Kafka connections closed for a failed login, a bad request or a stall.";
-    KafkaRequests Counter "kafka_requests" "Kafka requests received.";
     KafkaProduceRecords Counter "kafka_produce_records" "Records in valid Kafka batches.";
     KafkaProduceBytes Counter "kafka_produce_bytes" "Uncompressed bytes of those records.";
-    KafkaProduceErrors Counter "kafka_produce_errors" "Partitions of Produce requests that failed.";
     KafkaFetchRecords Counter "kafka_fetch_records" "Records sent to Kafka clients.";
     KafkaFetchBytes Counter "kafka_fetch_bytes" "Bytes of record batches sent to Kafka clients.";
     KafkaGroups Gauge "kafka_groups" "Kafka consumer groups in memory.";
@@ -159,7 +156,7 @@ counters! {
 pub struct CoreCounters(CounterWriter);
 
 impl CoreCounters {
-    /// Writes into `block`, which has `Counter::ALL.len()` cells.
+    /// Writes into `block`, which has `Counter::ALL.len()` cells, or `kafka::CELLS` on a core with that listener.
     pub fn new(block: CounterWriter) -> CoreCounters {
         CoreCounters(block)
     }
@@ -167,6 +164,11 @@ impl CoreCounters {
     /// Adds to a number that only grows.
     pub fn add(&self, counter: Counter, by: u64) {
         self.0.add(counter as usize, by);
+    }
+
+    /// Adds one to a cell of [`super::kafka`].
+    pub fn add_kafka(&self, cell: usize) {
+        self.0.add(cell, 1);
     }
 
     /// Sets a gauge.

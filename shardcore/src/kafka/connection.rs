@@ -11,13 +11,14 @@ use bytes::{Buf, Bytes, BytesMut};
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::{Flow, Streams, TcpKey};
 use felix_wire::kafka::messages::ApiKey;
-use felix_wire::kafka::{self, Decoded, Header, RequestError, Response, ResponseError};
+use felix_wire::kafka::{self, Decoded, Header, RequestError, ResponseError};
 
 use super::calls::Budget;
 use super::login::Login;
 use super::request::{self, Step};
-use super::{Current, Cx, Outcome, POLL};
+use super::{Current, Cx, Outcome, POLL, errors};
 use crate::count::counters::Counter;
+use crate::count::kafka::request_cell;
 use crate::env::Env;
 use crate::snapshot::Keys;
 
@@ -34,7 +35,7 @@ const PRODUCES_MAX: usize = 16;
 const ELEMENT_BYTES: usize = 256;
 /// Kafka's default for `connections.max.idle.ms`.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// When memory is short, a connection that has held more than its free input for this long without progress is closed.
+/// When memory is short, a connection that has held a large request or response for this long without progress is closed.
 const STALL_MAX: Duration = Duration::from_secs(5);
 /// How long the last responses of a closing connection may take.
 const LINGER: Duration = Duration::from_secs(1);
@@ -61,6 +62,8 @@ pub(super) struct Connection {
     input: BytesMut,
     /// The length of the large frame at the start of `input` that the budget has admitted, or 0.
     admitted_bytes: usize,
+    /// What `input` may hold beyond that.
+    free_bytes: usize,
     pending: VecDeque<Pending>,
     requests: u64,
     output: VecDeque<Bytes>,
@@ -85,6 +88,7 @@ impl Connection {
             login: Login::new(ip),
             input: BytesMut::new(),
             admitted_bytes: 0,
+            free_bytes: FREE_INPUT_BYTES,
             pending: VecDeque::new(),
             requests: 0,
             output: VecDeque::new(),
@@ -242,7 +246,7 @@ impl Connection {
         let waits_for_client =
             self.is_blocked || self.pending.iter().all(|pending| pending.header.api == ApiKey::Fetch);
         let stalled = waits_for_client
-            && self.accounted_bytes > 4 * FREE_INPUT_BYTES
+            && (self.admitted_bytes > 0 || self.accounted_bytes > 4 * FREE_INPUT_BYTES)
             && now >= self.progress_at + STALL_MAX;
         self.close_if(stalled, "it held memory that other clients need, without making progress")
     }
@@ -278,7 +282,7 @@ impl Connection {
         if self.closing.is_some() {
             0
         } else {
-            (self.admitted_bytes + FREE_INPUT_BYTES).saturating_sub(self.input.len())
+            (self.admitted_bytes + self.free_bytes).saturating_sub(self.input.len())
         }
     }
 
@@ -307,22 +311,23 @@ impl Connection {
             }));
         }
         let is_full = self.pending.len() >= PRODUCES_MAX || self.is_converting();
-        if is_full
-            || expires_at.is_some_and(|at| at <= env.now)
-            || !self.has_memory(len, cx)
-            || self.input.len() < len
-        {
+        if is_full || expires_at.is_some_and(|at| at <= env.now) {
             return Ok(false);
         }
-        if is_produce && self.login.is_throttled(cx) {
-            self.wake_at = env.now + POLL;
-            self.progress_at = env.now;
+        // A throttled tenant must not hold memory while it waits.
+        if is_produce && self.admitted_bytes == 0 && self.login.is_throttled(cx) {
+            (self.wake_at, self.progress_at) = (env.now + POLL, env.now);
+            return Ok(false);
+        }
+        // Strangers get no share of the budget, so they cannot exhaust it.
+        self.free_bytes = if expires_at.is_some() { FREE_INPUT_BYTES } else { len.max(FREE_INPUT_BYTES) };
+        let may_start = if expires_at.is_some() { self.has_memory(len, cx) } else { self.output.is_empty() };
+        if !may_start || self.input.len() < len {
             return Ok(false);
         }
         let mut frame = self.input.split_to(len).freeze();
         frame.advance(LENGTH_BYTES);
         (self.admitted_bytes, self.progress_at, self.requests) = (0, env.now, self.requests + 1);
-        env.counters.add(Counter::KafkaRequests, 1);
         let (header, step, elements) = match kafka::decode(frame) {
             Ok(Decoded { header, request, elements }) => (header, Step::Start(Box::new(request)), elements),
             // The client retries with a version from the table.
@@ -362,7 +367,7 @@ impl Connection {
     fn run(&mut self, index: usize, cx: &mut Cx<'_>) {
         let Pending { header, current, step, .. } = &mut self.pending[index];
         cx.current = Current { wake_at: Tick::MAX, ..*current };
-        *step = match std::mem::replace(step, Step::Silent) {
+        *step = match std::mem::replace(step, Step::Close("")) {
             Step::Start(request) => request::start(*request, header, &mut self.login, cx),
             other => other,
         };
@@ -377,15 +382,19 @@ impl Connection {
 
     fn respond(&mut self, done: Pending, cx: &mut Cx<'_>) -> Result<(), Close> {
         self.progress_at = cx.core.env.now;
-        let response: Box<Response> = match done.step {
-            Step::Respond(response) => response,
-            Step::Last(response, why) => {
-                self.closing = Some((Close::Refused(why), cx.core.env.now + LINGER));
-                response
-            }
+        let response = match &done.step {
+            Step::Respond(response) | Step::Last(response, _) | Step::Unsent(response) => response,
             Step::Close(why) => return Err(Close::Refused(why)),
-            Step::Silent | Step::Start(_) | Step::Work(_) => return Ok(()),
+            Step::Start(_) | Step::Work(_) => unreachable!("the request is done"),
         };
+        let error = errors::first(response);
+        cx.core.env.counters.add_kafka(request_cell(done.header.api, error));
+        match done.step {
+            Step::Unsent(_) if error == 0 => return Ok(()),
+            Step::Unsent(_) => return Err(Close::Refused("a produce with acks=0 failed")),
+            Step::Last(_, why) => self.closing = Some((Close::Refused(why), cx.core.env.now + LINGER)),
+            _ => {}
+        }
         let frame = response.encode(&done.header).map_err(|error| {
             tracing::debug!(error, "cannot encode a Kafka response");
             Close::Refused("the response does not fit the version of its request")

@@ -3,7 +3,7 @@
 
 use felix_wire::client::RefusalReason;
 use felix_wire::error_code::{ErrorCode, RetryClass};
-use felix_wire::kafka::ResponseError;
+use felix_wire::kafka::{Response, ResponseError};
 
 use super::Outcome;
 use crate::route::RouteError;
@@ -48,4 +48,43 @@ pub(super) fn of_read(outcome: &Outcome) -> ResponseError {
 /// The code on the wire.
 pub(super) fn code<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
+}
+
+/// The first error in a response, or 0.
+pub(super) fn first(response: &Response) -> i16 {
+    macro_rules! first {
+        ($items:expr) => {
+            $items.iter().map(|item| item.error_code).find(|code| *code != 0).unwrap_or(0)
+        };
+        ($topics:expr, $partitions:ident) => {
+            $topics.iter().map(|topic| first!(topic.$partitions)).find(|code| *code != 0).unwrap_or(0)
+        };
+    }
+    let (own, nested) = match response {
+        Response::Produce(all) => (0, first!(all.responses, partition_responses)),
+        Response::Fetch(all) => (all.error_code, first!(all.responses, partitions)),
+        Response::ListOffsets(all) => (0, first!(all.topics, partitions)),
+        Response::Metadata(all) => (first!(all.topics), first!(all.topics, partitions)),
+        Response::OffsetCommit(all) => (0, first!(all.topics, partitions)),
+        Response::OffsetFetch(all) => (all.error_code, first!(all.topics, partitions)),
+        Response::OffsetDelete(all) => (all.error_code, first!(all.topics, partitions)),
+        Response::FindCoordinator(all) => (all.error_code, first!(all.coordinators)),
+        Response::LeaveGroup(all) => (all.error_code, first!(all.members)),
+        Response::DescribeGroups(all) => (0, first!(all.groups)),
+        Response::DeleteGroups(all) => (0, first!(all.results)),
+        Response::CreateTopics(all) => (0, first!(all.topics)),
+        Response::DeleteTopics(all) => (0, first!(all.responses)),
+        Response::DescribeConfigs(all) => (0, first!(all.results)),
+        Response::IncrementalAlterConfigs(all) => (0, first!(all.responses)),
+        Response::JoinGroup(one) => (one.error_code, 0),
+        Response::SyncGroup(one) => (one.error_code, 0),
+        Response::Heartbeat(one) => (one.error_code, 0),
+        Response::ListGroups(one) => (one.error_code, 0),
+        Response::SaslHandshake(one) => (one.error_code, 0),
+        Response::SaslAuthenticate(one) => (one.error_code, 0),
+        Response::ApiVersions(one) => (one.error_code, 0),
+        Response::InitProducerId(one) => (one.error_code, 0),
+        Response::DescribeCluster(one) => (one.error_code, 0),
+    };
+    if own == 0 { nested } else { own }
 }

@@ -13,6 +13,7 @@ use super::connection::Connection;
 use super::groups::{Coordinators, GroupMail};
 use super::{Action, Current, Cx, Outcome, Services, Shared};
 use crate::count::counters::Counter;
+use crate::count::kafka::Refused;
 use crate::env::Env;
 use crate::hash::Map;
 use crate::shard::request::Request;
@@ -249,11 +250,13 @@ impl Listener {
     fn accept(&mut self, key: TcpKey, remote: SocketAddr, env: &Env) {
         let (limits, ip) = (&env.limits.kafka, remote.ip().to_canonical());
         let from_ip = || self.connections.values().filter(|connection| connection.ip() == ip).count();
-        if self.shared.draining
-            || self.connections.len() >= limits.connections_max as usize
-            || from_ip() >= limits.connections_per_ip_max as usize
-        {
-            env.counters.add(Counter::KafkaRefused, 1);
+        let refused = match self.connections.len() {
+            _ if self.shared.draining => Some(Refused::Draining),
+            open if open >= limits.connections_max as usize => Some(Refused::ConnectionLimit),
+            _ => (from_ip() >= limits.connections_per_ip_max as usize).then_some(Refused::PerIpLimit),
+        };
+        if let Some(why) = refused {
+            env.counters.add_kafka(why.cell());
             return self.closed.push(key);
         }
         self.connections.insert(key, Box::new(Connection::new(key, ip, env.now)));

@@ -193,18 +193,10 @@ impl Work for Produce {
         if (cx.current.open_calls > 0 || self.is_converting()) && !cx.is_past(self.timeout) {
             return None;
         }
-        let partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
-        let failed = partitions.filter(|partition| partition.error_code != 0).count();
-        cx.core.env.counters.add(Counter::KafkaProduceErrors, failed as u64);
-        let debt_ms = cx.core.tenants.quotas.debt(&self.client.principal.tenant).as_millis();
-        Some(match self.acks {
-            0 if failed > 0 => Step::Close("a produce with acks=0 failed"),
-            0 => Step::Silent,
-            _ => Step::respond(
-                std::mem::take(&mut self.response)
-                    .with_throttle_time_ms(debt_ms.try_into().unwrap_or(i32::MAX)),
-            ),
-        })
+        let debt = cx.core.tenants.quotas.debt(&self.client.principal.tenant);
+        let throttle_ms = debt.as_millis().try_into().unwrap_or(i32::MAX);
+        let response = Box::new(std::mem::take(&mut self.response).with_throttle_time_ms(throttle_ms).into());
+        Some(if self.acks == 0 { Step::Unsent(response) } else { Step::Respond(response) })
     }
 
     fn abandon(&mut self, cx: &mut Cx<'_>) {

@@ -14,8 +14,8 @@ pub(super) enum Step {
     Respond(Box<Response>),
     /// The connection closes after this response, for that reason.
     Last(Box<Response>, &'static str),
-    /// There is no response.
-    Silent,
+    /// The client expects no response. An error in it closes the connection.
+    Unsent(Box<Response>),
     Close(&'static str),
 }
 

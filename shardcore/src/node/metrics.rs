@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use felix_runtime::counters::CounterReader;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
@@ -20,6 +21,7 @@ use super::load::SharedTotals;
 use super::status::{FAILURE_KINDS, NodeStatus, Readiness, ReplicaGauges};
 use super::tenants::SharedTenants;
 use crate::count::counters::{Counter, Kind};
+use crate::count::kafka::{self, Refused};
 use crate::count::tenants::TenantCount;
 
 /// Media type of the text that `Metrics::text` makes.
@@ -77,6 +79,17 @@ impl Collector for CoreCollector {
                     family(&mut encoder, counter.name(), counter.help(), "core", series.enumerate())?;
                 }
             }
+        }
+        let total = |cell| self.cores.iter().map(|core| core.get(cell)).sum::<u64>();
+        let refused =
+            Refused::ALL.into_iter().map(|(why, label)| (label, ConstCounter::new(total(why.cell()))));
+        family(&mut encoder, "kafka_refused", "Kafka connections refused.", "reason", refused)?;
+        let help = "Kafka requests, by the first error in their response.";
+        let mut requests = encoder.encode_descriptor("kafka_requests", help, None, MetricType::Counter)?;
+        for (cell, api, error) in kafka::request_cells().filter(|(cell, ..)| total(*cell) > 0) {
+            let error = error.map_or_else(|| "None".to_owned(), |error| error.to_string());
+            ConstCounter::new(total(cell))
+                .encode(requests.encode_family(&[("api", api), ("error", &error)])?)?;
         }
         Ok(())
     }
@@ -266,8 +279,8 @@ mod tests {
 
     #[test]
     fn every_counter_of_every_core_is_exported_under_its_name() {
-        let (first, first_read) = counters(Counter::ALL.len());
-        let (_second, second_read) = counters(Counter::ALL.len());
+        let (first, first_read) = counters(kafka::CELLS);
+        let (_second, second_read) = counters(kafka::CELLS);
         first.add(Counter::PublishRequests as usize, 7);
         let status = Arc::new(NodeStatus::new(2));
         status.heartbeats.store(3, Relaxed);

@@ -26,7 +26,6 @@ use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
-use crate::count::counters::Counter;
 use crate::snapshot::{CoreLimits, FromCore};
 use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
 
@@ -211,7 +210,7 @@ impl Cores<'_> {
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for (core, ((socket, mailboxes), waker)) in (0..cores).zip(sockets) {
             let (to_core, from_admin) = lane_to_core(LANE_SLOTS, waker);
-            let (counters, reader) = counters(Counter::ALL.len());
+            let (counters, reader) = counters(crate::count::kafka::CELLS);
             let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.machine.pin);
             lanes.push(to_core);
             if self.settings.has_peers() {

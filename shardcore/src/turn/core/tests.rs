@@ -41,7 +41,7 @@ pub(super) fn bare_core(id: u16, cores: u16, limits: &Arc<CoreLimits>) -> Core {
         cores,
         boot: 1,
         limits: Arc::clone(limits),
-        counters: CoreCounters::new(counters(Counter::ALL.len()).0),
+        counters: CoreCounters::new(counters(crate::count::kafka::CELLS).0),
         quic: quic(id, cores),
     })
 }
