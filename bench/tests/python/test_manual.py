@@ -21,7 +21,7 @@ import pytest
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
-DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
+DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients", "kafka"]
 PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
@@ -122,7 +122,8 @@ def run_against_dev(blocks, terminal):
         ready = ReadyFile(terminal["cwd"] / "felix-data/run/dev.json").wait(dev, log)
         ReadyFile(terminal["cwd"] / ".config/felix/dev.json").wait(dev, log)
         blocks = [block for block in blocks if block != blocks[0]]
-        run(blocks, {"5000": ready["broker_addr"].rpartition(":")[2]}, terminal)
+        addresses = {"5000": ready["broker_addr"], "9092": ready.get("kafka_addr", "")}
+        run(blocks, {port: address.rpartition(":")[2] for port, address in addresses.items()}, terminal)
     finally:
         end(dev)
 
