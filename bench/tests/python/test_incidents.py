@@ -39,7 +39,8 @@ def plane(tmp_path):
 
 
 def register(plane, name, port):
-    return plane.operate("POST", "nodes", {"node_id": name, "advertise_addr": f"127.0.0.1:{port}"})["node"]["status"]
+    node = {"node_id": name, "advertise_addr": f"127.0.0.1:{port}", "features": ["record_metadata"]}
+    return plane.operate("POST", "nodes", node)["node"]["status"]
 
 
 def leaders(plane, stream):

@@ -9,10 +9,11 @@ import subprocess
 import time
 
 import pytest
-from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, Producer
+from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
+from processes import NAMESPACE, TENANT
 from waiting import DEADLINE_S, until
 
 VALUES = [b"%d %s" % (number, b"x" * number) for number in range(300)]
@@ -109,6 +110,19 @@ def test_a_token_allows_only_what_it_grants(dev):
         with fails_with(KafkaError.TOPIC_AUTHORIZATION_FAILED):
             attempt()
     assert "Topic authorization failed" in dev.kcat("-C", "-e", "-t", mine, settings=login, fails=True)
+
+
+def test_an_anonymous_plaintext_listener_needs_only_its_address_and_changes_no_topics(small_broker):
+    settings = {"kafka_tls": "false", "kafka_anonymous_tenant": TENANT, "kafka_default_namespace": NAMESPACE}
+    broker = small_broker(kafka_listen="127.0.0.1:0", **settings)
+    topic = broker.create_stream("open", durable=True)
+    kcat = ["kcat", "-b", broker.kafka_addr]
+    subprocess.run([*kcat, "-P", "-t", topic], input=b"v\n", check=True, timeout=DEADLINE_S)
+    read = subprocess.check_output([*kcat, "-G", "g", "-c1", "-Xauto.offset.reset=earliest", topic], timeout=DEADLINE_S)
+    assert read == b"v\n"
+    admin = AdminClient({"bootstrap.servers": broker.kafka_addr})
+    with pytest.raises(KafkaException, match="AUTHORIZATION_FAILED|POLICY_VIOLATION"):
+        result(admin.delete_topics([topic]))
 
 
 def test_quotas_refuse_topics_and_throttle_producers(dev):

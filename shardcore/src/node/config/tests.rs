@@ -260,3 +260,33 @@ fn the_configuration_page_names_every_setting_and_its_variable() {
         assert!(page.contains(&row), "docs/configuration.md has no row {row}");
     }
 }
+
+#[test]
+fn a_kafka_listener_that_cannot_work_is_refused_and_an_open_one_gets_warnings() {
+    let kafka_listen =
+        from_environment(&[("FELIX_KAFKA_LISTEN", "127.0.0.1:9092")]).unwrap().settings.kafka_listen;
+    let kafka = Settings { kafka_listen, data_dir: Some("data".to_owned()), ..usable() };
+    assert!(kafka.check().is_ok() && kafka.doubts().is_empty());
+    type Spoil = fn(&mut Settings);
+    let cases: &[(Spoil, &str)] = &[
+        (|s| s.data_dir = None, "kafka_listen needs data_dir"),
+        (|s| s.kafka_listen = "[::]:9092".parse().ok(), "set tls_cert"),
+        (|s| s.kafka_advertise_addr = Some("0.0.0.0:9092".into()), "kafka_advertise_addr"),
+        (|s| s.kafka_advertise_addr = Some("PLAINTEXT://a:9092".into()), "kafka_advertise_addr"),
+        (|s| s.kafka_anonymous_tenant = Some("a/b".into()), "kafka_anonymous_tenant"),
+        (|s| (s.kafka_tls, s.tls_client_ca) = (false, Some("ca.pem".into())), "would bypass"),
+    ];
+    for (spoil, expected) in cases {
+        let mut settings = kafka.clone();
+        spoil(&mut settings);
+        assert!(refused(&settings).contains(expected), "{expected}");
+    }
+    let open = Settings {
+        kafka_listen: "[::]:9092".parse().ok(),
+        kafka_advertise_addr: Some("a.example:9092".into()),
+        kafka_tls: false,
+        kafka_anonymous_tenant: Some("t".into()),
+        ..kafka
+    };
+    assert!(open.check().is_ok() && open.doubts().len() == 2);
+}

@@ -151,3 +151,30 @@ fn a_peer_is_suspected_at_once_if_it_is_dead_or_no_core_hears_it() {
     assert_eq!(suspects(1, 0, Some(PeerHealth::Silent)), Some(0));
     assert_eq!(suspects(0, 0, None), Some(1));
 }
+
+#[test]
+fn only_a_kafka_broker_learns_the_replicas_of_shards_that_it_does_not_hold() {
+    let mut world = world();
+    assert!(assign(&mut world, ["other", "third"], Some(quorum(5))).cluster.replica_sets.is_empty());
+    world.maker.serves_kafka = true;
+    let routes = assign(&mut world, ["other", "third"], Some(quorum(5)));
+    let sets = routes.cluster.replica_sets.values();
+    let names: Vec<Vec<&str>> = sets.map(|set| set.iter().map(|node| node.as_str()).collect()).collect();
+    assert_eq!(names, [["other", "third"]; 8]);
+}
+
+#[test]
+fn publishers_are_recorded_by_setting_or_feature_but_never_without_record_metadata() {
+    let flags = |setting: bool, features: &[&str]| {
+        let mut world = world();
+        world.maker.record_publishers = setting;
+        let fleet_features = features.iter().map(ToString::to_string).collect();
+        world.catalog.answered(Answer::Nodes(NodePage { fleet_features, ..NodePage::default() }), Tick::ZERO);
+        let cluster = &world.say(Vec::new(), Vec::new()).cluster;
+        (cluster.record_metadata, cluster.record_publishers)
+    };
+    assert_eq!(flags(true, &[]), (false, false));
+    assert_eq!(flags(false, &["record_metadata"]), (true, false));
+    assert_eq!(flags(true, &["record_metadata"]), (true, true));
+    assert_eq!(flags(false, &["record_metadata", "publisher_principal"]), (true, true));
+}

@@ -18,7 +18,7 @@ use crate::snapshot::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, l
 
 pub struct World {
     pub catalog: Catalog,
-    maker: RouteMaker,
+    pub maker: RouteMaker,
     pub logs: LogBook,
     pub seq: u64,
 }
