@@ -13,6 +13,7 @@ use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder};
 use felix_logstore::segment::format::{SegmentEnd, SegmentHead};
 use felix_logstore::segment::walk::{Step, Walk};
 use felix_runtime::sim::SimRng;
+use felix_wire::client::{Entry, Headers};
 use felix_wire::id::{CoreId, Generation, Offset, ProducerId, Sequence};
 
 const EPOCH: Epoch = Epoch(0x0102_0304_0506_0708);
@@ -35,7 +36,40 @@ fn example_batch() -> Batch {
     encoder.finish()
 }
 
+/// The headers `trace` = `a`, `trace` = null, and one with an empty name and value.
+const HEADERS: &[u8] = b"\x05\0\0\0trace\x01\0\0\0a\x05\0\0\0trace\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
+
+/// Records with every attribute, with none, with a null value, and with an empty key and value.
+fn example_entries() -> [Entry<'static>; 4] {
+    let full = Entry {
+        event_time_ms: Some(1_600_000_000_000),
+        key: Some(b"order-7"),
+        headers: Headers::decode(HEADERS).expect("headers"),
+        publisher: Some(b"alice"),
+        value: Some(b"paid"),
+    };
+    let tombstone = Entry { key: Some(b"order-7"), ..Entry::default() };
+    [full, Entry::plain(b"felix"), tombstone, Entry { key: Some(b""), ..Entry::plain(b"") }]
+}
+
+/// A version 1 batch, a version 2 batch from a Kafka producer in epoch 3 at sequence 1,000, and version 1 again.
+fn mixed_batches() -> [Batch; 3] {
+    let first = example_batch();
+    let producer = Some((ProducerId(0x7abc_def0_1234_5678), Sequence(1 << 63 | 3 << 32 | 1_000)));
+    let head = BatchHead { base: Offset(43), count: 4, producer, annotated: true, ..*first.head() };
+    let mut annotated = Encoder::new(head, EPOCH, 0);
+    for entry in &felix_wire::client::Records::from_entries(example_entries()) {
+        annotated.push(head.timestamp_ms, entry);
+    }
+    let head = BatchHead { base: Offset(47), producer: None, ..*first.head() };
+    [first, annotated.finish(), Encoder::growing(head, EPOCH, (head.timestamp_ms, b"plain")).finish()]
+}
+
 fn example_segment() -> Vec<u8> {
+    segment_of(&[example_batch()])
+}
+
+fn segment_of(batches: &[Batch]) -> Vec<u8> {
     let head = SegmentHead {
         key: key(0xabc, 7),
         seq: SegmentSeq(3),
@@ -56,7 +90,7 @@ fn example_segment() -> Vec<u8> {
     };
     let mut bytes = head.encode();
     bytes.resize(4_096, 0);
-    bytes.extend_from_slice(example_batch().bytes());
+    batches.iter().for_each(|batch| bytes.extend_from_slice(batch.bytes()));
     bytes.resize(8_192, 0);
     bytes
 }
@@ -174,6 +208,25 @@ fn this_version_writes_and_reads_the_golden_slot_with_replica_state() {
     assert_eq!(found.round.marks[0].replica, Some(REPLICA));
 }
 
+#[test]
+fn this_version_writes_and_reads_the_golden_segment_with_record_metadata() {
+    assert_eq!(to_text(&segment_of(&mixed_batches())), golden("v2-batch-segment.txt"));
+    let segment = Bytes::from(from_text(&golden("v2-batch-segment.txt")));
+    let mut walk = Walk { epoch: EPOCH, byte: 4_096, due: Offset(41), limit: segment.len() as u64 };
+    let batches = [1, 2, 1].map(|version| {
+        let Step::Batch { batch, .. } = walk.step(&segment, 0) else { panic!("no batch") };
+        assert_eq!(batch.bytes()[4], version);
+        batch
+    });
+    assert!(matches!(walk.step(&segment, 0), Step::End { .. }));
+    assert_eq!(batches, mixed_batches());
+    let [_, annotated, _] = &batches;
+    let entries: Vec<_> = annotated.record_refs().map(|record| annotated.entry(&record)).collect();
+    assert_eq!(entries, example_entries());
+    let headers: Vec<_> = entries[0].headers.iter().collect();
+    assert_eq!(headers, [(&b"trace"[..], Some(&b"a"[..])), (b"trace", None), (b"", Some(b""))]);
+}
+
 /// A volume of this version as a killed broker leaves it: two logs, one rolled, pieces only in the commit file, a truncation.
 fn example_volume() -> felix_runtime::sim::DiskImage {
     let mut world = World::empty(77);
@@ -224,6 +277,7 @@ fn a_dumped_volume_loads_as_it_was() {
         for (name, text) in [
             ("v1-volume.txt", text),
             ("v1-segment.txt", to_text(&example_segment())),
+            ("v2-batch-segment.txt", to_text(&segment_of(&mixed_batches()))),
             ("v1-slot.txt", to_text(&example_slot(None))),
             ("v2-slot.txt", to_text(&example_slot(Some(REPLICA)))),
         ] {
