@@ -220,9 +220,13 @@ pub struct BatchRow {
     /// Where it begins in the segment.
     pub byte: u64,
     pub bytes: u64,
+    pub version: u8,
     pub kind: BatchKind,
     pub base: Offset,
     pub count: u32,
+    /// Records with a key, and headers in all records.
+    pub keys: usize,
+    pub headers: usize,
     pub generation: Generation,
     pub lineage: Lineage,
     pub durable_end: Offset,

@@ -33,6 +33,7 @@ pub use cut::{CutError, CutPoint};
 pub use pieces::{Piece, PieceId, RunBytes, RunId};
 pub use plan::{FilePlan, ReadPlan};
 pub use segments::{HeadState, OpenSegment, Sealed};
+pub(crate) use sidecars::Extent;
 
 /// What a log is to be like. Kept by whoever opens it, not on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]

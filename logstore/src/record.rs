@@ -97,10 +97,23 @@ pub struct BatchHead {
 }
 
 impl BatchHead {
+    /// The version of its layout.
+    #[must_use]
+    pub fn version(&self) -> u8 {
+        if self.annotated { BATCH_VERSION_ANNOTATED } else { BATCH_VERSION }
+    }
+
     /// One past its last offset.
     #[must_use]
     pub fn end(&self) -> Offset {
         Offset(self.base.0.saturating_add(u64::from(self.count)))
+    }
+
+    /// The event time of one of its records. A record without one counts with its append time.
+    #[must_use]
+    #[inline]
+    pub fn event_time_ms(&self, appended_ms: u64, payload: &[u8]) -> u64 {
+        if self.annotated { Entry::event_time_of(payload).unwrap_or(appended_ms) } else { appended_ms }
     }
 }
 
@@ -147,6 +160,12 @@ impl Batch {
     #[must_use]
     pub fn entry<'r>(&self, record: &RecordRef<'r>) -> Entry<'r> {
         Entry::stored(record.payload, self.head.annotated)
+    }
+
+    /// The offset and [event time](BatchHead::event_time_ms) of each record.
+    pub fn event_times(&self) -> impl Iterator<Item = (Offset, u64)> {
+        self.record_refs()
+            .map(|record| (record.offset, self.head.event_time_ms(record.timestamp_ms, record.payload)))
     }
 
     /// Checks `bytes`, which may go on behind the batch, and takes the batch out of them.

@@ -1,6 +1,7 @@
 //! Maps the index files of sealed segments for reads, and rebuilds missing ones. Scope: part of [`Engine`].
 //! Owns: a bounded cache of mappings, and the one rebuild in progress.
-//! Invariants: a read never waits for a rebuild, and only a read that had to search starts one. Sequential reads map nothing.
+//! Invariants: a read never waits for a rebuild, and only a read that had to search starts one. Sequential reads map nothing,
+//! unless they search by event time.
 //! Not here: searching without an index (`seek`), writing the files (`sidecars`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use super::stop::Closing;
 use super::{Engine, LogId, seek};
 use crate::id::SegmentSeq;
 use crate::limits::{BLOCK, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
-use crate::log::FilePlan;
+use crate::log::{Extent, FilePlan};
 use crate::names;
 use crate::script::Desk;
 use crate::segment::index::{Entries, Index, entry_bytes_max};
@@ -37,6 +38,8 @@ pub(super) struct Indexes {
     unusable: BTreeSet<Key>,
     /// Segments for which a rebuild was started. It is tried once, because the segment may be damaged.
     attempted: BTreeSet<Key>,
+    /// Segments whose next read should load or rebuild the index, for a search by event time.
+    wanted: BTreeSet<Key>,
     /// The rebuild, between its steps.
     rebuild: Option<Box<Rebuild>>,
     scanning: bool,
@@ -55,11 +58,20 @@ impl Indexes {
         self.mapped.retain(|key, _| keep(key));
         self.unusable.retain(keep);
         self.attempted.retain(keep);
+        self.wanted.retain(keep);
         self.rebuild.take_if(|rebuild| !keep(&(rebuild.log, rebuild.plan.segment)));
     }
 
     pub fn is_mapped(&self, key: Key) -> bool {
         self.mapped.contains_key(&key)
+    }
+
+    /// The complete index of a segment, if it is in memory.
+    fn entries<'a>(&'a self, log: LogId, extent: &Extent<'a>) -> Option<Entries<'a>> {
+        match extent.index.is_complete() {
+            true => Some(extent.index.entries()),
+            false => Some(Entries::from_bytes(&self.mapped.get(&(log, extent.seq))?.entries)),
+        }
     }
 
     /// Stops using the index file of a segment.
@@ -129,7 +141,8 @@ impl Rebuild {
         }
         let places = page.seen.iter().filter(|(base, _)| *base >= self.plan.wanted);
         for (batch, (base, byte)) in page.batches.iter().zip(places) {
-            self.index.push(*base, *byte, self.newest_ms);
+            let event_ms = batch.event_times().map(|(_, time)| time).max().unwrap_or(0);
+            self.index.push(*base, *byte, self.newest_ms, event_ms);
             let times = batch.record_refs().map(|record| record.timestamp_ms);
             self.newest_ms = times.fold(self.newest_ms.max(batch.head().timestamp_ms), u64::max);
         }
@@ -145,16 +158,35 @@ impl Engine {
     #[must_use]
     pub fn locate_time(&self, log: LogId, offset: Offset, at_ms: u64) -> Option<Range<Offset>> {
         let extent = self.log(log)?.extents().find(|extent| extent.end > offset)?;
-        let entries = match extent.index.is_complete() {
-            true => extent.index.entries(),
-            false => Entries::from_bytes(&self.indexes.mapped.get(&(log, extent.seq))?.entries),
-        };
-        Some(entries.locate_time(at_ms))
+        Some(self.indexes.entries(log, &extent)?.locate_time(at_ms))
+    }
+
+    /// Where to continue a scan of `range` for the first event time at or after `at_ms`. With `newest`, the scan wants
+    /// only the largest such time. If an index is not in memory, the next read of its segment loads it.
+    pub fn skip_event_times(&mut self, log: LogId, range: Range<Offset>, at_ms: u64, newest: bool) -> Offset {
+        let Some(shard) = self.logs.get(&log) else { return range.start };
+        let mut from = range.start;
+        for extent in shard.log.extents().skip_while(|extent| extent.end <= range.start) {
+            if extent.index.is_all_before(at_ms) {
+                from = extent.end;
+                continue;
+            }
+            let Some(entries) = self.indexes.entries(log, &extent) else {
+                self.indexes.wanted.insert((log, extent.seq));
+                break;
+            };
+            // If the newest time first occurs before `from`, perhaps in a trimmed record, this skips nothing.
+            let newest_ms = entries.newest_event_time(range.end.min(extent.end)).filter(|_| newest);
+            from = from.max(entries.skip_event_times(at_ms.max(newest_ms.unwrap_or(0))).min(extent.end));
+            break;
+        }
+        from
     }
 
     /// Narrows `plan` with a mapped index, or returns the file that the read should map first.
     pub(super) fn consult_index(&mut self, log: LogId, plan: &mut FilePlan) -> Option<IndexFile> {
-        if plan.hint.0 == plan.wanted {
+        let by_time = self.indexes.wanted.remove(&(log, plan.segment));
+        if plan.hint.0 == plan.wanted && !by_time {
             return None;
         }
         let (indexes, segment) = (&mut self.indexes, plan.segment);
@@ -173,7 +205,8 @@ impl Engine {
             return Some(IndexFile { path, end: end.offset });
         }
         let free = indexes.rebuild.is_none() && !indexes.scanning;
-        let wanted = end.byte >= INDEXED_BYTES_MIN && !seek::is_near(plan) && !machine.has_runs_of(segment);
+        let searches = by_time || !seek::is_near(plan);
+        let wanted = end.byte >= INDEXED_BYTES_MIN && searches && !machine.has_runs_of(segment);
         if free && wanted && indexes.attempted.insert((log, segment)) {
             let plan = FilePlan { hint: (base, BLOCK), wanted: base, limit: end.offset, file: None, ..*plan };
             let path = names::segment(self.config.volume, machine.key(), segment);

@@ -234,7 +234,11 @@ impl<'a> Segment<'a> {
         self.row.end = head.end();
         self.row.end_byte = byte + bytes;
         self.row.newest_ms = self.row.newest_ms.max(newest).max(head.timestamp_ms);
+        let entries = || batch.record_refs().map(|record| batch.entry(&record));
         sink.batch(BatchRow {
+            version: head.version(),
+            keys: entries().filter(|entry| entry.key.is_some()).count(),
+            headers: entries().map(|entry| entry.headers.iter().count()).sum(),
             key: self.picture.key,
             segment: self.head.seq,
             byte,

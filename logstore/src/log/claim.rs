@@ -135,9 +135,10 @@ impl Log {
         assert_eq!(claim.base, self.appended, "claims are appended in order");
         let head = self.head_of(&claim, meta);
         let mut encoder = Encoder::new(head, claim.epoch, claim.payload_bytes);
-        let mut newest_ms = meta.timestamp_ms;
+        let (mut newest_ms, mut event_ms) = (meta.timestamp_ms, 0);
         for (timestamp_ms, payload) in records {
             newest_ms = newest_ms.max(timestamp_ms);
+            event_ms = event_ms.max(head.event_time_ms(timestamp_ms, payload));
             encoder.push(timestamp_ms, payload);
         }
         let (batch, blocks) = encoder.finish_blocks();
@@ -147,7 +148,7 @@ impl Log {
             // Claimed before the log stopped: it will never settle.
             return batch;
         }
-        self.queue(&claim, Waiting::Whole(batch.clone()), blocks, newest_ms);
+        self.queue(&claim, Waiting::Whole(batch.clone()), blocks, newest_ms, event_ms);
         batch
     }
 
@@ -162,7 +163,8 @@ impl Log {
         assert_eq!((claim.count.get(), encoder.encoded_len()), (1, claim.len), "a batch has what it claimed");
         self.appended = head.end();
         if self.stop.is_none() {
-            self.queue(&claim, Waiting::Grows(encoder), None, meta.timestamp_ms);
+            let event_ms = head.event_time_ms(meta.timestamp_ms, payload);
+            self.queue(&claim, Waiting::Grows(encoder), None, meta.timestamp_ms, event_ms);
         }
     }
 
@@ -175,6 +177,7 @@ impl Log {
         let Waiting::Grows(encoder) = &mut last.batch else { return None };
         encoder.grow(meta.timestamp_ms, payload);
         last.newest_ms = last.newest_ms.max(meta.timestamp_ms);
+        last.event_ms = last.event_ms.max(encoder.head().event_time_ms(meta.timestamp_ms, payload));
         segment.pending_bytes += growth as u64;
         self.memory_bytes += growth;
         let at = self.claimed;
@@ -213,9 +216,9 @@ impl Log {
         }
     }
 
-    fn queue(&mut self, claim: &Claim, batch: Waiting, blocks: Option<Bytes>, newest_ms: u64) {
+    fn queue(&mut self, claim: &Claim, batch: Waiting, blocks: Option<Bytes>, newest_ms: u64, event_ms: u64) {
         self.unstamped += 1;
         self.memory_bytes += claim.len;
-        self.pending.push_back(Pending { batch, blocks, segment: claim.segment, newest_ms });
+        self.pending.push_back(Pending { batch, blocks, segment: claim.segment, newest_ms, event_ms });
     }
 }

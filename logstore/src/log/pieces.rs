@@ -24,6 +24,8 @@ pub(super) struct Pending {
     pub blocks: Option<Bytes>,
     pub segment: SegmentSeq,
     pub newest_ms: u64,
+    /// The newest event time of its records.
+    pub event_ms: u64,
 }
 
 /// The bytes of a batch that waits.
@@ -197,7 +199,7 @@ impl Log {
         let mut byte = place.byte;
         for pending in self.pending.drain(..count) {
             let batch = pending.batch.finish();
-            front.index.push(batch.head().base, byte, front.newest_ms);
+            front.index.push(batch.head().base, byte, front.newest_ms, pending.event_ms);
             byte += batch.bytes().len() as u64;
             front.newest_ms = front.newest_ms.max(pending.newest_ms);
             batches.push(batch);

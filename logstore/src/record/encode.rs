@@ -7,8 +7,7 @@ use felix_runtime::file::BLOCK_BYTES;
 use smallvec::SmallVec;
 
 use super::{
-    BATCH_HEAD_BYTES, BATCH_MAGIC, BATCH_VERSION, BATCH_VERSION_ANNOTATED, Batch, BatchHead, CHECKSUM_AT,
-    RECORD_HEAD_BYTES, encoded_len, flag,
+    BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchHead, CHECKSUM_AT, RECORD_HEAD_BYTES, encoded_len, flag,
 };
 use crate::checksum::{Epoch, extend};
 use crate::field::{Writer, patch_u32};
@@ -157,7 +156,7 @@ fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Ve
     let mut out = Vec::with_capacity(BATCH_HEAD_BYTES);
     Writer::new(&mut out)
         .bytes(&BATCH_MAGIC)
-        .u8(if head.annotated { BATCH_VERSION_ANNOTATED } else { BATCH_VERSION })
+        .u8(head.version())
         .u8(head.kind.code())
         .u16(flags)
         .u32(total as u32)

@@ -89,7 +89,8 @@ fn a_later_version_flag_or_codec_is_named() {
         bytes[at] = value;
         decode(&bytes, EPOCH)
     };
-    assert_eq!(with(4, 2), Err(BatchFault::Version(2)));
+    assert_eq!(with(4, 2), Err(BatchFault::Checksum));
+    assert_eq!(with(4, 3), Err(BatchFault::Version(3)));
     assert_eq!(with(5, 77), Err(BatchFault::Unsupported("a kind")));
     assert_eq!(with(7, 1), Err(BatchFault::Unsupported("a flag or codec")));
 }

@@ -10,12 +10,12 @@ use felix_wire::id::Offset;
 
 use crate::limits::{BLOCK, INDEX_SPACING};
 
-/// Four little-endian words: a batch's base offset, its position, the newest append time before it in the segment, and a
-/// word reserved for the newest event time (written as 0, ignored when read).
+/// Four little-endian words: a batch's base offset, its position, the newest append time before it in the segment, and the
+/// newest event time before it. The last word is at least 1, because 0 means unknown.
 type Entry = [[u8; 8]; 4];
 
-fn entry(base: Offset, byte: u64, before_ms: u64) -> Entry {
-    [base.0, byte, before_ms, 0].map(u64::to_le_bytes)
+fn entry(base: Offset, byte: u64, before_ms: u64, event_ms: u64) -> Entry {
+    [base.0, byte, before_ms, event_ms].map(u64::to_le_bytes)
 }
 
 fn base_of([base, ..]: &Entry) -> Offset {
@@ -28,6 +28,14 @@ fn byte_of([_, byte, ..]: &Entry) -> u64 {
 
 fn time_of([_, _, before_ms, _]: &Entry) -> u64 {
     u64::from_le_bytes(*before_ms)
+}
+
+/// No record before the entry has a later event time than this.
+fn event_time_of([.., event_ms]: &Entry) -> u64 {
+    match u64::from_le_bytes(*event_ms) {
+        0 => u64::MAX,
+        known => known,
+    }
 }
 
 /// The most bytes that the entries of a segment of `segment_bytes` take.
@@ -78,6 +86,18 @@ impl<'a> Entries<'a> {
         let (before, after) = self.around(|entry| time_of(entry) < at_ms);
         before.map_or(Offset(0), base_of)..after.map_or(Offset(u64::MAX), base_of)
     }
+
+    /// An offset below which every record of the segment has an event time before `at_ms`.
+    #[must_use]
+    pub fn skip_event_times(self, at_ms: u64) -> Offset {
+        self.around(|entry| event_time_of(entry) < at_ms).0.map_or(Offset(0), base_of)
+    }
+
+    /// The newest event time among the records before the last indexed batch that starts at or below `end`.
+    #[must_use]
+    pub fn newest_event_time(self, end: Offset) -> Option<u64> {
+        self.around(|entry| base_of(entry) <= end).0.map(event_time_of).filter(|time| *time != u64::MAX)
+    }
 }
 
 /// An index in the heap, with one entry per [`INDEX_SPACING`] bytes. The default is a partial index, which reads fill in.
@@ -85,13 +105,15 @@ impl<'a> Entries<'a> {
 pub struct Index {
     entries: Vec<Entry>,
     complete: bool,
+    /// No record of the segment has a later event time. It is known once the index has been complete.
+    event_ms_max: Option<u64>,
 }
 
 impl Index {
     /// An index that gets every batch of its segment through [`Index::push`].
     #[must_use]
     pub fn complete() -> Index {
-        Index { entries: Vec::new(), complete: true }
+        Index { entries: Vec::new(), complete: true, event_ms_max: Some(0) }
     }
 
     #[must_use]
@@ -104,11 +126,19 @@ impl Index {
         Entries(&self.entries)
     }
 
-    /// Adds the segment's next batch. `before_ms` is the newest append time of the batches before it.
-    pub fn push(&mut self, base: Offset, byte: u64, before_ms: u64) {
+    /// Whether every record of the segment is known to have an event time before `at_ms`.
+    #[must_use]
+    pub fn is_all_before(&self, at_ms: u64) -> bool {
+        self.event_ms_max.is_some_and(|max| max < at_ms)
+    }
+
+    /// Adds the segment's next batch. `before_ms` is the newest append time of the batches before it, and `event_ms` is
+    /// the newest event time in the batch itself.
+    pub fn push(&mut self, base: Offset, byte: u64, before_ms: u64, event_ms: u64) {
         if self.entries.last().is_none_or(|last| byte >= byte_of(last) + INDEX_SPACING) {
-            self.entries.push(entry(base, byte, before_ms));
+            self.entries.push(entry(base, byte, before_ms, self.event_ms_max.map_or(0, |max| max.max(1))));
         }
+        self.event_ms_max = self.event_ms_max.map(|max| max.max(event_ms));
     }
 
     /// Adds a batch that a read passed to a partial index, if it is far enough from its neighbors.
@@ -118,7 +148,7 @@ impl Index {
         let far_before = before.last().is_none_or(|entry| byte >= byte_of(entry) + INDEX_SPACING);
         let far_after = after.first().is_none_or(|entry| byte_of(entry) >= byte + INDEX_SPACING);
         if far_before && far_after && !self.complete {
-            self.entries.insert(at, entry(base, byte, 0));
+            self.entries.insert(at, entry(base, byte, 0, 0));
         }
     }
 
@@ -136,7 +166,7 @@ impl Index {
 
     /// Frees all entries, which leaves a partial index.
     pub fn clear(&mut self) {
-        *self = Index::default();
+        *self = Index { event_ms_max: self.event_ms_max, ..Index::default() };
     }
 
     /// Removes the entries at or after `offset`.

@@ -94,14 +94,27 @@ fn golden_sidecars_round_trip_and_any_change_invalidates_them() {
             assert_eq!(Contents::decode(&file.slice(..at), kind, epoch), None, "length {at}");
         }
         if kind == Kind::Index {
-            let mut index = Index::complete();
-            index.push(Offset(41), 4_096, 0);
-            index.push(Offset(45), 8_192, 5);
-            index.push(Offset(50), 69_632, 1_700_000_000_000);
-            assert_eq!(index.entries().as_bytes(), contents.body);
-            assert_eq!(Entries::from_bytes(&contents.body).locate_time(6), Offset(41)..Offset(50));
+            let entries = Entries::from_bytes(&contents.body);
+            assert_eq!(entries.locate(Offset(55), Offset(41)), (Offset(50), 69_632));
+            assert_eq!(entries.locate_time(6), Offset(41)..Offset(50));
+            // This file has no event times, so a search by event time skips nothing.
+            assert_eq!(entries.skip_event_times(u64::MAX), Offset(0));
+            assert_eq!(entries.newest_event_time(Offset(60)), None);
         }
     }
+}
+
+#[test]
+fn an_index_entry_has_the_newest_append_time_and_event_time_before_it() {
+    let mut index = Index::complete();
+    index.push(Offset(41), 4_096, 0, 900);
+    index.push(Offset(45), 8_192, 5, 300);
+    index.push(Offset(50), 69_632, 7, 950);
+    let words: [u64; 8] = [41, 4_096, 0, 1, 50, 69_632, 7, 900];
+    assert_eq!(index.entries().as_bytes(), words.map(u64::to_le_bytes).as_flattened());
+    assert_eq!([900, 901].map(|at_ms| index.entries().skip_event_times(at_ms)), [Offset(41), Offset(50)]);
+    index.clear();
+    assert_eq!([950, 951].map(|at_ms| index.is_all_before(at_ms)), [false, true]);
 }
 
 #[test]

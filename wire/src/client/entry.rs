@@ -66,6 +66,14 @@ impl<'a> Entry<'a> {
         (entry.value.is_some() || rest.is_empty()).then_some(entry)
     }
 
+    /// The event time of a valid entry, without decoding the rest.
+    #[must_use]
+    #[inline]
+    pub fn event_time_of(bytes: &[u8]) -> Option<u64> {
+        let &[attributes, time @ ..] = bytes.first_chunk::<9>()?;
+        (attributes & EVENT_TIME != 0).then(|| u64::from_le_bytes(time))
+    }
+
     /// The bytes that `encode` writes.
     #[must_use]
     #[inline]

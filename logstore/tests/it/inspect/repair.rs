@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use felix_logstore::commit::VoterState;
 use felix_logstore::repair::{self, RepairError, Repaired};
+use felix_wire::client::{Entry, Headers};
 
 use super::*;
 
@@ -250,4 +251,40 @@ fn a_backup_with_a_merged_segment_and_its_originals_loses_nothing() {
     let mut world = start(&dir);
     let restored = world.read_log(world.engine.find(LOG).unwrap()).unwrap();
     assert!(restored.iter().take(70).eq(&records));
+}
+
+#[test]
+fn record_metadata_survives_replay_merging_and_repair_and_is_counted() {
+    let mut headers = Vec::new();
+    (0..3).for_each(|_| Headers::push(&mut headers, b"name", None));
+    let entry = Entry { key: Some(b"key"), headers: Headers::decode(&headers).unwrap(), ..Entry::default() };
+    let mut encoded = Vec::new();
+    entry.encode(&mut encoded);
+    let mut world = World::empty(1);
+    let log = world.create(LOG, Fsync::OnCommit);
+    for offset in 0..70 {
+        world.engine.roll(log);
+        world.publish_as(log, &[encoded.clone()], offset % 2 == 1);
+        world.settle(log);
+    }
+    world.disk.sim().kill();
+    let dir = Dir::of(&World::start(world.disk, 1).close().sim().image());
+    assert!(fs::read_dir(log_dir(&dir)).unwrap().count() < 5, "it was merged");
+    let options = Options { batches: Some(BatchRange { from: Offset(0), limit: 2 }), ..Options::default() };
+    let rows = inspect(&dir.0, &options).unwrap().batches;
+    assert_eq!(
+        rows.iter().map(|row| (row.version, row.keys, row.headers)).collect::<Vec<_>>(),
+        [(1, 0, 0), (2, 1, 3)]
+    );
+
+    let (segment, byte) = find(&dir, 11);
+    flip(&segment, byte);
+    assert_eq!(run(&dir, false).unwrap().logs[0].lost, [Offset(11)..Offset(12)]);
+    let mut world = start(&dir);
+    let log = world.engine.find(LOG).unwrap();
+    for offset in (0..70).filter(|offset| *offset != 11) {
+        let batch = &world.read(log, Offset(offset), 1).unwrap()[0];
+        let expected = if offset % 2 == 1 { entry } else { Entry::plain(&encoded) };
+        assert_eq!(batch.entry(&batch.record_refs().next().unwrap()), expected, "offset {offset}");
+    }
 }

@@ -238,6 +238,11 @@ impl World {
 
     /// Publishes one batch, waiting for room.
     pub fn publish(&mut self, log: LogId, payloads: &[Vec<u8>]) -> Offset {
+        self.publish_as(log, payloads, false)
+    }
+
+    /// Like `publish`. With `annotated`, the payloads are encoded entries.
+    pub fn publish_as(&mut self, log: LogId, payloads: &[Vec<u8>], annotated: bool) -> Offset {
         let bytes = payloads.iter().map(Vec::len).sum();
         let count = NonZeroU32::new(payloads.len() as u32).expect("records");
         for _ in 0..100_000 {
@@ -248,7 +253,7 @@ impl World {
                         generation: Generation(1),
                         timestamp_ms: 1_000,
                         producer: None,
-                        annotated: false,
+                        annotated,
                     };
                     let records = payloads.iter().map(|payload| (1_000, payload.as_slice()));
                     self.engine.append(log, claim, meta, records).expect("the log is there");
