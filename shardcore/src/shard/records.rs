@@ -5,6 +5,7 @@
 //! reads see only committed records.
 //! Not here: plain publishes (`super`), waiting writes (`log`), what a commit does to keys (`projection::commit`).
 
+mod event_time;
 mod fetch;
 mod page;
 mod state;
@@ -34,6 +35,7 @@ use crate::id::Requester;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
 use crate::store::{PageFor, PageReader};
+use event_time::EventTimeRead;
 use fetch::FetchRead;
 use page::PageRead;
 use state::{Looked, ShardState, StateRead};
@@ -57,6 +59,7 @@ enum What {
     Page(PageRead),
     Fetch(FetchRead),
     Time(TimeRead),
+    EventTime(EventTimeRead),
     Count(CountRead),
     State(StateRead),
 }
@@ -112,6 +115,9 @@ impl Shard {
             StreamRequest::State { .. } => self.read_state(requester, request, cx),
             StreamRequest::Read { .. } => self.read_records(requester, request, cx),
             StreamRequest::TimeOf { .. } => self.find_time(requester, request, cx),
+            StreamRequest::EventTimeOf { .. } | StreamRequest::NewestEventTime => {
+                self.find_event_time(requester, request, cx)
+            }
         }
     }
 
@@ -299,6 +305,7 @@ impl Shard {
                 true => time.step(),
                 false => time.take(read, end),
             },
+            What::EventTime(search) => search.take(read, cx),
             What::State(key) => key.take(read, &mut requests.state),
         };
         self.go_on(slot, step, cx);

@@ -95,6 +95,12 @@ pub enum StreamRequest {
     TimeOf {
         at_ms: u64,
     },
+    /// The first record whose event time, or else append time, is `at_ms` or later.
+    EventTimeOf {
+        at_ms: u64,
+    },
+    /// The first record with the largest such time.
+    NewestEventTime,
     /// Where the records begin and end.
     Ends,
     /// The shard's offsets and size, and a count of the records in `from..end`.
@@ -328,6 +334,8 @@ impl StreamRequest {
             StreamRequest::State { key } => key.len(),
             StreamRequest::Read { .. }
             | StreamRequest::TimeOf { .. }
+            | StreamRequest::EventTimeOf { .. }
+            | StreamRequest::NewestEventTime
             | StreamRequest::Ends
             | StreamRequest::Fetch(_)
             | StreamRequest::Stats { .. }
@@ -389,6 +397,8 @@ pub enum Reply {
     },
     /// Where a time begins, if anything was appended then or later.
     TimeOf(Option<Offset>),
+    /// The offset and time of the record that a search by event time found.
+    EventTime(Option<(Offset, u64)>),
     /// The offset asked for is below what is held (`available` is the oldest) or above (`available` is the end).
     Cursor {
         too_old: bool,

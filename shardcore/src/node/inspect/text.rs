@@ -158,8 +158,21 @@ fn segments(report: &Report, out: &mut String) {
 }
 
 fn batches(report: &Report, out: &mut String) {
-    let header =
-        ["shard", "segment", "byte", "kind", "base", "count", "bytes", "time (ms)", "producer", "sequence"];
+    let header = [
+        "shard",
+        "segment",
+        "byte",
+        "kind",
+        "base",
+        "count",
+        "bytes",
+        "time (ms)",
+        "producer",
+        "sequence",
+        "version",
+        "keys",
+        "headers",
+    ];
     let rows = report.batches.iter().map(|row| {
         let producer = row.producer.map(|(producer, _)| format!("{:x}", producer.0));
         let sequence = row.producer.map(|(_, sequence)| sequence.0.to_string());
@@ -174,6 +187,9 @@ fn batches(report: &Report, out: &mut String) {
             row.timestamp_ms.to_string(),
             producer.unwrap_or("-".to_owned()),
             sequence.unwrap_or("-".to_owned()),
+            row.version.to_string(),
+            row.keys.to_string(),
+            row.headers.to_string(),
         ]
     });
     table(out, &header, rows.collect());

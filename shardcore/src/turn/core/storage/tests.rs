@@ -3,6 +3,7 @@
 mod caches;
 mod compaction;
 mod confirm;
+mod event_times;
 mod groups;
 mod leases;
 mod loading;
