@@ -21,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The special timestamps.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
+const NEWEST_TIMESTAMP: i64 = -3;
 
 struct Part {
     topic: usize,
@@ -43,13 +44,14 @@ pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_
             let timestamp = wanted.timestamp;
             let error = match partition(&route, wanted.partition_index).map(|place| *place.get()) {
                 Err(error) => error,
-                Ok(place) if timestamp < EARLIEST || !seen.insert(place.shard) => {
+                Ok(place) if timestamp < NEWEST_TIMESTAMP || !seen.insert(place.shard) => {
                     ResponseError::InvalidRequest
                 }
                 Ok(place) => {
                     let request = match timestamp {
                         LATEST | EARLIEST => StreamRequest::Ends,
-                        at_ms => StreamRequest::TimeOf { at_ms: at_ms.cast_unsigned() },
+                        NEWEST_TIMESTAMP => StreamRequest::NewestEventTime,
+                        at_ms => StreamRequest::EventTimeOf { at_ms: at_ms.cast_unsigned() },
                     };
                     cx.ask(parts.len(), &place, Request::Stream(Box::new(request)));
                     parts.push(Part { topic: t, partition: p, place, timestamp });
@@ -75,11 +77,15 @@ impl Work for Listing {
         match outcome {
             Outcome::Reply(Reply::Ends { start, end }) if timestamp == EARLIEST && start < end => {
                 response.offset = start.0.cast_signed();
-                cx.ask(part, &place, Request::Stream(Box::new(StreamRequest::TimeOf { at_ms: 0 })));
+                cx.ask(part, &place, Request::Stream(Box::new(StreamRequest::EventTimeOf { at_ms: 0 })));
             }
             Outcome::Reply(Reply::Ends { start, end }) => response.offset = start.max(end).0.cast_signed(),
-            Outcome::Reply(Reply::TimeOf(Some(offset))) => response.offset = offset.0.cast_signed(),
-            Outcome::Reply(Reply::TimeOf(None)) => {}
+            Outcome::Reply(Reply::EventTime(Some((offset, at_ms)))) => {
+                response.offset = offset.0.cast_signed();
+                response.timestamp =
+                    if timestamp == EARLIEST { -1 } else { at_ms.try_into().unwrap_or(i64::MAX) };
+            }
+            Outcome::Reply(Reply::EventTime(None)) => {}
             // The start of the log is still a valid offset.
             _ if response.offset >= 0 => {}
             failure => response.error_code = errors::of_read(&failure).code(),

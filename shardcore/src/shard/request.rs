@@ -75,44 +75,24 @@ pub enum StreamRequest {
         number: Option<(ProducerId, Sequence)>,
     },
     /// A publish when the next offset is `expected`.
-    PublishIf {
-        records: Records,
-        expected: Offset,
-    },
+    PublishIf { records: Records, expected: Offset },
     /// A key of the state that commits have put.
-    State {
-        key: Bytes,
-    },
+    State { key: Bytes },
     /// Records from `from` on, in front of `end`.
-    Read {
-        from: Offset,
-        end: Option<Offset>,
-        records_max: usize,
-        bytes_max: usize,
-        record_bytes_max: usize,
-    },
+    Read { from: Offset, end: Option<Offset>, records_max: usize, bytes_max: usize, record_bytes_max: usize },
     /// The first record that was appended then or later; milliseconds since 1970.
-    TimeOf {
-        at_ms: u64,
-    },
+    TimeOf { at_ms: u64 },
     /// The first record whose event time, or else append time, is `at_ms` or later.
-    EventTimeOf {
-        at_ms: u64,
-    },
+    EventTimeOf { at_ms: u64 },
     /// The first record with the largest such time.
     NewestEventTime,
     /// Where the records begin and end.
     Ends,
     /// The shard's offsets and size, and a count of the records in `from..end`.
-    Stats {
-        from: Offset,
-        end: Offset,
-        records_max: u64,
-    },
+    Stats { from: Offset, end: Offset, records_max: u64 },
     /// Removes the records below `before`.
-    Trim {
-        before: Offset,
-    },
+    Trim { before: Offset },
+    /// Records for a Kafka client.
     Fetch(Fetch),
 }
 
