@@ -18,7 +18,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
-use crate::projection::producer::{Digest, Numbered, OwnIds, PRODUCERS_MAX, ProducerCore, Verdict};
+use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Strangers, Verdict};
 use crate::store::{NotWritten, NumberRefusal};
 
 /// How far the producers of a shard are known.
@@ -116,12 +116,17 @@ pub struct Numbers {
     state: State,
     /// Of a shard with a log; its end is 0 when nothing is damaged.
     damage: Option<Damage>,
+    strangers: Strangers,
 }
 
 impl Numbers {
     /// Of a shard in memory, where nobody can have published before.
     pub fn in_memory() -> Numbers {
-        Numbers { state: State::Known(Box::new(ProducerCore::new())), damage: None }
+        Numbers {
+            state: State::Known(Box::new(ProducerCore::new())),
+            damage: None,
+            strangers: Strangers::default(),
+        }
     }
 
     /// Of a shard with a log, which has to be loaded. What is below `found_end` was in it before this process gave
@@ -131,7 +136,7 @@ impl Numbers {
             return Numbers::in_memory();
         }
         let damage = Damage { end: Offset(0), found_end, own_ids };
-        Numbers { state: State::Unread, damage: Some(damage) }
+        Numbers { state: State::Unread, damage: Some(damage), strangers: Strangers::default() }
     }
 
     /// Takes the producers that a standby kept current.
@@ -159,9 +164,7 @@ impl Numbers {
         };
         let sent = Numbered::new((producer, sequence), count, || job.content.digest());
         let mut verdict = producers.check(&sent, readable.end);
-        // A Kafka client treats this refusal as fatal, so an idle producer that may have been forgotten can continue.
-        let has_forgotten = readable.start > Offset(0) || producers.producers() >= PRODUCERS_MAX;
-        if verdict == Verdict::Unknown && sent.is_kafka() && has_forgotten {
+        if verdict == Verdict::Unknown && sent.is_kafka() && self.strangers.is_oldest_unacked(&sent) {
             verdict = Verdict::Append;
         }
         // What the shard has can be answered, and so can what is older than that.

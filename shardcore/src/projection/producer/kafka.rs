@@ -1,8 +1,12 @@
-//! Kafka's sequence numbers, packed into the sequence field of a batch. Scope: values.
+//! Kafka's sequence numbers, packed into the sequence field of a batch.
 //! Invariants: bit 63 marks them, which a native producer, counting batches from 0, never reaches. They count records
 //! within an epoch and wrap at 2^31.
 
-use felix_wire::id::Sequence;
+use std::collections::BTreeMap;
+
+use felix_wire::id::{ProducerId, Sequence};
+
+use super::{Numbered, PRODUCERS_MAX};
 
 const MARK: u64 = 1 << 63;
 const NUMBER: u64 = (1 << 31) - 1;
@@ -29,4 +33,27 @@ pub(super) fn epoch_start(sequence: Sequence) -> Sequence {
 /// The sequence `records` later, or earlier if that is negative.
 pub(super) fn advance(sequence: Sequence, records: i64) -> Sequence {
     Sequence(epoch_start(sequence).0 | sequence.0.wrapping_add_signed(records) & NUMBER)
+}
+
+/// Kafka producers that a shard does not know and that did not start at 0, each with the lowest sequence seen.
+///
+/// Such a producer may have been forgotten, or its topic recreated, and a final refusal would kill its client. But its first
+/// batch may also have failed on the way, and accepting a later one would then lose that (KAFKA-15591). So the shard asks
+/// for a retry, which clients start with their oldest unacknowledged batch.
+#[derive(Debug, Default)]
+pub struct Strangers(BTreeMap<ProducerId, Sequence>);
+
+impl Strangers {
+    /// Whether `sent` is the retry of the lowest batch that was refused before.
+    pub fn is_oldest_unacked(&mut self, sent: &Numbered) -> bool {
+        let lowest =
+            self.0.remove(&sent.producer).filter(|lowest| epoch_start(*lowest) == epoch_start(sent.sequence));
+        if lowest != Some(sent.sequence) {
+            if self.0.len() >= PRODUCERS_MAX {
+                self.0.pop_first();
+            }
+            self.0.insert(sent.producer, lowest.map_or(sent.sequence, |lowest| lowest.min(sent.sequence)));
+        }
+        lowest == Some(sent.sequence)
+    }
 }

@@ -21,8 +21,8 @@ use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
 
 pub use digest::Digest;
 use history::{History, Remembered};
+pub use kafka::{Strangers, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
-pub use kafka::{kafka_sequence, native_sequence};
 pub use snapshot::{PRODUCER_BYTES_MAX, SnapshotError};
 
 /// Producers a shard remembers (semantics 2.5).
