@@ -51,8 +51,10 @@ pub enum Flow {
     Open,
     /// The next event tells when to continue.
     Blocked,
-    /// The peer has closed the connection or broken TLS.
+    /// The peer has closed the connection.
     Closed,
+    /// The peer does not speak TLS 1.3, or one side has rejected the other's certificate.
+    TlsFailed,
 }
 
 /// Byte streams, as a state machine sees them. Tests implement it in memory.
@@ -189,9 +191,10 @@ fn without_alpn(tls: &ServerConfig) -> Arc<ServerConfig> {
 fn flow(result: io::Result<Flow>) -> Flow {
     result.unwrap_or_else(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Flow::Blocked,
-        _ => {
-            tracing::debug!(%error, "a TCP connection failed");
-            Flow::Closed
+        io::ErrorKind::InvalidData => {
+            tracing::debug!(%error, "TLS failed");
+            Flow::TlsFailed
         }
+        _ => Flow::Closed,
     })
 }

@@ -129,11 +129,13 @@ apis! {
     DeleteTopics(DeleteTopicsRequest, DeleteTopicsResponse) 1..=5, DELETE_TOPICS;
     InitProducerId(InitProducerIdRequest, InitProducerIdResponse) 0..=4, INIT_PRODUCER_ID;
     DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) 1..=4, DESCRIBE_CONFIGS;
+    AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) 0..=2, REPLACE_CONFIGS;
     SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) 0..=2, SASL_AUTHENTICATE;
     DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) 0..=2, DELETE_GROUPS;
     IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) 0..=1, ALTER_CONFIGS;
     OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) 0..=0, OFFSET_DELETE;
     DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) 0..=1, DESCRIBE_CLUSTER;
+    ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) 0..=1, CONSUMER_HEARTBEAT;
 }
 
 /// Decodes a frame without its 4-byte length. Strings and records share the frame's memory.

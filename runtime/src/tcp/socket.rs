@@ -47,7 +47,9 @@ impl Socket {
         };
         while !received.is_empty() {
             tls.read_tls(&mut received)?;
-            let state = tls.process_new_packets().map_err(io::Error::other)?;
+            let state = tls
+                .process_new_packets()
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             let mut reader = tls.reader();
             while let Ok(plaintext @ [_, ..]) = reader.fill_buf() {
                 let len = plaintext.len();

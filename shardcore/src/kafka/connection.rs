@@ -121,6 +121,10 @@ impl Connection {
             let wanted = self.wanted_bytes();
             let flow = streams.read(self.key, &mut self.input, wanted);
             (self.is_readable, self.at_eof) = (flow == Flow::Open, flow == Flow::Closed);
+            self.close_if(
+                flow == Flow::TlsFailed,
+                "TLS failed; the client must use SASL_SSL with TLS 1.3 and trust the CA",
+            );
         }
         if env.limits.bind_subject && self.login.certificates.is_empty() {
             self.login.certificates = streams.peer_certificates(self.key);

@@ -20,7 +20,10 @@ pub(super) fn of_route(error: RouteError<'_>) -> ResponseError {
 pub(super) fn of_refusal(refusal: &Refusal) -> ResponseError {
     match refusal.number.as_deref() {
         Some(RefusalReason::SequenceReused) => return ResponseError::InvalidProducerEpoch,
-        Some(RefusalReason::NotLeader { .. }) => return ResponseError::NotLeaderOrFollower,
+        // Both make the client retry.
+        Some(RefusalReason::NotLeader { .. } | RefusalReason::UnknownProducer) => {
+            return ResponseError::NotLeaderOrFollower;
+        }
         Some(_) => return ResponseError::OutOfOrderSequenceNumber,
         None => {}
     }
@@ -76,6 +79,8 @@ pub(super) fn first(response: &Response) -> i16 {
         Response::DeleteTopics(all) => (0, first!(all.responses)),
         Response::DescribeConfigs(all) => (0, first!(all.results)),
         Response::IncrementalAlterConfigs(all) => (0, first!(all.responses)),
+        Response::AlterConfigs(all) => (0, first!(all.responses)),
+        Response::ConsumerGroupHeartbeat(one) => (one.error_code, 0),
         Response::JoinGroup(one) => (one.error_code, 0),
         Response::SyncGroup(one) => (one.error_code, 0),
         Response::Heartbeat(one) => (one.error_code, 0),

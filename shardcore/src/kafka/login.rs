@@ -12,7 +12,7 @@ use felix_wire::id::ShardIndex;
 use felix_wire::kafka::messages::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
-use felix_wire::kafka::{Request, ResponseError};
+use felix_wire::kafka::{Request, Response, ResponseError};
 use rustls_pki_types::CertificateDer;
 
 use super::request::Step;
@@ -27,7 +27,7 @@ use crate::snapshot::{FromCore, Keys, StreamRoute};
 
 /// How long a login waits for its tenant's keys.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
-const BAD_TOKEN: &str = "authentication failed: the password must be a valid broker token, and the user its tenant or tenant/namespace";
+const BAD_TOKEN: &str = "authentication failed: the password must be a broker token that has not expired, and the user its tenant or tenant/namespace";
 const QUOTA: &str = "the tenant has reached its connection quota";
 
 #[derive(Clone, Copy)]
@@ -124,7 +124,7 @@ impl Login {
         };
         let failed = ResponseError::SaslAuthenticationFailed;
         let Some(Credentials { tenant, namespace, token }) = parse(mechanism, &request.auth_bytes) else {
-            return refuse(failed, BAD_TOKEN, cx);
+            return refuse_token("its user name, namespace or token is malformed", cx);
         };
         let env = cx.core.env;
         let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
@@ -136,7 +136,12 @@ impl Login {
             {
                 principal
             }
-            Verdict::Accepted(_) | Verdict::Refused { .. } => return refuse(failed, BAD_TOKEN, cx),
+            Verdict::Accepted(_) => return refuse_token("its token is for another client certificate", cx),
+            Verdict::Refused { why: "expired" } => return refuse_token("its token has expired", cx),
+            Verdict::Refused { why: "revoked" } => return refuse_token("its token was revoked", cx),
+            Verdict::Refused { .. } => {
+                return refuse_token("its password is not a broker token of its tenant", cx);
+            }
             Verdict::NeedKeys { kid } if cx.polls(KEYS_WAIT) => {
                 if cx.current.is_first_run {
                     cx.shared.actions.push(Action::Admin(FromCore::NeedKeys { tenant: tenant.into(), kid }));
@@ -195,9 +200,11 @@ impl Client {
     }
 
     /// The topic name of a stream of its tenant, if the client can name it.
-    pub fn topic_name(&self, namespace: &str, stream: &str) -> Option<String> {
+    pub fn topic_name(&self, namespace: &str, stream: &str, env: &Env) -> Option<String> {
+        let is_default = env.limits.kafka.default_namespace.as_deref() == Some(namespace);
         match &self.namespace {
             Some(own) => (**own == *namespace).then(|| stream.to_owned()),
+            None if is_default && !stream.contains('.') => Some(stream.to_owned()),
             None => (!namespace.contains('.')).then(|| format!("{namespace}.{stream}")),
         }
     }
@@ -234,11 +241,18 @@ pub(super) fn partition(
 }
 
 fn refuse(error: ResponseError, why: &'static str, cx: &Cx<'_>) -> Step {
+    Step::Last(refusal(error, why, cx), why)
+}
+
+/// Only the log tells the reasons apart.
+fn refuse_token(why: &'static str, cx: &Cx<'_>) -> Step {
+    Step::Last(refusal(ResponseError::SaslAuthenticationFailed, BAD_TOKEN, cx), why)
+}
+
+fn refusal(error: ResponseError, message: &'static str, cx: &Cx<'_>) -> Box<Response> {
     cx.core.env.counters.add(Counter::AuthRefused, 1);
-    let response = SaslAuthenticateResponse::default()
-        .with_error_code(error.code())
-        .with_error_message(Some(why.into()));
-    Step::Last(Box::new(response.into()), why)
+    let response = SaslAuthenticateResponse::default().with_error_code(error.code());
+    Box::new(response.with_error_message(Some(message.into())).into())
 }
 
 /// Reads the client's message of RFC 4616 or RFC 7628.

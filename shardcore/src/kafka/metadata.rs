@@ -55,8 +55,9 @@ pub(super) fn metadata(request: MetadataRequest, version: i16, client: &Client, 
             let visible = streams.map(|route| &route.name).filter(|name| {
                 client.principal.sees_stream((&name.tenant, &name.namespace, &name.stream), ()).is_ok()
             });
-            let mut names: Vec<_> =
-                visible.filter_map(|name| client.topic_name(&name.namespace, &name.stream)).collect();
+            let mut names: Vec<_> = visible
+                .filter_map(|name| client.topic_name(&name.namespace, &name.stream, cx.core.env))
+                .collect();
             names.sort_unstable();
             names.into_iter().map(|name| TopicName(name.into())).collect()
         }

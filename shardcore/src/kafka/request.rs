@@ -1,7 +1,8 @@
 //! Starts each kind of request, and the states that a request passes through. Scope: functions.
 //! Invariants: only ApiVersions and SASL are served before login.
 
-use felix_wire::kafka::{self, Header, Request, Response};
+use felix_wire::kafka::messages::ConsumerGroupHeartbeatResponse;
+use felix_wire::kafka::{self, Header, Request, Response, ResponseError};
 
 use super::login::Login;
 use super::{Cx, Outcome, fetch, groups, metadata, offsets, produce, topics};
@@ -81,6 +82,13 @@ pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &m
         Request::CreateTopics(request) => topics::create(request, client, cx),
         Request::DeleteTopics(request) => topics::delete(request, client, cx),
         Request::IncrementalAlterConfigs(request) => topics::alter(request, client, cx),
+        Request::AlterConfigs(request) => topics::replace(request, client, cx),
+        // It is advertised only to be refused, because librdkafka would otherwise wait silently.
+        Request::ConsumerGroupHeartbeat(_) => Step::respond(
+            ConsumerGroupHeartbeatResponse::default()
+                .with_error_code(ResponseError::UnsupportedVersion.code())
+                .with_error_message(Some("Felix supports only group.protocol=classic".into())),
+        ),
         Request::DescribeConfigs(request) => topics::describe(request, client, cx),
         Request::FindCoordinator(request) => groups::find_coordinator(request, version, client, cx),
         Request::ListGroups(request) => groups::list(request, header, client, cx),

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Action as Right, Retention, TopicChange, TopicChanged, TopicRequest};
+use felix_wire::control::{
+    Action as Right, NameKind, Retention, TopicChange, TopicChanged, TopicRequest, check_name,
+};
+use felix_wire::input::excerpt;
 use felix_wire::kafka::messages::create_topics_request::CreatableTopic;
 use felix_wire::kafka::messages::create_topics_response::CreatableTopicResult;
 use felix_wire::kafka::messages::delete_topics_response::DeletableTopicResult;
@@ -14,9 +17,10 @@ use felix_wire::kafka::messages::describe_configs_response::{
 use felix_wire::kafka::messages::incremental_alter_configs_request::AlterConfigsResource;
 use felix_wire::kafka::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
 use felix_wire::kafka::messages::{
-    CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
-    DescribeConfigsRequest, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResponse, TopicName,
+    AlterConfigsRequest, AlterConfigsResponse, CreateTopicsRequest, CreateTopicsResponse,
+    DeleteTopicsRequest, DeleteTopicsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, TopicName, alter_configs_request,
+    alter_configs_response,
 };
 use felix_wire::kafka::{Response, ResponseError, StrBytes};
 
@@ -42,6 +46,8 @@ const UNLIMITED: u64 = i64::MAX as u64 / 1_000;
 type Failure = (ResponseError, StrBytes);
 
 struct Topic {
+    /// [`TOPIC`], unless the request names something that cannot be changed.
+    resource_type: i8,
     name: StrBytes,
     /// Its route before the change.
     before: Option<Arc<StreamRoute>>,
@@ -97,30 +103,55 @@ pub(super) fn delete(request: DeleteTopicsRequest, client: &Client, cx: &mut Cx<
 }
 
 pub(super) fn alter(request: IncrementalAlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
-    if request.resources.iter().any(|resource| resource.resource_type != TOPIC) {
-        let refuse = |resource: AlterConfigsResource| {
-            AlterConfigsResourceResponse::default()
-                .with_resource_type(resource.resource_type)
-                .with_resource_name(resource.resource_name)
-                .with_error_code(ResponseError::InvalidRequest.code())
-                .with_error_message(Some("only topics can be configured".into()))
-        };
-        let responses = request.resources.into_iter().map(refuse).collect();
-        return Step::respond(IncrementalAlterConfigsResponse::default().with_responses(responses));
-    }
     let topic = |resource: AlterConfigsResource| {
         let change = alteration(&resource, cx);
-        Topic::new(resource.resource_name, change, request.validate_only, client, cx)
+        Topic::of_resource(
+            resource.resource_type,
+            resource.resource_name,
+            change,
+            request.validate_only,
+            client,
+            cx,
+        )
     };
     Changes::start(request.resources.into_iter().map(topic).collect(), client, |topics| {
         let result = |topic: Topic| {
             let (code, message) = topic.error();
-            let result = AlterConfigsResourceResponse::default().with_resource_type(TOPIC);
+            let result = AlterConfigsResourceResponse::default().with_resource_type(topic.resource_type);
             result.with_resource_name(topic.name).with_error_code(code).with_error_message(message)
         };
         IncrementalAlterConfigsResponse::default()
             .with_responses(topics.into_iter().map(result).collect())
             .into()
+    })
+}
+
+/// The older AlterConfigs, which resets the configs that it does not name.
+pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
+    let topic = |resource: alter_configs_request::AlterConfigsResource| {
+        let mut retention = Retention::default();
+        let applied = resource
+            .configs
+            .iter()
+            .try_for_each(|config| configure(&mut retention, &config.name, config.value.as_deref(), cx));
+        let change = applied.map(|()| TopicChange::Alter { retention, sets_age: true, sets_size: true });
+        Topic::of_resource(
+            resource.resource_type,
+            resource.resource_name,
+            change,
+            request.validate_only,
+            client,
+            cx,
+        )
+    };
+    Changes::start(request.resources.into_iter().map(topic).collect(), client, |topics| {
+        let result = |topic: Topic| {
+            let (code, message) = topic.error();
+            let result = alter_configs_response::AlterConfigsResourceResponse::default()
+                .with_resource_type(topic.resource_type);
+            result.with_resource_name(topic.name).with_error_code(code).with_error_message(message)
+        };
+        AlterConfigsResponse::default().with_responses(topics.into_iter().map(result).collect()).into()
     })
 }
 
@@ -215,10 +246,11 @@ fn configure(retention: &mut Retention, name: &str, value: Option<&str>, cx: &Cx
         "retention.bytes" => retention.max_size_bytes = limit(1, default.bytes)?,
         "cleanup.policy" if value.is_none_or(|policy| policy == "delete") => {}
         _ => {
+            let config = excerpt(&format!("{name}={}", value.unwrap_or_default()));
             let message = format!(
-                "Felix supports only retention.ms, retention.bytes and cleanup.policy=delete, not {name:.80?}"
+                "Felix supports only retention.ms, retention.bytes and cleanup.policy=delete, not {config}"
             );
-            return Err((ResponseError::InvalidConfig, message.chars().take(200).collect::<String>().into()));
+            return Err((ResponseError::InvalidConfig, message.into()));
         }
     }
     Ok(())
@@ -241,6 +273,9 @@ impl Topic {
             (_, Err(error @ ResponseError::TopicAuthorizationFailed)) => {
                 Err((*error, "the token lacks stream.manage".into()))
             }
+            (Some((.., stream)), Err(_)) if let Err(error) = check_name(NameKind::Stream, stream) => {
+                Err((ResponseError::InvalidTopicException, error.to_string().into()))
+            }
             (Some((tenant, namespace, stream)), _) => change.map(|change| TopicRequest {
                 tenant_id: tenant.to_owned(),
                 namespace: namespace.to_owned(),
@@ -253,7 +288,28 @@ impl Topic {
         let timed_out =
             (ResponseError::RequestTimedOut, "timed out; the change may have been applied".into());
         let outcome = Err(request.as_ref().err().cloned().unwrap_or(timed_out));
-        Topic { name, before: before.ok().map(|route| Arc::clone(route.get())), request, outcome }
+        Topic {
+            resource_type: TOPIC,
+            name,
+            before: before.ok().map(|route| Arc::clone(route.get())),
+            request,
+            outcome,
+        }
+    }
+
+    fn of_resource(
+        resource_type: i8,
+        name: StrBytes,
+        change: Result<TopicChange, Failure>,
+        validate_only: bool,
+        client: &Client,
+        cx: &mut Cx<'_>,
+    ) -> Topic {
+        if resource_type == TOPIC {
+            return Topic::new(name, change, validate_only, client, cx);
+        }
+        let failure = (ResponseError::InvalidRequest, StrBytes::from("only topics can be configured"));
+        Topic { resource_type, name, before: None, request: Err(failure.clone()), outcome: Err(failure) }
     }
 
     fn error(&self) -> (i16, Option<StrBytes>) {
@@ -287,7 +343,7 @@ impl Topic {
 
 impl Changes {
     fn start(mut topics: Vec<Topic>, client: &Client, respond: fn(Vec<Topic>) -> Response) -> Step {
-        dedup_by_key(&mut topics, |topic| topic.name.clone());
+        dedup_by_key(&mut topics, |topic| (topic.resource_type, topic.name.clone()));
         Step::work(Changes {
             topics,
             token: Arc::clone(&client.principal.token),

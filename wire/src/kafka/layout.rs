@@ -75,6 +75,9 @@ pub(super) const DELETE_GROUPS: Layout = &[Strs];
 pub(super) const ALTER_CONFIGS: Layout = &[Array(&[Fixed(1), Str, Array(&[Str, Fixed(1), Str])]), Fixed(1)];
 pub(super) const OFFSET_DELETE: Layout = &[Str, Array(&[Str, Array(&[Fixed(4)])])];
 pub(super) const DESCRIBE_CLUSTER: Layout = &[Fixed(1), Since(1, &[Fixed(1)])];
+pub(super) const REPLACE_CONFIGS: Layout = &[Array(&[Fixed(1), Str, Array(&[Str, Str])]), Fixed(1)];
+pub(super) const CONSUMER_HEARTBEAT: Layout =
+    &[Str, Str, Fixed(4), Str, Str, Fixed(4), Strs, Since(1, &[Str]), Str, Array(&[Fixed(16), Int32s])];
 
 /// Walks the header and body in `frame`. Returns the number of array elements and tagged fields.
 pub(super) fn walk(frame: &[u8], api: &Api, version: i16) -> Result<usize, RequestError> {

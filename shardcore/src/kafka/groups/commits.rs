@@ -110,7 +110,8 @@ impl Commits {
             for ((namespace, stream), stored) in self.streams().zip(self.stored.streams.values()) {
                 let is_shown = asker.may_use(namespace, stream)
                     && incarnation(namespace, stream) == Some(stored.incarnation);
-                if let Some(name) = asker.client.topic_name(namespace, stream).filter(|_| is_shown) {
+                if let Some(name) = asker.client.topic_name(namespace, stream, asker.env).filter(|_| is_shown)
+                {
                     let indexes = stored.offsets.keys().map(|shard| shard.cast_signed());
                     response.topics.push(fetched(TopicName(name.into()), indexes, Ok(Some(stored))));
                 }
