@@ -5,6 +5,7 @@ mod compaction;
 mod confirm;
 mod event_times;
 mod groups;
+mod kafka;
 mod leases;
 mod loading;
 mod returned;
@@ -35,7 +36,9 @@ use crate::session::refusal::Refusal;
 use crate::shard::mail::{
     Bounce, Doubt, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard,
 };
-use crate::snapshot::{CoreLimits, FromCore, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore};
+use crate::snapshot::{
+    CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
+};
 use crate::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
 use crate::turn::core::tests::bare_core;
 use crate::turn::core::{Core, Mail};
@@ -97,7 +100,8 @@ impl World {
     fn over(mut disk: SimDisk, policy: Fsync, boot: u8) -> (World, Vec<LogState>) {
         let (run, logs) = recover(&mut disk, boot);
         let pool = BufPool::new(96 << 20);
-        let limits = Arc::new(CoreLimits { ring_bytes_max: 64 << 10, ..CoreLimits::default() });
+        let kafka = KafkaLimits { buffer_bytes_max: 8 << 20, ..KafkaLimits::default() };
+        let limits = Arc::new(CoreLimits { ring_bytes_max: 64 << 10, kafka, ..CoreLimits::default() });
         let now = disk.now();
         let reservations = Reservations::default();
         let open = |id: u16| {
