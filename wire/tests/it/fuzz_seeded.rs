@@ -6,6 +6,10 @@ use crate::checks;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde_json::Value;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<std::alloc::System> = &INSTRUMENTED_SYSTEM;
 
 const INPUTS_DEFAULT: u64 = 200_000;
 const SEED_DEFAULT: u64 = 0x5eed_f1e1_1c05_0001;
@@ -127,11 +131,15 @@ fn mutate(seeds: &[Vec<u8>], rng: &mut XorShift) -> Vec<u8> {
 }
 
 fn run(check: fn(&[u8]), seeds: &[Vec<u8>]) {
+    run_times(INPUTS_DEFAULT, check, seeds);
+}
+
+fn run_times(inputs: u64, check: fn(&[u8]), seeds: &[Vec<u8>]) {
     assert!(!seeds.is_empty());
     seeds.iter().for_each(|seed| check(seed));
     let seed = number("SEED", SEED_DEFAULT).max(1);
     let mut rng = XorShift(seed);
-    for index in 0..number("FELIX_FUZZ_INPUTS", INPUTS_DEFAULT) {
+    for index in 0..number("FELIX_FUZZ_INPUTS", inputs) {
         let data = mutate(seeds, &mut rng);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| check(&data))) {
             eprintln!("SEED={seed}, input {index}: {}", hex::encode(&data));
@@ -178,4 +186,31 @@ fn any_publish_ack_is_refused_or_survives_being_written() {
 #[test]
 fn any_event_frame_is_refused_or_survives_being_written() {
     run(checks::events, &seeds_with_flag(0x0006));
+}
+
+/// Runs `check`, which may allocate `bytes_max` in total. Only nextest gives a test its own process, and thus an exact count.
+#[cfg(feature = "kafka")]
+fn capped(bytes_max: usize, check: impl FnOnce()) {
+    let region = stats_alloc::Region::new(ALLOCATOR);
+    check();
+    let bytes = region.change().bytes_allocated;
+    assert!(bytes <= bytes_max || std::env::var_os("NEXTEST").is_none(), "{bytes} bytes allocated");
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn any_kafka_request_is_refused_or_decoded_in_proportional_memory() {
+    let seeds: Vec<_> = crate::kafka::requests().into_iter().map(|(frame, _)| frame).collect();
+    run(|data| capped((16 << 10) + 256 * data.len(), || checks::kafka::request(data)), &seeds);
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn any_kafka_batch_is_refused_or_converted_in_bounded_memory() {
+    // Each input is converted twice, and an lz4 decoder takes up to 16 MiB.
+    run_times(
+        INPUTS_DEFAULT / 4,
+        |data| capped(40 << 20, || checks::kafka::batch(data)),
+        &crate::kafka::batches(),
+    );
 }

@@ -3,5 +3,7 @@
 mod binary_messages;
 mod checks;
 mod fuzz_seeded;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod round_trip;
 mod vectors;

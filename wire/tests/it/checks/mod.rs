@@ -3,6 +3,9 @@
 //! call these.
 //! An input for a binary layout is two bytes of flags, then the payload.
 
+#[cfg(feature = "kafka")]
+pub mod kafka;
+
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{BinaryPublish, EventBatch, Form, Message, PublishAck, encode_publish_head};
 use felix_wire::limits::{FRAME_TRUST_BYTES, PRE_AUTH_PAYLOAD_MAX};

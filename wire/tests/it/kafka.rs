@@ -1,0 +1,216 @@
+//! The Kafka request walker and record codec, checked against `kafka-protocol`.
+
+use std::io::Write;
+
+use bytes::Bytes;
+use felix_wire::Offset;
+use felix_wire::client::{Entry, Headers, Records};
+use felix_wire::kafka::messages::*;
+use felix_wire::kafka::{APIS, BatchReader, BatchWriter, RequestError, ResponseError, decode};
+use kafka_protocol::protocol::{Encodable, Request};
+use kafka_protocol::records::RecordBatchDecoder;
+
+use crate::checks::kafka::{convert, seal};
+
+/// Each version of a request, with the number of its array elements. `build` fills every array that the version has.
+fn versions<R: Request>(all: &mut Vec<(Vec<u8>, usize)>, build: impl Fn(i16) -> (R, usize)) {
+    for version in APIS.iter().find(|api| api.key as i16 == R::KEY).unwrap().versions.clone() {
+        let (mut frame, (request, elements)) = (Vec::new(), build(version));
+        let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
+        header.with_client_id(Some("client".into())).encode(&mut frame, R::header_version(version)).unwrap();
+        request.encode(&mut frame, version).unwrap();
+        all.push((frame, elements));
+    }
+}
+
+/// A value with two default elements in each named array, or two elements built the same way.
+macro_rules! filled {
+    ($value:expr $(, $field:ident $(if $present:expr)? $(=> [$($inner:ident),*])?)*) => {{
+        let (mut value, mut count) = ($value, 0);
+        $(if true $(&& $present)? {
+            for _ in 0..2 {
+                value.$field.push(Default::default());
+                $($(value.$field.last_mut().unwrap().$inner.resize_with(2, Default::default); count += 2;)*)?
+                count += 1;
+            }
+        })*
+        (value, count)
+    }};
+}
+
+pub fn requests() -> Vec<(Vec<u8>, usize)> {
+    let mut frames = Vec::new();
+    let all = &mut frames;
+    versions(all, |_| filled!(ProduceRequest::default(), topic_data => [partition_data]));
+    versions(
+        all,
+        |v| filled!(FetchRequest::default(), topics => [partitions], forgotten_topics_data if v >= 7 => [partitions]),
+    );
+    versions(all, |v| (FetchRequest::default().with_cluster_id(Some("tagged".into())), usize::from(v >= 12)));
+    versions(all, |_| filled!(ListOffsetsRequest::default(), topics => [partitions]));
+    versions(all, |_| (MetadataRequest::default().with_topics(Some(vec![Default::default(); 2])), 2));
+    versions(all, |_| filled!(OffsetCommitRequest::default(), topics => [partitions]));
+    let topic = offset_fetch_request::OffsetFetchRequestTopic::default().with_partition_indexes(vec![1, 2]);
+    versions(all, |_| (OffsetFetchRequest::default().with_topics(Some(vec![topic.clone(); 2])), 6));
+    versions(all, |v| filled!(FindCoordinatorRequest::default(), coordinator_keys if v >= 4));
+    versions(all, |_| filled!(JoinGroupRequest::default(), protocols));
+    versions(all, |_| (HeartbeatRequest::default(), 0));
+    versions(all, |v| filled!(LeaveGroupRequest::default(), members if v >= 3));
+    versions(all, |_| filled!(SyncGroupRequest::default(), assignments));
+    versions(all, |_| filled!(DescribeGroupsRequest::default(), groups));
+    versions(all, |v| filled!(ListGroupsRequest::default(), states_filter if v >= 4));
+    versions(all, |_| (SaslHandshakeRequest::default(), 0));
+    versions(all, |_| (ApiVersionsRequest::default(), 0));
+    versions(all, |_| filled!(CreateTopicsRequest::default(), topics => [assignments, configs]));
+    versions(all, |_| filled!(DeleteTopicsRequest::default(), topic_names));
+    versions(all, |_| (InitProducerIdRequest::default(), 0));
+    versions(all, |_| filled!(DescribeConfigsRequest::default(), resources));
+    versions(all, |_| (SaslAuthenticateRequest::default().with_auth_bytes("secret".into()), 0));
+    versions(all, |_| filled!(DeleteGroupsRequest::default(), groups_names));
+    versions(all, |_| filled!(IncrementalAlterConfigsRequest::default(), resources => [configs]));
+    versions(all, |_| filled!(OffsetDeleteRequest::default(), topics => [partitions]));
+    versions(all, |_| filled!(AlterConfigsRequest::default(), resources => [configs]));
+    let heartbeat =
+        ConsumerGroupHeartbeatRequest::default().with_subscribed_topic_names(Some(vec![Default::default()]));
+    versions(all, |_| (heartbeat.clone().with_topic_partitions(Some(vec![Default::default(); 2])), 3));
+    versions(all, |_| (DescribeClusterRequest::default(), 0));
+    frames
+}
+
+#[test]
+fn the_walker_counts_and_ends_where_the_library_does_in_every_version() {
+    let requests = requests();
+    assert!(
+        APIS.iter().all(|api| requests.iter().any(|(frame, _)| frame[..2] == (api.key as i16).to_be_bytes()))
+    );
+    for (frame, elements) in requests {
+        let name = &frame[..4];
+        assert_eq!(decode(frame.clone().into()).map(|decoded| decoded.elements), Ok(elements), "{name:?}");
+        for len in 0..frame.len() {
+            // The library would report a missing field differently.
+            let error = decode(Bytes::copy_from_slice(&frame[..len])).unwrap_err().to_string();
+            assert!(!error.contains("required field"), "{name:?} cut at {len}: {error}");
+        }
+    }
+}
+
+#[test]
+fn impossible_counts_and_unknown_versions_are_refused() {
+    let metadata = |version: u8, count: u32, bytes| {
+        let frame =
+            [&[0, 3, 0, version, 0, 0, 0, 9, 0, 0][..], &count.to_be_bytes(), &vec![0; bytes]].concat();
+        decode(frame.into()).map(|decoded| decoded.elements)
+    };
+    assert_eq!(metadata(1, 100_000, 200_000), Ok(100_000));
+    assert_eq!(
+        metadata(1, 100_001, 200_002),
+        Err(RequestError::Malformed("it has more than 100,000 elements"))
+    );
+    assert_eq!(
+        metadata(1, i32::MAX as u32, 8),
+        Err(RequestError::Malformed("a count exceeds the remaining bytes"))
+    );
+    assert_eq!(
+        metadata(13, 0, 0),
+        Err(RequestError::Unsupported { api_key: 3, version: 13, correlation_id: 9 })
+    );
+}
+
+/// `trace` = `a`, `trace` = null, and an empty name and value.
+const HEADERS: &[u8] = b"\x05\0\0\0trace\x01\0\0\0a\x05\0\0\0trace\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
+
+fn entries() -> [Entry<'static>; 3] {
+    let at = |ms| Entry { event_time_ms: Some(ms), ..Entry::default() };
+    let headers = Headers::decode(HEADERS).unwrap();
+    [
+        Entry { key: Some(b"k"), headers, value: Some(b"paid"), ..at(900) },
+        at(5),
+        Entry { key: Some(b""), value: Some(b""), ..at(901) },
+    ]
+}
+
+fn batch<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> Vec<u8> {
+    let mut writer = BatchWriter::default();
+    (0..).zip(entries).for_each(|(offset, entry)| writer.push(Offset(offset), 0, &entry));
+    writer.finish().to_vec()
+}
+
+/// The batch uncompressed, and as gzip, raw snappy, the Java client's snappy, lz4 and zstd.
+pub fn encodings(batch: &[u8]) -> Vec<Vec<u8>> {
+    let (header, records) = batch.split_at(61);
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
+    gzip.write_all(records).and_then(|()| lz4.write_all(records)).unwrap();
+    let snappy = |bytes| snap::raw::Encoder::new().compress_vec(bytes).unwrap();
+    let mut xerial = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01".to_vec();
+    for block in records.chunks(32 << 10).map(snappy) {
+        xerial.extend([&(block.len() as u32).to_be_bytes(), &block[..]].concat());
+    }
+    let zstd = zstd::encode_all(records, 1).unwrap();
+    let bodies = [
+        (0, records.to_vec()),
+        (1, gzip.finish().unwrap()),
+        (2, snappy(records)),
+        (2, xerial),
+        (3, lz4.finish().unwrap()),
+        (4, zstd),
+    ];
+    bodies.map(|(codec, body)| seal([&header[..22], &[codec], &header[23..], &body].concat())).into()
+}
+
+pub fn batches() -> Vec<Vec<u8>> {
+    encodings(&batch(entries()))
+}
+
+#[test]
+fn every_codec_keeps_nulls_empty_fields_and_duplicate_headers() {
+    let value: Vec<u8> = (0..=255).cycle().take(3_000).collect();
+    let many = entries().into_iter().chain([Entry { value: Some(&value), ..entries()[0] }; 100]);
+    for batch in encodings(&batch(many.clone())) {
+        assert_eq!(convert(&batch, 10_000), Ok(Records::from_entries(many.clone())));
+    }
+    let mut reader = BatchReader::new(batch(entries()).into(), Some("alice".into())).unwrap();
+    let signed = entries().map(|entry| Entry { publisher: Some(b"alice"), ..entry });
+    assert!(reader.step(&mut 1_000).unwrap().unwrap().entries().eq(signed));
+}
+
+#[test]
+fn the_library_reads_what_the_writer_writes_across_gaps() {
+    let (mut writer, [full, null, _]) = (BatchWriter::default(), entries());
+    for (offset, entry) in
+        [(4, full), (5, null), (9, Entry::plain(b"")), (10, Entry { event_time_ms: Some(1 << 40), ..null })]
+    {
+        writer.push(Offset(offset), 77, &entry);
+    }
+    let batches = RecordBatchDecoder::decode_all(&mut writer.finish()).unwrap();
+    let records: Vec<_> = batches.iter().flat_map(|batch| &batch.records).collect();
+    let seen: Vec<_> =
+        records.iter().map(|record| (record.offset, record.timestamp, record.value.as_deref())).collect();
+    assert_eq!(seen, [(4, 900, Some(&b"paid"[..])), (5, 5, None), (9, 77, Some(b"")), (10, 1 << 40, None)]);
+    assert_eq!((records[0].key.as_deref(), records[0].headers.len(), batches.len()), (Some(&b"k"[..]), 2, 3));
+}
+
+#[test]
+fn a_bad_batch_gets_the_protocols_error() {
+    let good = batch(entries());
+    let error = |batch: &[u8]| convert(batch, usize::MAX).unwrap_err().code;
+    let with = |at: usize, byte: u8| [&good[..at], &[byte], &good[at + 1..]].concat();
+    assert_eq!(error(&with(70, 0xee)), ResponseError::CorruptMessage);
+    assert_eq!(error(&seal(with(22, 1))), ResponseError::CorruptMessage);
+    assert_eq!(error(&seal(with(22, 5))), ResponseError::UnsupportedCompressionType);
+    assert_eq!(error(&seal(with(22, 0x10))), ResponseError::TransactionalIdAuthorizationFailed);
+    for invalid in [with(16, 1), seal(with(22, 0x20)), seal(with(60, 4)), good.repeat(2), Vec::new()] {
+        assert_eq!(error(&invalid), ResponseError::InvalidRecord);
+    }
+    for batch in batches() {
+        assert!((0..batch.len()).all(|len| convert(&batch[..len], usize::MAX).is_err()));
+    }
+}
+
+#[test]
+fn decompression_stops_at_the_limit() {
+    let value = vec![0; 1 << 20];
+    for bomb in encodings(&batch([Entry::plain(&value); 17])) {
+        assert_eq!(convert(&bomb, 1 << 20).unwrap_err().code, ResponseError::MessageTooLarge);
+    }
+}
