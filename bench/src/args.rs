@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use felix_bench::compare::{cluster, disk, drift, echo, peers, requests, sink};
+use felix_bench::compare::{cluster, disk, drift, echo, kafka, peers, requests, sink};
 use felix_bench::engine::Cpus;
 use felix_bench::gate::Gate;
 use felix_bench::requests::restart::Restart;
@@ -50,6 +50,8 @@ pub enum Command {
     /// Compare cache, counter and group requests with a sink, an echo and a subscription; exits with 4 if a target is
     /// missed.
     CompareRequests(requests::CompareRequests),
+    /// Compare the Kafka listener with the native protocol; exits with 4 if a target is missed.
+    CompareKafka(kafka::CompareKafka),
     /// Measure how long a broker takes to serve stored data after a stop and after a kill; exits with 4 if it is too
     /// slow.
     Restart(Restart),

@@ -22,6 +22,9 @@ pub struct Ready {
     pub pids: Pids,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics_url: Option<String>,
+    /// The Kafka listener, if the broker has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kafka_addr: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub controlplane_url: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod disk;
 pub mod drift;
 pub mod echo;
+pub mod kafka;
 pub mod peers;
 pub mod requests;
 pub mod sink;

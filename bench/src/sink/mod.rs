@@ -203,6 +203,7 @@ impl Sink {
             namespace: "default".to_owned(),
             pids: Pids { broker: std::process::id(), ctrl: None },
             metrics_url: None,
+            kafka_addr: None,
             controlplane_url: None,
             controlplane_token_file: None,
         })
