@@ -99,6 +99,10 @@ impl Features {
         /// Private, clients only: a stream may go unread whatever the sizes of its QUIC frames, so the broker need not
         /// split them.
         BACKLOG_SAFE = (0, 0x0001_0000);
+        /// Private: reads annotated frames (`client::annotated`). Needs `BINARY_MESSAGES` and `LARGE_READS`.
+        RECORD_METADATA = (0, 0x0002_0000);
+        /// Private, brokers only: the cluster has enabled metadata, so annotated publishes are accepted.
+        METADATA_ENABLED = (0, 0x0004_0000);
         /// Private: `cores` and `core` in `auth_ok`, `core` in `shard_owners_view` entries.
         CORE_HINTS = (0, 0x0100_0000);
         /// Private: events of in-memory streams carry offsets, `subscribed` carries `boot`, `stream_shards_view`

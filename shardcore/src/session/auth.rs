@@ -22,7 +22,7 @@ use crate::count::tenants::Tenants;
 use crate::snapshot::Keys;
 
 /// Flag bits this broker reads or writes.
-const SERVER_FLAGS: Flags = Flags(0x1fff);
+const SERVER_FLAGS: Flags = Flags(0x3fff);
 /// The part of what a connection may hold of unfinished frames that the header of one may claim, once its stream has
 /// authenticated: a frame that is put together in one place is copied once.
 const TRUSTED_SHARE: usize = 16;
@@ -61,6 +61,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
     .union(Features::STREAM_EXTENT)
+    .union(Features::RECORD_METADATA)
     .union(Features::LISTINGS);
 
 /// What is served only where there are folders for logs.
@@ -68,6 +69,7 @@ const LOGGED: Features = Features::CONSUMER_GROUP
     .union(Features::GROUP_DEAD_LETTERS)
     .union(Features::GROUP_CONSUMER)
     .union(Features::GROUP_SKIPPED)
+    .union(Features::GROUP_PUBLISHER)
     .union(Features::GROUP_ADMIN)
     .union(Features::GROUP_CLAIM_CONTROL)
     .union(Features::GROUP_STATUS)
@@ -90,6 +92,8 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::GROUP_LEASES)
     .union(Features::GROUP_RANGES)
     .union(Features::STREAM_EXTENT)
+    .union(Features::RECORD_METADATA)
+    .union(Features::METADATA_ENABLED)
     .union(Features::LISTINGS);
 
 impl Session {
@@ -259,6 +263,8 @@ impl Session {
         }
         let hints = words.features.contains(Features::CORE_HINTS);
         let served = if cx.limits.has_logs { SERVER_FEATURES.union(LOGGED) } else { SERVER_FEATURES };
+        let served =
+            if cx.routes.cluster.record_metadata { served | Features::METADATA_ENABLED } else { served };
         let told = if words.features.intersection(PRIVATE) == Features::NONE {
             served.without(PRIVATE)
         } else {

@@ -3,7 +3,7 @@
 //! frame, a broken envelope costs the stream, nothing costs the connection but repetition.
 
 use felix_runtime::quic::StreamId;
-use felix_wire::client::{Form, Message, PublishDecodeError};
+use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, annotated};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
@@ -114,7 +114,13 @@ impl Session {
             return self.refuse_frame(id, &Refusal::invalid("unknown frame flags"), cx);
         }
         if flags.contains(Flags::PUBLISH_BATCH) {
-            return self.binary_publish(id, identity, &frame, cx);
+            return self.binary_publish(id, identity, BinaryPublish::decode(frame.flags, &frame.payload), cx);
+        }
+        if let Some(inner) =
+            annotated::inner(&frame).filter(|inner| Flags(inner.flags).contains(Flags::PUBLISH_BATCH))
+        {
+            stream.asked.form = Form::Json;
+            return self.binary_publish(id, identity, annotated::decode_publish(&inner), cx);
         }
         if !matches!(flags, Flags::JSON | Flags::BINARY_MESSAGE) {
             self.violation(cx);

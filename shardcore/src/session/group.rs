@@ -21,9 +21,10 @@ use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use super::cache::Answering;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Cx, not_leader, queue_request, write_error};
+use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
 use crate::projection::group::{ConnectionId, GroupPage, Seek, check_member_name};
+use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
 
@@ -42,6 +43,7 @@ struct Wanted<'m> {
 pub struct RecordTold {
     skipped: bool,
     times: bool,
+    view: View,
 }
 
 /// Hands a request about a group on, or refuses it. False when it is about something else.
@@ -238,6 +240,7 @@ fn hand_on(
     let told = RecordTold {
         skipped: stream.features.contains(Features::GROUP_SKIPPED),
         times: stream.features.contains(Features::RECORD_TIMESTAMPS),
+        view: metadata::view(stream.features, stream.features.contains(Features::GROUP_PUBLISHER)),
     };
     let answering = match what {
         GroupWhat::Poll { .. } => Answering::Polled { request_id, told },
@@ -276,21 +279,24 @@ pub(super) fn write_polled(
     form: Form,
     out: &mut BytesMut,
 ) {
-    if form == Form::Binary {
+    let shows_metadata = told.view != View::Values && records.iter().any(|record| record.entry.is_some());
+    if form == Form::Binary && !shows_metadata {
         let times = told.times && !records.is_empty();
         let records = records.iter().map(|record| page_record(record, told));
         return encode_page((request_id, times), records, out);
     }
+    let annotated = shows_metadata && told.view == View::Entries;
     let record = |record: &PolledRecord| GroupRecord {
         offset: record.handed.offset,
-        payload: record.payload.clone(),
+        payload: metadata::page_payload(&record.payload, record.entry.as_ref(), annotated),
         attempts: record.handed.attempts,
         skipped_before: Some(record.handed.skipped_before).filter(|skipped| told.skipped && *skipped > 0),
-        publisher: None,
+        publisher: metadata::page_publisher(record.entry.as_ref(), told.view),
         timestamp_micros: told.times.then(|| record.timestamp_ms.saturating_mul(1_000)),
     };
     let records = records.iter().map(record).collect();
-    Message::GroupRecords(GroupRecords { records, request_id }).encode_frame_as(form, out);
+    let form = if annotated { Form::Binary } else { form };
+    Message::GroupRecords(GroupRecords { records, annotated, request_id }).encode_frame_as(form, out);
 }
 
 fn page_record(record: &PolledRecord, told: RecordTold) -> PageRecord<'_> {

@@ -6,13 +6,14 @@
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{
-    Change, Commit, CommitOk, CursorErrorReason, Message, OffsetValue, PageRecord, PublishIf, PublishOk,
-    PublishRefused, RefusalReason, ShardStatsInfo, StateValue, StreamRecord, StreamRecords, StreamTrimmed,
-    SubscribeCursorError, encode_page,
+    Change, Commit, CommitOk, CursorErrorReason, Form, GroupRecord, GroupRecords, Message, OffsetValue,
+    PublishIf, PublishOk, PublishRefused, RefusalReason, ShardStatsInfo, StateValue, StreamRecord,
+    StreamRecords, StreamTrimmed, SubscribeCursorError,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
-use felix_wire::id::{Generation, RequestId};
+use felix_wire::flags::Flags;
+use felix_wire::id::{Generation, Offset, RequestId};
 use felix_wire::limits::{BATCH_RECORDS_MAX, JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 
 use super::cache::Answering;
@@ -20,11 +21,12 @@ use super::inspect::inspected;
 use super::keys::listed;
 use super::refusal::Refusal;
 use super::stream::Stream;
-use super::{Cx, not_leader, queue_request, write_error};
+use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
 use crate::projection::commit::record::{CommitRecord, CommitRefused, StateChange};
 use crate::projection::producer::native_sequence;
 use crate::projection::record::KEY_BYTES_MAX;
+use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{ReadRecord, Reply, Request, Stats, StreamRequest};
 
@@ -45,7 +47,7 @@ enum Answered {
     Commit,
     Publish,
     State,
-    Records,
+    Records(View),
     Time,
     Stats,
     Trim,
@@ -83,7 +85,7 @@ pub(super) fn log_request(
     message: &Message<'_>,
     cx: &mut Cx<'_>,
 ) -> bool {
-    let Some(wanted) = wanted(message) else { return false };
+    let Some(wanted) = wanted(message, stream) else { return false };
     if stream.can_answer()
         && let Err(refusal) = hand_on(stream, principal, (&wanted, message), cx)
     {
@@ -92,15 +94,15 @@ pub(super) fn log_request(
     true
 }
 
-fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
+fn wanted<'m>(message: &'m Message<'_>, stream: &Stream) -> Option<Wanted<'m>> {
     macro_rules! of {
-        ($m:ident, $right:ident, $of:ident, $by:expr) => {
+        ($m:ident, $right:ident, $of:ident $(($with:expr))?, $by:expr) => {
             Some(Wanted {
                 right: Right::$right,
                 name: (&$m.tenant_id, &$m.namespace, &$m.stream),
                 by: $by,
                 request_id: $m.request_id,
-                of: Answered::$of,
+                of: Answered::$of $(($with))?,
             })
         };
     }
@@ -112,7 +114,12 @@ fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
         Message::Commit(m) => of!(m, StreamPublish, Commit, keyed(m.shard, Some(&m.entity_key[..]))),
         Message::PublishIf(m) => of!(m, StreamPublish, Publish, keyed(m.shard, m.key.as_deref())),
         Message::StateGet(m) => of!(m, StreamSubscribe, State, keyed(m.shard, Some(&m.entity_key[..]))),
-        Message::StreamRead(m) => of!(m, StreamSubscribe, Records, Placing::Shard(m.shard)),
+        Message::StreamRead(m) => {
+            let publishers = stream.features.contains(Features::GROUP_PUBLISHER)
+                || stream.dialect.flags.contains(Flags::EVENT_PUBLISHER);
+            let view = metadata::view(stream.features, publishers);
+            of!(m, StreamSubscribe, Records(view), Placing::Shard(m.shard))
+        }
         Message::OffsetForTime(m) => of!(m, StreamSubscribe, Time, Placing::Shard(m.shard)),
         Message::ShardStats(m) => of!(m, StreamSubscribe, Stats, Placing::Shard(m.shard)),
         Message::StreamTrim(m) => of!(m, StreamManage, Trim, Placing::Shard(m.shard)),
@@ -155,7 +162,10 @@ fn hand_on(
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
-    let request = understood(message, stream.features)?;
+    let mut request = understood(message, stream.features)?;
+    if let StreamRequest::PublishIf { records, .. } = &mut request {
+        metadata::admit(records, &principal.subject, &cx.routes.cluster)?;
+    }
     let written = match (&request, message) {
         (StreamRequest::Commit { record, .. }, _) => Some(record.len()),
         (_, Message::PublishIf(m)) => Some(m.payloads.payload_bytes()),
@@ -246,25 +256,39 @@ fn write_refused(request_id: RequestId, reason: RefusalReason<'_>, message: &str
     Message::PublishRefused(refused).encode_frame(out);
 }
 
-/// Writes a record that does not fit a frame as base64; see `Features::LARGE_READS`.
-fn write_large_record(request_id: RequestId, record: &ReadRecord, out: &mut BytesMut) {
-    let record = PageRecord {
+/// Writes the response to `stream_read`.
+fn write_page(
+    records: &[ReadRecord],
+    next_offset: Offset,
+    view: View,
+    request_id: RequestId,
+    out: &mut BytesMut,
+) {
+    let annotated = view == View::Entries && records.iter().any(|record| record.entry.is_some());
+    let record = |record: &ReadRecord| StreamRecord {
         offset: record.offset,
-        attempts: 0,
-        skipped_before: 0,
+        payload: metadata::page_payload(&record.payload, record.entry.as_ref(), annotated),
+        publisher: metadata::page_publisher(record.entry.as_ref(), view),
         timestamp_micros: record.timestamp_ms.saturating_mul(1_000),
-        payload: &record.payload,
     };
-    encode_page((request_id, true), std::iter::once(record), out);
-}
-
-fn stream_record(record: &ReadRecord) -> StreamRecord<'static> {
-    StreamRecord {
-        offset: record.offset,
-        payload: record.payload.clone(),
-        publisher: None,
-        timestamp_micros: record.timestamp_ms.saturating_mul(1_000),
-    }
+    let records: Vec<_> = records.iter().map(record).collect();
+    let message = match &records[..] {
+        // As base64 it would not fit a frame; see `Features::LARGE_READS`.
+        [large] if large.payload.len() > JSON_RECORD_LEN_MAX => {
+            let record = GroupRecord {
+                offset: large.offset,
+                payload: large.payload.clone(),
+                attempts: 0,
+                skipped_before: None,
+                publisher: None,
+                timestamp_micros: Some(large.timestamp_micros),
+            };
+            Message::GroupRecords(GroupRecords { records: vec![record], annotated, request_id })
+        }
+        _ => Message::StreamRecords(StreamRecords { records, annotated, next_offset, request_id }),
+    };
+    // A page of `stream_records` without metadata has no binary form, so it is written as JSON.
+    message.encode_frame_as(Form::Binary, out);
 }
 
 fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
@@ -306,17 +330,11 @@ pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMu
             as_of: as_of.map(|as_of| as_of.0),
             request_id,
         }),
-        (Answered::Records, Reply::Records { records, next }) => {
-            if let [record] = &records[..]
-                && record.payload.len() > JSON_RECORD_LEN_MAX
-            {
-                write_large_record(request_id, record, out);
-                return true;
-            }
-            let records = records.iter().map(stream_record).collect();
-            Message::StreamRecords(StreamRecords { records, next_offset: *next, request_id })
+        (Answered::Records(view), Reply::Records { records, next }) => {
+            write_page(records, *next, view, request_id, out);
+            return true;
         }
-        (Answered::Records, Reply::Cursor { too_old, requested, available }) => {
+        (Answered::Records(_), Reply::Cursor { too_old, requested, available }) => {
             let reason = if *too_old { CursorErrorReason::TooOld } else { CursorErrorReason::InFuture };
             let (requested, available) = (*requested, *available);
             Message::SubscribeCursorError(SubscribeCursorError { reason, requested, available })

@@ -15,6 +15,7 @@ pub mod inspect;
 mod keys;
 mod lease;
 mod log;
+pub mod metadata;
 mod publish;
 pub mod refusal;
 mod request;
@@ -44,6 +45,7 @@ use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::WatchFrom;
 use crate::projection::group::ConnectionId;
 use crate::projection::producer::ProducerIds;
+use crate::projection::stream::frame::View;
 use crate::route::Place;
 use crate::shard::mail::Start;
 use crate::shard::request::{Reply, Request};
@@ -197,6 +199,7 @@ pub struct SubscribeAction {
     pub offsets: bool,
     /// The client is told of offsets that hold no record.
     pub skips: bool,
+    pub view: View,
     pub queue_frames: Option<u32>,
     pub identity: usize,
     /// What the client reads at the end of a subscription.

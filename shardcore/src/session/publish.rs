@@ -10,12 +10,13 @@ use bytes::{Buf, Bytes};
 use felix_runtime::Tick;
 use felix_runtime::quic::{Dir, StreamId};
 use felix_wire::client::{
-    AckRequest, BinaryPublish, Form, PublishAgain, PublishWidth, RecordRun, Records, encode_names,
+    AckRequest, BinaryPublish, Form, PublishAgain, PublishDecodeError, PublishWidth, RecordRun, Records,
+    encode_names,
 };
 use felix_wire::control::{Action as Right, NAME_BYTES_MAX};
 use felix_wire::error_code::RetryClass;
 use felix_wire::features::Features;
-use felix_wire::frame::{Frame, HEADER_LEN, whole_frame};
+use felix_wire::frame::{HEADER_LEN, whole_frame};
 use felix_wire::id::{ProducerId, RequestId, Sequence, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
 use smallvec::SmallVec;
@@ -23,7 +24,7 @@ use smallvec::SmallVec;
 use super::acks::{AckForm, AckSlot, Outcome};
 use super::refusal::Refusal;
 use super::stream::{Declared, Memo, Stream};
-use super::{Action, Cx, Identity, Part, Publish, PublishRun, Session, is_full, write_error};
+use super::{Action, Cx, Identity, Part, Publish, PublishRun, Session, is_full, metadata, write_error};
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
@@ -47,11 +48,17 @@ pub(super) struct Incoming<'a> {
 }
 
 impl Session {
-    pub(super) fn binary_publish(&mut self, id: StreamId, identity: usize, frame: &Frame, cx: &mut Cx<'_>) {
+    pub(super) fn binary_publish(
+        &mut self,
+        id: StreamId,
+        identity: usize,
+        decoded: Result<BinaryPublish<'_>, PublishDecodeError>,
+        cx: &mut Cx<'_>,
+    ) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.publishes = true;
         }
-        let decoded = match BinaryPublish::decode(frame.flags, &frame.payload) {
+        let decoded = match decoded {
             Ok(decoded) => decoded,
             Err(error) => return self.broken_publish(id, error, cx),
         };
@@ -88,19 +95,24 @@ impl Session {
     }
 
     /// Hands a publish to the core, or refuses it with nothing written.
-    pub(super) fn publish(&mut self, id: StreamId, identity: usize, incoming: Incoming<'_>, cx: &mut Cx<'_>) {
-        let decided = self.decide(id, identity, &incoming, cx);
+    pub(super) fn publish(
+        &mut self,
+        id: StreamId,
+        identity: usize,
+        mut incoming: Incoming<'_>,
+        cx: &mut Cx<'_>,
+    ) {
+        let sent_bytes = incoming.records.payload_bytes();
+        let decided = self.decide(id, identity, &mut incoming, cx);
         let tenant = self.tenant_slot(identity);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let Incoming { records, producer, ack, .. } = incoming;
-        let ack = receive(stream, ack, records.count(), records.payload_bytes(), cx);
+        let ack = receive(stream, ack, records.count(), sent_bytes, cx);
         match decided {
             Ok(place) => {
                 stream.begin_publish(records.encoded_len());
-                stream.paused = cx
-                    .tenants
-                    .quotas
-                    .charge(&self.identities[identity].principal.tenant, records.payload_bytes());
+                stream.paused =
+                    cx.tenants.quotas.charge(&self.identities[identity].principal.tenant, sent_bytes);
                 cx.actions.push(Action::Publish(Publish {
                     stream: id,
                     tenant,
@@ -153,7 +165,7 @@ impl Session {
         &mut self,
         id: StreamId,
         identity: usize,
-        incoming: &Incoming<'_>,
+        incoming: &mut Incoming<'_>,
         cx: &mut Cx<'_>,
     ) -> Result<Granted<Place>, Refusal> {
         let Some((identity, stream)) = self.identities.get(identity).zip(self.streams.get_mut(&id)) else {
@@ -165,6 +177,7 @@ impl Session {
         check_count(incoming.records.count())?;
         publish_route(&mut stream.memo, &identity.principal, incoming.name, cx)?;
         let Some(memo) = &stream.memo else { return Err(Refusal::unauthenticated()) };
+        metadata::admit(&mut incoming.records, &identity.principal.subject, &cx.routes.cluster)?;
         let refuse = |error: RouteError<'_>| match incoming.producer {
             Some(_) => Refusal::of_numbered(&error),
             None => Refusal::from_route(&error),
@@ -239,6 +252,9 @@ pub(super) fn take_in_place(
     piece: &mut Bytes,
     cx: &mut Cx<'_>,
 ) -> u64 {
+    if cx.routes.cluster.record_publishers {
+        return 0;
+    }
     let Some(memo) = stream.memo.take_if(|memo| memo.holds(&identity.principal, cx.routes.version)) else {
         return 0;
     };

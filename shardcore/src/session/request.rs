@@ -25,7 +25,7 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::topology::{shard_owners, stream_shards, topology};
 use super::watch::watch_request;
-use super::{Action, Cx, Session, SubscribeAction, not_leader, write_error};
+use super::{Action, Cx, Session, SubscribeAction, metadata, not_leader, write_error};
 use crate::access::Principal;
 use crate::count::counters::Counter;
 use crate::route::{Placing, RouteError, place};
@@ -190,6 +190,7 @@ fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, c
         start,
         offsets,
         skips: flags.contains(Flags::EVENT_SKIPPED),
+        view: metadata::view(stream.features, flags.contains(Flags::EVENT_PUBLISHER)),
         queue_frames: m.queue_capacity,
         identity,
         reads_moved: stream.features.contains(Features::SHARD_MOVED),

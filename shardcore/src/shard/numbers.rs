@@ -81,6 +81,7 @@ impl Content<'_> {
 
     fn digest(self) -> Digest {
         match self {
+            Content::Records(records) if records.is_annotated() => Digest::of_entries(records.entries()),
             Content::Records(records) => Digest::of(records),
             Content::Commit(record) => Digest::of([record]),
         }

@@ -182,7 +182,10 @@ pub enum ListedKey {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRecord {
     pub offset: Offset,
+    /// The value. Null is empty.
     pub payload: Bytes,
+    /// The whole entry, if the record has metadata.
+    pub entry: Option<Bytes>,
     /// Milliseconds since 1970.
     pub timestamp_ms: u64,
 }
@@ -254,7 +257,10 @@ pub enum GroupWhat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolledRecord {
     pub handed: Handed,
+    /// The value. Null is empty.
     pub payload: Bytes,
+    /// The whole entry, if the record has metadata.
+    pub entry: Option<Bytes>,
     /// Milliseconds since 1970.
     pub timestamp_ms: u64,
 }
@@ -404,10 +410,14 @@ impl Reply {
             // The value of a delete has no version.
             Reply::Value { value: Some(value), version: Some(_) } => Some(value.len()),
             // Its records are released.
-            Reply::Polled(records) => Some(records.iter().map(|record| record.payload.len()).sum()),
+            Reply::Polled(records) => {
+                Some(records.iter().map(|r| r.entry.as_ref().unwrap_or(&r.payload).len()).sum())
+            }
             Reply::Fetched(fetched) => Some(fetched.bytes()),
             Reply::State { value, .. } => value.as_ref().map(Bytes::len),
-            Reply::Records { records, .. } => Some(records.iter().map(|record| record.payload.len()).sum()),
+            Reply::Records { records, .. } => {
+                Some(records.iter().map(|r| r.entry.as_ref().unwrap_or(&r.payload).len()).sum())
+            }
             _ => None,
         }
     }

@@ -17,9 +17,9 @@ mod page;
 use bytes::{BufMut, Bytes, BytesMut};
 use flatbuffers::{FlatBufferBuilder, VerifierOptions};
 
-use super::Message;
 use super::group::GroupRecord;
 use super::key_request::KeyRequest;
+use super::{Message, annotated};
 use crate::cursor::Cursor;
 use crate::flags::Flags;
 use crate::frame::{DecodeError, Frame, FrameHeader, HEADER_LEN};
@@ -100,11 +100,7 @@ impl<'a> Message<'a> {
         if let Some(request) = KeyRequest::read(payload) {
             return request.map(|request| request.into_message(payload.slice_ref(request.value)));
         }
-        let mut cursor = Cursor::new(payload);
-        let head_len = cursor.u32()? as usize;
-        let head = cursor.take(head_len)?;
-        let tail = payload.slice(payload.len() - cursor.remaining()..);
-        decode::message(&verified(head)?, tail)
+        annotated::decode_message(payload).unwrap_or_else(|| decode_verified(payload, payload))
     }
 
     /// Appends the whole frame in that form, or as JSON when the message has no other, and returns its payload length in
@@ -133,6 +129,11 @@ impl<'a> Message<'a> {
         if let Some(tail) = answer::write(self, out) {
             return Some(tail);
         }
+        if annotated::encode_message(self, out) { Some(Bytes::new()) } else { self.encode_verified(out) }
+    }
+
+    /// Like `encode_binary`, always with the FlatBuffers builder and without an envelope.
+    pub(super) fn encode_verified(&self, out: &mut BytesMut) -> Option<Bytes> {
         let room = match self {
             Message::GroupRecords(page) => HEAD_ROOM + page.records.len() * RECORD_HEAD_LEN,
             _ => HEAD_ROOM,
@@ -147,6 +148,14 @@ impl<'a> Message<'a> {
         }
         Some(Bytes::new())
     }
+}
+
+/// Reads a message whose head needs the FlatBuffers verifier. `payload` is a part of `within`.
+pub(super) fn decode_verified<'a>(payload: &'a [u8], within: &Bytes) -> Result<Message<'a>, DecodeError> {
+    let mut cursor = Cursor::new(payload);
+    let head_len = cursor.u32()? as usize;
+    let head = cursor.take(head_len)?;
+    decode::message(&verified(head)?, within.slice_ref(cursor.take(cursor.remaining())?))
 }
 
 /// Appends a frame up to its tail of so many bytes, and makes room for so many. Gives where the head is.

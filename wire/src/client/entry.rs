@@ -3,7 +3,7 @@
 //! Invariants: null differs from empty; headers keep their order and duplicates; no input panics.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 
 /// Bits of the attribute byte. The fields follow in this order, with little-endian lengths.
 const EVENT_TIME: u8 = 1;
@@ -40,6 +40,30 @@ impl<'a> Entry<'a> {
     #[inline]
     pub fn stored(record: &'a [u8], annotated: bool) -> Entry<'a> {
         if annotated { Entry::decode(record).unwrap_or_default() } else { Entry::plain(record) }
+    }
+
+    /// Splits a validated record into its value, with null as empty, and its whole encoding if it is an entry.
+    #[must_use]
+    #[inline]
+    pub fn split(record: Bytes, annotated: bool) -> (Bytes, Option<Bytes>) {
+        if !annotated {
+            return (record, None);
+        }
+        (record.slice_ref(Entry::stored(&record, true).payload()), Some(record))
+    }
+
+    /// Whether this is a value without any metadata.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        self.value.is_some() && self.event_time_ms.is_none() && self.fields().iter().all(Option::is_none)
+    }
+
+    /// The entry's encoding.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(self.encoded_len());
+        self.encode(&mut bytes);
+        bytes.into()
     }
 
     /// Reads an entry that fills `bytes`. Returns `None` if it is malformed.

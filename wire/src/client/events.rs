@@ -62,6 +62,8 @@ pub struct EventBatch {
     pub skipped_before: u64,
     /// Who published, when told.
     pub publisher: Option<Bytes>,
+    /// The payloads are entries; see `annotated::decode_events`.
+    pub annotated: bool,
     timestamped: bool,
     count: u32,
     run: Bytes,
@@ -103,6 +105,7 @@ impl EventBatch {
             base_offset: None,
             skipped_before: 0,
             publisher: None,
+            annotated: false,
             timestamped,
             count: 0,
             run: Bytes::new(),
@@ -146,7 +149,16 @@ impl EventBatch {
             cursor.take(len as usize)?;
         }
         let run = payload.slice(start..payload.len() - cursor.remaining());
-        Ok(Self { subscription_id, base_offset, skipped_before, publisher, timestamped, count, run })
+        Ok(Self {
+            subscription_id,
+            base_offset,
+            skipped_before,
+            publisher,
+            annotated: false,
+            timestamped,
+            count,
+            run,
+        })
     }
 
     /// How many events.

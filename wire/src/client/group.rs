@@ -60,6 +60,9 @@ pub struct GroupRecords<'a> {
     /// Claimed records, possibly none.
     #[serde(borrow)]
     pub records: Vec<GroupRecord<'a>>,
+    /// The payloads are entries. Only the binary form says so, with an envelope (`annotated`).
+    #[serde(skip)]
+    pub annotated: bool,
     /// The request, echoed by its answer.
     pub request_id: RequestId,
 }

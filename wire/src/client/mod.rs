@@ -6,6 +6,7 @@
 //! the protocol's table, byte for byte.
 //! Not here: who may send what, and when (the session).
 
+pub mod annotated;
 pub mod auth;
 pub mod binary;
 pub mod cache;

@@ -73,6 +73,9 @@ pub struct StreamRecords<'a> {
     /// The page.
     #[serde(borrow)]
     pub records: Vec<StreamRecord<'a>>,
+    /// The payloads are entries. Only the binary form says so, with an envelope (`annotated`).
+    #[serde(skip)]
+    pub annotated: bool,
     /// Where the next page begins.
     pub next_offset: Offset,
     /// The request, echoed by its answer.

@@ -183,18 +183,6 @@ impl Records {
         self.iter().map(move |record| Entry::stored(record, annotated))
     }
 
-    /// The values alone, with null as empty. Copies them if the run is annotated.
-    #[must_use]
-    #[inline]
-    pub fn into_values(self) -> Self {
-        if !self.is_annotated() {
-            return self;
-        }
-        let mut values = RecordsBuilder::with_capacity(self.encoded_len());
-        self.entries().for_each(|entry| values.push(entry.payload()));
-        values.finish()
-    }
-
     /// How many records.
     #[must_use]
     pub fn count(&self) -> u32 {

@@ -306,7 +306,11 @@ fn a_page_is_written_as_the_message_of_its_records() {
             ..record(entry.offset.0, entry.payload)
         });
         let request_id = RequestId(9);
-        let message = Message::GroupRecords(GroupRecords { records: of_message.collect(), request_id });
+        let message = Message::GroupRecords(GroupRecords {
+            annotated: false,
+            records: of_message.collect(),
+            request_id,
+        });
         let mut out = BytesMut::new();
         encode_page((request_id, times), entries, &mut out);
         assert_eq!(out, written(&message), "{records} records");
@@ -396,7 +400,8 @@ fn a_message_without_this_form_is_written_as_json() {
     };
     let with_publisher = GroupRecord { publisher: Some("p".into()), ..record(1, b"x") };
     let with_time = GroupRecord { timestamp_micros: Some(5), ..record(2, b"y") };
-    let page = |records| Message::GroupRecords(GroupRecords { records, request_id: RequestId(1) });
+    let page =
+        |records| Message::GroupRecords(GroupRecords { annotated: false, records, request_id: RequestId(1) });
     let messages = [
         Message::Topology,
         Message::CacheGet(get),
@@ -447,7 +452,11 @@ fn values_and_payloads_are_slices_of_the_frame_and_a_value_is_sent_as_it_is() {
     let Ok(Message::CachePut(read)) = Message::decode_binary(&payload) else { panic!("a put") };
     assert!(inside(&read.value) && matches!(read.key, Cow::Borrowed(_)));
 
-    let page = GroupRecords { records: vec![record(1, b"one"), record(2, b"two")], request_id: RequestId(1) };
+    let page = GroupRecords {
+        annotated: false,
+        records: vec![record(1, b"one"), record(2, b"two")],
+        request_id: RequestId(1),
+    };
     let payload = payload_of(&Message::GroupRecords(page));
     let inside = |part: &Bytes| payload.as_ptr_range().contains(&part.as_ptr());
     let Ok(Message::GroupRecords(read)) = Message::decode_binary(&payload) else { panic!("a page") };

@@ -196,7 +196,7 @@ proptest! {
             publisher: Some(d.clone()),
             timestamp_micros: None,
         };
-        assert_json_survives(&Message::GroupRecords(GroupRecords {
+        assert_json_survives(&Message::GroupRecords(GroupRecords { annotated: false,
             records: vec![record.clone(), record],
             request_id: RequestId(u64::MAX),
         }));

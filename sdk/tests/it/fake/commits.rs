@@ -118,6 +118,7 @@ fn read(s: &State, m: &StreamRead<'_>) -> Message<'static> {
                 timestamp_micros: appended(offset),
             };
             return Message::StreamRecords(StreamRecords {
+                annotated: false,
                 records: (from..end).map(record).collect(),
                 next_offset: Offset(end.max(from)),
                 request_id: m.request_id,

@@ -105,7 +105,7 @@ impl Session {
         loop {
             let records = self.state.change(|s| claim(s, poll, std::mem::take(&mut first)));
             if !records.is_empty() || Instant::now() >= until {
-                let answer = GroupRecords { records, request_id: poll.request_id };
+                let answer = GroupRecords { annotated: false, records, request_id: poll.request_id };
                 return write(send, &Message::GroupRecords(answer)).await;
             }
             tokio::time::sleep(LOOK).await;

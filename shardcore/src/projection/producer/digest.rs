@@ -3,6 +3,8 @@
 //! so another algorithm is another version of the snapshot.
 //! Not here: integrity of stored bytes, which is the log's checksum.
 
+use felix_wire::client::Entry;
+
 /// Odd, its bits evenly spread: 2^64 divided by the golden ratio.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Any number but 0, so that empty payloads count: the first digits of pi.
@@ -25,24 +27,46 @@ pub struct Digest(pub u64);
 impl Digest {
     /// The digest of `payloads`; reads each byte once and allocates nothing.
     pub fn of<P: AsRef<[u8]>>(payloads: impl IntoIterator<Item = P>) -> Digest {
-        let mut state = START;
-        let mut count = 0_u64;
-        for payload in payloads {
-            let payload = payload.as_ref();
-            state = mix(state ^ payload.len() as u64);
-            let (words, rest) = payload.as_chunks::<8>();
-            for word in words {
-                state = mix(state ^ u64::from_le_bytes(*word));
-            }
-            if !rest.is_empty() {
-                let mut word = [0; 8];
-                word[..rest.len()].copy_from_slice(rest);
-                state = mix(state ^ u64::from_le_bytes(word));
-            }
-            count += 1;
-        }
+        let step = |(state, count), payload: P| (absorb(state, payload.as_ref()), count + 1);
+        let (state, count) = payloads.into_iter().fold((START, 0_u64), step);
         Digest(mix(state ^ count))
     }
+
+    /// The digest of what a client sent. It leaves out the publisher, which a broker may add to one attempt and not to
+    /// another, and equals [`Digest::of`] if the entries have no other metadata.
+    pub fn of_entries<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Digest {
+        let step =
+            |(state, count), entry| (absorb_entry(state, Entry { publisher: None, ..entry }), count + 1);
+        let (state, count) = entries.fold((START, 0_u64), step);
+        Digest(mix(state ^ count))
+    }
+}
+
+fn absorb_entry(state: u64, entry: Entry<'_>) -> u64 {
+    if entry.is_plain() {
+        return absorb(state, entry.payload());
+    }
+    let time = entry.event_time_ms.map(u64::to_le_bytes);
+    let headers = entry.headers.iter().flat_map(|(name, value)| [Some(name), value]);
+    let parts = [time.as_ref().map(|time| &time[..]), entry.key, entry.value].into_iter().chain(headers);
+    // No length is as large as the words that mark an absent part and the end.
+    mix(parts.fold(state, |state, part| part.map_or(mix(!state), |part| absorb(state, part)))
+        ^ (u64::MAX - 1))
+}
+
+#[inline]
+fn absorb(mut state: u64, payload: &[u8]) -> u64 {
+    state = mix(state ^ payload.len() as u64);
+    let (words, rest) = payload.as_chunks::<8>();
+    for word in words {
+        state = mix(state ^ u64::from_le_bytes(*word));
+    }
+    if !rest.is_empty() {
+        let mut word = [0; 8];
+        word[..rest.len()].copy_from_slice(rest);
+        state = mix(state ^ u64::from_le_bytes(word));
+    }
+    state
 }
 
 fn mix(word: u64) -> u64 {

@@ -136,7 +136,7 @@ impl Numbered {
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
         let (producer, sequence) = head.producer.filter(|_| ours)?;
         let count = NonZeroU32::new(head.count)?;
-        let digest = || Digest::of(batch.records().map(|record| record.payload));
+        let digest = || Digest::of_entries(batch.record_refs().map(|record| batch.entry(&record)));
         Some((Numbered::new((producer, sequence), count, digest), head.base))
     }
 }

@@ -2,11 +2,12 @@
 //! Invariants: a frame holds 1 to the asked number of records, and more bytes than asked only when it is one record; only
 //! offsets that no record will ever have are told as skipped.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{Records, encode_shared_head};
+use felix_wire::client::{EventBatch, Records, RecordsBuilder, annotated, encode_shared_head};
 use felix_wire::id::Offset;
+use felix_wire::limits::PUBLISHER_LEN_MAX;
 
 use super::ring::Slot;
 
@@ -15,6 +16,17 @@ use super::ring::Slot;
 pub struct FrameLimits {
     pub records_max: u32,
     pub bytes_max: usize,
+}
+
+/// How much of a record's metadata a client reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum View {
+    /// None. A null value is empty.
+    Values,
+    /// Only the publisher.
+    Publishers,
+    /// All of it, in annotated frames.
+    Entries,
 }
 
 /// One event frame: the record run, and its head for clients with and without offsets.
@@ -26,16 +38,38 @@ pub struct Frame {
     run: Records,
     plain_head: Bytes,
     offset_head: Bytes,
+    /// Set if the run is annotated.
+    stripped: Option<Box<Stripped>>,
+}
+
+/// An annotated run for clients that do not read entries.
+#[derive(Debug)]
+struct Stripped {
+    skipped: u64,
+    value_bytes: usize,
+    /// Whole frames, built on first use and indexed by whether they have publishers and offsets.
+    frames: [[OnceLock<Bytes>; 2]; 2],
 }
 
 impl Frame {
-    fn new(base: Offset, run: Records) -> Frame {
-        let run = run.into_values();
-        let mut buf = BytesMut::with_capacity(64);
-        encode_shared_head(&mut buf, run.count(), run.encoded_len(), None, 0);
-        let plain_head = buf.split().freeze();
-        encode_shared_head(&mut buf, run.count(), run.encoded_len(), Some(base), 0);
-        Frame { base, count: run.count(), run, plain_head, offset_head: buf.freeze() }
+    /// `skipped` offsets before `base` hold no record.
+    fn new(base: Offset, run: Records, skipped: u64) -> Frame {
+        let (count, len, mut buf) = (run.count(), run.encoded_len(), BytesMut::with_capacity(64));
+        let mut head = |base, skipped| {
+            match run.is_annotated() {
+                true => {
+                    annotated::wrap(&mut buf, len, |out| encode_shared_head(out, count, len, base, skipped))
+                }
+                false => encode_shared_head(&mut buf, count, len, base, skipped),
+            }
+            buf.split().freeze()
+        };
+        let (plain_head, offset_head) = (head(None, 0), head(Some(base), skipped));
+        let stripped = run.is_annotated().then(|| {
+            let value_bytes = run.entries().map(|entry| entry.payload().len()).sum();
+            Box::new(Stripped { skipped, value_bytes, frames: Default::default() })
+        });
+        Frame { base, count, run, plain_head, offset_head, stripped }
     }
 
     /// One past the last offset.
@@ -48,34 +82,65 @@ impl Frame {
         self.run.encoded_len() + 64
     }
 
-    /// Bytes of the records alone.
-    pub fn payload_bytes(&self) -> usize {
-        self.run.payload_bytes()
+    /// Bytes of the records alone, as a client with this view gets them.
+    pub fn payload_bytes(&self, view: View) -> usize {
+        match &self.stripped {
+            Some(stripped) if view != View::Entries => stripped.value_bytes,
+            _ => self.run.payload_bytes(),
+        }
     }
 
-    /// The record run as it was published.
-    pub fn body(&self) -> Bytes {
-        self.run.bytes().clone()
+    /// The two chunks to send to a client.
+    #[inline]
+    pub fn chunks(&self, view: View, offsets: bool) -> (Bytes, Bytes) {
+        match &self.stripped {
+            Some(stripped) if view != View::Entries => {
+                let publishers = view == View::Publishers;
+                let frames = &stripped.frames[usize::from(publishers)][usize::from(offsets)];
+                let skipped = offsets.then_some(stripped.skipped);
+                (frames.get_or_init(|| self.strip(publishers, skipped)).clone(), Bytes::new())
+            }
+            _ => {
+                let head = if offsets { &self.offset_head } else { &self.plain_head };
+                (head.clone(), self.run.bytes().clone())
+            }
+        }
     }
 
-    /// The bytes before the record run.
-    pub fn head(&self, offsets: bool) -> Bytes {
-        if offsets { self.offset_head.clone() } else { self.plain_head.clone() }
+    /// Encodes the values, with offsets if `skipped` is set. A frame names one publisher, so each change starts another.
+    fn strip(&self, publishers: bool, skipped: Option<u64>) -> Bytes {
+        let (mut out, mut next) = (BytesMut::new(), self.base);
+        let mut records = (self.run.entries())
+            .map(|entry| {
+                let publisher = entry.publisher.filter(|name| publishers && name.len() <= PUBLISHER_LEN_MAX);
+                (publisher, entry.payload())
+            })
+            .peekable();
+        while let Some(&(publisher, _)) = records.peek() {
+            let mut values = RecordsBuilder::default();
+            while let Some((_, value)) = records.next_if(|(other, _)| *other == publisher) {
+                values.push(value);
+            }
+            let mut batch = EventBatch::new(values.finish());
+            batch.base_offset = skipped.map(|_| next);
+            batch.skipped_before = skipped.filter(|_| next == self.base).unwrap_or(0);
+            batch.publisher = publisher.map(|name| self.run.bytes().slice_ref(name));
+            batch.encode_frame(&mut out);
+            next.0 += u64::from(batch.count());
+        }
+        out.freeze()
     }
 
     /// The same frame behind `skipped` offsets that hold no record.
     pub fn behind_gap(&self, skipped: u64) -> Frame {
-        let mut buf = BytesMut::with_capacity(64);
-        encode_shared_head(&mut buf, self.count, self.run.encoded_len(), Some(self.base), skipped);
-        let (run, plain_head) = (self.run.clone(), self.plain_head.clone());
-        Frame { base: self.base, count: self.count, run, plain_head, offset_head: buf.freeze() }
+        Frame::new(self.base, self.run.clone(), skipped)
     }
 
     /// The part from `offset` on, when only that part is wanted. `offset` lies inside the frame.
     pub fn from_offset(&self, offset: Offset) -> Frame {
         let skip = u32::try_from(offset.0 - self.base.0).unwrap_or(self.count);
         let (_, rest) = self.run.split_at_record(skip);
-        Frame::new(offset, rest)
+        Frame::new(offset, rest, 0)
     }
 }
 
@@ -92,7 +157,7 @@ pub fn cut(slot: &Slot, from: Offset, limits: FrameLimits, mut each: impl FnMut(
         let take = records_that_fit(&rest, limits);
         let (head, tail) =
             if take == rest.count() { (rest, Records::default()) } else { rest.split_at_record(take) };
-        each(Arc::new(Frame::new(base, head)));
+        each(Arc::new(Frame::new(base, head, 0)));
         base = Offset(base.0 + u64::from(take));
         rest = tail;
     }

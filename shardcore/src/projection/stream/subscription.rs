@@ -12,7 +12,7 @@ use bytes::Bytes;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
-use super::frame::{Frame, FrameLimits, cut};
+use super::frame::{Frame, FrameLimits, View, cut};
 use super::ring::Page;
 
 /// What a subscriber that does not keep up gets (semantics 4.2).
@@ -47,6 +47,7 @@ pub struct SubscriptionKind {
     pub offsets: bool,
     /// And is told of offsets without records.
     pub skips: bool,
+    pub view: View,
 }
 
 /// Sizes of frames below and above the end that the shard had when the subscription began.
@@ -347,9 +348,10 @@ impl Subscription {
             self.undelivered = frame.end();
             self.delivered.frames += 1;
             self.delivered.records += u64::from(frame.count);
-            self.delivered.payload_bytes += frame.payload_bytes() as u64;
-            self.staged.push_back(frame.head(self.kind.offsets));
-            self.staged.push_back(frame.body());
+            self.delivered.payload_bytes += frame.payload_bytes(self.kind.view) as u64;
+            let (head, body) = frame.chunks(self.kind.view, self.kind.offsets);
+            self.staged.push_back(head);
+            self.staged.push_back(body);
         } else if let Some(last) = self.ending.as_mut().filter(|_| !self.ended) {
             self.ended = true;
             let last = std::mem::take(last);

@@ -10,7 +10,7 @@ use felix_wire::id::{CoreId, Offset};
 use proptest::prelude::*;
 
 use super::feed::Feed;
-use super::frame::{Frame, FrameLimits, cut};
+use super::frame::{Frame, FrameLimits, View, cut};
 use super::ring::{Page, Slot};
 use super::subscription::{
     Delivered, PageLimits, QueueLimits, SlowSubscriber, Subscription, SubscriptionKind,
@@ -22,7 +22,7 @@ const PAGE: PageLimits = PageLimits { history: LIVE, live: LIVE };
 
 /// A subscription of a stream in memory.
 fn kind(limits: QueueLimits, policy: SlowSubscriber) -> SubscriptionKind {
-    SubscriptionKind { limits, policy, logged: false, offsets: true, skips: true }
+    SubscriptionKind { limits, policy, logged: false, offsets: true, skips: true, view: View::Values }
 }
 
 /// A batch whose records name their offsets.
@@ -101,8 +101,8 @@ fn cutting_begins_inside_a_slot_where_it_is_asked_to() {
 fn a_frame_without_offsets_is_the_plain_form() {
     let frame = &frames_of(&slot(3, 2, 10), 3, LIVE)[0];
     for offsets in [true, false] {
-        let mut bytes = BytesMut::from(&frame.head(offsets)[..]);
-        bytes.extend_from_slice(&frame.body());
+        let (head, body) = frame.chunks(View::Values, offsets);
+        let bytes = BytesMut::from(&[head, body].concat()[..]);
         let mut reader = FrameReader::new(1 << 20);
         reader.push(bytes.freeze());
         let read = reader.next().unwrap().unwrap();

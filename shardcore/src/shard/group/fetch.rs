@@ -29,7 +29,9 @@ const ANSWER_BYTES: usize = 4 << 20;
 enum Found {
     Unknown,
     Record {
+        /// As stored: an entry if `annotated`.
         payload: Bytes,
+        annotated: bool,
         timestamp_ms: u64,
     },
     /// There is none at its offset.
@@ -66,10 +68,12 @@ enum Payloads {
     Copied,
 }
 
-/// Payloads of a page that are wanted: where each stands in `wanted`, its length and its time.
+/// Payloads of a page that are wanted: where each stands in `wanted`, its length, its time and whether it is annotated.
 struct Copied {
-    found: Vec<(usize, usize, u64)>,
+    found: Vec<(usize, usize, u64, bool)>,
     bytes: BytesMut,
+    /// Of the batch that is being copied.
+    annotated: bool,
 }
 
 impl Fetching {
@@ -145,17 +149,14 @@ impl Fetching {
             }
             for record in batch.records() {
                 let Some(place) = self.unknown(record.offset) else { continue };
-                let timestamp_ms = record.timestamp_ms;
+                let (timestamp_ms, annotated) = (record.timestamp_ms, batch.head().annotated);
                 let payload = match kind {
                     BatchKind::Commit => event_of(&record.payload).ok(),
-                    _ if batch.head().annotated => {
-                        Some(record.payload.slice_ref(Entry::stored(&record.payload, true).payload()))
-                    }
                     _ => Some(record.payload),
                 };
                 self.bytes += payload.as_ref().map_or(0, Bytes::len);
                 self.found[place] =
-                    payload.map_or(Found::Dead, |payload| Found::Record { payload, timestamp_ms });
+                    payload.map_or(Found::Dead, |payload| Found::Record { payload, annotated, timestamp_ms });
             }
         }
     }
@@ -163,17 +164,17 @@ impl Fetching {
     /// So that payloads do not hold on to their batches.
     fn copy_all(&mut self, batches: &[Batch]) {
         let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
-        let mut copy = Copied { found: Vec::new(), bytes: BytesMut::with_capacity(bytes.min(ANSWER_BYTES)) };
+        let mut copy = Copied {
+            found: Vec::new(),
+            bytes: BytesMut::with_capacity(bytes.min(ANSWER_BYTES)),
+            annotated: false,
+        };
         for batch in batches {
+            copy.annotated = batch.head().annotated;
             match batch.head().kind {
                 BatchKind::Data => {
                     for record in batch.record_refs() {
-                        self.copy(
-                            record.offset,
-                            record.timestamp_ms,
-                            Some(batch.entry(&record).payload()),
-                            &mut copy,
-                        );
+                        self.copy(record.offset, record.timestamp_ms, Some(record.payload), &mut copy);
                     }
                 }
                 BatchKind::Commit => {
@@ -187,8 +188,8 @@ impl Fetching {
         }
         self.bytes += copy.bytes.len();
         let mut bytes = copy.bytes.freeze();
-        for (place, len, timestamp_ms) in copy.found {
-            self.found[place] = Found::Record { payload: bytes.split_to(len), timestamp_ms };
+        for (place, len, timestamp_ms, annotated) in copy.found {
+            self.found[place] = Found::Record { payload: bytes.split_to(len), annotated, timestamp_ms };
         }
     }
 
@@ -198,7 +199,7 @@ impl Fetching {
         match payload {
             Some(payload) => {
                 copy.bytes.extend_from_slice(payload);
-                copy.found.push((place, payload.len(), timestamp_ms));
+                copy.found.push((place, payload.len(), timestamp_ms, copy.annotated));
             }
             None => self.found[place] = Found::Dead,
         }
@@ -224,7 +225,9 @@ impl Fetching {
     /// The first record of the response, if it exceeds `bytes_max`. A record that large is always sent alone.
     fn oversized(&self, bytes_max: usize) -> Option<Offset> {
         let first = self.wanted.iter().zip(&self.found).find_map(|(offset, found)| match found {
-            Found::Record { payload, .. } => Some((*offset, payload.len())),
+            Found::Record { payload, annotated, .. } => {
+                Some((*offset, Entry::stored(payload, *annotated).payload().len()))
+            }
             _ => None,
         });
         first.filter(|(_, len)| *len > bytes_max).map(|(offset, _)| offset)
@@ -364,8 +367,9 @@ impl GroupShard {
         let records = handed.into_iter().filter_map(|handed| {
             // They are handed out in the order in which they were wanted.
             let (_, found) = found.find(|(offset, _)| *offset == handed.offset)?;
-            let Found::Record { payload, timestamp_ms } = found else { return None };
-            Some(PolledRecord { handed, payload, timestamp_ms })
+            let Found::Record { payload, annotated, timestamp_ms } = found else { return None };
+            let (payload, entry) = Entry::split(payload, annotated);
+            Some(PolledRecord { handed, payload, entry, timestamp_ms })
         });
         self.end_poll(poll, Reply::Polled(records.collect()));
     }

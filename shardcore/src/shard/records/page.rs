@@ -113,11 +113,10 @@ impl PageRead {
                 }
                 let payload = match kind {
                     BatchKind::Commit => event_of(&record.payload).unwrap_or_default(),
-                    _ => record
-                        .payload
-                        .slice_ref(Entry::stored(&record.payload, batch.head().annotated).payload()),
+                    _ => record.payload,
                 };
-                if payload.len() > self.record_bytes_max {
+                let annotated = batch.head().annotated;
+                if Entry::stored(&payload, annotated).payload().len() > self.record_bytes_max {
                     return Err(record.offset);
                 }
                 bytes += payload.len();
@@ -126,10 +125,11 @@ impl PageRead {
                     return Ok(record.offset);
                 }
                 // It must not hold on to the batch.
-                let payload = Bytes::copy_from_slice(&payload);
+                let (payload, entry) = Entry::split(Bytes::copy_from_slice(&payload), annotated);
                 records.push(ReadRecord {
                     offset: record.offset,
                     payload,
+                    entry,
                     timestamp_ms: record.timestamp_ms,
                 });
             }

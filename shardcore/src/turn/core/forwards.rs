@@ -3,6 +3,7 @@
 use super::Core;
 use crate::count::counters::Counter;
 use crate::peer::{ForwardEvent, Purpose};
+use crate::session::metadata;
 use crate::session::refusal::Refusal;
 use crate::turn::context::Context;
 use crate::turn::forward::{Admitted, Finished, Response, Token, Work};
@@ -63,7 +64,11 @@ impl Core {
         let place = if self.drain.takes_requests() { place } else { Err(Refusal::unavailable("moving")) };
         match (place, work) {
             (Ok(place), Work::Publish { acked, records }) => {
-                self.publishes.serve_forward(from, &place, records, acked, cx);
+                let subject = from.principal.as_ref().map_or("", |principal| &principal.subject);
+                match metadata::admit_forwarded(records, subject, &cx.env.routes.cluster) {
+                    Ok(records) => self.publishes.serve_forward(from, &place, records, acked, cx),
+                    Err(refusal) => cx.respond(from.ticket, Response::Refused(Box::new(refusal))),
+                }
             }
             (Ok(place), Work::Request(request)) => self.requests.serve_forward(from, &place, request, cx),
             (Err(refusal), _) => cx.respond(from.ticket, Response::Refused(Box::new(refusal))),

@@ -169,6 +169,7 @@ impl Field for Refusal {
 
 #[cfg(test)]
 mod tests {
+    use felix_wire::client::Entry;
     use felix_wire::id::{ProducerId, Sequence};
 
     use super::*;
@@ -200,6 +201,8 @@ mod tests {
         let binding = Binding { token: "a.b.c".into(), name, incarnation: Incarnation(5), shards: 6 };
         let records = Records::from_payloads(["a", "", "bc"]);
         fuzz(&[ToOwner::Bind { number: 0, binding }, forward(Work::Publish { acked: true, records })]);
+        let records = Records::from_entries([Entry { key: Some(b"k"), ..Entry::default() }]);
+        fuzz(&[forward(Work::Publish { acked: false, records })]);
     }
 
     #[test]

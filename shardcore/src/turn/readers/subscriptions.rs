@@ -264,7 +264,7 @@ impl Readers {
         cx: &mut Context,
     ) {
         let Some((outlet, sub)) = self.subs.get(token) else { return };
-        let SubscribeAction { offsets, skips, queue_frames, .. } = sub.request;
+        let SubscribeAction { offsets, skips, view, queue_frames, .. } = sub.request;
         let (key, env) = (FeedKey::of(&outlet.place), &cx.env);
         let kind = SubscriptionKind {
             limits: sub.queue,
@@ -272,6 +272,7 @@ impl Readers {
             logged,
             offsets,
             skips,
+            view,
         };
         let response = Message::Subscribed(Subscribed {
             subscription_id: outlet.id(env),

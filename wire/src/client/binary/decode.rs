@@ -182,7 +182,11 @@ fn records<'a>(head: &fb::Head<'a>, tail: &Bytes) -> Decoded<'a> {
     if at != tail.len() {
         return Err(STRAY_TAIL);
     }
-    Ok(Message::GroupRecords(GroupRecords { records, request_id: RequestId(head.request_id()) }))
+    Ok(Message::GroupRecords(GroupRecords {
+        annotated: false,
+        records,
+        request_id: RequestId(head.request_id()),
+    }))
 }
 
 fn group_answer<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
