@@ -25,6 +25,7 @@ mod nouns;
 mod output;
 mod private_file;
 mod publish;
+mod record;
 mod retries;
 mod settings;
 mod subscribe;

@@ -38,7 +38,7 @@ use crate::token::{Tokens, explain_refusal};
 use events::EventRouter;
 pub(crate) use stream::{AuthedStream, FrameRecv};
 
-/// Binary layouts this client reads: all but publisher and append time, which it does not hand on.
+/// Binary layouts this client reads: all but publisher, which annotated frames carry, and append time.
 const CLIENT_FLAGS: Flags = Flags(0x1fff);
 
 /// Requests and answers this client understands, with the private hints of our own brokers.
@@ -58,6 +58,7 @@ fn client_features() -> Features {
         .union(Features::GROUP_RANGES)
         .union(Features::STREAM_EXTENT)
         .union(Features::LISTINGS)
+        .union(Features::RECORD_METADATA)
 }
 
 /// The client's timeouts.

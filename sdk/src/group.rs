@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use felix_wire::client::{
-    GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, GroupSeek, Message, ShardKind,
+    Entry, GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, GroupSeek, Message, ShardKind,
     StartPosition,
 };
 use felix_wire::error_code::ErrorCode;
@@ -42,6 +42,7 @@ use crate::group::worker::WorkerBuilder;
 use crate::limits::GROUP_NAME_LEN_MAX;
 use crate::log::Log;
 use crate::name::StreamName;
+use crate::record::Record;
 use crate::request::{Ask, Place, Repeat, RequestError};
 
 /// One delivery of one record.
@@ -69,6 +70,20 @@ pub struct Delivery {
     pub skipped: u64,
     /// When the record was appended, if the broker reported it.
     pub appended_at: Option<SystemTime>,
+}
+
+/// A delivery as it was received.
+pub(crate) struct Polled {
+    pub(crate) delivery: Delivery,
+    /// Set if the record has metadata.
+    pub(crate) entry: Option<Bytes>,
+}
+
+impl Polled {
+    pub(crate) fn decode(self) -> (Delivery, Record) {
+        let record = Record::received(&self.delivery.payload, self.entry.as_ref());
+        (self.delivery, record)
+    }
 }
 
 /// Options for one poll.
@@ -227,6 +242,22 @@ impl Group {
     /// visibility timeout. After the stream was [recreated](RequestError::is_stream_recreated), one poll fails and
     /// the next reads the new stream.
     pub async fn poll(&self, shard: u32, poll: Poll) -> Result<Vec<Delivery>, RequestError> {
+        Ok(self.poll_current(shard, poll).await?.into_iter().map(|polled| polled.delivery).collect())
+    }
+
+    /// Like [`Group::poll`], but also returns each record's key, headers and other metadata.
+    ///
+    /// # Errors
+    /// As [`Group::poll`].
+    pub async fn poll_records(
+        &self,
+        shard: u32,
+        poll: Poll,
+    ) -> Result<Vec<(Delivery, Record)>, RequestError> {
+        Ok(self.poll_current(shard, poll).await?.into_iter().map(Polled::decode).collect())
+    }
+
+    async fn poll_current(&self, shard: u32, poll: Poll) -> Result<Vec<Polled>, RequestError> {
         if self.pinned().as_ref().is_some_and(|pinned| pinned.outdated) {
             self.follow_recreation().await;
         }
@@ -238,7 +269,7 @@ impl Group {
         lease: Option<LeaseId>,
         shard: u32,
         poll: Poll,
-    ) -> Result<Vec<Delivery>, RequestError> {
+    ) -> Result<Vec<Polled>, RequestError> {
         if !(1..=GROUP_POLL_RECORDS_MAX).contains(&poll.max_records) {
             let most = GROUP_POLL_RECORDS_MAX;
             return Err(RequestError::invalid(format!("a poll must request 1 to {most} records")));
@@ -283,7 +314,7 @@ impl Group {
                 pinned.outdated |= error.is_stream_recreated();
             }
         })?;
-        for Delivery { claim, .. } in &mut records {
+        for Polled { delivery: Delivery { claim, .. }, .. } in &mut records {
             (claim.shard, claim.lease) = (shard, lease);
             self.unsettled.claimed(*claim);
         }
@@ -648,13 +679,17 @@ fn done(answer: &Message<'_>) -> Option<(Option<RequestId>, ())> {
 }
 
 /// Shards are filled in by the caller, who knows them.
-fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Delivery>)> {
+fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
     let Message::GroupRecords(page) = answer else { return None };
-    let delivery = |record: &felix_wire::client::GroupRecord<'_>| Delivery {
-        claim: Claim { shard: 0, offset: record.offset, attempts: record.attempts, lease: None },
-        payload: record.payload.clone(),
-        skipped: record.skipped_before.unwrap_or(0),
-        appended_at: record.timestamp_micros.and_then(time),
+    let delivery = |record: &felix_wire::client::GroupRecord<'_>| {
+        let (payload, entry) = Entry::split(record.payload.clone(), page.annotated);
+        let delivery = Delivery {
+            claim: Claim { shard: 0, offset: record.offset, attempts: record.attempts, lease: None },
+            payload,
+            skipped: record.skipped_before.unwrap_or(0),
+            appended_at: record.timestamp_micros.and_then(time),
+        };
+        Polled { delivery, entry }
     };
     Some((Some(page.request_id), page.records.iter().map(delivery).collect()))
 }

@@ -29,6 +29,8 @@
 //! across a lost connection or a broker restart, and the shard stores each once. Subscriptions resume automatically;
 //! [`Subscription::next_item`] also reports disconnections.
 //!
+//! A [`Record`] adds a stored key, headers, an event time or a null value to a payload.
+//!
 //! The client also offers caches ([`Client::cache`]), counters ([`Client::counters`]), consumer groups
 //! ([`Client::group`], [`Group::worker`]), atomic commits ([`Client::state`]) and paged reads ([`Client::log`]).
 //! These requests may run concurrently and are retried only when they cannot be applied twice. A [`RequestError`]
@@ -61,6 +63,7 @@ pub mod limits;
 mod log;
 mod name;
 mod publish;
+mod record;
 mod request;
 mod retry;
 mod state;
@@ -89,9 +92,10 @@ pub use group::listing::{GroupListing, GroupSummary};
 pub use group::status::GroupStatus;
 pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
 pub use group::{Claim, Delivery, Group, GroupInfo, GroupPosition, Poll, SeekTo};
-pub use log::{Log, LogRecord, Page, PageLimits, ShardStats, Target};
+pub use log::{Log, LogRecord, Page, PageLimits, RecordPage, ShardStats, Target};
 pub use name::StreamName;
 pub use publish::{AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt};
+pub use record::Record;
 pub use request::{ConditionError, ReadError, RequestError};
 pub use retry::Retry;
 pub use state::{CommitBuilder, Committed, State, StateEntry};

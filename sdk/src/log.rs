@@ -11,8 +11,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use felix_wire::client::{
-    CursorErrorReason, GroupRecords, Message, OffsetForTime, PublishIf, Records, RefusalReason, ShardKind,
-    StreamRead, StreamRecords, SubscribeCursorError,
+    CursorErrorReason, Entry, GroupRecords, Message, OffsetForTime, PublishIf, Records, RecordsBuilder,
+    RefusalReason, ShardKind, StreamRead, StreamRecords, SubscribeCursorError,
 };
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
@@ -24,6 +24,7 @@ use crate::error::{CursorReason, Error};
 use crate::group::time;
 use crate::name::StreamName;
 use crate::publish::Published;
+use crate::record::{METADATA, Record};
 use crate::request::{Ask, ConditionError, Place, ReadError, Repeat, RequestError, Said};
 use crate::state::{check, checked_shard};
 
@@ -54,6 +55,16 @@ pub struct PageLimits {
 pub struct Page {
     /// The records, in order.
     pub records: Vec<LogRecord>,
+    /// Where the next page begins.
+    pub next: Offset,
+}
+
+/// One page of records with their metadata.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordPage {
+    /// The records, in order.
+    pub records: Vec<(LogRecord, Record)>,
     /// Where the next page begins.
     pub next: Offset,
 }
@@ -106,6 +117,29 @@ impl Log {
     /// # Errors
     /// [`ReadError::Cursor`] for an offset out of range; otherwise see [`RequestError`].
     pub async fn read(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Page, ReadError> {
+        let Stored { records, next } = self.read_stored(shard, from, limits).await?;
+        Ok(Page { records: records.into_iter().map(|(record, _)| record).collect(), next })
+    }
+
+    /// Like [`Log::read`], but also returns each record's key, headers and other metadata.
+    ///
+    /// # Errors
+    /// As [`Log::read`].
+    pub async fn read_records(
+        &self,
+        shard: u32,
+        from: Offset,
+        limits: PageLimits,
+    ) -> Result<RecordPage, ReadError> {
+        let Stored { records, next } = self.read_stored(shard, from, limits).await?;
+        let decode = |(stored, entry): (LogRecord, Option<Bytes>)| {
+            let record = Record::received(&stored.payload, entry.as_ref());
+            (stored, record)
+        };
+        Ok(RecordPage { records: records.into_iter().map(decode).collect(), next })
+    }
+
+    async fn read_stored(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Stored, ReadError> {
         let shard = checked_shard(&self.place, shard).await?;
         let ask = Ask::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
         let message = |request_id| {
@@ -169,8 +203,34 @@ impl Log {
         records: &[Bytes],
         expected: Offset,
     ) -> Result<Published, ConditionError> {
-        if records.is_empty() || records.len() > BATCH_RECORDS_MAX as usize {
-            let count = records.len();
+        self.publish_run_if(target, Records::from_payloads(records), expected).await
+    }
+
+    /// Like [`Log::publish_if`], for records with metadata. `target` selects the shard, whatever their keys are.
+    ///
+    /// # Errors
+    /// As [`Log::publish_if`]. It fails if the broker is too old for metadata or the cluster has not enabled it.
+    pub async fn publish_records_if(
+        &self,
+        target: Target,
+        records: &[Record],
+        expected: Offset,
+    ) -> Result<Published, ConditionError> {
+        let annotated = !records.iter().all(Record::is_plain);
+        let mut run = RecordsBuilder::default();
+        records.iter().for_each(|record| run.push(&record.encode(annotated)));
+        self.publish_run_if(target, if annotated { run.finish_annotated() } else { run.finish() }, expected)
+            .await
+    }
+
+    async fn publish_run_if(
+        &self,
+        target: Target,
+        payloads: Records,
+        expected: Offset,
+    ) -> Result<Published, ConditionError> {
+        let count = payloads.count();
+        if !(1..=BATCH_RECORDS_MAX).contains(&count) {
             let message = format!("a batch must have 1 to {BATCH_RECORDS_MAX} records, not {count}");
             return Err(RequestError::Invalid { message }.into());
         }
@@ -185,8 +245,10 @@ impl Log {
         if named.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }
-        let ask = Ask::new("publish_if", needs, shard, Repeat::Twice);
-        let payloads = Records::from_payloads(records.iter().map(|record| &**record));
+        let ask = match payloads.is_annotated() {
+            true => Ask::new(METADATA, needs | Features::RECORD_METADATA, shard, Repeat::Twice),
+            false => Ask::new("publish_if", needs, shard, Repeat::Twice),
+        };
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::PublishIf(PublishIf {
@@ -222,21 +284,27 @@ impl Log {
     }
 }
 
-fn page(found: &StreamRecords<'_>) -> Page {
-    let record = |record: &felix_wire::client::StreamRecord<'_>| LogRecord {
-        offset: record.offset,
-        payload: record.payload.clone(),
-        appended_at: time(record.timestamp_micros),
+/// A page as it was received. Records with metadata come with their entries.
+struct Stored {
+    records: Vec<(LogRecord, Option<Bytes>)>,
+    next: Offset,
+}
+
+fn page(found: &StreamRecords<'_>) -> Stored {
+    let record = |record: &felix_wire::client::StreamRecord<'_>| {
+        let (payload, entry) = Entry::split(record.payload.clone(), found.annotated);
+        (LogRecord { offset: record.offset, payload, appended_at: time(record.timestamp_micros) }, entry)
     };
-    Page { records: found.records.iter().map(record).collect(), next: found.next_offset }
+    Stored { records: found.records.iter().map(record).collect(), next: found.next_offset }
 }
 
 /// A record that is too large for JSON arrives alone in a binary page.
-fn large_page(found: &GroupRecords<'_>) -> Option<Page> {
+fn large_page(found: &GroupRecords<'_>) -> Option<Stored> {
     let [record] = &found.records[..] else { return None };
     let (offset, appended_at) = (record.offset, record.timestamp_micros.and_then(time));
-    let records = vec![LogRecord { offset, payload: record.payload.clone(), appended_at }];
-    Some(Page { records, next: Offset(offset.get().checked_add(1)?) })
+    let (payload, entry) = Entry::split(record.payload.clone(), found.annotated);
+    let records = vec![(LogRecord { offset, payload, appended_at }, entry)];
+    Some(Stored { records, next: Offset(offset.get().checked_add(1)?) })
 }
 
 fn cursor_error(shard: u32, error: &SubscribeCursorError) -> ReadError {

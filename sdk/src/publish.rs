@@ -30,6 +30,7 @@ use crate::debug::debug_fields;
 use crate::error::{Error, PublishError, TryPublishError};
 use crate::limits;
 use crate::name::StreamName;
+use crate::record::Record;
 use item::{Item, Payloads};
 use table::{Core, Rejected};
 
@@ -232,6 +233,35 @@ impl Publisher {
         key: impl Into<Option<Bytes>>,
     ) -> Result<Receipt, PublishError> {
         self.send_payloads(Payloads::Many(records), key.into()).await
+    }
+
+    /// Like [`Publisher::send`], for a record with metadata. Its key selects the shard and is stored with it.
+    ///
+    /// # Errors
+    /// As [`Publisher::send`]. The receipt fails with [`Error::NotServed`] if the broker is too old for metadata, and
+    /// with [`PublishError::Refused`] if the cluster has not enabled it.
+    pub async fn send_record(&self, record: &Record) -> Result<Receipt, PublishError> {
+        let payloads = match record.is_plain() {
+            true => Payloads::One(record.encode(false)),
+            false => Payloads::Entry(record.encode(true)),
+        };
+        self.send_payloads(payloads, record.key.clone()).await
+    }
+
+    /// Queues 1 to 65,536 records with the same key as one atomic batch. Use [`Publisher::send_record`] for different
+    /// keys; the publisher still merges them into frames.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the keys differ; otherwise as [`Publisher::send_record`].
+    pub async fn send_records(&self, records: &[Record]) -> Result<Receipt, PublishError> {
+        let key = records.first().and_then(|record| record.key.clone());
+        if records.iter().any(|record| record.key != key) {
+            return Err(Error::config("the records of one batch must have the same key").into());
+        }
+        let annotated = !records.iter().all(Record::is_plain);
+        let encoded = records.iter().map(|record| record.encode(annotated)).collect();
+        self.send_payloads(if annotated { Payloads::Entries(encoded) } else { Payloads::Many(encoded) }, key)
+            .await
     }
 
     /// Queues one record without waiting.

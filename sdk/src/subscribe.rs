@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use felix_wire::client::{Event as WireEvent, EventBatch, ShardKind, StartPosition};
+use felix_wire::client::{Entry, Event as WireEvent, EventBatch, ShardKind, StartPosition};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -28,6 +28,7 @@ use crate::error::{CursorReason, Error, SubscribeError};
 use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_BYTES, SUBSCRIPTION_BUFFER_FRAMES};
 use crate::log::Log;
 use crate::name::StreamName;
+use crate::record::Record;
 use crate::request::{Place, RequestError};
 use cursor::Cursor;
 pub use progress::{Item, Notice, ShardProgress};
@@ -245,7 +246,7 @@ impl SubscribeBuilder {
         for (reader, source) in opened {
             readers.spawn(reader.run(source));
         }
-        Ok(Subscription { rx, readers, current: None, progress, incarnation })
+        Ok(Subscription { rx, readers, current: None, entry: None, progress, incarnation })
     }
 }
 
@@ -288,6 +289,7 @@ struct Batch {
 struct Current {
     shard: u32,
     events: std::vec::IntoIter<WireEvent>,
+    annotated: bool,
     skipped: u64,
     after: Option<Position>,
     _budget: OwnedSemaphorePermit,
@@ -300,6 +302,8 @@ pub struct Subscription {
     /// Ended with the subscription.
     readers: JoinSet<()>,
     current: Option<Current>,
+    /// The entry of the event that was returned last, if it has metadata.
+    entry: Option<Bytes>,
     progress: BTreeMap<u32, ShardProgress>,
     incarnation: Option<u64>,
 }
@@ -315,6 +319,19 @@ impl Subscription {
     /// Like [`Subscription::next`], but also returns notices, such as a lost connection.
     pub async fn next_item(&mut self) -> Option<Item> {
         poll_fn(|cx| self.poll_item(cx)).await
+    }
+
+    /// Like [`Subscription::next`], but also returns the event's key, headers and other metadata.
+    pub async fn next_record(&mut self) -> Option<Result<(Event, Record), SubscribeError>> {
+        Some(self.next().await?.map(|event| {
+            let record = self.record_of(&event);
+            (event, record)
+        }))
+    }
+
+    /// The metadata of `event`, which must be the one that was returned last.
+    pub(crate) fn record_of(&self, event: &Event) -> Record {
+        Record::received(&event.payload, self.entry.as_ref())
     }
 
     /// The positions to resume from after the events returned so far.
@@ -391,10 +408,12 @@ impl Subscription {
             self.current = None;
             return None;
         };
+        let (payload, entry) = Entry::split(event.payload, current.annotated);
+        self.entry = entry;
         if current.events.as_slice().is_empty() {
             self.current = None;
         }
-        Some(Event { shard, offset: event.offset, payload: event.payload, skipped })
+        Some(Event { shard, offset: event.offset, payload, skipped })
     }
 }
 
@@ -403,7 +422,14 @@ impl Current {
         let duplicates = batch.duplicates as usize;
         let skipped = if duplicates == 0 { batch.events.skipped_before } else { 0 };
         let events: Vec<_> = batch.events.iter().skip(duplicates).collect();
-        Self { shard, events: events.into_iter(), skipped, after: batch.after, _budget: batch.budget }
+        Self {
+            shard,
+            events: events.into_iter(),
+            annotated: batch.events.annotated,
+            skipped,
+            after: batch.after,
+            _budget: batch.budget,
+        }
     }
 }
 

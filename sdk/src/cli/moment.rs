@@ -40,12 +40,30 @@ pub fn past(text: &str) -> Result<SystemTime, String> {
     past_at(text, SystemTime::now())
 }
 
+/// Like [`past`], but also accepts the future.
+///
+/// # Errors
+/// Anything that is not a time, and times before 1970.
+pub fn since_1970(text: &str) -> Result<SystemTime, String> {
+    let at = any_at(text, SystemTime::now())?;
+    if at < SystemTime::UNIX_EPOCH { Err("that is before 1970".to_owned()) } else { Ok(at) }
+}
+
 /// Shows how a time was understood.
 pub fn show(at: SystemTime) -> String {
     date::show(at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs(), date::now_s())
 }
 
 fn past_at(text: &str, now: SystemTime) -> Result<SystemTime, String> {
+    match any_at(text, now)? {
+        at if at > now + SKEW_MAX => {
+            Err(format!("that is in the future ({}); a time without a zone is UTC", show(at)))
+        }
+        at => Ok(at),
+    }
+}
+
+fn any_at(text: &str, now: SystemTime) -> Result<SystemTime, String> {
     let plain = text.trim().to_ascii_lowercase();
     let at = if plain == "now" {
         Some(now)
@@ -56,13 +74,7 @@ fn past_at(text: &str, now: SystemTime) -> Result<SystemTime, String> {
         let ago = input::duration(ago).ok().filter(|_| ago.contains(char::is_alphabetic));
         ago.map(|ago| now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH))
     };
-    match at {
-        None => Err(format!("`{}` is not a time {EXAMPLES}", excerpt(text))),
-        Some(at) if at > now + SKEW_MAX => {
-            Err(format!("that is in the future ({}); a time without a zone is UTC", show(at)))
-        }
-        Some(at) => Ok(at),
-    }
+    at.ok_or_else(|| format!("`{}` is not a time {EXAMPLES}", excerpt(text)))
 }
 
 /// RFC 3339 in upper case, where the zone, the seconds or the whole time may be missing.

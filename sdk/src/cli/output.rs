@@ -183,23 +183,7 @@ impl<'a> Shown<'a> {
     }
 }
 
-/// The same of a record: `payload` or `payload_base64`.
-#[derive(Debug, Default, Serialize)]
-pub struct Payload<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    payload: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    payload_base64: Option<String>,
-}
-
-impl<'a> Payload<'a> {
-    pub fn of(bytes: &'a [u8]) -> Payload<'a> {
-        let (payload, payload_base64) = text_or_base64(bytes);
-        Payload { payload, payload_base64 }
-    }
-}
-
-fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
+pub fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),

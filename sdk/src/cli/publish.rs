@@ -7,6 +7,7 @@
 mod framing;
 mod key;
 mod layout;
+mod metadata;
 mod pace;
 mod source;
 mod table;
@@ -14,7 +15,6 @@ mod table;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -23,8 +23,8 @@ use tokio::sync::{mpsc, watch};
 
 use self::framing::Framing;
 use self::layout::{Layout, LayoutArgs, Syntax};
+use self::metadata::MetadataArgs;
 use self::pace::Pace;
-use self::source::Record;
 use super::connect::connect_with;
 use super::failure::{Failure, Kind, Outcome};
 use super::interrupt::{self, Interrupt};
@@ -33,7 +33,7 @@ use super::output::{Format, OutputArgs, remark};
 use super::settings::Settings;
 use crate::error::PublishError;
 use crate::publish::{AckMode, BatchLimits, Idempotence, Publisher, Receipt};
-use crate::{Client, CongestionControl};
+use crate::{Client, CongestionControl, Record};
 
 /// Receipts that may wait to be looked at.
 const RECEIPTS_AHEAD: usize = 4_096;
@@ -59,6 +59,8 @@ pub struct PubArgs {
     files: Vec<PathBuf>,
     #[command(flatten)]
     layout: LayoutArgs,
+    #[command(flatten)]
+    metadata: MetadataArgs,
     /// Maximum records per batch
     #[arg(long, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     batch: Option<u32>,
@@ -90,6 +92,8 @@ pub struct PubArgs {
 /// How to read the input, where to show progress through it, and when to stop early.
 struct Input {
     layout: Layout,
+    /// See [`MetadataArgs::template`].
+    template: Option<Record>,
     progress: ProgressBar,
     interrupted: Interrupt,
 }
@@ -122,6 +126,7 @@ impl PubArgs {
         let client =
             connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
         let publisher = Named::stream(&self.stream, settings).ask(&client, self.open(&client)).await?;
+        let template = self.metadata.template(&client).await?;
         let started = Instant::now();
         let progress = self.progress();
         let (receipts, settled) = mpsc::channel(RECEIPTS_AHEAD);
@@ -129,7 +134,7 @@ impl PubArgs {
         let interrupt = interrupt::first()?;
         let settling = tokio::spawn(settle(settled, failing, interrupt.clone()));
         let mut summary = Summary::default();
-        let input = Input { layout, progress: progress.clone(), interrupted: interrupt.clone() };
+        let input = Input { layout, template, progress: progress.clone(), interrupted: interrupt.clone() };
         let sent = self.send_all(&publisher, receipts, failed, input, &mut summary).await;
         summary.idempotent = publisher.is_idempotent();
         let finish = async {
@@ -187,7 +192,7 @@ impl PubArgs {
         publisher: &Publisher,
         receipts: mpsc::Sender<Receipt>,
         mut failed: watch::Receiver<bool>,
-        Input { layout, progress, mut interrupted }: Input,
+        Input { layout, mut template, progress, mut interrupted }: Input,
         summary: &mut Summary,
     ) -> Outcome {
         let framing_bytes = match layout.syntax {
@@ -205,7 +210,7 @@ impl PubArgs {
                 () = interrupted.wait() => None,
             };
             let Some(chunk) = chunk else { break };
-            for Record { payload: record, key } in chunk? {
+            for record in chunk? {
                 if *failed.borrow() {
                     return Ok(());
                 }
@@ -216,10 +221,10 @@ impl PubArgs {
                 if wait >= SHORTEST_WAIT {
                     tokio::time::sleep(wait).await;
                 }
-                let bytes = record.len() as u64;
-                let receipt = self.send(publisher, record, key, &mut failed).await?;
+                let bytes = record.payload.len() as u64;
+                let receipt = self.send(publisher, record, template.as_mut(), &mut failed).await?;
                 summary.sent += 1;
-                summary.bytes += bytes;
+                summary.bytes += if self.metadata.null { 0 } else { bytes };
                 progress.inc(bytes + framing_bytes);
                 match receipt {
                     Some(receipt) => wait_for_room(publisher, &receipts, receipt).await,
@@ -234,13 +239,18 @@ impl PubArgs {
     async fn send(
         &self,
         publisher: &Publisher,
-        record: Bytes,
-        key: Option<Bytes>,
+        source::Record { payload, key }: source::Record,
+        template: Option<&mut Record>,
         failed: &mut watch::Receiver<bool>,
     ) -> Outcome<Option<Receipt>> {
+        let send = async {
+            let Some(record) = template else { return publisher.send(payload, key).await };
+            (record.value, record.key) = ((!self.metadata.null).then_some(payload), key);
+            publisher.send_record(record).await
+        };
         tokio::select! {
             biased;
-            receipt = publisher.send(record, key) => Ok(Some(receipt?)),
+            receipt = send => Ok(Some(receipt?)),
             _ = failed.wait_for(|failed| *failed) => Ok(None),
         }
     }

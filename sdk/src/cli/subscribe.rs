@@ -192,7 +192,8 @@ impl Output {
         if let Some(offset) = event.offset {
             warn_of_skipped(event.shard, offset.get(), event.skipped, self.clustered);
         }
-        let written = self.rendering.write(&mut self.writer, event, self.offsets);
+        let written =
+            self.rendering.write(&mut self.writer, event, || subscription.record_of(event), self.offsets);
         written.map_err(|error| output_failed(&error))?;
         self.left = self.left.map(|left| left - 1);
         Ok(())

@@ -45,7 +45,10 @@ impl FrameRecv {
 
     /// The event stream of a subscription or watch.
     pub(crate) fn for_events(recv: RecvStream, backlog: Arc<Backlog>) -> Self {
-        Self { carries_events: true, busy: Some(backlog.busy()), ..Self::new(recv, backlog) }
+        let mut events =
+            Self { carries_events: true, busy: Some(backlog.busy()), ..Self::new(recv, backlog) };
+        events.take_binary_messages();
+        events
     }
 
     /// The broker said that it may answer with binary messages.

@@ -23,6 +23,7 @@ use crate::group::poller::Poller;
 use crate::group::prefetch::{Held, Prefetch, Taker};
 use crate::group::{Delivery, Group};
 use crate::limits::{GROUP_LEAVE_PATIENCE, GROUP_POLL_WAIT, GROUP_PREFETCH};
+use crate::record::Record;
 use crate::request::RequestError;
 
 /// Polling a shard failed permanently. If a leased consumer loses its membership, delivery from every shard ends and
@@ -219,6 +220,11 @@ impl Deliveries {
         self.next_held().await.map(|item| item.map(|held| held.delivery))
     }
 
+    /// Like [`Deliveries::next`], but also returns the record's key, headers and other metadata.
+    pub async fn next_record(&mut self) -> Option<Result<(Delivery, Record), PollError>> {
+        self.next_held().await.map(|item| item.map(Held::decode))
+    }
+
     /// The same; the record counts as claimed and not handed out until its place is dropped.
     pub(crate) async fn next_held(&mut self) -> Option<Result<Held, PollError>> {
         poll_fn(|cx| self.poll_held(false, cx)).await
@@ -272,8 +278,8 @@ impl Deliveries {
 #[cfg(feature = "cli")]
 impl Deliveries {
     /// Like [`Self::next`], but the claim is extended until [`Self::forget_kept`], and released by [`Self::stop`].
-    pub(crate) async fn next_kept(&mut self) -> Option<Result<Delivery, PollError>> {
-        poll_fn(|cx| self.poll_held(true, cx)).await.map(|item| item.map(|held| held.delivery))
+    pub(crate) async fn next_kept(&mut self) -> Option<Result<(Delivery, Record), PollError>> {
+        poll_fn(|cx| self.poll_held(true, cx)).await.map(|item| item.map(Held::decode))
     }
 
     pub(crate) fn forget_kept(&self) {

@@ -18,7 +18,7 @@ use crate::error::Error;
 use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
 use crate::group::prefetch::Held;
-use crate::group::{Delivery, Group, Poll};
+use crate::group::{Group, Poll, Polled};
 use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
 use crate::request::RequestError;
 
@@ -126,7 +126,9 @@ impl Poller {
 }
 
 /// Gives each record its place. Records beyond the requested number get an empty permit.
-fn hold(records: Vec<Delivery>, places: &mut OwnedSemaphorePermit) -> Vec<Held> {
-    let held = |delivery| Some(Held { delivery, place: places.split(places.num_permits().min(1))? });
+fn hold(records: Vec<Polled>, places: &mut OwnedSemaphorePermit) -> Vec<Held> {
+    let held = |Polled { delivery, entry }| {
+        Some(Held { delivery, entry, place: places.split(places.num_permits().min(1))? })
+    };
     records.into_iter().filter_map(held).collect()
 }

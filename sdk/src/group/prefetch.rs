@@ -7,11 +7,13 @@ use std::collections::{HashMap, VecDeque};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use felix_wire::id::{LeaseId, Offset};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use crate::group::{Claim, Delivery};
+use crate::group::{Claim, Delivery, Polled};
+use crate::record::Record;
 
 /// How often the buffer is checked per visibility timeout. A claim is first extended after one such interval.
 pub(super) const CHECKS_PER_TIMEOUT: u32 = 32;
@@ -28,7 +30,16 @@ pub(crate) enum Taker {
 /// A record and its share of the prefetch limit.
 pub(crate) struct Held {
     pub(crate) delivery: Delivery,
+    /// Set if the record has metadata.
+    pub(crate) entry: Option<Bytes>,
     pub(crate) place: OwnedSemaphorePermit,
+}
+
+impl Held {
+    /// Gives up its place.
+    pub(crate) fn decode(self) -> (Delivery, Record) {
+        Polled { delivery: self.delivery, entry: self.entry }.decode()
+    }
 }
 
 /// Permission to start a poll.
@@ -268,7 +279,13 @@ mod tests {
         let poll = |prefetch: &mut Prefetch| {
             let delivery = Delivery { claim, payload: "job".into(), skipped: 0, appended_at: None };
             let place = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-            prefetch.push(Ticket::default(), 0, vec![Held { delivery, place }], None, Instant::now());
+            prefetch.push(
+                Ticket::default(),
+                0,
+                vec![Held { delivery, entry: None, place }],
+                None,
+                Instant::now(),
+            );
         };
         let mut prefetch = Prefetch::new(Taker::Managed);
         poll(&mut prefetch);

@@ -18,10 +18,11 @@ use crate::debug::debug_fields;
 use crate::group::deliveries::{Deliveries, PollError};
 use crate::group::prefetch::Held;
 use crate::group::roster::Roster;
-use crate::group::{Claim, Delivery, Group};
+use crate::group::{Claim, Delivery, Group, Polled};
 use crate::limits::{
     GROUP_POLL_WAIT, WORKER_CONCURRENCY, WORKER_GIVE_BACK, WORKER_STOP_PATIENCE, WORKER_VISIBILITY,
 };
+use crate::record::Record;
 use crate::request::RequestError;
 
 /// Requests that finish records which are unanswered at once; what is finished meanwhile goes with the next of them.
@@ -140,6 +141,38 @@ impl WorkerBuilder {
         H: Fn(Delivery) -> F + Send + Sync + 'static,
         F: Future<Output = Settle> + Send + 'static,
     {
+        self.run_polled(move |polled| handler(polled.delivery), stop).await
+    }
+
+    /// Like [`WorkerBuilder::run`], but the handler also gets each record's key, headers and other metadata.
+    ///
+    /// # Errors
+    /// As [`WorkerBuilder::run`].
+    pub async fn run_records<H, F>(
+        self,
+        handler: H,
+        stop: impl Future<Output = ()>,
+    ) -> Result<WorkerReport, RequestError>
+    where
+        H: Fn(Delivery, Record) -> F + Send + Sync + 'static,
+        F: Future<Output = Settle> + Send + 'static,
+    {
+        let handler = move |polled: Polled| {
+            let (delivery, record) = polled.decode();
+            handler(delivery, record)
+        };
+        self.run_polled(handler, stop).await
+    }
+
+    async fn run_polled<H, F>(
+        self,
+        handler: H,
+        stop: impl Future<Output = ()>,
+    ) -> Result<WorkerReport, RequestError>
+    where
+        H: Fn(Polled) -> F + Send + Sync + 'static,
+        F: Future<Output = Settle> + Send + 'static,
+    {
         let controlled = self.group.place.features().await?.contains(Features::GROUP_CLAIM_CONTROL);
         let visibility = self.group.visibility.unwrap_or(WORKER_VISIBILITY);
         let group = match controlled {
@@ -210,7 +243,7 @@ struct Running<H> {
 
 impl<H, F> Running<H>
 where
-    H: Fn(Delivery) -> F + Send + Sync + 'static,
+    H: Fn(Polled) -> F + Send + Sync + 'static,
     F: Future<Output = Settle> + Send + 'static,
 {
     async fn run(
@@ -286,10 +319,10 @@ where
     fn start(&mut self) {
         while !self.stopping
             && self.handlers.len() < self.concurrency
-            && let Some(Held { delivery, place }) = self.waiting.pop_front()
+            && let Some(Held { delivery, entry, place }) = self.waiting.pop_front()
         {
             let (handler, claim) = (self.handler.clone(), delivery.claim);
-            let task = self.handlers.spawn(async move { handler(delivery).await });
+            let task = self.handlers.spawn(async move { handler(Polled { delivery, entry }).await });
             self.claims.insert(task.id(), (claim, place));
         }
     }
@@ -310,7 +343,7 @@ where
 
     /// Records that no handler will get.
     fn give_back_waiting(&mut self) {
-        for Held { delivery, place } in std::mem::take(&mut self.waiting) {
+        for Held { delivery, place, .. } in std::mem::take(&mut self.waiting) {
             let (claim, group) = (delivery.claim, self.group.clone());
             if self.is_ours(claim) {
                 self.ask(Settle::Nack { delay: None }, place, async move { group.release(claim).await });

@@ -491,6 +491,7 @@ fn grant(granted: &Granted, options: &Options) -> StreamGrant {
         window: options.in_flight_max.min(granted_frames),
         ordered: window.is_some(),
         merge_keys: granted.features.contains(Features::PUBLISH_WIDTH),
+        metadata: granted.features.contains(Features::RECORD_METADATA),
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use felix_wire::client::{AckMode, Message, PublishHead, PublishWidth, encode_publish_head};
+use felix_wire::client::{AckMode, Message, PublishHead, PublishWidth, annotated, encode_publish_head};
 use felix_wire::frame::HEADER_LEN;
 use quinn::Written;
 
@@ -127,14 +127,19 @@ impl Encoder {
             },
             producer: frame.producer,
         };
-        let start = self.open.len();
         let count = u32::try_from(count).map_err(|_| too_large())?;
-        encode_publish_head(&head, count, 0, &mut self.open).map_err(|e| Error::protocol(e.to_string()))?;
-        let payload = self.open.len() - start - HEADER_LEN + run_len;
-        let length = u32::try_from(payload).map_err(|_| too_large())?;
-        let at = start + LENGTH_AT;
-        self.open[at..at + 4].copy_from_slice(&length.to_be_bytes());
-        Ok(())
+        let write = |out: &mut BytesMut| {
+            let start = out.len();
+            encode_publish_head(&head, count, 0, out).map_err(|e| Error::protocol(e.to_string()))?;
+            let length = u32::try_from(out.len() - start - HEADER_LEN + run_len).map_err(|_| too_large())?;
+            let at = start + LENGTH_AT;
+            out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+            Ok(())
+        };
+        match frame.items.first().is_some_and(|item| item.payloads.is_annotated()) {
+            true => annotated::wrap(&mut self.open, run_len, write),
+            false => write(&mut self.open),
+        }
     }
 
     fn declare_width(&mut self, shards: StreamShards) {

@@ -4,6 +4,7 @@
 //! is given back when the item is gone.
 
 use bytes::Bytes;
+use felix_wire::client::annotated::ENVELOPE_LEN;
 use felix_wire::id::Offset;
 use felix_wire::limits::{BATCH_RECORDS_MAX, FRAME_PAYLOAD_MAX, KEY_LEN_MAX, RECORD_LEN_MAX};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -23,14 +24,21 @@ const RECORD_PREFIX: usize = 4;
 pub(crate) enum Payloads {
     One(Bytes),
     Many(Vec<Bytes>),
+    /// Like `One` and `Many`, encoded with their metadata.
+    Entry(Bytes),
+    Entries(Vec<Bytes>),
 }
 
 impl Payloads {
     pub(crate) fn as_slice(&self) -> &[Bytes] {
         match self {
-            Self::One(record) => std::slice::from_ref(record),
-            Self::Many(records) => records,
+            Self::One(record) | Self::Entry(record) => std::slice::from_ref(record),
+            Self::Many(records) | Self::Entries(records) => records,
         }
+    }
+
+    pub(crate) fn is_annotated(&self) -> bool {
+        matches!(self, Self::Entry(_) | Self::Entries(_))
     }
 
     /// Bytes of the encoded record run.
@@ -53,7 +61,8 @@ impl Payloads {
         if let Some(record) = records.iter().find(|record| record.len() > RECORD_LEN_MAX) {
             return Err(PublishError::TooLarge { bytes: record.len(), limit: RECORD_LEN_MAX });
         }
-        let frame = FRAME_OVERHEAD + names + key_len + self.run_len();
+        let envelope = if self.is_annotated() { ENVELOPE_LEN } else { 0 };
+        let frame = envelope + FRAME_OVERHEAD + names + key_len + self.run_len();
         let limit = FRAME_PAYLOAD_MAX as usize;
         if frame > limit {
             return Err(PublishError::TooLarge { bytes: frame, limit });

@@ -10,7 +10,6 @@ mod returns;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
 use felix_wire::id::{Offset, ProducerId, RequestId, Sequence};
 use tokio::time::Instant;
 
@@ -20,6 +19,7 @@ use crate::limits::ATTEMPT_MIN;
 use crate::publish::BatchLimits;
 use crate::publish::item::{Item, Items};
 use crate::publish::numbers::{Batch, Numbering, Numbers};
+use crate::record::METADATA;
 
 /// The reason of a refusal that says the stream keeps no producers.
 const NOT_DURABLE: &str = "not_durable";
@@ -51,6 +51,8 @@ pub(crate) struct StreamGrant {
     pub(crate) ordered: bool,
     /// Different keys of one shard may share a frame: a wrong width is refused, not misrouted.
     pub(crate) merge_keys: bool,
+    /// The broker reads annotated frames.
+    pub(crate) metadata: bool,
 }
 
 /// What the broker said to one frame.
@@ -134,7 +136,7 @@ impl Lane {
     pub(crate) fn new(rules: LaneRules) -> Self {
         Self {
             rules,
-            grant: StreamGrant { window: 0, ordered: true, merge_keys: false },
+            grant: StreamGrant { window: 0, ordered: true, merge_keys: false, metadata: false },
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             waiting_records: 0,
@@ -513,15 +515,19 @@ impl Lane {
     }
 
     fn take_batch(&mut self) -> Option<Items> {
+        if !self.grant.metadata && self.waiting.front()?.payloads.is_annotated() {
+            self.fail_waiting(&Error::NotServed { what: METADATA }.into(), |item| {
+                item.payloads.is_annotated()
+            });
+        }
         let first = self.pop_waiting()?;
         let mut records = first.records();
         let mut bytes = first.run_len;
-        if !self.next_joins(first.key.as_ref(), records, bytes) {
+        if !self.next_joins(&first, records, bytes) {
             return Some(Items::One(first));
         }
-        let key = first.key.clone();
         let mut batch = vec![first];
-        while self.next_joins(key.as_ref(), records, bytes) {
+        while self.next_joins(&batch[0], records, bytes) {
             let Some(next) = self.pop_waiting() else { break };
             records += next.records();
             bytes += next.run_len;
@@ -530,13 +536,14 @@ impl Lane {
         Some(Items::Many(batch))
     }
 
-    /// The next waiting item may share the frame of `records` records and `bytes` bytes that was begun for `key`.
-    fn next_joins(&self, key: Option<&Bytes>, records: usize, bytes: usize) -> bool {
+    /// The next waiting item may share the frame of `records` records and `bytes` bytes that begins with `first`.
+    fn next_joins(&self, first: &Item, records: usize, bytes: usize) -> bool {
         let Some(next) = self.waiting.front() else { return false };
         let batch = &self.rules.batch;
         let fits = records + next.records() <= batch.max_records && bytes + next.run_len <= batch.max_bytes;
-        let same = next.key.as_ref() == key;
-        fits && (same || (self.grant.merge_keys && next.key.is_some() && key.is_some()))
+        let merges = self.grant.merge_keys && next.key.is_some() && first.key.is_some();
+        fits && (merges || next.key == first.key)
+            && next.payloads.is_annotated() == first.payloads.is_annotated()
     }
 
     fn fail_waiting(&mut self, error: &PublishError, doomed: impl Fn(&Item) -> bool) {

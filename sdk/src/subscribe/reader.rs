@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_wire::client::{
     CursorErrorReason, EventBatch, Message, NotLeader, Records, StartPosition, Subscribe,
-    SubscribeCursorError, Subscribed,
+    SubscribeCursorError, Subscribed, annotated,
 };
 use felix_wire::error_code::ErrorCode;
 use felix_wire::flags::Flags;
@@ -329,7 +329,11 @@ impl Reader {
     async fn events(&mut self, frame: &Frame, id: SubscriptionId) -> Result<EventBatch, End> {
         if frame.flags != 0 {
             // Bytes nobody can read are no better the second time, but the next broker may be a different one.
-            let batch = EventBatch::decode(frame.flags, &frame.payload).map_err(unreadable)?;
+            let batch = match annotated::inner(frame) {
+                Some(inner) => annotated::decode_events(&inner),
+                None => EventBatch::decode(frame.flags, &frame.payload),
+            };
+            let batch = batch.map_err(unreadable)?;
             let ours = batch.subscription_id.is_none_or(|named| named == id);
             return if ours {
                 Ok(batch)

@@ -30,7 +30,7 @@ pub struct LayoutArgs {
     /// How to split the input into records. A column name implies csv, and --key-field jsonl [default: line]
     #[arg(long, value_enum, alias = "format")]
     framing: Option<FramingArg>,
-    /// Key for every record. Records with the same key stay in order
+    /// Key for every record. Keys are stored, and records with the same key stay in order
     #[arg(long, conflicts_with_all = ["key_column", "key_field"])]
     key: Option<String>,
     /// Take each key from this column: a number, counted from 1, or a name in the CSV header

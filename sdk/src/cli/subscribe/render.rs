@@ -6,7 +6,8 @@ use std::io::{self, Write};
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::cli::output::Payload;
+use crate::cli::record::Fields;
+use crate::record::Record;
 use crate::subscribe::Event;
 
 /// See the module.
@@ -15,7 +16,7 @@ pub enum Rendering {
     /// The payload, followed by a newline
     #[default]
     Text,
-    /// One JSON object per line, with shard, offset, and payload or payload_base64
+    /// One JSON object per line, with shard, offset, payload or payload_base64, and any metadata
     Json,
     /// A 4-byte big-endian length, followed by the payload
     Raw,
@@ -27,15 +28,21 @@ struct Document<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
     #[serde(flatten)]
-    payload: Payload<'a>,
+    record: Fields<'a>,
 }
 
 impl Rendering {
-    /// Writes one record; text has shard and offset in front when `offsets`.
+    /// Writes one record; text has shard and offset in front when `offsets`. Only JSON calls `record`.
     ///
     /// # Errors
     /// What the writer said.
-    pub fn write(self, out: &mut impl Write, event: &Event, offsets: bool) -> io::Result<()> {
+    pub fn write(
+        self,
+        out: &mut impl Write,
+        event: &Event,
+        record: impl Fn() -> Record,
+        offsets: bool,
+    ) -> io::Result<()> {
         let payload = &event.payload;
         match self {
             Rendering::Text => {
@@ -52,7 +59,7 @@ impl Rendering {
                 let document = Document {
                     shard: event.shard,
                     offset: event.offset.map(|offset| offset.get()),
-                    payload: Payload::of(payload),
+                    record: Fields(&record()),
                 };
                 serde_json::to_writer(&mut *out, &document)?;
                 out.write_all(b"\n")
@@ -77,7 +84,7 @@ mod tests {
         let event =
             Event { shard: 3, offset: offset.map(Offset), payload: Bytes::from_static(payload), skipped: 0 };
         let mut out = Vec::new();
-        rendering.write(&mut out, &event, false).unwrap();
+        rendering.write(&mut out, &event, || Record::new(payload), false).unwrap();
         out
     }
 
@@ -86,7 +93,7 @@ mod tests {
         let mut out = Vec::new();
         for offset in [Some(Offset(41)), None] {
             let event = Event { shard: 3, offset, payload: Bytes::from_static(b"a b"), skipped: 0 };
-            Rendering::Text.write(&mut out, &event, true).unwrap();
+            Rendering::Text.write(&mut out, &event, Record::null, true).unwrap();
         }
         assert_eq!(out, b"3/41\ta b\n3/-\ta b\n");
     }

@@ -17,12 +17,14 @@ use crate::cli::connect::connect;
 use crate::cli::failure::{Failure, Outcome, output_failed};
 use crate::cli::interrupt::{self, Interrupt};
 use crate::cli::named::Named;
-use crate::cli::output::{Payload, output_closed, remark, warn_of_skipped};
+use crate::cli::output::{output_closed, remark, warn_of_skipped};
+use crate::cli::record::Fields;
 use crate::cli::settings::Settings;
 use crate::error::Error;
 use crate::group::deliveries::{Deliveries, PollError};
 use crate::group::{Claim, Delivery, Group, Poll};
 use crate::limits::RETRY_IDEMPOTENT;
+use crate::record::Record;
 use crate::request::RequestError;
 
 /// Records that are written before they are finished, at most.
@@ -40,7 +42,7 @@ enum Rendering {
     /// shard/offset/attempts, a tab, and its bytes; only its bytes with --ack
     #[default]
     Text,
-    /// One JSON object per line: shard, offset, attempts, and payload or payload_base64
+    /// One JSON object per line: shard, offset, attempts, payload or payload_base64, and any metadata
     Json,
 }
 
@@ -87,11 +89,17 @@ struct Document<'a> {
     offset: u64,
     attempts: u32,
     #[serde(flatten)]
-    payload: Payload<'a>,
+    record: Fields<'a>,
 }
 
 impl Rendering {
-    fn write(self, out: &mut impl Write, group: &Group, delivery: &Delivery, claims: bool) -> io::Result<()> {
+    fn write(
+        self,
+        out: &mut impl Write,
+        group: &Group,
+        (delivery, record): &(Delivery, Record),
+        claims: bool,
+    ) -> io::Result<()> {
         let (claim, payload) = (delivery.claim, &delivery.payload);
         warn_of_skipped(claim.shard, claim.offset.get(), delivery.skipped, group.place.leaders.is_followed());
         match self {
@@ -103,8 +111,10 @@ impl Rendering {
             }
             Rendering::Json => {
                 let (shard, offset, attempts) = (claim.shard, claim.offset.get(), claim.attempts);
-                let payload = Payload::of(payload);
-                serde_json::to_writer(&mut *out, &Document { shard, offset, attempts, payload })?;
+                serde_json::to_writer(
+                    &mut *out,
+                    &Document { shard, offset, attempts, record: Fields(record) },
+                )?;
             }
         }
         out.write_all(b"\n")
@@ -161,7 +171,7 @@ impl PollArgs {
             // Waiting for more records would use up the claims that are already held.
             let wait = if left == self.max { self.wait } else { Duration::ZERO };
             let poll = Poll { max_records: left, wait, reclaim: self.member.is_some() };
-            for delivery in group.poll(shard, poll).await? {
+            for delivery in group.poll_records(shard, poll).await? {
                 left = left.saturating_sub(1);
                 self.output.write(&mut out, group, &delivery, true).map_err(|error| output_failed(&error))?;
             }
@@ -290,7 +300,10 @@ impl Consumer<'_> {
     }
 
     /// Waits for the next record. `None` means that the command is done.
-    async fn wait(&mut self, deliveries: &mut Deliveries) -> Outcome<Option<Result<Delivery, PollError>>> {
+    async fn wait(
+        &mut self,
+        deliveries: &mut Deliveries,
+    ) -> Outcome<Option<Result<(Delivery, Record), PollError>>> {
         let began = Instant::now();
         // The polls of all shards wait concurrently, and one that has just started gets its full time.
         let quiet = self.args.wait.saturating_mul(2);
@@ -313,7 +326,7 @@ impl Consumer<'_> {
         }
     }
 
-    fn write(&mut self, delivery: &Delivery) -> Outcome {
+    fn write(&mut self, delivery: &(Delivery, Record)) -> Outcome {
         if self.written.is_empty() {
             self.ack_by = Instant::now() + ACK_DELAY_MAX;
         }
@@ -322,7 +335,7 @@ impl Consumer<'_> {
             self.written.clear();
             return Err(output_failed(&error));
         }
-        self.written.push(delivery.claim);
+        self.written.push(delivery.0.claim);
         self.left = self.left.map(|left| left - 1);
         Ok(())
     }

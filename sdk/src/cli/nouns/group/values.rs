@@ -9,10 +9,12 @@ use felix_wire::id::Offset;
 use serde::Serialize;
 
 use crate::cli::failure::{Failure, Outcome, output_failed};
-use crate::cli::output::{Format, Payload, remark};
+use crate::cli::output::{Format, remark};
+use crate::cli::record::Fields;
 use crate::error::CursorReason;
 use crate::group::Group;
-use crate::log::{Log, LogRecord, PageLimits};
+use crate::log::{Log, PageLimits};
+use crate::record::Record;
 use crate::request::{ReadError, RequestError};
 
 const REMOVED: &str = "retention has removed the record";
@@ -22,7 +24,7 @@ struct Document<'a> {
     shard: u32,
     offset: u64,
     #[serde(flatten)]
-    payload: Option<Payload<'a>>,
+    record: Option<Fields<'a>>,
     /// Why there is no payload.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<&'a str>,
@@ -59,7 +61,7 @@ impl Letters {
         let mut next = first;
         while next < end {
             let limits = PageLimits { end: Some(end), ..PageLimits::default() };
-            let (records, read_to, missing) = match log.read(shard, next, limits).await {
+            let (records, read_to, missing) = match log.read_records(shard, next, limits).await {
                 Ok(page) => (page.records, page.next, REMOVED.to_owned()),
                 Err(ReadError::Cursor { reason: CursorReason::TooOld, available, .. }) => {
                     (Vec::new(), Offset(available), REMOVED.to_owned())
@@ -75,8 +77,8 @@ impl Letters {
             let read_to = read_to.clamp(Offset(next.get() + 1), end);
             let mut records = records.into_iter().peekable();
             for offset in next.get()..read_to.get() {
-                let record = records.next_if(|record| record.offset.get() == offset);
-                let record = record.as_ref().ok_or(missing.as_str());
+                let record = records.next_if(|(stored, _)| stored.offset.get() == offset);
+                let record = record.as_ref().map(|(_, record)| record).ok_or(missing.as_str());
                 self.write(shard, offset, record).map_err(|error| output_failed(&error))?;
             }
             next = read_to;
@@ -84,12 +86,12 @@ impl Letters {
         Ok(())
     }
 
-    fn write(&mut self, shard: u32, offset: u64, record: Result<&LogRecord, &str>) -> io::Result<()> {
+    fn write(&mut self, shard: u32, offset: u64, record: Result<&Record, &str>) -> io::Result<()> {
         self.count += 1;
         match (self.format, record) {
             (Format::Table, Ok(record)) => {
                 write!(self.out, "{shard}/{offset}\t")?;
-                self.out.write_all(&record.payload)?;
+                self.out.write_all(record.value.as_deref().unwrap_or_default())?;
                 self.out.write_all(b"\n")
             }
             (Format::Table, Err(missing)) => {
@@ -100,8 +102,8 @@ impl Letters {
             }
             (Format::Json, record) => {
                 self.out.write_all(if self.count == 1 { b"[" } else { b",\n" })?;
-                let payload = record.ok().map(|record| Payload::of(&record.payload));
-                let document = Document { shard, offset, payload, missing: record.err() };
+                let document =
+                    Document { shard, offset, record: record.ok().map(Fields), missing: record.err() };
                 Ok(serde_json::to_writer(&mut self.out, &document)?)
             }
         }

@@ -15,7 +15,7 @@ impl Rig {
     }
 
     fn numbered_in(batch: BatchLimits) -> Self {
-        let grant = StreamGrant { window: 1_024, ordered: true, merge_keys: true };
+        let grant = StreamGrant { window: 1_024, ordered: true, merge_keys: true, metadata: true };
         let mut rig = Self::new(true, batch, grant);
         rig.lane.set_numbered(true);
         rig.lane.start_producer(P1);
@@ -117,7 +117,7 @@ fn no_more_frames_are_open_than_the_shard_remembers() {
     assert_eq!(rig.send_numbered().len(), 1);
     // Answers in any order: the oldest one counts.
     rig.lane.stream_lost("lost");
-    rig.lane.stream_opened(StreamGrant { window: 1_024, ordered: false, merge_keys: true });
+    rig.lane.stream_opened(StreamGrant { window: 1_024, ordered: false, merge_keys: true, metadata: true });
     assert_eq!(rig.send_numbered().len(), 64);
     for request in 2..=64 {
         rig.answer(request, stored(request)).unwrap();

@@ -1,0 +1,128 @@
+//! Records with a key, headers and other metadata. Scope: values.
+//! Owns: the conversion between a [`Record`] and its entry on the wire.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use felix_wire::client::{Entry, Headers};
+
+/// What a broker lacks if it cannot read annotated publishes.
+pub(crate) const METADATA: &str = "record keys, headers, event times and null values";
+
+/// A value and its metadata.
+///
+/// ```no_run
+/// # async fn example(client: felix_sdk::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use felix_sdk::Record;
+///
+/// let mut events = client.subscribe("orders").open().await?;
+/// let publisher = client.publisher("orders").open().await?;
+/// let record = Record::new("paid").key("order-7").header("trace-id", "4bf9");
+/// publisher.send_record(&record).await?.await?;
+/// while let Some(next) = events.next_record().await {
+///     let (event, record) = next?;
+///     println!("{:?}: {:?} is {:?}", event.offset, record.key, record.value);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Record {
+    /// The value. `None` is null, which readers that take only a payload see as empty.
+    pub value: Option<Bytes>,
+    /// The key, which also selects the shard.
+    pub key: Option<Bytes>,
+    /// Header names and values, in order. Names may repeat, and a value may be null.
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
+    /// When the event happened, by the publisher's clock. It is stored in whole milliseconds since 1970; an earlier
+    /// time becomes 0.
+    pub event_time: Option<SystemTime>,
+    /// The subject of the publisher's token, if the cluster records publishers. Publishing ignores this field.
+    pub publisher: Option<String>,
+}
+
+impl Record {
+    /// A record with this value and no metadata.
+    pub fn new(value: impl Into<Bytes>) -> Self {
+        Self { value: Some(value.into()), ..Self::null() }
+    }
+
+    /// A record with a null value, such as a tombstone for its key.
+    pub fn null() -> Self {
+        Self { value: None, key: None, headers: Vec::new(), event_time: None, publisher: None }
+    }
+
+    /// Sets the key.
+    #[must_use]
+    pub fn key(mut self, key: impl Into<Bytes>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
+    /// Appends a header.
+    #[must_use]
+    pub fn header(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.headers.push((name.into(), Some(value.into())));
+        self
+    }
+
+    /// Sets the event time.
+    #[must_use]
+    pub fn event_time(mut self, at: SystemTime) -> Self {
+        self.event_time = Some(at);
+        self
+    }
+
+    /// A record as it was received: its payload, and its entry if it has metadata.
+    pub(crate) fn received(payload: &Bytes, encoded: Option<&Bytes>) -> Self {
+        let Some(encoded) = encoded else { return Self::new(payload.clone()) };
+        let (entry, share) = (Entry::stored(encoded, true), |part| encoded.slice_ref(part));
+        Self {
+            value: entry.value.map(share),
+            key: entry.key.map(share),
+            headers: entry.headers.iter().map(|(name, value)| (share(name), value.map(share))).collect(),
+            event_time: entry.event_time_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms))),
+            publisher: entry.publisher.map(|name| String::from_utf8_lossy(name).into_owned()),
+        }
+    }
+
+    /// Whether it can be sent as a bare value.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.value.is_some() && self.key.is_none() && self.headers.is_empty() && self.event_time.is_none()
+    }
+
+    /// The bytes to send: its entry if `annotated`, else its value.
+    pub(crate) fn encode(&self, annotated: bool) -> Bytes {
+        if !annotated {
+            return self.value.clone().unwrap_or_default();
+        }
+        let mut headers = Vec::new();
+        self.headers.iter().for_each(|(name, value)| Headers::push(&mut headers, name, value.as_deref()));
+        let since_1970 = self.event_time.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
+        let entry = Entry {
+            event_time_ms: since_1970.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+            key: self.key.as_deref(),
+            headers: Headers::decode(&headers).unwrap_or_default(),
+            publisher: None,
+            value: self.value.as_deref(),
+        };
+        entry.to_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_survives_its_encoding_without_the_publisher() {
+        let at = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
+        let mut full = Record::new("v").key("").header("a", "1").header("a", "").event_time(at);
+        full.headers.push(("null".into(), None));
+        for record in [full, Record::null(), Record::new("")] {
+            let sent = Record { publisher: Some("me".into()), ..record.clone() };
+            assert_eq!(Record::received(&Bytes::new(), Some(&sent.encode(true))), record);
+        }
+    }
+}
