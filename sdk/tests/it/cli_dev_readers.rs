@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use felix_sdk::{Client, ClientBuilder, Item, Start, SubscribeError, WatchError, WatchItem};
+use felix_sdk::{
+    Client, ClientBuilder, Item, Offset, PageLimits, Poll, Record, Settle, Start, SubscribeError, Target,
+    WatchError, WatchItem,
+};
 
 use crate::cli::{DEADLINE, Dev, Place, wait_for};
 
@@ -102,4 +105,50 @@ async fn an_idle_publisher_outlives_the_retention_of_its_records() {
     soon(removed).await;
     let stored = publisher.send("b", None).await.unwrap().await.unwrap();
     assert_eq!(stored.offset, Some(felix_sdk::Offset(1)));
+}
+
+#[tokio::test]
+async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
+    let place = Place::new();
+    let dev = place.start(&[]);
+    place.run(&["stream", "create", "s", "--durable", "--shards", "1"]).ok();
+    let client = builder(&dev).connect().await.unwrap();
+    let (publisher, log) = (client.publisher("s").open().await.unwrap(), client.log("s").unwrap());
+    let mut events = client.subscribe("s").open().await.unwrap();
+    let sent = [
+        Record::new("plain"),
+        Record::new("a").key("k").header("h", "1").header("h", "2").event_time(std::time::UNIX_EPOCH),
+        Record::null().key("k"),
+        // Too large for a JSON page.
+        Record::new("b").header("large", vec![1; 13 << 20]),
+    ];
+    publisher.send_record(&sent[0]).await.unwrap().await.unwrap();
+    publisher.send_records(&sent[1..3]).await.unwrap().await.unwrap();
+    assert!(publisher.send_records(&sent[..2]).await.is_err(), "their keys differ");
+    log.publish_records_if(Target::Shard(0), &sent[1..2], Offset(3)).await.unwrap();
+    publisher.send_record(&sent[3]).await.unwrap().await.unwrap();
+    let sent = [0, 1, 2, 1, 3].map(|index| sent[index].clone());
+
+    let (mut read, mut polled, group) = (Vec::new(), Vec::new(), client.group("s", "g").unwrap());
+    for _page in 0..2 {
+        let page = log.read_records(0, Offset(read.len() as u64), PageLimits::default()).await.unwrap();
+        read.extend(page.records.into_iter().map(|(_, record)| record));
+        polled.extend(
+            group.poll_records(0, Poll::default()).await.unwrap().into_iter().map(|(_, record)| record),
+        );
+    }
+    assert!(read == sent && polled == sent, "{} read, {} polled", read.len(), polled.len());
+    let (handled, mut seen) = tokio::sync::mpsc::unbounded_channel();
+    let handler = move |_, record| {
+        handled.send(record).unwrap();
+        std::future::ready(Settle::Ack)
+    };
+    let check = async {
+        for expected in &sent {
+            let (event, record) = soon(events.next_record()).await.unwrap();
+            assert!(record == *expected && event.payload == record.value.unwrap_or_default());
+            assert!(soon(seen.recv()).await == *expected);
+        }
+    };
+    client.group("s", "w").unwrap().worker().concurrency(1).run_records(handler, check).await.unwrap();
 }

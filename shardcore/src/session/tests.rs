@@ -8,6 +8,7 @@ mod forms;
 mod forwards;
 mod leases;
 mod logs;
+mod metadata;
 mod watches;
 
 use std::collections::BTreeMap;

@@ -5,6 +5,12 @@ use crate::checks;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use bytes::BytesMut;
+use felix_wire::client::{
+    Entry, EventBatch, Form, GroupRecord, GroupRecords, Headers, Message, PublishHead, Records, annotated,
+    encode_publish,
+};
+use felix_wire::id::{Offset, RequestId};
 use serde_json::Value;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
@@ -171,6 +177,36 @@ fn any_binary_message_is_refused_or_survives_being_written() {
     let payload = |seed: Vec<u8>| seed[2..].to_vec();
     let seeds: Vec<_> = seeds_with_flag(0x8000).into_iter().map(payload).collect();
     run(checks::binary_message, &seeds);
+}
+
+#[test]
+fn any_annotated_frame_is_refused_or_holds_valid_entries() {
+    let mut headers = Vec::new();
+    Headers::push(&mut headers, b"name", None);
+    let headers = Headers::decode(&headers).unwrap();
+    let entry =
+        Entry { event_time_ms: Some(1), key: Some(b"k"), headers, publisher: Some(b"p"), value: None };
+    let (payload, [mut publish, mut events, mut page]) = (entry.to_bytes(), <[BytesMut; 3]>::default());
+    let head =
+        PublishHead { tenant: "t", namespace: "n", stream: "s", key: None, acked: None, producer: None };
+    annotated::wrap(&mut publish, 0, |out| encode_publish(&head, [&payload[..]], out)).unwrap();
+    annotated::wrap(&mut events, 0, |out| EventBatch::new(Records::from_entries([entry])).encode_frame(out));
+    let record = GroupRecord {
+        offset: Offset(1),
+        payload,
+        attempts: 1,
+        skipped_before: None,
+        publisher: None,
+        timestamp_micros: None,
+    };
+    let message = Message::GroupRecords(GroupRecords {
+        records: vec![record],
+        annotated: true,
+        request_id: RequestId(1),
+    });
+    message.encode_frame_as(Form::Binary, &mut page);
+    assert_eq!(Message::decode_binary(&page[12..].to_vec().into()), Ok(message));
+    run(checks::binary_message, &[publish, events, page].map(|frame| frame[12..].to_vec()));
 }
 
 #[test]

@@ -444,3 +444,17 @@ fn offsets_without_records_are_told_as_skipped_and_not_as_lost() {
         .collect();
     assert_eq!(skips, [0, 8]);
 }
+
+#[test]
+fn a_change_of_publisher_starts_a_frame_and_only_the_first_reports_the_gap() {
+    let by = |name| felix_wire::client::Entry { publisher: name, ..Default::default() };
+    let records = felix_wire::client::Records::from_entries([by(Some(&b"a"[..])), by(Some(b"a")), by(None)]);
+    let frame = frames_of(&Slot { records, ..slot(10, 1, 1) }, 10, LIVE)[0].behind_gap(4);
+    let mut reader = FrameReader::new(1 << 20);
+    reader.push(frame.chunks(View::Publishers, true).0);
+    let shapes: Vec<_> = std::iter::from_fn(|| reader.next().unwrap())
+        .map(|read| EventBatch::decode(read.flags, &read.payload).unwrap())
+        .map(|batch| (batch.base_offset, batch.skipped_before, batch.count(), batch.publisher))
+        .collect();
+    assert_eq!(shapes, [(Some(Offset(10)), 4, 2, Some("a".into())), (Some(Offset(12)), 0, 1, None)]);
+}

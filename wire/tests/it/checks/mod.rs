@@ -7,7 +7,9 @@
 pub mod kafka;
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{BinaryPublish, EventBatch, Form, Message, PublishAck, encode_publish_head};
+use felix_wire::client::{
+    BinaryPublish, Entry, EventBatch, Form, Message, PublishAck, annotated, encode_publish_head,
+};
 use felix_wire::limits::{FRAME_TRUST_BYTES, PRE_AUTH_PAYLOAD_MAX};
 use felix_wire::{DecodeError, Flags, Frame, FrameHeader, FrameReader, HEADER_LEN};
 
@@ -96,6 +98,8 @@ pub fn json_message(data: &[u8]) {
 /// value aside, as JSON; and is then stable.
 pub fn binary_message(data: &[u8]) {
     let payload = Bytes::copy_from_slice(data);
+    let inner = annotated::inner(&Frame { flags: Flags::BINARY_MESSAGE.bits(), payload: payload.clone() });
+    inner.iter().for_each(annotated_records);
     let Ok(message) = Message::decode_binary(&payload) else { return };
     let mut first = BytesMut::new();
     let length = message.encode_frame_as(Form::Binary, &mut first);
@@ -110,9 +114,20 @@ pub fn binary_message(data: &[u8]) {
     assert_eq!(second[HEADER_LEN..], written);
     let mut json = BytesMut::new();
     message.encode_frame(&mut json);
-    // A code that has only a number has another name in JSON.
-    if !matches!(message, Message::Error(_)) {
+    // A code that has only a number has another name in JSON, and JSON cannot say that records are entries.
+    if !matches!(message, Message::Error(_)) && inner.is_none() {
         assert_eq!(Message::decode(&json[HEADER_LEN..]), Ok(message));
+    }
+}
+
+/// Every record of an annotated publish or event frame is an entry that survives being written.
+fn annotated_records(inner: &Frame) {
+    let published = annotated::decode_publish(inner).map(|publish| publish.records).unwrap_or_default();
+    let events = annotated::decode_events(inner);
+    let delivered = events.iter().flat_map(|batch| batch.iter().map(|event| event.payload));
+    for record in published.shared().chain(delivered) {
+        let entry = Entry::decode(&record).expect("a validated entry");
+        assert_eq!(Entry::decode(&entry.to_bytes()), Some(entry));
     }
 }
 

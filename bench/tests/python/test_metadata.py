@@ -1,0 +1,70 @@
+"""Keys, headers, event times, null values and publishers on three brokers, read by the CLI and by the 0.6.2 client."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from test_dev import Dev
+from waiting import until
+
+
+@pytest.fixture(scope="module")
+def dev(tmp_path_factory):
+    made = Dev(
+        tmp_path_factory.mktemp("dev"), "--nodes=3", "--set=commit_slot_bytes=1MiB", "--set=record_publishers=true"
+    )
+    yield made
+    assert made.stop() == 0
+
+
+def felix(dev, command, text=""):
+    """Runs the CLI with `text` as its input and returns its output."""
+    given, printed = dev.folder / "input", dev.folder / "output"
+    given.write_text(text)
+    with given.open("rb") as stdin, printed.open("wb") as stdout:
+        dev.run(*command.split(), stdin=stdin, stdout=stdout)
+    return printed.read_text()
+
+
+def records(dev, command):
+    """The JSON records that a command prints, without their positions."""
+    documents = map(json.loads, felix(dev, f"{command} --output json").splitlines())
+    return [{name: value for name, value in one.items() if name not in ("shard", "offset")} for one in documents]
+
+
+@pytest.mark.parametrize(
+    "options", ["", "--durable --replication-factor=3 --consistency=quorum"], ids=["memory", "log"]
+)
+def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options):
+    name = "log" if options else "memory"
+    felix(dev, f"stream create {name} --shards=1 {options}")
+    felix(dev, f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", "one\n")
+    felix(dev, f"pub {name} --key-column 1 --null", "gone\tignored\n")
+    client = dev.connect()
+    client.publish(name, b"old", key=b"only routes")
+
+    shown = records(dev, f"sub {name} --from earliest --count 3")
+    publisher = shown[0]["publisher"]
+    headers = [{"name": "a", "value": "1"}, {"name": "b", "value": ""}, {"name": "a", "value": "x=y"}]
+    assert publisher
+    assert shown == [
+        {"payload": "one", "key": "k", "headers": headers, "event_time_ms": 1_893_456_000_000, "publisher": publisher},
+        {"payload": "", "null": True, "key": "gone", "publisher": publisher},
+        {"payload": "old", "publisher": publisher},
+    ]
+    values = [b"one", b"", b"old"]
+    subscription = client.subscribe(name, start="earliest")
+    assert [subscription.next_event(10).payload for _ in values] == values
+    if not options:
+        return
+    polled = client.group_poll("demo", "default", name, 0, "old", wait=1)
+    assert [record.payload for record in polled] == values
+    assert records(dev, f"group poll {name} new --ack --count 3") == [{**one, "attempts": 1} for one in shown]
+
+    killed = {node["pid"] for node in dev.ready["nodes"]}
+    for pid in killed:
+        os.kill(pid, signal.SIGKILL)
+    until("the brokers restart", lambda: killed.isdisjoint(node["pid"] for node in dev.ready["nodes"]), within=60)
+    assert records(dev, f"sub {name} --from earliest --count 3") == shown
