@@ -22,6 +22,8 @@ pub(super) struct TimeRead {
     low: Offset,
     /// The record here was not, if one was found yet; else where the search ends.
     high: Offset,
+    /// The `high` with which the search began. It continues there if it finds nothing below.
+    limit: Offset,
     found: Option<Offset>,
     /// Where the batch in the middle is looked for, and is looked for from on when there is no record.
     middle: Offset,
@@ -43,10 +45,15 @@ impl TimeRead {
             }
             low = held(sealed.end.offset);
         }
+        TimeRead::within(at_ms, low.min(end), high)
+    }
+
+    fn within(at_ms: u64, low: Offset, high: Offset) -> TimeRead {
         let mut time = TimeRead {
             at_ms,
-            low: low.min(end),
+            low,
             high,
+            limit: high,
             found: None,
             middle: low,
             probe: low,
@@ -67,7 +74,7 @@ impl TimeRead {
         let (low, high) = (low.max(range.start), high.min(range.end));
         // The range is empty if retention removed the record that the index points to.
         if low < high {
-            (self.low, self.high, self.found) = (low, high, None);
+            (self.low, self.high, self.limit, self.found) = (low, high, high, None);
             self.halve();
         }
         low < high
@@ -100,9 +107,9 @@ impl TimeRead {
             }
             Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
         }
-        if self.low >= self.high && self.found.is_none() && self.high < end {
-            // Not in that segment after all.
-            (self.low, self.high) = (self.high, end);
+        if self.low >= self.high && self.found.is_none() && self.limit < end {
+            // Not in that segment after all. `high` may lie before offsets without records, which were searched already.
+            (self.low, self.high, self.limit) = (self.limit.max(self.high), end, end);
             self.halve();
         }
         self.step()
@@ -136,5 +143,36 @@ impl TimeRead {
             None => self.low = head.end(),
         }
         self.halve();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::projection::test_log::TestLog;
+
+    #[test]
+    fn a_search_ends_wherever_the_offsets_without_records_are() {
+        for (layout, at_ms, high) in
+            (0..64_u64).flat_map(|layout| (0..8).flat_map(move |at| [3, 6].map(|high| (layout, at, high))))
+        {
+            let (mut log, is_record) = (TestLog::default(), |offset: u64| layout >> offset & 1 == 1);
+            for offset in 0..6 {
+                let kind = if is_record(offset) { BatchKind::Data } else { BatchKind::GenerationStart };
+                log.append_as(kind, &[Vec::new()], offset, None);
+            }
+            let mut search = TimeRead::within(at_ms, Offset(0), Offset(high));
+            let mut step = search.step();
+            for _ in 0..40 {
+                if let Step::Read { from, .. } = step {
+                    step = search.take(Ok(&log.page(from, 1).unwrap().0), log.end);
+                }
+            }
+            let expected = Reply::TimeOf((at_ms..6).find(|offset| is_record(*offset)).map(Offset));
+            assert!(
+                matches!(&step, Step::Done(reply) if *reply == expected),
+                "{layout:b} at {at_ms}: {step:?}"
+            );
+        }
     }
 }
