@@ -274,6 +274,9 @@ impl Verb {
                 confirm(&format!("delete the group `{}` of `{}`", group.group, group.stream), yes)?;
                 let existed = group.with(context, async |group| Ok(group.delete().await?))?;
                 remark(if existed { "deleted" } else { "there was no such group" });
+                if !existed {
+                    list::point_out_kafka_group(context, &group.stream, &group.group);
+                }
                 Ok(())
             }
             Verb::Dead(verb) => verb.run(context),
@@ -378,6 +381,7 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
     })?;
     if infos.iter().all(|info| info.committed.is_none() && info.in_flight == 0) {
         remark(&format!("nobody has used a group `{}` of `{}` yet", group.group, group.stream));
+        list::point_out_kafka_group(context, &group.stream, &group.group);
     }
     let mut headers = vec!["SHARD", "COMMITTED", "TAIL", "LAG", "IN FLIGHT", "OWED", "DEAD", "MEMBER"];
     let any_lost = infos.iter().any(|row| row.lost.is_some());

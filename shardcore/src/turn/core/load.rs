@@ -43,7 +43,8 @@ impl Core {
         let mut sample = self.cx.hosts.measure(elapsed, env);
         sample.load = CoreLoad {
             busy_percent: (busy.as_secs_f64() / seconds * 1_000.0).round() / 10.0,
-            connections: self.cx.clients.sessions().len() as u64,
+            connections: self.cx.clients.sessions().len() as u64
+                + self.cx.env.counters.get(Counter::KafkaConnections),
             udp_drops: drops,
             udp_drops_per_second: (drops.saturating_sub(meter.drops) as f64 / seconds).ceil() as u64,
             ..sample.load

@@ -100,6 +100,21 @@ async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
+/// Adds a hint if a group that is missing among the native ones is a Kafka group. Failures only cost the hint.
+pub fn point_out_kafka_group(context: &Context, stream: &str, group: &str) {
+    let rows = on_runtime(async {
+        let client = connect(&context.settings).await?;
+        let rows = kafka_groups(&client, stream).await;
+        client.close().await;
+        Ok(rows?)
+    });
+    if rows.is_ok_and(|rows| rows.iter().any(|row| row.group == group)) {
+        remark(
+            "a Kafka group has this name; `felix group list` shows its lag, and a Kafka admin client manages it",
+        );
+    }
+}
+
 /// The Kafka groups that have committed offsets in the stream's current incarnation.
 async fn kafka_groups(client: &Client, stream: &str) -> Result<Vec<Row>, RequestError> {
     let name = client.shared.resolve(stream.into()).map_err(RequestError::Unavailable)?;
