@@ -9,7 +9,7 @@ import subprocess
 import time
 
 import pytest
-from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Producer
+from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
@@ -78,6 +78,16 @@ def test_native_and_kafka_clients_read_each_others_records(dev):
     native, _ = messages = dev.read(topic, 2)
     assert values(messages) == [b"native", b"kafka"]
     assert abs(native.timestamp()[1] / 1000 - time.time()) < 60
+
+
+def test_offsets_are_found_by_time(dev):
+    topic = dev.topic()
+    offsets = dev.produce(topic, [{"value": b"v", "timestamp": at} for at in [1000, 2000, 3000]])
+    with dev.consumer("unused") as consumer:
+        times = [1, 2000, 2001, 3001]
+        found = [consumer.offsets_for_times([TopicPartition(topic, 0, at)], DEADLINE_S)[0].offset for at in times]
+        assert found == [*offsets, -1]
+        assert consumer.get_watermark_offsets(TopicPartition(topic, 0), DEADLINE_S) == (offsets[0], offsets[2] + 1)
 
 
 def test_oauthbearer_and_a_bare_tenant_reach_the_same_topic(dev):
