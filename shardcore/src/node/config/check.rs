@@ -214,8 +214,6 @@ impl Settings {
             ("preauth_max_streams_per_conn", self.preauth_max_streams_per_conn),
             ("max_client_connections", self.max_client_connections),
             ("max_connections_per_ip", self.max_connections_per_ip),
-            ("kafka_max_connections", self.kafka_max_connections),
-            ("kafka_max_connections_per_ip", self.kafka_max_connections_per_ip),
             ("publish_window", self.publish_window),
             ("event_batch_max_events", self.event_batch_max_events),
             ("subscriber_queue_capacity", self.subscriber_queue_capacity),
@@ -256,7 +254,6 @@ impl Settings {
         );
         for (name, value, least) in [
             ("auth_timeout_ms", self.auth_timeout_ms, 1),
-            ("kafka_auth_timeout_ms", self.kafka_auth_timeout_ms, 1),
             ("publish_queue_wait_ms", self.publish_queue_wait_ms, 0),
             ("publish_confirm_wait_ms", self.publish_confirm_wait_ms, 1_000),
             ("max_idle_timeout_ms", self.max_idle_timeout_ms, 100),
@@ -318,6 +315,15 @@ impl Settings {
     }
 
     fn check_kafka(&self, problems: &mut Vec<String>) {
+        for (name, value, max) in [
+            ("kafka_max_connections", self.kafka_max_connections, 1 << 24),
+            ("kafka_max_connections_per_ip", self.kafka_max_connections_per_ip, 1 << 24),
+            ("kafka_auth_timeout_ms", self.kafka_auth_timeout_ms, TIME_MS_MAX),
+        ] {
+            if !(1..=max).contains(&value) {
+                problems.push(format!("{name} is {value}; it must be 1 to {max}"));
+            }
+        }
         let Some(listen) = self.kafka_listen else { return };
         if self.storage_dirs().is_empty() {
             problems.push(
