@@ -1,5 +1,5 @@
 //! Which features the cluster may use.
-//! Invariants: enabling is permanent; from then on, the store has format 2 and brokers without the feature cannot register.
+//! Invariants: enabling is permanent; from then on, the store has format 2 and brokers that it could affect must have it to register.
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
@@ -118,6 +118,13 @@ pub fn enabled(tx: &mut Tx<'_>) -> Result<Vec<String>, StoreError> {
         names.extend(feature.is_enabled(tx)?.then(|| feature.name().to_owned()));
     }
     Ok(names)
+}
+
+/// The same, without the optional ones that `node` lacks.
+pub fn enabled_for(tx: &mut Tx<'_>, node: &Node) -> Result<Vec<String>, StoreError> {
+    let lacks =
+        |name: &str| Feature::ALL.iter().any(|feature| feature.name() == name && feature.is_missing_on(node));
+    Ok(enabled(tx)?.into_iter().filter(|name| !lacks(name)).collect())
 }
 
 /// Every feature, and the brokers that lack it.

@@ -99,7 +99,9 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
         },
     };
     for feature in Feature::ALL {
-        if feature.is_missing_on(&node) && feature.is_enabled(tx)? {
+        // A broker without replication never receives another broker's records.
+        let is_needed = feature != Feature::RecordMetadata || !Feature::Replication.is_missing_on(&node);
+        if is_needed && feature.is_missing_on(&node) && feature.is_enabled(tx)? {
             return Err(RegistryError::LacksFeature(feature.name()));
         }
     }

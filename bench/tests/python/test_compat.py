@@ -65,11 +65,7 @@ def request(dev, line):
     method, path, *body = line.replace("$NS", "/v1/tenants/demo/namespaces/default").split(" ", 2)
     token = pathlib.Path(dev.ready["controlplane_token_file"]).read_text().strip()
     url = dev.ready["controlplane_url"] + path
-    document = json.loads(body[0]) if body else None
-    if (method, path) == ("POST", "/v1/nodes"):
-        # A new cluster enables this feature at once, and then admits only brokers that have it.
-        document.setdefault("features", ["record_metadata"])
-    return list(http(method, url, document, {"authorization": f"Bearer {token}"}))
+    return list(http(method, url, json.loads(body[0]) if body else None, {"authorization": f"Bearer {token}"}))
 
 
 def play(dev, script):
@@ -127,7 +123,7 @@ def differences(released, current, path=""):
     if isinstance(released, dict) and isinstance(current, dict):
         for key, value in released.items():
             yield from differences(value, current[key], f"{path}/{key}") if key in current else [f"{path}/{key}: gone"]
-    elif path.endswith(("/status/features", "/fleet_features")):
+    elif path.endswith("/status/features"):
         yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
     elif isinstance(released, list) and isinstance(current, list) and len(released) == len(current):
         for index, (old, new) in enumerate(zip(released, current, strict=True)):

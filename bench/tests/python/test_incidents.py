@@ -39,8 +39,7 @@ def plane(tmp_path):
 
 
 def register(plane, name, port):
-    node = {"node_id": name, "advertise_addr": f"127.0.0.1:{port}", "features": ["record_metadata"]}
-    return plane.operate("POST", "nodes", node)["node"]["status"]
+    return plane.operate("POST", "nodes", {"node_id": name, "advertise_addr": f"127.0.0.1:{port}"})["node"]["status"]
 
 
 def leaders(plane, stream):

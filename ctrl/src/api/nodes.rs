@@ -105,10 +105,10 @@ async fn register(
     plane.wake_placement();
     tracing::info!(node = node.node_id, incarnation = node.status.incarnation, "a broker registered");
     Ok(Json(RegisterAnswer {
+        fleet_features: plane.ledger.view(|tx| features::enabled_for(tx, &node))?,
         node,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
         expiry_timeout_ms: millis(plane.settings.lease.expiry),
-        fleet_features: plane.ledger.view(features::enabled)?,
     }))
 }
 
@@ -145,7 +145,7 @@ async fn heartbeat(
         lifecycle,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
         expiry_timeout_ms: millis(plane.settings.lease.expiry),
-        fleet_features: plane.ledger.view(features::enabled)?,
+        fleet_features: plane.ledger.view(|tx| features::enabled_for(tx, &node))?,
     }))
 }
 

@@ -59,7 +59,9 @@ async fn a_new_cluster_enables_record_metadata_with_its_first_broker() {
     let world = World::new().await;
     assert_eq!(world.register_kafka("a", 7_000).await.json()["fleet_features"][3], "record_metadata");
     assert_eq!(world.polled_features().await, ["record_metadata"]);
-    let old = world.register("old", 9_000).await;
+    assert_eq!(world.register("released", 9_000).await.status, 200);
+    let replica = json!({"node_id": "old", "advertise_addr": "127.0.0.1:9001", "features": ["replication"]});
+    let old = world.post("/v1/nodes", replica).await;
     assert!(old.status == 409 && old.json()["message"].as_str().unwrap().contains("record_metadata"));
 }
 
