@@ -3,7 +3,6 @@
 //! order and are never split; a failed partition reports offset -1.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use felix_wire::kafka::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse,
 };
 use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, ResponseError, StrBytes};
+use felix_wire::limits::PUBLISHER_LEN_MAX;
 
 use super::login::{Client, partition};
 use super::request::{Step, Work};
@@ -152,8 +152,12 @@ impl Produce {
             });
         }
         let publisher =
-            cx.core.env.routes.cluster.record_publishers.then(|| Arc::clone(&self.client.principal.subject));
-        BatchReader::new(batch.bytes.clone(), publisher)
+            Some(&self.client.principal.subject).filter(|_| cx.core.env.routes.cluster.record_publishers);
+        if publisher.is_some_and(|subject| subject.len() > PUBLISHER_LEN_MAX) {
+            let message = "the token's subject exceeds 255 bytes, so it cannot be stored as the publisher";
+            return Err(BatchError { code: ResponseError::InvalidRecord, message });
+        }
+        BatchReader::new(batch.bytes.clone(), publisher.cloned())
     }
 
     fn publish(&mut self, batch: &Batch, records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {

@@ -12,6 +12,7 @@ use super::batch::{
 };
 use super::decompress::{Codec, Decompressor};
 use crate::client::{Entry, Headers, RECORD_PREFIX_LEN, Records, RecordsBuilder};
+use crate::limits::RECORD_LEN_MAX;
 
 const MAGIC_AT: usize = 16;
 /// Bits of a batch's attributes.
@@ -237,7 +238,8 @@ impl Converter {
             publisher: self.publisher.as_deref().map(str::as_bytes),
             value,
         };
-        if RECORD_PREFIX_LEN + entry.encoded_len() > room {
+        // Native subscribers need each record to fit one frame.
+        if RECORD_PREFIX_LEN + entry.encoded_len() > room.min(RECORD_LEN_MAX) {
             return Err(BatchError::TOO_LARGE);
         }
         self.records.push_entry(&entry);

@@ -72,7 +72,7 @@ impl History {
 
     /// Whether `sequence` follows the newest batch.
     pub fn is_next(&self, sequence: Sequence) -> bool {
-        self.next() == sequence
+        self.next() == sequence && sequence != self.last
     }
 
     /// The sequence that follows the newest batch.
@@ -80,7 +80,7 @@ impl History {
         if is_kafka(self.last) {
             advance(self.last, self.newest.count.get().into())
         } else {
-            Sequence(self.last.0 + 1)
+            Sequence(self.last.0.saturating_add(1))
         }
     }
 

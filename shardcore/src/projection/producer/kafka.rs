@@ -9,6 +9,7 @@ use felix_wire::id::{ProducerId, Sequence};
 use super::{Numbered, PRODUCERS_MAX};
 
 const MARK: u64 = 1 << 63;
+const EPOCH: u64 = 0x7fff << 32;
 const NUMBER: u64 = (1 << 31) - 1;
 
 /// Caps a native client's sequence. One that is out of range is then refused as a gap, not read as Kafka's.
@@ -22,7 +23,7 @@ pub fn kafka_sequence(epoch: i16, first_record: i32) -> Sequence {
 }
 
 pub(super) fn is_kafka(sequence: Sequence) -> bool {
-    sequence.0 & MARK != 0
+    sequence.0 & !(EPOCH | NUMBER) == MARK
 }
 
 /// The first sequence of the same epoch. These rise with the epoch.
