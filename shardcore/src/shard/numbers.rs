@@ -229,6 +229,9 @@ impl Numbers {
         if let State::Known(producers) = &mut self.state {
             producers.claimed(sent, base);
         }
+        if sent.is_kafka() {
+            self.strangers.forget(sent.producer);
+        }
     }
 
     /// A page of the log, which ends at `next`. Gives where the next one begins and the reading ends; none when the

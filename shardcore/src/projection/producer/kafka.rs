@@ -47,14 +47,17 @@ pub struct Strangers(BTreeMap<ProducerId, Sequence>);
 impl Strangers {
     /// Whether `sent` is the retry of the lowest batch that was refused before.
     pub fn is_oldest_unacked(&mut self, sent: &Numbered) -> bool {
-        let lowest =
-            self.0.remove(&sent.producer).filter(|lowest| epoch_start(*lowest) == epoch_start(sent.sequence));
-        if lowest != Some(sent.sequence) {
-            if self.0.len() >= PRODUCERS_MAX {
-                self.0.pop_first();
-            }
-            self.0.insert(sent.producer, lowest.map_or(sent.sequence, |lowest| lowest.min(sent.sequence)));
+        let lowest = self.0.get(&sent.producer).copied();
+        let lowest = lowest.filter(|lowest| epoch_start(*lowest) == epoch_start(sent.sequence));
+        if lowest.is_none() && self.0.len() >= PRODUCERS_MAX {
+            self.0.pop_first();
         }
+        self.0.insert(sent.producer, lowest.map_or(sent.sequence, |lowest| lowest.min(sent.sequence)));
         lowest == Some(sent.sequence)
+    }
+
+    /// Call this once a batch is stored. A batch that passed the check may still find no room, and is then checked again.
+    pub fn forget(&mut self, producer: ProducerId) {
+        self.0.remove(&producer);
     }
 }
