@@ -423,6 +423,7 @@ impl Engine {
         meta: AppendMeta,
         records: impl Iterator<Item = (u64, &'a [u8])>,
     ) -> Option<Batch> {
+        self.slots.replicated |= meta.annotated;
         let batch = self.with(log, |log| log.append(claim, meta, records))?;
         self.due.insert(log);
         Some(batch)

@@ -39,7 +39,7 @@ pub struct SlotHead {
     pub size_bytes: u64,
     /// The first round that is in it, if there is one.
     pub first_round: u64,
-    /// Its rounds may hold replica states, so releases without replication must refuse it.
+    /// Its rounds may hold replica states or annotated batches, so 0.1.0 must refuse it instead of dropping them as torn.
     pub replicated: bool,
 }
 

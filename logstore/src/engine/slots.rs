@@ -106,7 +106,7 @@ pub(super) struct Slots {
     pub closed: VecDeque<usize>,
     /// Slots that could not be made; tried again when there is space.
     pub missing: Vec<usize>,
-    /// The engine has had a replicated log, so rounds go only to slots that allow replica states.
+    /// The engine has had a replicated log or an annotated batch, so rounds go only to slots that allow them.
     pub replicated: bool,
 }
 

@@ -19,6 +19,7 @@ impl Engine {
     /// # Errors
     /// Nothing was appended; as [`Engine::claim`].
     pub fn write(&mut self, log: LogId, meta: AppendMeta, payload: &[u8]) -> Result<Offset, ClaimError> {
+        self.slots.replicated |= meta.annotated;
         if let Some(at) = self.grow(log, meta, payload) {
             return Ok(at);
         }

@@ -6,12 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::support::*;
+use felix_logstore::commit::slot::SlotHead;
 use felix_logstore::engine::{Event, LogId};
 use felix_logstore::id::Fsync;
 use felix_logstore::log::{AppendMeta, ClaimError};
 use felix_logstore::record::BatchKind;
 use felix_runtime::file::{DiskError, DiskPath};
 use felix_runtime::sim::{Fault, OpKind, SimRng};
+use felix_wire::client::Entry;
 use felix_wire::id::{Generation, Offset};
 
 /// What the disk does with slots.
@@ -219,4 +221,21 @@ fn a_claim_made_before_the_first_slot_is_there_is_told_when_there_is_room() {
     });
     assert!(try_publish(&mut world, log, &[1; 100]));
     world.settle(log);
+}
+
+#[test]
+fn an_annotated_batch_goes_to_a_slot_that_older_releases_refuse() {
+    let mut entry = Vec::new();
+    Entry { key: Some(b"key"), ..Entry::default() }.encode(&mut entry);
+    let (mut world, logs, _) = world(1);
+    for annotated in [false, true] {
+        world.publish_as(logs[0], &[entry.clone()], annotated);
+        world.settle(logs[0]);
+        let image = world.disk.sim().image();
+        let mut versions = Vec::new();
+        for (path, _) in image.files() {
+            versions.extend(SlotHead::decode(&image.read(&path).unwrap()).map(|head| head.replicated));
+        }
+        assert_eq!(versions.contains(&true), annotated);
+    }
 }
