@@ -97,7 +97,15 @@ impl World {
 
     /// Recovers the disk, starts the cores, and gives what was found beside.
     /// `boot`: the machine's starts.
-    fn over(mut disk: SimDisk, policy: Fsync, boot: u8) -> (World, Vec<LogState>) {
+    fn over(disk: SimDisk, policy: Fsync, boot: u8) -> (World, Vec<LogState>) {
+        World::over_with(disk, &|| settings(policy), boot)
+    }
+
+    fn over_with(
+        mut disk: SimDisk,
+        settings: &dyn Fn() -> StoreSettings,
+        boot: u8,
+    ) -> (World, Vec<LogState>) {
         let (run, logs) = recover(&mut disk, boot);
         let pool = BufPool::new(96 << 20);
         let kafka = KafkaLimits { buffer_bytes_max: 8 << 20, ..KafkaLimits::default() };
@@ -108,7 +116,7 @@ impl World {
             let mut core = bare_core(id, CORES, &limits);
             let (entropy, reservations) = (u64::from(id) + 10 * run.0, reservations.clone());
             let start = VolumeStart { run, boot: [boot; 16], entropy, reservations };
-            core.open_store(settings(policy), &[start], &pool, now).expect("sound settings");
+            core.open_store(settings(), &[start], &pool, now).expect("sound settings");
             core
         };
         let world = World {

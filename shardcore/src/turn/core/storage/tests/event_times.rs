@@ -1,6 +1,5 @@
 //! Searches by event time, compared with a list of every record's time.
 
-use felix_logstore::log::LogConfig;
 use felix_wire::client::Entry;
 
 use super::streams::{ask, commit};
@@ -12,20 +11,14 @@ const APPENDED_MS: u64 = 5_000;
 
 type Times = Vec<(Offset, u64)>;
 
+/// An empty log whose segments are large enough to get index files.
 fn empty() -> World {
-    let mut world = World::new(POLICY);
+    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
+    let large =
+        || StoreSettings { segment_bytes_first: 2 * MIB, segment_bytes_max: 2 * MIB, ..settings(POLICY) };
+    let (mut world, _) = World::over_with(disk, &large, 1);
     world.serve(0, LogSource::New);
-    prepare(world)
-}
-
-/// Sets the clock, and makes segments large enough to get index files.
-fn prepare(mut world: World) -> World {
     world.unix_ms = APPENDED_MS;
-    let at = world.cores[0].stream(SHARD).unwrap().log().unwrap();
-    let engine = world.cores[0].cx.hosts.store_mut().unwrap().engine(at).unwrap();
-    let config = engine.log(at.log).unwrap().config().clone();
-    engine
-        .configure(at.log, LogConfig { segment_bytes_first: 2 * MIB, segment_bytes_max: 2 * MIB, ..config });
     world
 }
 
@@ -77,7 +70,8 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
             ask(&mut world, StreamRequest::Trim { before });
             model.retain(|(offset, _)| *offset >= before);
             check(&mut world, &model);
-            world = prepare(if round == 1 { world.lose_power(POLICY) } else { world.restart(POLICY) });
+            world = if round == 1 { world.lose_power(POLICY) } else { world.restart(POLICY) };
+            world.unix_ms = APPENDED_MS;
             check(&mut world, &model);
         }
     }
@@ -87,13 +81,15 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
 fn a_commit_counts_with_its_append_time_and_skipped_offsets_do_not_count() {
     let mut world = World::new(Fsync::Periodic);
     world.serve(0, LogSource::New);
-    let (mut world, mut model) = (world.lose_power(Fsync::Periodic), Times::new());
+    let mut model = Times::new();
     publish(&mut world, &mut model, &[Some(10)], 8);
     world.run(Duration::from_secs(1));
+    // An unflushed record makes recovery skip offsets. It may survive, so its time is one that no search finds first.
+    publish(&mut world, &mut Times::new(), &[Some(5)], 8);
     let mut world = world.lose_power(Fsync::Periodic);
     world.unix_ms = APPENDED_MS;
     let Reply::Placed(offset) = ask(&mut world, commit(1, &[])) else { panic!("not committed") };
-    assert!(offset.0 > model[0].0.0 + 1, "offsets were skipped");
+    assert!(offset.0 > model[0].0.0 + 2, "offsets were skipped");
     model.push((offset, APPENDED_MS));
     check(&mut world, &model);
 }
@@ -116,7 +112,7 @@ fn indexes_spare_a_search_most_of_the_log() {
             let before = world.disk.counts().read_bytes;
             assert_eq!(ask(&mut world, request), Reply::EventTime(Some(model[found])));
             let read = world.disk.counts().read_bytes - before;
-            assert!(read < 2 * MIB, "read {read} bytes of 10 MB to find {found}");
+            assert!(read < 2 * MIB, "read {read} bytes of 10 MB to find {found}, restart: {restart}");
         }
     }
 }
