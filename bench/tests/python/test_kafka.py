@@ -189,6 +189,25 @@ def test_transactions_fail_with_an_error_instead_of_a_timeout(dev):
         producer.init_transactions(DEADLINE_S)
 
 
+def test_the_new_consumer_protocol_fails_with_an_error_instead_of_waiting(dev):
+    settings = {"group.protocol": "consumer", "heartbeat.interval.ms": None}
+    with dev.consumer("new", settings) as consumer:
+        consumer.subscribe([dev.topic()])
+        assert "classic" in consumer.poll(DEADLINE_S).error().str()
+
+
+def test_an_idempotent_producer_continues_after_its_topic_is_recreated(dev):
+    topic, producer = dev.topic(), Producer(dev.config({"enable.idempotence": True}))
+    producer.produce(topic, b"old")
+    assert producer.flush(DEADLINE_S) == 0
+    admin = AdminClient(dev.config())
+    result(admin.delete_topics([topic]))
+    dev.topic(name=topic)
+    producer.produce(topic, b"new")
+    assert producer.flush(DEADLINE_S) == 0
+    assert [message.value() for message in dev.read(topic, 1)] == [b"new"]
+
+
 def frame(key, version, body=b""):
     request = struct.pack(">hhih", key, version, 7, -1) + body
     return struct.pack(">i", len(request)) + request

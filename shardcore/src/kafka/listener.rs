@@ -28,6 +28,7 @@ const READ_BYTES_MIN: usize = 32 << 10;
 const CONVERT_BYTES: usize = 1 << 20;
 /// How often calls are resent and groups are checked.
 const SWEEP: Duration = Duration::from_millis(50);
+const WARNING_EVERY: Duration = Duration::from_secs(10);
 
 /// See the module.
 pub struct Listener {
@@ -45,6 +46,7 @@ pub struct Listener {
     closed: Vec<TcpKey>,
     timers: BTreeSet<(Tick, TcpKey)>,
     next_sweep: Tick,
+    next_warning: Tick,
 }
 
 impl Listener {
@@ -66,6 +68,7 @@ impl Listener {
             closed: Vec::new(),
             timers: BTreeSet::new(),
             next_sweep: Tick::ZERO,
+            next_warning: Tick::ZERO,
         }
     }
 
@@ -257,6 +260,10 @@ impl Listener {
         };
         if let Some(why) = refused {
             env.counters.add_kafka(why.cell());
+            if !self.shared.draining && env.now >= self.next_warning {
+                self.next_warning = env.now + WARNING_EVERY;
+                tracing::warn!(client = %ip, "refused a Kafka connection at kafka_max_connections or kafka_max_connections_per_ip");
+            }
             return self.closed.push(key);
         }
         self.connections.insert(key, Box::new(Connection::new(key, ip, env.now)));

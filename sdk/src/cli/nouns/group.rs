@@ -267,6 +267,7 @@ impl Verb {
             }
             Verb::Seek { group, to, shard, .. } => {
                 let positions = group.with(context, async |group| seek(group, to, shard).await)?;
+                list::point_out_kafka_group(context, &group.stream, &group.group);
                 show_positions(context.format, &positions)
             }
             Verb::Describe { group, .. } => describe(context, &group),

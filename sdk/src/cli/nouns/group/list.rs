@@ -100,7 +100,7 @@ async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
-/// Adds a hint if a group that is missing among the native ones is a Kafka group. Failures only cost the hint.
+/// Adds a hint if a Kafka group has the name that a command for native groups was given. Failures only cost the hint.
 pub fn point_out_kafka_group(context: &Context, stream: &str, group: &str) {
     let rows = on_runtime(async {
         let client = connect(&context.settings).await?;
@@ -110,7 +110,7 @@ pub fn point_out_kafka_group(context: &Context, stream: &str, group: &str) {
     });
     if rows.is_ok_and(|rows| rows.iter().any(|row| row.group == group)) {
         remark(
-            "a Kafka group has this name; `felix group list` shows its lag, and a Kafka admin client manages it",
+            "this command does not apply to the Kafka group of the same name; use a Kafka admin client for it",
         );
     }
 }
