@@ -21,7 +21,7 @@ import pytest
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
-DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients", "kafka"]
+DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
 PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
@@ -163,6 +163,10 @@ def test_the_cluster_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("cluster")[:2], terminal)
 
 
+def test_the_kafka_guide_runs_against_felix_dev(terminal):
+    run_against_dev(commands("kafka"), terminal)
+
+
 def test_the_tuning_guide_evens_out_the_cores(terminal):
     dev, load, balance, pins = commands("tuning")
     # Saturating both CPUs would starve the other tests, so only `make test-long` runs the example at full speed.
@@ -221,7 +225,7 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide.
-    others = ["install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
+    others = ["kafka", "install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
     others += ["monitoring", "tuning"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
 
