@@ -130,13 +130,19 @@ async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
     let sent = [0, 1, 2, 1, 3].map(|index| sent[index].clone());
 
     let (mut read, mut polled, group) = (Vec::new(), Vec::new(), client.group("s", "g").unwrap());
-    for _page in 0..2 {
+    while read.len() < sent.len() {
         let page = log.read_records(0, Offset(read.len() as u64), PageLimits::default()).await.unwrap();
+        assert!(!page.records.is_empty(), "acknowledged record {} is not readable", read.len());
         read.extend(page.records.into_iter().map(|(_, record)| record));
-        polled.extend(
-            group.poll_records(0, Poll::default()).await.unwrap().into_iter().map(|(_, record)| record),
-        );
     }
+    soon(async {
+        while polled.len() < sent.len() {
+            let page = group.poll_records(0, Poll::default()).await.unwrap();
+            polled.extend(page.into_iter().map(|(_, record)| record));
+        }
+        Some(())
+    })
+    .await;
     assert!(read == sent && polled == sent, "{} read, {} polled", read.len(), polled.len());
     let (handled, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let handler = move |_, record| {
