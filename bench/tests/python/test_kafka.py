@@ -193,7 +193,7 @@ def test_the_new_consumer_protocol_fails_with_an_error_instead_of_waiting(dev):
     settings = {"group.protocol": "consumer", "heartbeat.interval.ms": None}
     with dev.consumer("new", settings) as consumer:
         consumer.subscribe([dev.topic()])
-        assert "classic" in consumer.poll(DEADLINE_S).error().str()
+        assert "ConsumerGroupHeartbeat" in consumer.poll(DEADLINE_S).error().str()
 
 
 def test_an_idempotent_producer_continues_after_its_topic_is_recreated(dev):
