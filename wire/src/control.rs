@@ -27,6 +27,7 @@ mod quorum;
 mod region;
 mod replication;
 mod retention;
+mod tier;
 mod token;
 
 pub use access::{
@@ -83,6 +84,12 @@ pub use replication::{
     ReplicaPhase, ReplicaStatus, ReportAck, ShardRef, Suspect,
 };
 pub use retention::StreamView;
+pub use tier::{
+    BACKUP_FORMAT, Backup, BackupGroup, BackupKafkaGroup, BackupShard, CopyProgress, DEFAULT_STORE,
+    OFFLOAD_BACKUP_PREFIX, RestoreProgress, RestoreSource, StoreAction, StoreFailure, StoreFailureKind,
+    StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders,
+    TierProblem, TierRef, TierReport, TierTotals,
+};
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,
     DevTokenRequest, GroupingRule, IdpIssuer, Jwk, Jwks, PolicyRule, TOKEN_ISSUER,

@@ -139,6 +139,7 @@ fn create(
         durable: true,
         region: None,
         routing: None,
+        tier: None,
     };
     match catalog::create_stream(tx, &body.tenant_id, &body.namespace, &stream) {
         Ok(Creation::Created(stream) | Creation::Unchanged(stream)) => Ok(stream),

@@ -37,6 +37,7 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
         durable: false,
         region: None,
         routing: None,
+        tier: None,
     };
     ledger.write(move |tx| create_stream(tx, "t", "n", &body)).await.unwrap();
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation

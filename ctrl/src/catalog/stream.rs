@@ -137,6 +137,7 @@ fn stream_of(
         region: body.region.clone(),
         routing,
         incarnation,
+        tier: None,
     }
 }
 

@@ -53,6 +53,7 @@ fn stream(name: &str) -> StreamCreate {
         durable: true,
         region: None,
         routing: None,
+        tier: None,
     }
 }
 

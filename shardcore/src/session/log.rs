@@ -298,6 +298,8 @@ fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
         tail,
         bytes,
         disk_bytes,
+        remote_bytes: None,
+        upload_lag_bytes: None,
         records,
         next_offset,
         request_id,

@@ -46,6 +46,12 @@ pub struct ShardStatsInfo {
     /// The size of the leader's segment files; absent for an in-memory stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
+    /// Bytes in the object store; absent unless the stream is tiered and its manifest is loaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote_bytes: Option<u64>,
+    /// Local bytes that the object store does not have yet; absent unless the stream is tiered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload_lag_bytes: Option<u64>,
     /// Records counted. One response covers a few megabytes of the log at most.
     pub records: u64,
     /// Where counting continues.

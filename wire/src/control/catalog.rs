@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Tier;
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Tenant {
@@ -94,6 +96,8 @@ pub struct Stream {
     /// Absent means modulo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routing: Option<KeyRouting>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier: Option<Tier>,
     /// Life of this name; greater for every later one. 0 from a control plane without incarnations.
     #[serde(default)]
     pub incarnation: u64,
@@ -117,6 +121,8 @@ pub struct StreamCreate {
     /// Absent: the control plane's default for new streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routing: Option<KeyRouting>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier: Option<Tier>,
 }
 
 /// Body of `PATCH .../streams/{s}`; an absent member stays as it is.
@@ -133,6 +139,8 @@ pub struct StreamPatch {
     pub durable: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier: Option<Tier>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

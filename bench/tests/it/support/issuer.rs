@@ -132,6 +132,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         durable: false,
         region: None,
         routing: None,
+        tier: None,
         incarnation: 1,
     };
     let assignment = Assignment {

@@ -161,6 +161,7 @@ pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
         durable: false,
         region: None,
         routing: None,
+        tier: None,
     }
 }
 

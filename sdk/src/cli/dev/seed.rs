@@ -88,6 +88,7 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
         durable: seed.durable,
         region: None,
         routing: None,
+        tier: None,
     };
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }

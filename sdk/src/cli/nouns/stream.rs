@@ -368,6 +368,7 @@ impl CreateArgs {
             durable: self.durable,
             region: self.region.clone(),
             routing: self.routing.map(Into::into),
+            tier: None,
         }
     }
 }
@@ -375,6 +376,7 @@ impl CreateArgs {
 impl SetArgs {
     fn body(&self, held: &Stream) -> Outcome<StreamPatch> {
         let patch = StreamPatch {
+            tier: None,
             retention: self.mutable.names_retention().then(|| self.mutable.retention(held.retention)),
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),

@@ -194,6 +194,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             durable: true,
             region: None,
             routing: Some(KeyRouting::JumpHash),
+            tier: None,
             incarnation,
         }),
         LogRole::Cache | LogRole::Counters => Definition::Cache(Cache {

@@ -30,6 +30,7 @@ fn stream(name: &str, shards: u32, incarnation: u64) -> Stream {
         durable: false,
         region: None,
         routing: None,
+        tier: None,
         incarnation,
     }
 }

@@ -1,0 +1,248 @@
+//! Tiered storage and backups. Only brokers have credentials for object stores, so the control plane passes them tasks.
+
+use serde::{Deserialize, Serialize};
+
+use super::{KafkaStreamOffsets, Retention, Stream, StreamKey};
+
+/// The fleet feature that lets brokers delete local records that only an object store still has.
+pub const TIERING_FEATURE: &str = "tiering";
+/// The store that a broker's `offload_dir` defines. Every durable stream without a tier of its own uses it.
+pub const DEFAULT_STORE: &str = "default";
+/// Begins the name under which a stream's offloaded history is listed. No backup can have such a name.
+pub const OFFLOAD_BACKUP_PREFIX: &str = "offload-";
+/// The version of [`Backup`].
+pub const BACKUP_FORMAT: u32 = 1;
+/// Items of each list in a [`TierReport`] or [`TierOrders`].
+pub const TIER_ITEMS_MAX: usize = 256;
+
+/// Where a stream keeps its history.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Tier {
+    pub store: String,
+    /// Limits each shard's whole log, while the stream's own retention limits its local part. Absent limits are unlimited.
+    #[serde(default)]
+    pub retention: Retention,
+    /// Names the stream's directory in the store. The control plane sets it once every shard has a manifest there, and
+    /// from then on the store cannot change. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The backup that a new stream starts from. The stream is not served until it has an `id`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreSource>,
+}
+
+/// A backup of a stream of the same tenant.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RestoreSource {
+    pub store: String,
+    pub namespace: String,
+    pub stream: String,
+    pub backup: String,
+    /// Where to stop in each shard, because the backup may grow meanwhile.
+    pub ends: Vec<u64>,
+}
+
+/// The descriptor of a complete backup, as the store and the REST API have it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Backup {
+    pub format: u32,
+    pub name: String,
+    pub created_at_millis: u64,
+    pub stream: Stream,
+    pub shards: Vec<BackupShard>,
+    #[serde(default)]
+    pub groups: Vec<BackupGroup>,
+    #[serde(default)]
+    pub kafka_groups: Vec<BackupKafkaGroup>,
+}
+
+/// The offsets of a shard that a backup holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackupShard {
+    pub start: u64,
+    pub end: u64,
+    pub bytes: u64,
+}
+
+/// A consumer group's position in one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackupGroup {
+    pub group: String,
+    pub shard: u32,
+    pub position: u64,
+}
+
+/// A Kafka consumer group's committed offsets in the stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackupKafkaGroup {
+    /// The namespace that its members log in to.
+    pub namespace: String,
+    pub group: String,
+    #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+    pub offsets: KafkaStreamOffsets,
+}
+
+/// An object store that a broker is configured with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StoreInfo {
+    pub name: String,
+    /// The Felix region that it counts as.
+    pub region: String,
+    /// A directory or an `s3://` URL, without credentials.
+    pub location: String,
+}
+
+/// One stream's directory in a store.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TierRef {
+    pub key: StreamKey,
+    pub incarnation: u64,
+    pub store: String,
+    pub id: String,
+}
+
+/// Body of `POST /v1/nodes/{node_id}/tiers`, which waits up to two seconds for a task. A broker that has stores or tiered
+/// streams always has one such request in flight.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TierReport {
+    pub stores: Vec<StoreInfo>,
+    /// Streams whose directory is ready. Each is repeated until the catalog has its id.
+    pub prepared: Vec<TierRef>,
+    /// Deletions that are complete.
+    pub deleted: Vec<TierRef>,
+    pub restores: Vec<RestoreProgress>,
+    pub problems: Vec<TierProblem>,
+    /// Of the tiered shards that the broker leads.
+    pub totals: TierTotals,
+}
+
+/// Sizes of tiered shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TierTotals {
+    pub local_bytes: u64,
+    pub remote_bytes: u64,
+    /// Local bytes that the store does not have yet.
+    pub lag_bytes: u64,
+    /// The longest that an upload has been due.
+    pub lag_seconds: u64,
+}
+
+/// How far a restore has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RestoreProgress {
+    pub key: StreamKey,
+    pub incarnation: u64,
+    pub copied_bytes: u64,
+}
+
+/// Why a stream's history cannot be written or read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TierProblem {
+    pub key: StreamKey,
+    pub incarnation: u64,
+    pub store: String,
+    pub error: StoreFailure,
+}
+
+/// A failed operation on a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[error("{message}")]
+pub struct StoreFailure {
+    pub kind: StoreFailureKind,
+    pub message: String,
+}
+
+/// What a caller can do about a [`StoreFailure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum StoreFailureKind {
+    /// No such backup.
+    NotFound,
+    /// An object is missing or corrupt.
+    Damaged,
+    /// The store holds other records than the shard.
+    Conflict,
+    /// The store is unreachable or rejects the credentials, or the shard has moved. A retry may succeed.
+    #[serde(other)]
+    Unavailable,
+}
+
+/// The response to a [`TierReport`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TierOrders {
+    /// Directories of deleted streams. Each is repeated until a broker reports it as deleted.
+    pub delete: Vec<TierRef>,
+    /// Each is sent once.
+    pub tasks: Vec<StoreTask>,
+}
+
+/// A step of a backup command, for a broker that has the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StoreTask {
+    pub id: u64,
+    pub store: String,
+    /// The stream, which need not exist any more.
+    pub key: StreamKey,
+    pub action: StoreAction,
+}
+
+/// What a [`StoreTask`] does. Each can be repeated safely.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum StoreAction {
+    /// Lists the complete backups and the offloaded histories.
+    List,
+    /// For the shard's leader: copies for a few seconds, up to `until` or else the committed end.
+    Copy { backup: String, incarnation: u64, shard: u32, until: Option<u64> },
+    /// Checks that the store has every shard up to its end, and writes the descriptor.
+    Finish { backup: Box<Backup> },
+    /// Deletes a backup, complete or not.
+    Delete { backup: String },
+}
+
+/// Body of `POST /v1/nodes/{node_id}/tiers/results`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StoreTaskResult {
+    pub id: u64,
+    pub outcome: StoreOutcome,
+}
+
+/// The outcome of a [`StoreAction`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum StoreOutcome {
+    Listed(Vec<Backup>),
+    Copied(CopyProgress),
+    Done,
+    Failed(StoreFailure),
+}
+
+/// How far the backup of a shard has come. It is complete when `held.end` reaches `until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CopyProgress {
+    pub held: BackupShard,
+    pub until: u64,
+}
