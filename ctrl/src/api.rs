@@ -31,9 +31,11 @@ mod rbac;
 pub(crate) mod request;
 mod resources;
 mod retention;
+mod stream_backups;
 mod streams;
 mod system;
 mod tenants;
+mod tiers;
 mod tokens;
 mod trust;
 mod warnings;
@@ -73,6 +75,8 @@ fn routes() -> Routes {
         placement::routes,
         quotas::routes,
         rbac::routes,
+        stream_backups::routes,
+        tiers::routes,
         tokens::routes,
         trust::routes,
     ];

@@ -4,7 +4,7 @@
 
 use felix_wire::control::{
     FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE,
-    REPLICATION_FEATURE,
+    REPLICATION_FEATURE, TIERING_FEATURE,
 };
 
 use crate::ledger::Tx;
@@ -19,6 +19,8 @@ pub enum Feature {
     Replication,
     /// A new cluster enables it when its first broker registers.
     RecordMetadata,
+    /// A new cluster enables it with its first tiered stream.
+    Tiering,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -38,13 +40,14 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 3] =
-        [Feature::Replication, Feature::RecordMetadata, Feature::PublisherPrincipal];
+    pub const ALL: [Feature; 4] =
+        [Feature::Replication, Feature::RecordMetadata, Feature::Tiering, Feature::PublisherPrincipal];
 
     pub fn name(self) -> &'static str {
         match self {
             Feature::Replication => REPLICATION_FEATURE,
             Feature::RecordMetadata => RECORD_METADATA_FEATURE,
+            Feature::Tiering => TIERING_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }

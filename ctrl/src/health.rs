@@ -1,6 +1,10 @@
 //! Turns the state of brokers and shards into findings for an operator. Pure.
 //! Invariants: there is at most one finding per code and subject, however many shards it affects.
 
+mod tiers;
+
+pub(crate) use tiers::check_tiers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -236,14 +240,19 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
         unavailable_shards: 0,
         under_replicated_shards: 0,
         max_lag: 0,
+        tier: None,
         findings,
     };
     for resource in &facts.resources {
         check_resource(supervisor, resource, now, &mut health);
     }
+    conclude(&mut health);
+    health
+}
+
+fn conclude(health: &mut ClusterHealth) {
     health.findings.sort_by_key(|finding| (finding.severity != CRITICAL, finding.severity == INFO));
     health.healthy = health.findings.iter().all(|finding| finding.severity == INFO);
-    health
 }
 
 /// Finds the brokers with a core above their `shards_per_core`. The limit is a preference, so these are not warnings.

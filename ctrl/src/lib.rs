@@ -42,6 +42,7 @@ pub mod service;
 pub mod setup;
 pub mod store;
 pub mod supervisor;
+mod tiers;
 pub mod tokens;
 pub mod tombstones;
 pub mod vault;

@@ -59,3 +59,11 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::feed::WAIT_MAX.as_secs());
 /// Replicas of the cache for Kafka groups, and of a new topic by default.
 pub const KAFKA_REPLICAS: u32 = 3;
+/// Backup steps in flight, in all and of one tenant. Each holds a request open.
+pub const STORE_TASKS_MAX: usize = 128;
+pub const STORE_TASKS_PER_TENANT_MAX: usize = 32;
+/// A backup step, from its request to the broker's result.
+pub const STORE_TASK_TIMEOUT: Duration = Duration::from_secs(25);
+const _: () = assert!(REQUEST_TIMEOUT.as_secs() > STORE_TASK_TIMEOUT.as_secs());
+/// Largest descriptor of a stream's backup: about 50,000 group positions.
+pub const BACKUP_BYTES_MAX: usize = 4 << 20;

@@ -24,6 +24,8 @@ use crate::metrics::Metrics;
 use crate::quota::Meters;
 use crate::store::{Group, Store, StoreError};
 use crate::supervisor::{Policy, Supervisor};
+use crate::tiers::Tiers;
+use crate::tiers::relay::Relay;
 use crate::vault::Vault;
 use crate::{clock, setup};
 
@@ -116,6 +118,8 @@ pub struct Plane {
     pub(crate) providers: Providers,
     pub(crate) auth_confirmed: Confirmed,
     pub(crate) token_requests: DefaultKeyedRateLimiter<IpAddr>,
+    pub(crate) relay: Relay,
+    tiers: Mutex<Tiers>,
     meters: Mutex<Meters>,
     tracker: Mutex<Tracker>,
     loads: Mutex<Loads>,
@@ -149,6 +153,8 @@ impl Plane {
             providers: Providers::default(),
             auth_confirmed: Confirmed::default(),
             token_requests: RateLimiter::keyed(governor::Quota::per_second(rate).allow_burst(burst)),
+            relay: Relay::default(),
+            tiers: Mutex::new(Tiers::new(clock::wall_millis())),
             meters: Mutex::default(),
             tracker,
             loads: Mutex::default(),
@@ -161,6 +167,10 @@ impl Plane {
 
     pub fn leases(&self) -> MutexGuard<'_, Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn tiers(&self) -> MutexGuard<'_, Tiers> {
+        self.tiers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn meters(&self) -> MutexGuard<'_, Meters> {

@@ -106,6 +106,15 @@ pub fn next_tombstone_slot() -> Key {
     key(&["cluster", "next-tombstone-slot"])
 }
 
+/// The directories in a store whose streams were deleted.
+pub fn tier_deletions(store: &str) -> Key {
+    prefix(&["tier-deletion", store])
+}
+
+pub fn tier_deletion(store: &str, id: &str) -> Key {
+    key(&["tier-deletion", store, id])
+}
+
 pub fn assignments() -> Key {
     prefix(&["assignment"])
 }

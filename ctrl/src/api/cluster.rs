@@ -16,7 +16,7 @@ use super::page::Params;
 use super::request::Deferred;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::plane::Plane;
-use crate::{health, row};
+use crate::{clock, health, row};
 
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/replicas", "Report the state of a broker's replicas", report);
@@ -77,10 +77,18 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
     caller.require(Action::NodeView, Object::Cluster)?;
     let mut facts = plane.ledger.view(health::Facts::read)?;
     facts.orphans = super::orphans::unresolved(&plane, |_| true)?;
+    let reading = Arc::clone(&plane);
     let mut health = plane
         .with_loads(move |loads, supervisor, now| {
             let mut health = health::check(supervisor, &facts, now);
             health.findings.extend(health::check_cores(supervisor, loads, now));
+            health::check_tiers(
+                supervisor,
+                &facts,
+                &reading.tiers(),
+                (now, clock::wall_millis()),
+                &mut health,
+            );
             health
         })
         .await?;

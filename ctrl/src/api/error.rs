@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use felix_wire::control::{StoreFailure, StoreFailureKind};
 
 use crate::assignment::ApplyError;
 use crate::catalog::CatalogError;
@@ -90,6 +91,11 @@ impl ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }
 
+    /// An object store, or the brokers that have it, cannot be reached.
+    pub fn store_unavailable(message: String) -> ApiError {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message)
+    }
+
     pub fn internal() -> ApiError {
         let message = "internal error; see the felix-ctrl log";
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
@@ -128,6 +134,17 @@ impl From<StoreError> for ApiError {
             _ => ApiError::internal(),
         };
         ApiError { store_failure: Some(std::sync::Arc::new(e)), ..error }
+    }
+}
+
+impl From<StoreFailure> for ApiError {
+    fn from(StoreFailure { kind, message }: StoreFailure) -> ApiError {
+        match kind {
+            StoreFailureKind::NotFound => ApiError::not_found(message),
+            StoreFailureKind::Damaged => ApiError::new(StatusCode::CONFLICT, "damaged", message),
+            StoreFailureKind::Conflict => ApiError::conflict(message),
+            StoreFailureKind::Unavailable => ApiError::store_unavailable(message),
+        }
     }
 }
 

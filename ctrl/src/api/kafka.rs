@@ -7,11 +7,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
-    Action, Audience, Cache, Consistency, Delivery, Grants, KafkaGroupsRequest, Node, Object, Retention,
-    Stream, StreamCreate, StreamKind, StreamPatch, TopicChange, TopicChanged, TopicRequest,
+    Action, Audience, Cache, Consistency, Delivery, Grants, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
+    KafkaGroupsRequest, Node, Object, Retention, Stream, StreamCreate, StreamKind, StreamPatch, TopicChange,
+    TopicChanged, TopicRequest,
 };
 
-use super::auth::{self, Caller};
+use super::auth::{self, Caller, TenantCaller};
 use super::author::Author;
 use super::error::ApiError;
 use super::openapi::Routes;
@@ -26,6 +27,23 @@ use crate::{quota, row};
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/kafka/groups", "Create a tenant's store for Kafka groups", groups);
     routes.add("POST /v1/nodes/{node_id}/kafka/topics", "Change a topic for a Kafka client", topics);
+    routes.add(
+        "POST /v1/tenants/{tenant_id}/kafka/groups",
+        "Create the store for restored Kafka groups",
+        own_groups,
+    );
+}
+
+async fn own_groups(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path(tenant): Path<String>,
+) -> Result<Json<Cache>, ApiError> {
+    let object = Object::Cache { tenant: &tenant, namespace: KAFKA_NAMESPACE, cache: KAFKA_GROUPS_CACHE };
+    caller.require(Action::CacheManage, object)?;
+    let cache = caller.author.write(&plane, move |tx| catalog::ensure_kafka_groups(tx, &tenant)).await?;
+    plane.wake_placement();
+    Ok(Json(cache))
 }
 
 async fn groups(

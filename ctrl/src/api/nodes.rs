@@ -101,6 +101,7 @@ async fn register(
     });
     let node = written.await?;
     plane.orphan_reports().remove(&node.node_id);
+    plane.tiers().forget(&node.node_id);
     plane.metrics.node_registrations.inc();
     plane.wake_placement();
     tracing::info!(node = node.node_id, incarnation = node.status.incarnation, "a broker registered");
@@ -207,6 +208,7 @@ async fn delete(
     plane.leases().forget(&node_id);
     plane.auth_confirmed.send_modify(|seen| _ = seen.remove(&node_id));
     plane.orphan_reports().remove(&node_id);
+    plane.tiers().forget(&node_id);
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -12,8 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::auth::TenantCaller;
 use super::error::ApiError;
 use super::request::Document;
+use super::streams;
+use super::tiers::Stores;
 use super::warnings::Warnings;
-use crate::catalog::{self, CatalogError, Creation};
+use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::plane::Plane;
@@ -56,7 +58,10 @@ pub async fn create(
         let object = Object::Cache { tenant: t, namespace: ns, cache: &item.cache };
         caller.require(Action::CacheManage, object)?;
     }
-    let outcomes = caller.author.write(&plane, move |tx| create_all(tx, &tenant, &namespace, &body)).await?;
+    let tiers: Vec<_> = body.streams.iter().filter_map(|item| item.tier.as_ref()).collect();
+    let stores = Stores::for_tiers(&plane, &caller, t, &tiers).await?;
+    let outcomes =
+        caller.author.write(&plane, move |tx| create_all(tx, &stores, &tenant, &namespace, &body)).await?;
     outcomes.streams.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;
     outcomes.caches.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;
     let created = outcomes.streams.iter().any(|o| o.status == "created")
@@ -82,11 +87,13 @@ fn check(body: &Resources) -> Result<(), ApiError> {
 
 fn create_all(
     tx: &mut Tx<'_>,
+    stores: &Stores,
     tenant: &str,
     namespace: &str,
     body: &Resources,
-) -> Result<Outcomes, CatalogError> {
-    let streams = body.streams.iter().map(|s| catalog::create_stream(tx, tenant, namespace, s).map(outcome));
+) -> Result<Outcomes, ApiError> {
+    let streams =
+        body.streams.iter().map(|s| streams::create_in(tx, stores, tenant, namespace, s).map(outcome));
     let streams = streams.collect::<Result<_, _>>()?;
     let caches = body.caches.iter().map(|c| catalog::create_cache(tx, tenant, namespace, c).map(outcome));
     Ok(Outcomes { streams, caches: caches.collect::<Result<_, _>>()? })

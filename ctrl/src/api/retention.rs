@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 
 use felix_wire::control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
 
-use crate::ledger::Ledger;
+use crate::plane::Plane;
 use crate::redundancy::Redundancy;
-use crate::row;
 use crate::store::StoreError;
+use crate::{clock, row};
 
 pub struct BrokerDefaults<'a> {
-    ledger: &'a Ledger,
+    plane: &'a Plane,
     by_node: BTreeMap<String, Option<Retention>>,
 }
 
 impl BrokerDefaults<'_> {
-    pub fn read(ledger: &Ledger) -> Result<BrokerDefaults<'_>, StoreError> {
+    pub fn read(plane: &Plane) -> Result<BrokerDefaults<'_>, StoreError> {
         let mut by_node = BTreeMap::new();
-        for node in ledger.list::<Node>(&row::nodes())? {
-            let defaults = ledger.get(row::node_retention(&node.node_id))?;
+        for node in plane.ledger.list::<Node>(&row::nodes())? {
+            let defaults = plane.ledger.get(row::node_retention(&node.node_id))?;
             by_node.insert(node.node_id, defaults);
         }
-        Ok(BrokerDefaults { ledger, by_node })
+        Ok(BrokerDefaults { plane, by_node })
     }
 
     pub fn view(&self, stream: Stream) -> Result<StreamView, StoreError> {
@@ -35,12 +35,13 @@ impl BrokerDefaults<'_> {
                 ResourceKind::Stream,
                 &stream.stream,
             );
-            let shards = self.ledger.list::<Assignment>(&shards)?;
+            let shards = self.plane.ledger.list::<Assignment>(&shards)?;
             defaults =
                 shards.iter().map(|shard| self.by_node.get(&shard.leader).copied().flatten()).collect();
         }
         let mut view = StreamView::new(stream, &defaults);
-        view.copies = Redundancy::from(&view.stream).copies(self.ledger)?;
+        view.copies = Redundancy::from(&view.stream).copies(&self.plane.ledger)?;
+        self.plane.tiers().describe(&mut view, clock::since_boot());
         Ok(view)
     }
 }

@@ -14,8 +14,10 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use super::retention::BrokerDefaults;
+use super::tiers::Stores;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
+use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::row;
 
@@ -33,7 +35,7 @@ pub async fn list(
     }
     let visible = |item: &Stream| may_manage(&caller, &tenant, &namespace, &item.stream).is_ok();
     let page = params.page()?.read(&plane.ledger, &row::streams_in(&tenant, &namespace), visible)?;
-    let defaults = BrokerDefaults::read(&plane.ledger)?;
+    let defaults = BrokerDefaults::read(&plane)?;
     let items = page.items.into_iter().map(|stream| defaults.view(stream)).collect::<Result<_, _>>()?;
     Ok(Json(Page { items, next_cursor: page.next_cursor }))
 }
@@ -46,8 +48,9 @@ pub async fn create(
     Document(body): Document<StreamCreate>,
 ) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
+    let stores = Stores::for_tiers(&plane, &caller, &tenant, body.tier.as_ref().as_slice()).await?;
     let creation =
-        caller.author.write(&plane, move |tx| catalog::create_stream(tx, &tenant, &namespace, &body)).await?;
+        caller.author.write(&plane, move |tx| create_in(tx, &stores, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
     match creation {
@@ -57,6 +60,21 @@ pub async fn create(
         }
         Creation::Unchanged(stream) => Ok((StatusCode::OK, view(&plane, stream)?)),
     }
+}
+
+/// Creates a stream if it may use the stores that it names.
+pub fn create_in(
+    tx: &mut Tx<'_>,
+    stores: &Stores,
+    tenant: &str,
+    namespace: &str,
+    body: &StreamCreate,
+) -> Result<Creation<Stream>, ApiError> {
+    let creation = catalog::create_stream(tx, tenant, namespace, body)?;
+    if let Creation::Created(stream) = &creation {
+        stores.admit(tx, stream)?;
+    }
+    Ok(creation)
 }
 
 pub async fn get(
@@ -78,10 +96,16 @@ pub async fn patch(
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let warns = body.replication_factor.is_some() || body.consistency.is_some() || body.durable.is_some();
-    let patched = caller
-        .author
-        .write(&plane, move |tx| catalog::patch_stream(tx, &tenant, &namespace, &name, &body))
-        .await?;
+    let stores = Stores::read(&plane, body.tier.as_ref().map(|tier| tier.store.as_str()).as_slice()).await?;
+    let written = caller.author.write(&plane, move |tx| {
+        let before = tx.get::<Stream>(&row::stream(&tenant, &namespace, &name))?;
+        let patched = catalog::patch_stream(tx, &tenant, &namespace, &name, &body)?;
+        if before.is_some_and(|before| before.stores().ne(patched.stores())) {
+            stores.admit(tx, &patched)?;
+        }
+        Ok::<_, ApiError>(patched)
+    });
+    let patched = written.await?;
     if warns {
         warnings.check_replicas(&plane, &patched)?;
     }
@@ -100,7 +124,7 @@ pub async fn delete(
 }
 
 fn view(plane: &Plane, stream: Stream) -> Result<Json<StreamView>, ApiError> {
-    Ok(Json(BrokerDefaults::read(&plane.ledger)?.view(stream)?))
+    Ok(Json(BrokerDefaults::read(plane)?.view(stream)?))
 }
 
 fn may_manage(caller: &Caller, tenant: &str, namespace: &str, stream: &str) -> Result<(), ApiError> {

@@ -74,7 +74,7 @@ pub async fn report(mut request: Request, next: Next) -> Response {
         return response;
     }
     // A newer broker would repeat the same warning every few seconds.
-    if !uri.path().ends_with("/heartbeat") && !uri.path().ends_with("/replicas") {
+    if !["/heartbeat", "/replicas", "/tiers"].iter().any(|report| uri.path().ends_with(report)) {
         tracing::warn!(path = uri.path(), "{}", warnings.join("; "));
     }
     let (mut parts, body) = response.into_parts();

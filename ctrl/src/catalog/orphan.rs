@@ -3,11 +3,12 @@
 //! incarnation is never both in the catalog and under a tombstone. Replicated shards come back frozen: their voters are
 //! unknown, and a single replica may lack acknowledged records.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use felix_wire::control::{
     Assignment, AssignmentKey, AssignmentState, Definition, KAFKA_NAMESPACE, Namespace, NamespaceCreate,
-    Orphan, OrphanView, Quorum, ResourceKind, Tenant,
+    Orphan, OrphanView, Quorum, ResourceKind, Tenant, Tier,
 };
 use serde::Deserialize;
 
@@ -51,7 +52,10 @@ pub fn adopt_orphan(
     accept_loss: bool,
     keys: &SigningKeys,
 ) -> Result<(), CatalogError> {
-    let best = holders.iter().min_by_key(|holder| holder.orphan.default_settings);
+    // A broker may have missed the change that added the tier or its id.
+    let best = holders.iter().min_by_key(|OrphanView { orphan, .. }| {
+        (Reverse(tier_of(orphan).map(|tier| tier.id.is_some())), orphan.default_settings)
+    });
     let OrphanView { id, orphan, node_id } = best.ok_or(CatalogError::NotFound("the orphan"))?;
     require_orphan(tx, orphan)?;
     let Some(definition) = &orphan.definition else {
@@ -66,6 +70,9 @@ pub fn adopt_orphan(
     let frozen = holders.iter().any(|holder| holder.orphan.replicated);
     if frozen && !Feature::Replication.enable(tx)? {
         return Err(CatalogError::Conflict(format!("{id} is replicated; upgrade all brokers first")));
+    }
+    if tier_of(orphan).is_some() && !Feature::Tiering.enable(tx)? {
+        return Err(CatalogError::Conflict(format!("{id} has a tier; upgrade all brokers first")));
     }
     let leaders = match frozen {
         true => (0..definition.shards().min(SHARDS_MAX)).map(|shard| (shard, node_id.as_str())).collect(),
@@ -89,6 +96,13 @@ pub fn adopt_orphan(
         assign(tx, definition, shard, leader, frozen)?;
     }
     Ok(())
+}
+
+fn tier_of(orphan: &Orphan) -> Option<&Tier> {
+    match &orphan.definition {
+        Some(Definition::Stream(stream)) => stream.tier.as_ref(),
+        _ => None,
+    }
 }
 
 fn row_of(definition: &Definition) -> Key {

@@ -2,12 +2,12 @@
 
 use felix_wire::control::{
     Assignment, CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Stream, StreamChange, StreamCreate,
-    StreamKey, StreamPatch, check_name, incarnation_id,
+    StreamPatch, Tier, check_name, incarnation_id,
 };
 
 use super::{
     CatalogError, Creation, check_region, check_shape, check_text, next_incarnation, release_shards,
-    require_namespace,
+    require_namespace, tier,
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
@@ -30,13 +30,16 @@ pub fn create_stream(
     if let Some(found) = tx.get::<Stream>(&key)? {
         let routing = body.routing.map_or(found.routing, stored_routing);
         let wanted = stream_of(tenant, namespace, body, routing, found.incarnation);
-        return match wanted == found {
+        tier::check(&wanted)?;
+        let same_tier = tier::is_same(wanted.tier.as_ref(), found.tier.as_ref());
+        return match same_tier && (Stream { tier: found.tier.clone(), ..wanted }) == found {
             true => Ok(Creation::Unchanged(found)),
             false => Err(CatalogError::Differs("the stream")),
         };
     }
     let routing = stored_routing(body.routing.unwrap_or(KeyRouting::JumpHash));
     let stream = stream_of(tenant, namespace, body, routing, next_incarnation(tx)?);
+    tier::check(&stream)?;
     tx.put(key, &stream);
     announce(tx, CatalogOp::Created, &stream)?;
     Ok(Creation::Created(stream))
@@ -61,8 +64,10 @@ pub fn patch_stream(
         delivery: patch.delivery.unwrap_or(found.delivery),
         durable: patch.durable.unwrap_or(found.durable),
         replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
+        tier: tier::patched(&found, patch.tier.as_ref())?,
         ..found.clone()
     };
+    tier::check(&patched)?;
     check_shape(patched.shards, patched.replication_factor)?;
     if found.durable && !patched.durable {
         let shards =
@@ -88,6 +93,7 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;
     let id = incarnation_id(ResourceKind::Stream, [tenant, namespace, name], found.incarnation);
     tombstones::record(tx, found.incarnation, id)?;
+    tier::order_deletion(tx, &found)?;
     announce(tx, CatalogOp::Deleted, &found)
 }
 
@@ -97,19 +103,16 @@ pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogE
     check_shape(stream.shards, stream.replication_factor)?;
     check_retention(stream.retention)?;
     check_text(stream.region.as_deref().unwrap_or_default())?;
+    tier::check(stream)?;
     tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), stream);
     announce(tx, CatalogOp::Created, stream)
 }
 
-fn announce(tx: &mut Tx<'_>, op: CatalogOp, stream: &Stream) -> Result<(), CatalogError> {
+pub(super) fn announce(tx: &mut Tx<'_>, op: CatalogOp, stream: &Stream) -> Result<(), CatalogError> {
     tx.append(Feed::Streams, |seq| StreamChange {
         seq,
         op,
-        key: StreamKey {
-            tenant_id: stream.tenant_id.clone(),
-            namespace: stream.namespace.clone(),
-            stream: stream.stream.clone(),
-        },
+        key: stream.key(),
         stream: (op != CatalogOp::Deleted).then(|| stream.clone()),
         incarnation: stream.incarnation,
     })?;
@@ -137,7 +140,7 @@ fn stream_of(
         region: body.region.clone(),
         routing,
         incarnation,
-        tier: None,
+        tier: body.tier.clone().map(|tier| Tier { id: None, ..tier }),
     }
 }
 
@@ -146,7 +149,7 @@ fn stored_routing(routing: KeyRouting) -> Option<KeyRouting> {
     (routing != KeyRouting::Modulo).then_some(routing)
 }
 
-fn check_retention(retention: Retention) -> Result<(), CatalogError> {
+pub(super) fn check_retention(retention: Retention) -> Result<(), CatalogError> {
     match retention.max_age_seconds == Some(0) || retention.max_size_bytes == Some(0) {
         true => Err(CatalogError::Invalid(
             "a retention limit must be above 0; omit it for the default, or use 9007199254740991 for unlimited",

@@ -13,3 +13,4 @@ mod program;
 mod replication;
 mod resources;
 mod rights;
+mod tiers;

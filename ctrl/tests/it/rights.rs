@@ -117,6 +117,20 @@ fn tenant_routes() -> Vec<Route> {
             NO_STREAM,
         ),
     ]
+    .into_iter()
+    .chain(backup_routes())
+    .collect()
+}
+
+fn backup_routes() -> Vec<Route> {
+    let backup = "/v1/tenants/t/namespaces/n/streams/s/backups/b";
+    vec![
+        route("GET", "/v1/tenants/t/namespaces/n/streams/s/backups", None, STREAM, NO_STREAM),
+        route("POST", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None, STREAM, NO_STREAM),
+        route("PUT", backup, Some(json!({"shards": []})), STREAM, NO_STREAM),
+        route("DELETE", backup, None, STREAM, NO_STREAM),
+        route("POST", "/v1/tenants/t/kafka/groups", None, &["cache.manage:cache:t/*/*"], NO_CACHE),
+    ]
 }
 
 /// Routes that take a token of any tenant.
@@ -194,6 +208,9 @@ fn load_routes() -> Vec<Route> {
     vec![
         route("POST", "/v1/nodes/b/load", Some(report), NODE, NO_NODE),
         route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
+        route("POST", "/v1/nodes/b/tiers", Some(json!({})), NODE, NO_NODE),
+        route("POST", "/v1/nodes/b/tiers/results", Some(json!({"id": 1, "outcome": "done"})), NODE, NO_NODE),
+        route("GET", "/v1/stores", None, &["node.view:cluster:*", "stream.manage:stream:t/n/s"], NO_LOAD),
         route("GET", "/v1/placement/cores", None, VIEW, NO_VIEW),
         route("POST", "/v1/shard-pins", Some(pin), MANAGE, NO_MANAGE),
     ]
@@ -370,7 +387,7 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
     let load = world.send("GET", "/v1/cluster/load", Some(&own), None).await.json();
     assert!(load["brokers"].is_null() && load["streams"] == json!([]), "{load}");
     for route in cluster_routes() {
-        if route.path != "/v1/audit" && route.path != "/v1/cluster/load" {
+        if !["/v1/audit", "/v1/cluster/load", "/v1/stores"].contains(&route.path) {
             assert_eq!(ask(&world, &route, Some(&own)).await.0, 403, "{} {}", route.method, route.path);
         }
         let (status, _) = ask(&world, &route, Some(&other)).await;

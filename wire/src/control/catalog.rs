@@ -103,6 +103,23 @@ pub struct Stream {
     pub incarnation: u64,
 }
 
+impl Stream {
+    pub fn key(&self) -> StreamKey {
+        let Stream { tenant_id, namespace, stream, .. } = self;
+        StreamKey { tenant_id: tenant_id.clone(), namespace: namespace.clone(), stream: stream.clone() }
+    }
+
+    /// See [`Tier::stores`].
+    pub fn stores(&self) -> impl Iterator<Item = &str> {
+        self.tier.iter().flat_map(Tier::stores)
+    }
+
+    /// Whether a broker is still copying the backup that the stream starts from.
+    pub fn is_restoring(&self) -> bool {
+        self.tier.as_ref().is_some_and(|tier| tier.restore.is_some() && tier.id.is_none())
+    }
+}
+
 /// Body of `POST .../streams`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Assignment;
+use super::{Assignment, TierTotals};
 
 /// An item of `GET /v1/shard-assignments`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +49,9 @@ pub struct ClusterHealth {
     pub under_replicated_shards: usize,
     /// The largest lag of any follower, in offsets.
     pub max_lag: u64,
+    /// Present if a stream has a tier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier: Option<TierTotals>,
     /// Most severe first.
     pub findings: Vec<Finding>,
 }

@@ -13,6 +13,8 @@ pub enum NameKind {
     Stream,
     Cache,
     Node,
+    Store,
+    Backup,
 }
 
 impl std::fmt::Display for NameKind {
@@ -23,6 +25,8 @@ impl std::fmt::Display for NameKind {
             NameKind::Stream => "stream name",
             NameKind::Cache => "cache name",
             NameKind::Node => "node id",
+            NameKind::Store => "store name",
+            NameKind::Backup => "backup name",
         })
     }
 }

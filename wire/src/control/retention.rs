@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Retention, Stream};
+use super::{Retention, StoreFailure, Stream};
 
 impl Retention {
     /// A limit that is never reached, which overrides the broker's default. It is the largest integer that every JSON
@@ -33,6 +33,12 @@ pub struct StreamView {
     /// The replicas that a shard really has. Present if more than one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
+    /// The bytes copied so far. Present while the stream is being restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_bytes: Option<u64>,
+    /// Why the stream's history cannot be written or read at the moment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier_problem: Option<StoreFailure>,
 }
 
 impl StreamView {
@@ -44,6 +50,6 @@ impl StreamView {
             max_age_seconds: limits().filter_map(|limit| limit.max_age_seconds).min(),
             max_size_bytes: limits().filter_map(|limit| limit.max_size_bytes).min(),
         });
-        StreamView { stream, effective_retention, copies: None }
+        StreamView { stream, effective_retention, copies: None, restored_bytes: None, tier_problem: None }
     }
 }

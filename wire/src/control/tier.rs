@@ -32,6 +32,13 @@ pub struct Tier {
     pub restore: Option<RestoreSource>,
 }
 
+impl Tier {
+    /// Its own store, then the store that it is restored from.
+    pub fn stores(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(self.store.as_str()).chain(self.restore.as_ref().map(|source| source.store.as_str()))
+    }
+}
+
 /// A backup of a stream of the same tenant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -52,6 +59,18 @@ pub struct Backup {
     pub name: String,
     pub created_at_millis: u64,
     pub stream: Stream,
+    pub shards: Vec<BackupShard>,
+    #[serde(default)]
+    pub groups: Vec<BackupGroup>,
+    #[serde(default)]
+    pub kafka_groups: Vec<BackupKafkaGroup>,
+}
+
+/// Body of `PUT .../streams/{stream}/backups/{backup}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackupRequest {
+    /// What the last copy step of each shard returned.
     pub shards: Vec<BackupShard>,
     #[serde(default)]
     pub groups: Vec<BackupGroup>,
@@ -99,6 +118,24 @@ pub struct StoreInfo {
     pub location: String,
 }
 
+/// An item of `GET /v1/stores`. Only callers with `node.view` get the location and the brokers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StoreView {
+    pub name: String,
+    pub region: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
+    #[serde(default)]
+    pub brokers: Vec<String>,
+}
+
+impl From<StoreInfo> for StoreView {
+    fn from(StoreInfo { name, region, location }: StoreInfo) -> StoreView {
+        StoreView { name, region, location: Some(location), brokers: Vec::new() }
+    }
+}
+
 /// One stream's directory in a store.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -139,6 +176,16 @@ pub struct TierTotals {
     pub lag_seconds: u64,
 }
 
+impl TierTotals {
+    /// Sums the bytes and keeps the longer lag.
+    pub fn add(&mut self, other: TierTotals) {
+        self.local_bytes = self.local_bytes.saturating_add(other.local_bytes);
+        self.remote_bytes = self.remote_bytes.saturating_add(other.remote_bytes);
+        self.lag_bytes = self.lag_bytes.saturating_add(other.lag_bytes);
+        self.lag_seconds = self.lag_seconds.max(other.lag_seconds);
+    }
+}
+
 /// How far a restore has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -165,6 +212,12 @@ pub struct TierProblem {
 pub struct StoreFailure {
     pub kind: StoreFailureKind,
     pub message: String,
+}
+
+impl StoreFailure {
+    pub fn is_retryable(&self) -> bool {
+        self.kind == StoreFailureKind::Unavailable
+    }
 }
 
 /// What a caller can do about a [`StoreFailure`].

@@ -1,0 +1,198 @@
+//! `.../streams/{stream}/backups`: the steps of a stream's backup, which brokers carry out.
+//! Invariants: every name is valid before it reaches a broker, which builds object paths from them.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use felix_wire::control::{
+    Action, Assignment, AssignmentKey, BACKUP_FORMAT, Backup, BackupRequest, CopyProgress, DEFAULT_STORE,
+    NameKind, OFFLOAD_BACKUP_PREFIX, Object, Page, ResourceKind, StoreAction, StoreOutcome, Stream,
+    StreamKey, check_name,
+};
+
+use super::auth::{Caller, TenantCaller};
+use super::error::ApiError;
+use super::openapi::Routes;
+use super::page::Params;
+use super::request::Deferred;
+use super::tiers::Stores;
+use crate::catalog::CatalogError;
+use crate::limits::BACKUP_BYTES_MAX;
+use crate::plane::Plane;
+use crate::{clock, row};
+
+pub fn routes(routes: &mut Routes) {
+    let all = "/v1/tenants/{tenant_id}/namespaces/{namespace}/streams/{stream}/backups";
+    routes.add(&format!("GET {all}?store"), "List a stream's backups and offloaded histories", list);
+    routes.add(
+        &format!("POST {all}/{{backup}}/shards/{{shard}}?store&until"),
+        "Copy a shard's next records into a backup",
+        copy,
+    );
+    routes.add(&format!("PUT {all}/{{backup}}?store"), "Complete a backup", finish);
+    routes.add(&format!("DELETE {all}/{{backup}}?store"), "Delete a backup", delete);
+}
+
+/// A stream name that the caller manages, and a store that a broker has.
+struct Target {
+    key: StreamKey,
+    stream: Option<Stream>,
+    store: String,
+    stores: Stores,
+}
+
+impl Target {
+    /// Without `store` in the query, it is the stream's tier or else the default store.
+    async fn read(plane: &Plane, key: StreamKey, params: &Params) -> Result<Target, ApiError> {
+        let stream: Option<Stream> =
+            plane.ledger.get(row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
+        let own = stream.as_ref().and_then(|stream| stream.stores().next());
+        let store = params.get("store").or(own).unwrap_or(DEFAULT_STORE).to_owned();
+        let stores = Stores::read(plane, &[&store]).await?;
+        stores.require(&store)?;
+        Ok(Target { key, stream, store, stores })
+    }
+
+    /// The stream, if its records can be copied to the store.
+    fn source(&self) -> Result<&Stream, ApiError> {
+        let stream = self.stream.as_ref().ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
+        if !stream.durable {
+            return Err(ApiError::conflict("an in-memory stream has no log to back up"));
+        }
+        if stream.is_restoring() {
+            return Err(ApiError::conflict("the stream is still being restored"));
+        }
+        self.stores.require_region(stream, &self.store)?;
+        Ok(stream)
+    }
+
+    async fn run(
+        &self,
+        plane: &Plane,
+        node_id: Option<String>,
+        action: StoreAction,
+    ) -> Result<StoreOutcome, ApiError> {
+        let mut drain = plane.drain_signal();
+        tokio::select! {
+            outcome = plane.relay.run(node_id, &self.store, self.key.clone(), action) => Ok(outcome?),
+            _ = drain.wait_for(|draining| *draining) => Err(ApiError::not_ready("draining")),
+        }
+    }
+
+    /// Runs a step that changes the store, and adds it to the audit log.
+    async fn change(
+        &self,
+        plane: &Plane,
+        caller: &Caller,
+        action: StoreAction,
+        what: String,
+    ) -> Result<(), ApiError> {
+        let StoreOutcome::Done = self.run(plane, None, action).await? else { return Err(wrong_result()) };
+        let StreamKey { tenant_id, namespace, stream } = &self.key;
+        caller
+            .author
+            .about(format!("{what} of {tenant_id}/{namespace}/{stream} in {}", self.store))
+            .record(plane)
+            .await
+    }
+}
+
+async fn list(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream)): Path<(String, String, String)>,
+    params: Params,
+) -> Result<Json<Page<Backup>>, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], None)?;
+    match Target::read(&plane, key, &params).await?.run(&plane, None, StoreAction::List).await? {
+        StoreOutcome::Listed(items) => Ok(Json(Page { items, next_cursor: None })),
+        _ => Err(wrong_result()),
+    }
+}
+
+async fn copy(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
+    params: Params,
+) -> Result<Json<CopyProgress>, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
+    let until = params.number("until")?;
+    let target = Target::read(&plane, key.clone(), &params).await?;
+    let &Stream { shards, incarnation, .. } = target.source()?;
+    if shard >= shards {
+        return Err(ApiError::not_found(format!("the stream has shards 0 to {}", shards - 1)));
+    }
+    let StreamKey { tenant_id, namespace, stream } = key;
+    let key = AssignmentKey { tenant_id, namespace, kind: ResourceKind::Stream, stream, shard };
+    let assignment: Option<Assignment> = plane.ledger.get(row::assignment(&key))?;
+    let leader = assignment.ok_or_else(|| ApiError::not_ready("the shard has no leader yet"))?.leader;
+    match target.run(&plane, Some(leader), StoreAction::Copy { backup, incarnation, shard, until }).await? {
+        StoreOutcome::Copied(progress) => Ok(Json(progress)),
+        _ => Err(wrong_result()),
+    }
+}
+
+async fn finish(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream, name)): Path<(String, String, String, String)>,
+    params: Params,
+    body: Deferred<BackupRequest>,
+) -> Result<Json<Backup>, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], Some(&name))?;
+    let BackupRequest { shards, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
+    let target = Target::read(&plane, key, &params).await?;
+    let stream = target.source()?.clone();
+    if shards.len() != stream.shards as usize || shards.iter().any(|shard| shard.start > shard.end) {
+        return Err(ApiError::invalid("shards must have the copied range of each shard"));
+    }
+    if groups.iter().any(|group| group.shard >= stream.shards) {
+        return Err(ApiError::invalid("groups names a shard that the stream does not have"));
+    }
+    let (what, created_at_millis) = (format!("+backup {name}"), clock::wall_millis());
+    let backup =
+        Backup { format: BACKUP_FORMAT, name, created_at_millis, stream, shards, groups, kafka_groups };
+    target.change(&plane, &caller, StoreAction::Finish { backup: Box::new(backup.clone()) }, what).await?;
+    Ok(Json(backup))
+}
+
+async fn delete(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream, backup)): Path<(String, String, String, String)>,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
+    let what = format!("-backup {backup}");
+    Target::read(&plane, key, &params)
+        .await?
+        .change(&plane, &caller, StoreAction::Delete { backup }, what)
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn authorize(caller: &Caller, path: [String; 3], backup: Option<&str>) -> Result<StreamKey, ApiError> {
+    let [tenant_id, namespace, stream] = path;
+    caller.require(
+        Action::StreamManage,
+        Object::Stream { tenant: &tenant_id, namespace: &namespace, stream: &stream },
+    )?;
+    let names = [(NameKind::Namespace, &*namespace), (NameKind::Stream, &*stream)].into_iter();
+    for (kind, name) in names.chain(backup.map(|name| (NameKind::Backup, name))) {
+        check_name(kind, name).map_err(CatalogError::from)?;
+    }
+    if backup.is_some_and(|name| name.starts_with(OFFLOAD_BACKUP_PREFIX)) {
+        return Err(ApiError::invalid(format!(
+            "names that start with `{OFFLOAD_BACKUP_PREFIX}` belong to offloaded histories, which can only be restored"
+        )));
+    }
+    Ok(StreamKey { tenant_id, namespace, stream })
+}
+
+fn wrong_result() -> ApiError {
+    tracing::error!("a broker returned the wrong kind of result for a backup step");
+    ApiError::internal()
+}

@@ -1,0 +1,246 @@
+//! Brokers' tier reports, `/v1/stores`, and the checks that a request may use a store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use felix_wire::control::{
+    Action, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult, StoreView, Stream,
+    StreamKey, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders, TierRef, TierReport, check_name,
+};
+use serde::Serialize;
+
+use super::auth::Caller;
+use super::error::ApiError;
+use super::openapi::Routes;
+use super::request::Deferred;
+use crate::catalog::{self, CatalogError};
+use crate::features::Feature;
+use crate::ledger::Tx;
+use crate::limits::REPLICA_REPORT_BYTES_MAX;
+use crate::plane::Plane;
+use crate::store::{StoreError, Want};
+use crate::tiers::{self, Reported};
+use crate::{clock, row};
+
+/// How long a report waits for a task.
+const POLL_WAIT: Duration = Duration::from_secs(2);
+/// How often a request checks for a broker's first report.
+const REPORT_POLL: Duration = Duration::from_millis(20);
+
+#[derive(Serialize, schemars::JsonSchema)]
+struct Accepted {}
+
+pub fn routes(routes: &mut Routes) {
+    routes.add("POST /v1/nodes/{node_id}/tiers", "Report on object stores, and wait for tasks", report);
+    routes.add("POST /v1/nodes/{node_id}/tiers/results", "Report the result of a backup step", complete);
+    routes.add("GET /v1/stores", "List the object stores of the running brokers", list);
+}
+
+/// The stores that a request can choose from.
+pub struct Stores {
+    known: Vec<StoreView>,
+    /// Requested stores that exist, but only on brokers that are not reporting.
+    offline: Vec<String>,
+    bridges: RegionBridges,
+}
+
+impl Stores {
+    /// Waits briefly for brokers that have just started, if no other has the `wanted` stores.
+    pub async fn read(plane: &Plane, wanted: &[&str]) -> Result<Stores, ApiError> {
+        loop {
+            let known = plane.tiers().stores(clock::since_boot());
+            let mut missing = wanted.to_vec();
+            missing.retain(|name| known.iter().all(|store| store.name != *name));
+            if !missing.is_empty() {
+                if awaits_reports(plane)? {
+                    tokio::time::sleep(REPORT_POLL).await;
+                    continue;
+                }
+                let streams = plane.ledger.list::<Stream>(&row::streams())?;
+                let tiers = plane.tiers();
+                let is_used = |name| streams.iter().any(|stream| stream.stores().next() == Some(name));
+                missing.retain(|name| !tiers.holders(name).is_empty() || is_used(*name));
+            }
+            let offline = missing.into_iter().map(str::to_owned).collect();
+            return Ok(Stores { known, offline, bridges: plane.settings.moves.bridges.clone() });
+        }
+    }
+
+    /// [`Stores::read`] for the tiers in a request, after checking that the caller may read their backups.
+    pub async fn for_tiers(
+        plane: &Plane,
+        caller: &Caller,
+        tenant: &str,
+        tiers: &[&Tier],
+    ) -> Result<Stores, ApiError> {
+        for source in tiers.iter().filter_map(|tier| tier.restore.as_ref()) {
+            let object = Object::Stream { tenant, namespace: &source.namespace, stream: &source.stream };
+            caller.require(Action::StreamManage, object)?;
+        }
+        Stores::read(plane, &tiers.iter().flat_map(|tier| tier.stores()).collect::<Vec<_>>()).await
+    }
+
+    /// Checks that a running broker has the store.
+    pub fn require(&self, store: &str) -> Result<(), ApiError> {
+        check_name(NameKind::Store, store).map_err(CatalogError::from)?;
+        let mut names: Vec<&str> = self.known.iter().map(|known| known.name.as_str()).collect();
+        if names.contains(&store) {
+            return Ok(());
+        }
+        if self.offline.iter().any(|name| name == store) {
+            return Err(ApiError::store_unavailable(format!(
+                "no running broker has the store `{store}`; retry later"
+            )));
+        }
+        names.dedup();
+        let advice = match names.is_empty() {
+            true => "start the brokers with offload_dir or offload_stores".to_owned(),
+            false => format!("the stores are: {}", names.join(", ")),
+        };
+        Err(ApiError::against_policy(
+            "unknown_store",
+            format!("no running broker has the store `{store}`; {advice}"),
+        ))
+    }
+
+    /// Checks that the stream's region allows the store.
+    pub fn require_region(&self, stream: &Stream, store: &str) -> Result<(), ApiError> {
+        let refusal = tiers::region_refusal(stream, store, &self.known, &self.bridges);
+        refusal.map_or(Ok(()), |why| Err(ApiError::against_policy("store_not_allowed", why)))
+    }
+
+    /// Checks a stream's new tier, if it has one.
+    pub fn admit(&self, tx: &mut Tx<'_>, stream: &Stream) -> Result<(), ApiError> {
+        if stream.tier.is_none() {
+            return Ok(());
+        }
+        stream.stores().try_for_each(|store| self.require(store))?;
+        let admitted = tiers::admit(tx, stream, &self.known, &self.bridges)?;
+        admitted.map_err(|why| ApiError::against_policy("store_not_allowed", why))
+    }
+}
+
+fn awaits_reports(plane: &Plane) -> Result<bool, StoreError> {
+    let nodes = plane.ledger.list::<Node>(&row::nodes())?;
+    Ok(nodes.iter().any(|node| plane.tiers().awaits(node, clock::wall_millis())))
+}
+
+/// Whoever manages streams sees the names and regions. Locations and brokers need `node.view`.
+async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<StoreView>>, ApiError> {
+    let sees_brokers = caller.allows(Action::NodeView, Object::Cluster);
+    if !sees_brokers {
+        caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
+    }
+    while awaits_reports(&plane)? {
+        tokio::time::sleep(REPORT_POLL).await;
+    }
+    let mut items = plane.tiers().stores(clock::since_boot());
+    if !sees_brokers {
+        items.iter_mut().for_each(|store| (store.location, store.brokers) = (None, Vec::new()));
+        items.dedup();
+    }
+    Ok(Json(Page { items, next_cursor: None }))
+}
+
+async fn report(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    body: Deferred<TierReport>,
+) -> Result<Json<TierOrders>, ApiError> {
+    // Before reading the body, which may be large.
+    caller.require_node(&node_id)?;
+    let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
+    check(&report)?;
+    let node: Option<Node> = plane.ledger.get(row::node(&node_id))?;
+    if Feature::Tiering.is_missing_on(&node.ok_or_else(|| ApiError::not_found("the node does not exist"))?) {
+        return Err(ApiError::conflict(format!("the broker did not register with `{TIERING_FEATURE}`")));
+    }
+    let (applied, refused) = apply(&plane, &report).await?;
+    let stores = report.stores.clone();
+    plane.tiers().insert(&node_id, Reported { at: clock::since_boot(), report, refused });
+    let mut drain = plane.drain_signal();
+    let tasks = tokio::select! {
+        biased;
+        tasks = plane.relay.take(&node_id, &stores) => tasks,
+        () = std::future::ready(()), if applied => Vec::new(),
+        () = tokio::time::sleep(POLL_WAIT) => Vec::new(),
+        _ = drain.wait_for(|draining| *draining) => Vec::new(),
+    };
+    Ok(Json(TierOrders { delete: deletions(&plane, &node_id)?, tasks }))
+}
+
+fn check(report: &TierReport) -> Result<(), ApiError> {
+    let TierReport { stores, prepared, deleted, restores, problems, .. } = report;
+    let counts = [stores.len(), prepared.len(), deleted.len(), restores.len(), problems.len()];
+    if counts.iter().any(|count| *count > TIER_ITEMS_MAX) {
+        return Err(ApiError::invalid(format!("a list has more than {TIER_ITEMS_MAX} items")));
+    }
+    if !prepared.iter().all(|own| catalog::is_directory_id(&own.id, own.incarnation)) {
+        return Err(ApiError::invalid("a prepared id must be <cluster id>-<incarnation>"));
+    }
+    Ok(stores
+        .iter()
+        .try_for_each(|store| check_name(NameKind::Store, &store.name))
+        .map_err(CatalogError::from)?)
+}
+
+/// Writes the prepared ids and completed deletions. Returns whether an id was new, and the streams that were refused.
+async fn apply(plane: &Plane, report: &TierReport) -> Result<(bool, Vec<(StreamKey, String)>), CatalogError> {
+    let TierReport { stores, prepared, deleted, .. } = report.clone();
+    if prepared.is_empty() && deleted.is_empty() {
+        return Ok((false, Vec::new()));
+    }
+    let stores: Vec<StoreView> = stores.into_iter().map(StoreView::from).collect();
+    let bridges = plane.settings.moves.bridges.clone();
+    let written = plane.ledger.write(move |tx| {
+        let (mut applied, mut refused) = (false, Vec::new());
+        for directory in &prepared {
+            let Some(stream) = catalog::with_directory(tx, directory)? else { continue };
+            match tiers::admit(tx, &stream, &stores, &bridges)? {
+                Ok(()) => {
+                    catalog::attach_directory(tx, &stream)?;
+                    applied = true;
+                }
+                Err(why) => refused.push((directory.key.clone(), why)),
+            }
+        }
+        for key in deleted.iter().map(|done| row::tier_deletion(&done.store, &done.id)) {
+            if tx.exists(&key)? {
+                tx.delete(key);
+            }
+        }
+        Ok((applied, refused))
+    });
+    written.await
+}
+
+/// The first broker that has a store deletes in it.
+fn deletions(plane: &Plane, node_id: &str) -> Result<Vec<TierRef>, StoreError> {
+    let stores = plane.tiers().stores(clock::since_boot());
+    let mut orders = Vec::new();
+    for definitions in stores.chunk_by(|a, b| a.name == b.name) {
+        // With two definitions, a broker could report a deletion after looking in the wrong place.
+        if let [store] = definitions
+            && store.brokers.first().is_some_and(|first| first == node_id)
+        {
+            let want = Want::under(&row::tier_deletions(&store.name), TIER_ITEMS_MAX);
+            orders.extend(plane.ledger.view(|tx| tx.range(want))?.into_iter().map(|(_, order)| order));
+        }
+    }
+    orders.truncate(TIER_ITEMS_MAX);
+    Ok(orders)
+}
+
+async fn complete(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+    body: Deferred<StoreTaskResult>,
+) -> Result<Json<Accepted>, ApiError> {
+    caller.require_node(&node_id)?;
+    plane.relay.complete(&node_id, body.read(REPLICA_REPORT_BYTES_MAX).await?);
+    Ok(Json(Accepted {}))
+}

@@ -1,0 +1,119 @@
+//! Findings about tiered streams and their stores.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use felix_wire::control::{ClusterHealth, Definition, StoreFailureKind, Stream, StreamKey, TierTotals};
+
+use super::{CRITICAL, Facts, Kind, WARNING};
+use crate::supervisor::Supervisor;
+use crate::tiers::{Reported, Tiers};
+
+const LAG_SECONDS_MAX: u64 = 300;
+
+const DAMAGED: Kind = Kind {
+    severity: CRITICAL,
+    code: "tier_damaged",
+    problem: "",
+    action: "put the object back from a copy of the store, or restore the stream from a backup",
+};
+const CONFLICT: Kind = Kind {
+    severity: CRITICAL,
+    code: "tier_conflict",
+    problem: "",
+    action: "check that no other cluster writes to the stream's directory; see the log of {nodes}",
+};
+const UNAVAILABLE: Kind = Kind {
+    severity: WARNING,
+    code: "store_unavailable",
+    problem: "",
+    action: "check the store and its credentials on {nodes}; local records are kept until they are uploaded",
+};
+const REFUSED: Kind = Kind {
+    severity: WARNING,
+    code: "offload_refused",
+    problem: "",
+    action: "fix that, or remove offload_dir on {nodes}; local retention waits for the offload",
+};
+const LAGGING: Kind = Kind {
+    severity: WARNING,
+    code: "upload_lagging",
+    problem: "an upload is overdue, so local retention cannot free the disk",
+    action: "check the store and the network of {nodes}",
+};
+const STORE_MISSING: Kind = Kind {
+    severity: WARNING,
+    code: "store_missing",
+    problem: "streams use the store, but it is not defined on {nodes}",
+    action: "restart {nodes} with the store in offload_stores, or with offload_dir for `default`",
+};
+const STORE_DIFFERS: Kind = Kind {
+    severity: WARNING,
+    code: "store_mismatch",
+    problem: "brokers define the store with different locations or regions",
+    action: "run `felix store ls`, and give every broker the same definition",
+};
+
+/// Adds the findings and totals of tiering to `health`.
+pub fn check_tiers(
+    supervisor: &Supervisor,
+    facts: &Facts,
+    tiers: &Tiers,
+    (now, now_millis): (Duration, u64),
+    health: &mut ClusterHealth,
+) {
+    let streams = facts.resources.iter().filter_map(|resource| match resource {
+        Definition::Stream(stream) => Some((stream.incarnation, stream)),
+        Definition::Cache(_) => None,
+    });
+    let streams: BTreeMap<u64, &Stream> = streams.collect();
+    let mut used = BTreeMap::<&str, BTreeSet<Option<&str>>>::new();
+    for stream in streams.values() {
+        if let Some(tier) = &stream.tier {
+            used.entry(&tier.store).or_default().insert(stream.region.as_deref());
+        }
+    }
+    let stores = tiers.stores(now);
+    for (store, regions) in &used {
+        let (subject, holders) = (format!("store:{store}"), tiers.holders(store));
+        let lacking = supervisor.nodes().filter(|node| {
+            regions.iter().any(|home| supervisor.policy.bridges.allows(*home, &node.spec.region))
+                && supervisor.is_up(&node.node_id, now)
+                && !holders.contains(&node.node_id)
+                && !tiers.awaits(node, now_millis)
+        });
+        let lacking: Vec<&str> = lacking.map(|node| node.node_id.as_str()).collect();
+        if !lacking.is_empty() {
+            health.findings.push(STORE_MISSING.finding(&subject, "", &lacking.join(", ")));
+        }
+        if stores.iter().filter(|own| own.name == *store).count() > 1 {
+            health.findings.push(STORE_DIFFERS.finding(&subject, "", ""));
+        }
+    }
+    let (mut totals, mut problems) = (TierTotals::default(), BTreeMap::new());
+    for (node_id, Reported { report, refused, .. }) in tiers.current(now) {
+        totals.add(report.totals);
+        if report.totals.lag_seconds > LAG_SECONDS_MAX {
+            let scope = format!("for {} minutes, ", report.totals.lag_seconds / 60);
+            health.findings.push(LAGGING.finding(node_id, &scope, node_id));
+        }
+        for problem in report.problems.iter().filter(|problem| streams.contains_key(&problem.incarnation)) {
+            let kind = match problem.error.kind {
+                StoreFailureKind::NotFound | StoreFailureKind::Damaged => DAMAGED,
+                StoreFailureKind::Conflict => CONFLICT,
+                StoreFailureKind::Unavailable => UNAVAILABLE,
+            };
+            problems.insert((&problem.key, kind), (&problem.error.message, node_id));
+        }
+        problems.extend(refused.iter().map(|(key, why)| ((key, REFUSED), (why, node_id))));
+    }
+    for ((StreamKey { tenant_id, namespace, stream }, kind), (message, node_id)) in problems {
+        health.findings.push(kind.finding(
+            &format!("stream:{tenant_id}/{namespace}/{stream}"),
+            message,
+            node_id,
+        ));
+    }
+    health.tier = (!used.is_empty()).then_some(totals);
+    super::conclude(health);
+}

@@ -1,0 +1,134 @@
+//! What brokers report about their object stores. Scope: one per active instance; nothing is stored.
+//! Invariants: there is at most one report for each registered broker; a broker that stops reporting has no stores,
+//! figures or problems, rather than old ones.
+//! Not here: the catalog's rules (`catalog`), backup steps (`relay`).
+
+pub mod relay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use felix_wire::control::{
+    Node, RegionBridges, StoreInfo, StoreView, Stream, StreamKey, StreamView, TierReport,
+};
+
+use crate::features::Feature;
+use crate::ledger::Tx;
+use crate::store::StoreError;
+
+/// Brokers report every two seconds.
+const REPORT_TTL: Duration = Duration::from_secs(6);
+/// How long after its registration, or the start of this instance, a broker's first report may take.
+const FIRST_REPORT_WAIT_MS: u64 = 5_000;
+
+/// See the module.
+#[derive(Debug)]
+pub struct Tiers {
+    started_at_millis: u64,
+    brokers: BTreeMap<String, Reported>,
+}
+
+/// A broker's latest report.
+#[derive(Debug)]
+pub struct Reported {
+    pub at: Duration,
+    pub report: TierReport,
+    /// The streams that cannot use the default store, and why.
+    pub refused: Vec<(StreamKey, String)>,
+}
+
+impl Tiers {
+    pub fn new(started_at_millis: u64) -> Tiers {
+        Tiers { started_at_millis, brokers: BTreeMap::new() }
+    }
+
+    pub fn insert(&mut self, node_id: &str, reported: Reported) {
+        self.brokers.insert(node_id.to_owned(), reported);
+    }
+
+    pub fn forget(&mut self, node_id: &str) {
+        self.brokers.remove(node_id);
+    }
+
+    /// The current reports, in the order of node ids.
+    pub fn current(&self, now: Duration) -> impl Iterator<Item = (&String, &Reported)> {
+        self.brokers.iter().filter(move |(_, reported)| now < reported.at + REPORT_TTL)
+    }
+
+    /// Whether the broker's first report may still be in flight. A broker without stores sends none.
+    pub fn awaits(&self, node: &Node, now_millis: u64) -> bool {
+        let since = self.started_at_millis.max(node.status.registered_at_millis);
+        node.is_serving()
+            && !Feature::Tiering.is_missing_on(node)
+            && !self.brokers.contains_key(&node.node_id)
+            && now_millis.abs_diff(since) < FIRST_REPORT_WAIT_MS
+    }
+
+    /// The brokers whose latest report, however old, has the store.
+    pub fn holders(&self, store: &str) -> BTreeSet<&String> {
+        let has = |reported: &Reported| reported.report.stores.iter().any(|own| own.name == store);
+        self.brokers.iter().filter(|(_, reported)| has(reported)).map(|(node_id, _)| node_id).collect()
+    }
+
+    /// The stores by name. A store appears once for each definition if brokers disagree.
+    pub fn stores(&self, now: Duration) -> Vec<StoreView> {
+        let mut found = BTreeMap::<_, Vec<String>>::new();
+        for (node_id, reported) in self.current(now) {
+            for StoreInfo { name, region, location } in reported.report.stores.iter().cloned() {
+                found.entry((name, region, location)).or_default().push(node_id.clone());
+            }
+        }
+        let view = |((name, region, location), brokers)| StoreView {
+            name,
+            region,
+            location: Some(location),
+            brokers,
+        };
+        found.into_iter().map(view).collect()
+    }
+
+    /// Adds the progress of a stream's restore, and its problem.
+    pub fn describe(&self, view: &mut StreamView, now: Duration) {
+        let incarnation = view.stream.incarnation;
+        let reports = || self.current(now).map(|(_, reported)| &reported.report);
+        if view.stream.is_restoring() {
+            let own =
+                reports().flat_map(|report| &report.restores).filter(|own| own.incarnation == incarnation);
+            view.restored_bytes = Some(own.map(|progress| progress.copied_bytes).max().unwrap_or(0));
+        }
+        let own = reports().flat_map(|report| &report.problems).filter(|own| own.incarnation == incarnation);
+        view.tier_problem =
+            own.map(|problem| &problem.error).min_by_key(|error| error.is_retryable()).cloned();
+    }
+}
+
+/// Explains why a stream's records may not be in a store, if its region rules that out.
+pub fn region_refusal(
+    stream: &Stream,
+    store: &str,
+    stores: &[StoreView],
+    bridges: &RegionBridges,
+) -> Option<String> {
+    let home = stream.region.as_deref()?;
+    let foreign = stores.iter().find(|own| own.name == store && !bridges.allows(Some(home), &own.region))?;
+    Some(format!(
+        "the store `{store}` is in region `{}`, but `{}` must stay in `{home}`; use another store, or bridge the regions",
+        foreign.region, stream.stream
+    ))
+}
+
+/// Enables tiering on its first use, or explains why the stream cannot have its tier.
+pub fn admit(
+    tx: &mut Tx<'_>,
+    stream: &Stream,
+    stores: &[StoreView],
+    bridges: &RegionBridges,
+) -> Result<Result<(), String>, StoreError> {
+    if let Some(why) = stream.stores().find_map(|store| region_refusal(stream, store, stores, bridges)) {
+        return Ok(Err(why));
+    }
+    if Feature::Tiering.state(tx)?.is_usable() && Feature::Tiering.enable(tx)? {
+        return Ok(Ok(()));
+    }
+    Ok(Err("tiering is not enabled; upgrade all brokers, then run `felix cluster upgrade finish`".to_owned()))
+}

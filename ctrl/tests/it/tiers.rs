@@ -1,0 +1,268 @@
+//! Tiers, stores and stream backups, with the test acting as the brokers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_ctrl::ledger::WriteError;
+use felix_ctrl::plane::Settings;
+use felix_ctrl::row;
+use felix_ctrl::store::MemoryStore;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::harness::{Answer, World, stream};
+
+const S: &str = "/v1/tenants/t/namespaces/n/streams/s";
+
+fn merged(mut base: Value, extra: &Value) -> Value {
+    base.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+    base
+}
+
+fn tiered(name: &str, tier: &Value) -> Value {
+    merged(stream(name), &json!({"tier": tier}))
+}
+
+fn message(answer: &Answer) -> String {
+    answer.json()["message"].as_str().unwrap().to_owned()
+}
+
+impl World {
+    async fn with_stores() -> World {
+        let world = World::new().await;
+        world.add_broker("a", 7000).await;
+        world
+    }
+
+    async fn add_broker(&self, node_id: &str, port: u16) {
+        let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}"), "features": ["tiering"]});
+        assert_eq!(self.post("/v1/nodes", body).await.status, 200);
+        self.poll(node_id, json!({})).await;
+    }
+
+    /// Reports the stores `default` and `far`, and returns the orders.
+    async fn poll(&self, node_id: &str, extra: Value) -> Value {
+        let stores = json!([{"name": "default", "region": "eu", "location": "/d"},
+            {"name": "far", "region": "us", "location": "s3://f"}]);
+        let report = merged(json!({"stores": stores}), &extra);
+        let answer = self.post(&format!("/v1/nodes/{node_id}/tiers"), report).await;
+        assert_eq!(answer.status, 200, "{}", answer.json());
+        answer.json()
+    }
+
+    /// Sends a request, and completes its task as broker `a`.
+    async fn relay(&self, method: &str, path: &str, body: Option<Value>, outcome: Value) -> (Answer, Value) {
+        let path = format!("{S}/backups{path}");
+        tokio::join!(self.send(method, &path, Some(&self.admin), body), async {
+            let task = self.poll("a", json!({})).await["tasks"][0].clone();
+            let forged =
+                json!({"id": task["id"], "outcome": {"failed": {"kind": "damaged", "message": "x"}}});
+            self.post("/v1/nodes/other/tiers/results", forged).await;
+            let result =
+                self.post("/v1/nodes/a/tiers/results", json!({"id": task["id"], "outcome": outcome})).await;
+            assert_eq!(result.json(), json!({}));
+            task
+        })
+    }
+
+    fn directory(&self, stream: &Value, store: &str) -> Value {
+        json!({"key": {"tenant_id": "t", "namespace": "n", "stream": stream["stream"]}, "store": store,
+            "incarnation": stream["incarnation"], "id": format!("{}-{}", self.plane.ledger.cluster_id(), stream["incarnation"])})
+    }
+
+    async fn tier_findings(&self) -> Vec<String> {
+        let health = self.get("/v1/cluster/health").await.json();
+        let codes =
+            health["findings"].as_array().unwrap().iter().map(|finding| finding["code"].as_str().unwrap());
+        codes.filter(|code| *code != "unassigned" && *code != "features_pending").map(str::to_owned).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tier_needs_a_durable_stream_and_a_known_store_in_its_region() {
+    let world = World::with_stores().await;
+    let unknown = world.create_stream(tiered("s", &json!({"store": "x"}))).await;
+    assert_eq!(unknown.outcome(), (412, "unknown_store".into()));
+    assert!(message(&unknown).ends_with("default, far"));
+    let far = tiered("s", &json!({"store": "far"}));
+    let batch = json!({"streams": [merged(far.clone(), &json!({"region": "eu"}))]});
+    assert_eq!(
+        world.post("/v1/tenants/t/namespaces/n/resources", batch).await.outcome(),
+        (412, "store_not_allowed".into())
+    );
+    assert_eq!(world.create_stream(merged(far.clone(), &json!({"durable": false}))).await.status, 400);
+    assert_eq!(world.get(S).await.status, 404);
+    assert_eq!(world.create_stream(far).await.status, 201);
+    assert_eq!(world.patch(S, json!({"durable": false})).await.status, 400);
+    assert_eq!(world.patch(S, json!({"tier": {"store": "x"}})).await.status, 412);
+    assert_eq!(world.register("old", 7100).await.status, 409, "the first tier enables the feature");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prepared_directory_fixes_the_store_and_creation_stays_idempotent() {
+    let world = World::with_stores().await;
+    let body = tiered("s", &json!({"store": "far", "id": "chosen-1"}));
+    let created = world.create_stream(body.clone()).await.json();
+    let plain = world.create_stream(stream("plain")).await.json();
+    assert!(created["tier"]["id"].is_null());
+    let (own, default) = (world.directory(&created, "far"), world.directory(&plain, "default"));
+    let escaping = json!({"prepared": [merged(own.clone(), &json!({"id": "../x"}))]});
+    assert_eq!(world.post("/v1/nodes/a/tiers", escaping).await.status, 400);
+    let stale = merged(own.clone(), &json!({"incarnation": 1, "id": "c-1"}));
+    let report = json!({"prepared": [stale, world.directory(&created, "default"), own, default]});
+    for wait in [0, 2] {
+        let began = Instant::now();
+        world.poll("a", report.clone()).await;
+        assert_eq!(began.elapsed().as_secs(), wait);
+    }
+    let again = world.create_stream(body).await;
+    assert_eq!((again.status.as_u16(), &again.json()["tier"]["id"]), (200, &own["id"]));
+    assert_eq!(world.create_stream(stream("plain")).await.json()["tier"]["id"], default["id"]);
+    assert_eq!(world.create_stream(stream("s")).await.status, 409);
+    assert_eq!(world.patch(S, json!({"tier": {"store": "default"}})).await.status, 409);
+    let tier =
+        &world.patch(S, json!({"tier": {"store": "far", "retention": {"max_age_seconds": 9}}})).await.json()
+            ["tier"];
+    assert_eq!((&tier["id"], &tier["retention"]["max_age_seconds"]), (&own["id"], &json!(9)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upgraded_cluster_offloads_only_after_the_upgrade_is_finished() {
+    let world = World::with_stores().await;
+    let upgraded = world.plane.ledger.write(|tx| {
+        tx.delete(row::automatic_features());
+        Ok::<_, WriteError>(())
+    });
+    upgraded.await.unwrap();
+    let refused = world.create_stream(tiered("s", &json!({"store": "far"}))).await;
+    assert!(message(&refused).contains("upgrade finish"));
+    let report =
+        json!({"prepared": [world.directory(&world.create_stream(stream("s")).await.json(), "default")]});
+    world.poll("a", report.clone()).await;
+    assert_eq!(world.tier_findings().await, ["offload_refused"]);
+    assert_eq!(world.post("/v1/fleet/features/tiering/finalize", json!({})).await.status, 200);
+    world.poll("a", report).await;
+    assert_eq!(world.get(S).await.json()["tier"]["store"], "default");
+    assert!(world.tier_findings().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_broker_gets_a_deletion_until_it_is_done_even_after_a_restart() {
+    let store = Arc::new(MemoryStore::default());
+    let world = World::over(store.clone(), Settings::default()).await;
+    world.add_broker("a", 7000).await;
+    world.add_broker("b", 7010).await;
+    let directory =
+        world.directory(&world.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");
+    assert_eq!(world.delete("/v1/tenants/t/namespaces/n").await.status, 204);
+    let world = World::over(store, Settings::default()).await;
+    let (created, orders) = tokio::join!(world.create_stream(tiered("s", &json!({"store": "far"}))), async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        world.poll("a", json!({})).await
+    });
+    assert_eq!(created.status, 201, "it waits for the first report");
+    assert_eq!(orders["delete"], json!([directory]));
+    assert_eq!(world.poll("b", json!({})).await["delete"], json!([]));
+    assert_eq!(world.poll("a", json!({"deleted": [directory]})).await["delete"], json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_needs_permission_on_its_source_and_shows_its_progress() {
+    let world = World::with_stores().await;
+    let source = json!({"store": "far", "namespace": "n", "stream": "old", "backup": "b", "ends": [7]});
+    let body = |extra| tiered("s", &json!({"store": "default", "restore": merged(source.clone(), &extra)}));
+    let narrow = world.token("t", &["stream.manage:stream:t/n/s"]).await;
+    for (route, body) in [("streams", body(json!({}))), ("resources", json!({"streams": [body(json!({}))]}))]
+    {
+        let path = format!("/v1/tenants/t/namespaces/n/{route}");
+        assert_eq!(world.send("POST", &path, Some(&narrow), Some(body)).await.status, 403);
+    }
+    for bad in [json!({"ends": []}), json!({"backup": "../b"})] {
+        assert_eq!(world.create_stream(body(bad)).await.status, 400);
+    }
+    assert_eq!(world.create_stream(merged(body(json!({})), &json!({"region": "eu"}))).await.status, 412);
+    let directory = world.directory(&world.create_stream(body(json!({}))).await.json(), "default");
+    assert_eq!(world.patch(S, json!({"tier": body(json!({"stream": "other"}))["tier"]})).await.status, 400);
+    let error = json!({"kind": "damaged", "message": "an object is missing"});
+    let report = json!({"restores": [merged(directory.clone(), &json!({"copied_bytes": 5}))],
+        "problems": [merged(directory.clone(), &json!({"error": error}))], "totals": {"remote_bytes": 3, "lag_seconds": 400}});
+    world.poll("a", report).await;
+    let view = world.get(S).await.json();
+    assert_eq!((&view["restored_bytes"], &view["tier_problem"]), (&json!(5), &error));
+    assert_eq!(world.tier_findings().await, ["tier_damaged", "upload_lagging"]);
+    assert_eq!(world.get("/v1/cluster/health").await.json()["tier"]["remote_bytes"], 3);
+    world.poll("a", json!({"prepared": [directory]})).await;
+    let view = world.get(S).await.json();
+    assert_eq!((&view["restored_bytes"], &view["tier"]["restore"]), (&Value::Null, &source));
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_compares_the_brokers_stores_and_tenants_see_no_locations() {
+    let world = World::with_stores().await;
+    world.add_broker("b", 7010).await;
+    world.create_stream(tiered("s", &json!({"store": "far"}))).await;
+    assert_eq!(world.get("/v1/stores").await.json()["items"][1]["brokers"], json!(["a", "b"]));
+    let narrow = world.token("t", &["stream.manage:stream:t/n/s"]).await;
+    let stores = world.send("GET", "/v1/stores", Some(&narrow), None).await.json();
+    assert_eq!(stores["items"][1], json!({"name": "far", "region": "us", "brokers": []}));
+    world.poll("b", json!({"stores": []})).await;
+    assert_eq!(world.tier_findings().await, ["store_missing"]);
+    world.poll("b", json!({"stores": [{"name": "far", "region": "us", "location": "s3://g"}]})).await;
+    assert_eq!(world.tier_findings().await, ["store_mismatch"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_steps_are_relayed_to_a_broker_for_the_callers_tenant_only() {
+    let world = World::with_stores().await;
+    world.start_loops();
+    let (listed, task) = world.relay("GET", "?store=far", None, json!({"listed": []})).await;
+    assert_eq!((&listed.json()["items"], &task["store"]), (&json!([]), &json!("far")));
+    assert_eq!(task["key"], json!({"tenant_id": "t", "namespace": "n", "stream": "s"}));
+    world.bootstrap_tenant("u").await;
+    let foreign = world.token("u", &["tenant.manage:tenant:u"]).await;
+    assert_eq!(world.send("GET", &format!("{S}/backups"), Some(&foreign), None).await.status, 401);
+    for path in
+        [format!("{S}/backups/offload-1"), format!("{S}/backups/a%2Fb"), format!("{S}%2F../backups/b")]
+    {
+        assert!(matches!(world.delete(&path).await.status.as_u16(), 400 | 403), "{path}");
+    }
+
+    world.create_stream(stream("s")).await;
+    world.assignments(1).await;
+    let progress = json!({"held": {"start": 0, "end": 4, "bytes": 9}, "until": 4});
+    let (copied, task) = world.relay("POST", "/b/shards/0?until=4", None, json!({"copied": progress})).await;
+    assert_eq!((copied.json(), &task["action"]["copy"]["until"]), (progress.clone(), &json!(4)));
+    let (done, task) =
+        world.relay("PUT", "/b", Some(json!({"shards": [progress["held"]]})), json!("done")).await;
+    assert_eq!(done.json(), task["action"]["finish"]["backup"]);
+    assert_eq!(done.json()["stream"]["stream"], "s");
+    for (kind, status) in [("not_found", 404), ("damaged", 409), ("unavailable", 503)] {
+        let (failed, _) =
+            world.relay("DELETE", "/b", None, json!({"failed": {"kind": kind, "message": "why"}})).await;
+        assert_eq!((failed.status.as_u16(), message(&failed)), (status, "why".into()));
+    }
+    assert_eq!(world.delete(&format!("{S}/backups/b")).await.outcome(), (503, "store_unavailable".into()));
+    assert_eq!(world.poll("a", json!({})).await["tasks"], json!([]), "a task ends with its request");
+
+    world.create_stream(merged(stream("eu"), &json!({"region": "eu"}))).await;
+    let path = "/v1/tenants/t/namespaces/n/streams/eu/backups/b/shards/0?store=far";
+    assert_eq!(world.post(path, json!({})).await.outcome(), (412, "store_not_allowed".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_adopted_stream_keeps_its_tier() {
+    let lost = World::with_stores().await;
+    let stale = lost.create_stream(stream("s")).await.json();
+    lost.poll("a", json!({"prepared": [lost.directory(&stale, "default")]})).await;
+    let current = lost.get(S).await.json();
+    let world = World::with_stores().await;
+    world.add_broker("b", 7010).await;
+    for (node_id, stream, shards) in [("a", &stale, json!([])), ("b", &current, json!([0]))] {
+        let orphan =
+            json!({"incarnation": stream["incarnation"], "definition": {"stream": stream}, "shards": shards});
+        world.post(&format!("/v1/nodes/{node_id}/orphans"), json!({"items": [orphan]})).await;
+    }
+    let id = format!("stream:t/n/s@{}", current["incarnation"]);
+    assert_eq!(world.post("/v1/cluster/orphans/adopt", json!({"id": id})).await.status, 200);
+    assert_eq!(world.get(S).await.json()["tier"], current["tier"]);
+}
