@@ -28,7 +28,7 @@ const OPTIONAL_EDGES: &[(&str, &str)] = &[
 ];
 
 /// The top-level modules of shardcore. Each may import only those before it, which rules out cycles.
-const MODULE_ORDER: &str = "hash id quota count projection store cluster snapshot env access route shard host session kafka peer turn node sim bin lib";
+const MODULE_ORDER: &str = "hash id quota count projection store cluster snapshot env access route shard host session kafka peer turn tier node sim bin lib";
 
 /// Code that makes a decision, and the only file of shardcore that may contain it.
 const DECISIONS: &[(&str, &str)] = &[

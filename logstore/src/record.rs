@@ -177,13 +177,21 @@ impl Batch {
         Ok(Batch { head: found.head, checksum: found.checksum, bytes: bytes.slice(..found.len) })
     }
 
+    /// The same for a batch from any segment of any replica.
+    ///
+    /// # Errors
+    /// As [`decode`].
+    pub fn from_any_segment(bytes: &Bytes) -> Result<Batch, BatchFault> {
+        let epoch = bytes.get(EPOCH_AT..).and_then(|rest| Fields::new(rest).u64());
+        Batch::from_bytes(bytes, Epoch(epoch.ok_or(BatchFault::NotABatch)?))
+    }
+
     /// Checks that `bytes` are exactly one batch, from any segment of any replica.
     ///
     /// # Errors
     /// As [`decode`].
     pub fn from_replica(bytes: &Bytes) -> Result<Batch, BatchFault> {
-        let epoch = bytes.get(EPOCH_AT..).and_then(|rest| Fields::new(rest).u64());
-        let batch = Batch::from_bytes(bytes, Epoch(epoch.ok_or(BatchFault::NotABatch)?))?;
+        let batch = Batch::from_any_segment(bytes)?;
         if batch.bytes.len() < bytes.len() {
             return Err(BatchFault::Malformed("trailing bytes after the batch"));
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, LOGS, Message, ReplicaId};
+use felix_wire::control::{Stream, Tier};
 use felix_wire::id::{CoreId, Generation, NodeId, Offset};
 
 use crate::id::{ShardId, StreamUid};
@@ -34,6 +35,25 @@ pub struct Cluster {
     pub id: Arc<str>,
     /// The brokers that hold each replicated shard of a stream. Empty without a Kafka listener.
     pub replica_sets: BTreeMap<ShardId, Arc<[NodeId]>>,
+    /// The streams that keep their history in an object store, or are about to.
+    pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
+}
+
+/// Where a stream keeps its history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TierRoute {
+    pub stream: Stream,
+    /// The stream's own tier, or the broker's default.
+    pub tier: Tier,
+    /// The id that the tier has or will get.
+    pub id: String,
+}
+
+impl TierRoute {
+    /// Whether the catalog says that every shard has a manifest. Nothing is uploaded before.
+    pub fn is_ready(&self) -> bool {
+        self.tier.id.is_some()
+    }
 }
 
 /// A broker as it last registered.

@@ -20,6 +20,7 @@ pub mod shard;
 pub mod sim;
 pub mod snapshot;
 pub mod store;
+mod tier;
 pub mod turn;
 
 // Released paths.

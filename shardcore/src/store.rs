@@ -4,6 +4,7 @@
 //! operation of an engine is handed out once, in order.
 //! Not here: what a shard does with what is settled (`shard::log`), carrying out operations (`turn::run`).
 
+pub mod history;
 pub mod replica_disk;
 mod replica_reads;
 
@@ -25,6 +26,7 @@ use slab::Slab;
 
 use crate::id::{LogRole, ShardId, SubToken};
 use crate::projection::cache::watch::WatchId;
+use history::{Filter, Remote};
 use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
 
 /// Ends every message about a damaged or refused log.
@@ -63,6 +65,8 @@ pub struct StoreSettings {
     /// and disables the second.
     pub rebuild_bytes_per_sec: u64,
     pub scrub_bytes_per_sec: u64,
+    /// How long a record of a tiered stream waits for its segment to be sealed before it is uploaded anyway.
+    pub offload_after: Duration,
 }
 
 /// One volume as it is when recovery has ended.
@@ -129,6 +133,8 @@ pub enum PageReader {
     Standby(LogAt),
     /// The search for damage.
     Scrub,
+    /// An upload or a backup.
+    Tier { token: u64 },
 }
 
 /// Why a publish was refused for good. Nothing was claimed for it, or what was is gone unseen.
@@ -163,14 +169,16 @@ pub enum NumberRefusal {
     Unknown,
 }
 
+#[derive(Clone, Copy)]
 struct PageWanted {
     at: LogAt,
     page: PageFor,
     what: Wanted,
 }
 
+#[derive(Clone, Copy)]
 enum Wanted {
-    Batches { until: Offset, bytes_max: usize },
+    Batches { until: Offset, bytes_max: usize, filter: Filter },
     Snapshot(Kind),
 }
 
@@ -183,10 +191,11 @@ pub struct Store {
     pub refused: BTreeMap<ShardKey, Arc<str>>,
     /// Starts that replicated logs are to move to, once their replicas agree.
     pub trims: Vec<(LogAt, Offset)>,
-    reads: Slab<PageFor>,
+    reads: Slab<PageWanted>,
     /// Reads that wait until others have ended.
     waiting: VecDeque<PageWanted>,
     replica_reads: ReplicaReads,
+    remote: Remote,
     /// Bytes of the batch that came last.
     batch_bytes: usize,
     /// Reads were started since `poll`: what is in memory is answered already.
@@ -236,6 +245,7 @@ impl Store {
             reads: Slab::new(),
             waiting: VecDeque::new(),
             replica_reads: ReplicaReads::default(),
+            remote: Remote::default(),
             batch_bytes: 0,
             asked: false,
             closed: 0,
@@ -399,24 +409,40 @@ impl Store {
 
     /// Reads a page of what is settled below `until`; an event answers.
     pub fn read(&mut self, at: LogAt, page: PageFor, until: Offset, bytes_max: usize) {
-        self.waiting.push_back(PageWanted { at, page, what: Wanted::Batches { until, bytes_max } });
+        self.waiting.push_back(PageWanted {
+            at,
+            page,
+            what: Wanted::Batches { until, bytes_max, filter: Filter::All },
+        });
+        self.start_reads();
+    }
+
+    /// Finds the first matching batch below `until`, which must not exceed the local start. An empty page means none.
+    pub fn search(&mut self, at: LogAt, page: PageFor, until: Offset, filter: Filter) {
+        self.waiting.push_back(PageWanted {
+            at,
+            page,
+            what: Wanted::Batches { until, bytes_max: 1, filter },
+        });
         self.start_reads();
     }
 
     /// Loads a snapshot of a log; an event answers. It counts as a read.
     pub fn load_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
-        self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
-        self.start_reads();
+        if !self.load_remote_snapshot(at, page, kind) {
+            self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
+            self.start_reads();
+        }
     }
 
     fn start_reads(&mut self) {
         while self.reads.len() < READS_MAX
-            && let Some(PageWanted { at, page, what }) = self.waiting.pop_front()
+            && let Some(wanted @ PageWanted { at, page, what }) = self.waiting.pop_front()
         {
-            let read = ReadId(self.reads.insert(page) as u64);
+            let read = ReadId(self.reads.insert(wanted) as u64);
             if let Some(engine) = self.engines.get_mut(usize::from(at.volume)) {
                 match what {
-                    Wanted::Batches { until, bytes_max } => {
+                    Wanted::Batches { until, bytes_max, .. } => {
                         engine.read(read, at.log, page.from, until, bytes_max)
                     }
                     Wanted::Snapshot(kind) => engine.load_snapshot(read, at.log, kind),
@@ -428,13 +454,18 @@ impl Store {
 
     /// Whether a page is being read for the shard.
     pub fn is_reading(&self, shard: ShardId) -> bool {
-        self.reads.iter().any(|(_, page)| page.shard == shard)
-            || self.waiting.iter().any(|wanted| wanted.page.shard == shard)
+        let local =
+            self.reads.iter().map(|(_, wanted)| wanted).chain(&self.waiting).map(|wanted| &wanted.page);
+        let remote = self.remote.reads.iter().map(|(_, page)| page);
+        local
+            .chain(remote)
+            .chain(self.remote.waiting.iter().map(|(page, ..)| page))
+            .any(|page| page.shard == shard)
     }
 
     /// Who asked for the page that was read.
     pub fn take_read(&mut self, read: ReadId) -> Option<PageFor> {
-        let page = self.reads.try_remove(usize::try_from(read.0).ok()?)?;
+        let page = self.reads.try_remove(usize::try_from(read.0).ok()?)?.page;
         self.start_reads();
         Some(page)
     }
@@ -450,16 +481,30 @@ impl Store {
     }
 
     /// Takes the next step towards starting a log at exactly `start`. Call it until the log starts there.
+    /// A tiered log waits until its manifest starts there.
     pub fn trim(&mut self, at: LogAt, start: Offset) {
+        match self.remote.histories.get_mut(&at) {
+            Some(history) => history.trim_to = history.trim_to.max(start),
+            None => self.trim_local(at, start),
+        }
+    }
+
+    /// The same for the local part alone.
+    pub fn trim_local(&mut self, at: LogAt, start: Offset) {
         let Some(log) = self.log(at).filter(|log| log.start() < start) else { return };
         if log.is_replicated() {
             self.move_start(at, start);
         } else if log.durable_end() < start {
-            self.ask(at).make_durable(at.log);
+            self.make_durable(at);
         } else {
             self.ask(at).move_start(at.log, start);
             self.roll_below(at, start);
         }
+    }
+
+    /// Syncs what a log has settled, whatever its policy.
+    pub fn make_durable(&mut self, at: LogAt) {
+        self.ask(at).make_durable(at.log);
     }
 
     /// Seals the active segment if it begins below `start`, because only sealed segments can be removed.
@@ -472,11 +517,12 @@ impl Store {
     /// Applies retention to the served logs. `limit` gives the offset that it must not pass, or `None` to skip a log.
     pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, limit: impl Fn(&Log) -> Option<Offset>) {
         for at in self.serving.keys() {
+            let offloaded = self.offloaded_end(*at);
             let Some(engine) = self.engines.get_mut(usize::from(at.volume)) else { continue };
             let Some(end) = engine.log(at.log).and_then(&limit) else {
                 continue;
             };
-            engine.retain_on(timeline, at.log, now_ms, end);
+            engine.retain_on(timeline, at.log, now_ms, end.min(offloaded));
         }
     }
 
@@ -488,7 +534,12 @@ impl Store {
         now_ms: u64,
         limit: Offset,
     ) -> Option<Offset> {
-        self.engines.get(usize::from(at.volume))?.retention_start(timeline, at.log, now_ms, limit)
+        self.engines.get(usize::from(at.volume))?.retention_start(
+            timeline,
+            at.log,
+            now_ms,
+            limit.min(self.offloaded_end(at)),
+        )
     }
 
     /// The next replicated log that has batches for [`replica_disk::ReplicaDisk::take_appended`].

@@ -78,9 +78,11 @@ impl Hosts {
                 replicated: replica.is_some(),
                 replica: None,
                 work: Traffic::default(),
+                tiered: None,
             }
         });
         host.route = Arc::clone(route);
+        host.follow_tier(&mut self.shared, env);
         if host.replicated {
             return;
         }
@@ -196,6 +198,7 @@ impl Hosts {
         }
         let (Some(host), shared) = (self.all.get_mut(&id), &mut self.shared) else { return };
         shared.close_groups(&mut host.machine, why, env);
+        host.close_tier(shared);
         match std::mem::replace(&mut host.machine, Machine::Closed) {
             Machine::Stream { mut records, .. } => {
                 records.close(why, &mut shared.cx(env));
@@ -237,6 +240,7 @@ impl Host {
             groups: None,
         };
         shared.streams += 1;
+        self.follow_tier(shared, env);
         let grant = self.log_key(LogRole::Groups).and_then(|key| shared.granted.get(&key));
         let used = |store: &Store| {
             store

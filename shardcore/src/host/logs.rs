@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
-use felix_logstore::engine::{Event, LogId, ReadError, ReadId};
+use felix_logstore::engine::{Event, LogId, ReadError, ReadId, Snapshot};
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
 
+use super::tier::{ShardPage, ToTier};
 use super::{Host, Hosts, Machine, Shared};
 use crate::count::counters::Counter;
 use crate::env::Env;
@@ -17,7 +18,7 @@ use crate::id::LogRole;
 use crate::shard::log::Failure;
 use crate::shard::mail::{Ending, PageLoss};
 use crate::snapshot::FromCore;
-use crate::store::{LogAt, LogSource, PageReader, REPAIR_HINT, Store};
+use crate::store::{LogAt, LogSource, PageFor, PageReader, REPAIR_HINT, Store};
 
 /// A read error that repeats is logged once in this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
@@ -97,6 +98,8 @@ impl Hosts {
                 self.log_changed(at(log), Change::Stopped, env);
             }
             Event::Page { read, batches, .. } => self.page_read(read, Ok(&batches), env),
+            Event::ReadFailed { read, error: ReadError::TooOld { .. }, .. }
+                if self.store_mut().is_some_and(|store| store.divert(read)) => {}
             Event::ReadFailed { log, read, error } => {
                 let loss = self.report_read_error(at(log), &error, env);
                 if matches!(loss, PageLoss::Damaged { .. }) {
@@ -105,14 +108,8 @@ impl Hosts {
                 self.page_read(read, Err(&loss), env);
             }
             Event::Snapshot { read, snapshot, .. } => {
-                let Some(page) = self.store_mut().and_then(|store| store.take_read(read)) else { return };
-                if let Some(standby) = self.replicas.standby(&page) {
-                    standby.snapshot_loaded(snapshot.as_ref());
-                } else if let Some(shard) = self.all.get_mut(&page.shard).and_then(Host::stream)
-                    && shard.instance().number == page.life
-                {
-                    self.shared
-                        .stream(shard, env, |shard, cx| shard.snapshot_loaded(page, snapshot.as_ref(), cx));
+                if let Some(page) = self.store_mut().and_then(|store| store.take_read(read)) {
+                    self.deliver_snapshot(page, snapshot.as_ref(), env);
                 }
             }
             Event::CreateFailed { log, error } => {
@@ -165,9 +162,10 @@ impl Hosts {
                 shared.stream(records, env, |records, cx| match change {
                     Change::Room => records.log_has_room(cx),
                     Change::Stopped => records.stop(Failure::Stopped, cx),
-                    Change::Start(start) => records.log_start_moved(start),
+                    Change::Start(_) => records.log_start_moved(cx.store.as_deref()),
                 });
-                if let (Some(groups), Change::Start(start)) = (groups, change) {
+                if let (Some(groups), Change::Start(_)) = (groups, change) {
+                    let start = records.start(shared.store.as_ref());
                     shared.groups(groups, env, |groups, cx| groups.shard_starts(start, cx));
                 }
             }
@@ -181,7 +179,26 @@ impl Hosts {
     }
 
     fn page_read(&mut self, id: ReadId, read: Result<&[Batch], &PageLoss>, env: &Env) {
-        let Some(page) = self.store_mut().and_then(|store| store.take_read(id)) else { return };
+        if let Some(page) = self.store_mut().and_then(|store| store.take_read(id)) {
+            self.deliver_page(page, read, env);
+        }
+    }
+
+    pub(super) fn deliver_snapshot(&mut self, page: PageFor, snapshot: Option<&Snapshot>, env: &Env) {
+        if let Some(standby) = self.replicas.standby(&page) {
+            standby.snapshot_loaded(snapshot);
+        } else if let Some(shard) = self.all.get_mut(&page.shard).and_then(Host::stream)
+            && shard.instance().number == page.life
+        {
+            self.shared.stream(shard, env, |shard, cx| shard.snapshot_loaded(page, snapshot, cx));
+        }
+    }
+
+    pub(super) fn deliver_page(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
+        if let PageReader::Tier { token } = page.reader {
+            let page = Some(ShardPage::Batches(read.map(<[Batch]>::to_vec).map_err(|loss| *loss)));
+            return self.shared.to_tier.push_back(ToTier::Page { token, page });
+        }
         if matches!(page.reader, PageReader::Scrub) {
             return self.replicas.scrub.page_read(read.unwrap_or_default());
         }

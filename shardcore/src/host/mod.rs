@@ -18,6 +18,7 @@ mod replicas;
 mod replicate;
 mod scrub;
 mod serve;
+pub mod tier;
 mod timers;
 mod transit;
 
@@ -63,6 +64,8 @@ struct Host {
     replica: Option<usize>,
     /// Since the last measurement.
     work: Traffic,
+    /// Present while the machine of a tiered stream is open.
+    tiered: Option<Box<tier::Tiered>>,
 }
 
 enum Machine {
@@ -125,6 +128,9 @@ struct Shared {
     caches: usize,
     instances: u64,
     timings: Timings,
+    to_tier: tier::Outbox,
+    /// The time of the last retention check, in milliseconds since 1970.
+    retention_ms: u64,
 }
 
 /// The admin thread's permission to open a log.

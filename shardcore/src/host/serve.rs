@@ -171,6 +171,7 @@ impl Hosts {
             host.work +=
                 request_work(if let Request::CachePut { value, .. } = ask { value.len() } else { 0 }, 0);
         }
+        host.take_if(|host| host.tiered.as_ref().is_some_and(|tiered| tiered.holds_back(&input)));
         match (admit(host, generation, needs, shared, env), input) {
             (Admission::Stream(shard), ShardInput::Publish { at, job }) => {
                 shared.stream(shard, env, |shard, cx| shard.publish(from, at, job, cx));

@@ -58,6 +58,7 @@ impl Hosts {
         self.bound_caches(env);
         self.save_snapshots(Some(env.now));
         self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
+        self.sweep_tiers(env);
         self.find_logs_to_compact(env);
         self.next_idle_sweep = env.now + pause;
         self.shared.active = false;
@@ -110,6 +111,7 @@ impl Hosts {
         let check_all = env.now >= self.next_retention;
         if check_all {
             self.next_retention = env.now + store.settings().retain_every;
+            self.shared.retention_ms = env.unix_ms.min(env.steady_ms);
         } else if !figures_due {
             return;
         }

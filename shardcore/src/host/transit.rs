@@ -80,7 +80,10 @@ impl Hosts {
             }
         }
         let mut host = self.all.remove(&id).filter(|host| !matches!(host.machine, Machine::Closed));
-        host.iter_mut().for_each(|host| self.count_machine(&host.machine, false));
+        if let Some(host) = &mut host {
+            self.count_machine(&host.machine, false);
+            host.pack_tier(&mut self.shared);
+        }
         self.store_mut().into_iter().for_each(|store| logs.iter().for_each(|log| store.unserve(log.at)));
         self.share_cache_memory(env);
         Packing::Done(Box::new(Parcel {
@@ -127,6 +130,7 @@ impl Hosts {
         if let Some(mut host) = host {
             host.replica = host.replica.and(slot);
             self.unpack_machine(&mut host, &relocate);
+            host.follow_tier(&mut self.shared, env);
             self.all.insert(id, host);
             self.share_cache_memory(env);
         }

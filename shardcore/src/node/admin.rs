@@ -21,6 +21,7 @@ use super::shutdown::{Shutdown, Step};
 use super::status::{NodeStatus, Readiness};
 use super::storage::LogBook;
 use super::tenants::SharedTenants;
+use super::tier::TierLink;
 use super::tls::{CertificateFiles, FileWatch};
 use crate::snapshot::{FromCore, ToCore};
 
@@ -71,6 +72,7 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub agent: Agent,
     pub kafka: KafkaCalls,
     pub links: Links,
+    pub tier: TierLink,
     pub logs: LogBook,
     pub from_cores: AsyncReceiver<FromCore>,
     pub tenants: SharedTenants,
@@ -89,6 +91,7 @@ enum Event {
     Core(FromCore),
     /// All cores have dropped their lane.
     CoresGone,
+    CatalogChanged,
     CertificateTouched,
     PeerCertificateTouched,
     Signal(&'static str),
@@ -112,6 +115,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             if self.shutdown.step() < Step::Stop {
                 self.agent.ask(&self.logs);
                 self.agent.tell(&mut self.links, &mut self.logs);
+                self.tier.follow(&self.agent);
                 if now >= count_due {
                     // Looks at every log.
                     let unclaimed = self.logs.unclaimed(|key| self.agent.is_orphan(key));
@@ -180,6 +184,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             signal = self.signals.next() => Event::Signal(signal),
             message = self.from_cores.recv() => message.map_or(Event::CoresGone, Event::Core),
             done = self.agent.done() => Event::Call(done),
+            () = self.tier.catalog_changed.notified() => Event::CatalogChanged,
             reply = self.kafka.next_reply() => Event::Topic(reply),
             () = touched(self.certificate.as_mut().map(|c| &mut c.watch)) => Event::CertificateTouched,
             () = touched(self.peer_certificate.as_mut().map(|c| &mut c.watch)) => Event::PeerCertificateTouched,
@@ -237,6 +242,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 tracing::debug!(%core, "core is drained");
                 self.shutdown.core_drained(now);
             }
+            Event::CatalogChanged => self.agent.refresh_catalog(),
             Event::CoresGone => self.shutdown.cores_ended(),
             Event::CertificateTouched => self.reload(),
             Event::PeerCertificateTouched => {

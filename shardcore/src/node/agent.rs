@@ -61,7 +61,7 @@ use super::volume_counter::Probe;
 use super::volumes::Volumes;
 use crate::count::load::CoreSample;
 use crate::id::Resource;
-use crate::snapshot::{MoveId, MoveReport, StreamName};
+use crate::snapshot::{MoveId, MoveReport, Routes, StreamName};
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
@@ -89,6 +89,7 @@ pub struct AgentSettings {
     pub registration: RegisterNode,
     pub default_retention: Retention,
     pub record_publishers: bool,
+    pub default_store: bool,
 }
 
 /// A call that ended.
@@ -160,6 +161,7 @@ impl Agent {
         let mut routes = RouteMaker::new(settings.node.clone(), settings.cores, settings.shards_per_core);
         routes.serves_kafka = settings.registration.spec.kafka_addr.is_some();
         routes.record_publishers = settings.record_publishers;
+        routes.default_store = settings.default_store;
         Agent {
             phase: Phase::Recovering,
             node: settings.node,
@@ -215,6 +217,11 @@ impl Agent {
     /// The client for the cluster that the broker has joined.
     pub fn api(&self) -> Arc<ControlPlane> {
         Arc::clone(&self.api)
+    }
+
+    /// The routes that the cores were last sent.
+    pub fn routes(&self) -> &Arc<Routes> {
+        &self.routes.last
     }
 
     /// Reads the catalog now instead of at the next interval.

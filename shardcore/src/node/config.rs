@@ -29,6 +29,7 @@ pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePol
 use crate::projection::group::GroupSettings;
 use crate::snapshot::{CoreLimits, KafkaLimits};
 use crate::store::StoreSettings;
+use crate::tier::config::StoreConfig;
 
 /// Names the configuration file when no flag does.
 pub const CONFIG_ENV: &str = "FELIX_BROKER_CONFIG";
@@ -119,6 +120,15 @@ impl Settings {
         }
     }
 
+    /// The object stores. None of them is contacted.
+    pub(crate) fn stores(&self) -> Result<Vec<StoreConfig>, String> {
+        crate::tier::config::load(
+            self.offload_dir.as_deref(),
+            self.offload_stores.as_deref(),
+            &self.region_id,
+        )
+    }
+
     /// The retention defaults, as reported to the control plane.
     pub fn default_retention(&self) -> felix_wire::control::Retention {
         felix_wire::control::Retention {
@@ -146,6 +156,7 @@ impl Settings {
             compact_bytes_per_sec: self.compaction_bytes_per_sec.0,
             rebuild_bytes_per_sec: self.rebuild_bytes_per_sec.0,
             scrub_bytes_per_sec: self.scrub_bytes_per_sec.0,
+            offload_after: Duration::from_millis(self.offload_after_ms),
         }
     }
 

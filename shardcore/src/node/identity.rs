@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use felix_wire::control::{
     Capacity, NodeSpec, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
-    RegisterNode,
+    RegisterNode, TIERING_FEATURE,
 };
 
 use super::config::Settings;
@@ -24,9 +24,14 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             labels: std::collections::BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: [REPLICATION_FEATURE, RECORD_METADATA_FEATURE, PUBLISHER_PRINCIPAL_FEATURE]
-            .map(str::to_owned)
-            .to_vec(),
+        features: [
+            REPLICATION_FEATURE,
+            RECORD_METADATA_FEATURE,
+            PUBLISHER_PRINCIPAL_FEATURE,
+            TIERING_FEATURE,
+        ]
+        .map(str::to_owned)
+        .to_vec(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! Not here: counting (`count::counters`, `status`), HTTP (`http`).
 
 mod load;
+mod tier;
 
 use std::fmt;
 use std::sync::Arc;
@@ -45,6 +46,12 @@ impl Metrics {
     /// Adds the figures of streams and the timings.
     pub fn with_load(mut self, totals: SharedTotals) -> Metrics {
         self.registry.register_collector(Box::new(load::LoadCollector { totals }));
+        self
+    }
+
+    /// Adds the figures of tiered storage.
+    pub fn with_tier(mut self, overview: tokio::sync::watch::Receiver<crate::tier::Overview>) -> Metrics {
+        self.registry.register_collector(Box::new(tier::TierCollector { overview }));
         self
     }
 

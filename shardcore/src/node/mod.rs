@@ -28,6 +28,7 @@ mod start;
 mod status;
 pub(crate) mod storage;
 mod tenants;
+mod tier;
 mod tls;
 mod transport;
 mod volume_counter;
@@ -41,7 +42,7 @@ use std::time::Duration;
 
 use felix_runtime::Clock;
 use felix_runtime::udp::BindError;
-use felix_wire::control::RegisterNode;
+use felix_wire::control::{DEFAULT_STORE, RegisterNode};
 use felix_wire::id::NodeId;
 use felix_wire::input::systemd;
 use felix_wire::trace::Exporter;
@@ -207,16 +208,26 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let logs = LogBook::new(roots.clone(), kernel_boot);
-    let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
+    let started = Cores {
+        settings,
+        machine: &machine,
+        keys: &keys,
+        tls,
+        clock,
+        roots: &roots,
+        kernel_boot,
+        node: node.clone(),
+    };
     let started = started.start(group, peers.listeners, kafka.listeners)?;
-    let StartedCores { links, from_cores, counters, watchdog, joins, boot } = started;
+    let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
     let (end_http, http_ended) = oneshot::channel();
     let agent_settings = agent_settings(settings, node.clone(), cores, boot, registration);
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
-    let metrics =
-        Metrics::new(counters, Arc::clone(&status), tenants.clone()).with_load(agent.load.totals.clone());
+    let metrics = Metrics::new(counters, Arc::clone(&status), tenants.clone())
+        .with_load(agent.load.totals.clone())
+        .with_tier(tier.overview.clone());
     let public = http::public_settings(settings);
     let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
     agent.use_volumes(volumes, &roots);
@@ -227,6 +238,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         agent,
         kafka: KafkaCalls::new(node),
         links,
+        tier,
         logs,
         from_cores,
         tenants,
@@ -271,6 +283,9 @@ fn agent_settings(
         sync_interval: Duration::from_millis(settings.controlplane_sync_interval_ms),
         registration,
         record_publishers: settings.record_publishers,
+        default_store: settings
+            .stores()
+            .is_ok_and(|stores| stores.iter().any(|store| store.info.name == DEFAULT_STORE)),
         default_retention: settings.default_retention(),
     }
 }

@@ -18,12 +18,13 @@ use felix_runtime::mailbox::{AsyncReceiver, lane_from_core, lane_to_core, mesh};
 use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume};
 use felix_runtime::udp::{BufferSizes, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::id::CoreId;
+use felix_wire::id::{CoreId, NodeId};
 
 use self::clock_file::ClockFile;
 use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
 use super::links::{LANE_SLOTS, Links};
+use super::tier::TierLink;
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
 use crate::snapshot::{CoreLimits, FromCore};
@@ -138,6 +139,7 @@ pub struct Cores<'a> {
     /// The folders of the volumes, which are there, and the kernel's boot id.
     pub roots: &'a [PathBuf],
     pub kernel_boot: [u8; 16],
+    pub node: NodeId,
 }
 
 /// The admin thread's ends of the running cores.
@@ -150,6 +152,7 @@ pub struct StartedCores {
     pub joins: Vec<CoreJoin<()>>,
     /// The id of this process.
     pub boot: u64,
+    pub tier: TierLink,
 }
 
 impl Cores<'_> {
@@ -202,13 +205,12 @@ impl Cores<'_> {
         let boot = boot_number();
         let wakers: Vec<CoreWaker> = (0..cores).map(|_| CoreWaker::new()).collect();
         let (to_admin, from_cores) = lane_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
-        let mut lanes = Vec::new();
-        let mut readers = Vec::new();
-        let mut joins = Vec::new();
+        let (tier, tier_lanes) = TierLink::start(self.settings, self.node.clone(), &wakers)?;
+        let (mut lanes, mut readers, mut joins) = (Vec::new(), Vec::new(), Vec::new());
         let mut watchdog = Watchdog::default();
         let (mut peers, mut kafka) = (peers.into_iter(), kafka.into_iter());
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
-        for (core, ((socket, mailboxes), waker)) in (0..cores).zip(sockets) {
+        for ((core, tier), ((socket, mailboxes), waker)) in (0..cores).zip(tier_lanes).zip(sockets) {
             let (to_core, from_admin) = lane_to_core(LANE_SLOTS, waker);
             let (counters, reader) = counters(crate::count::kafka::CELLS);
             let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.machine.pin);
@@ -237,6 +239,7 @@ impl Cores<'_> {
                 storage: self.storage(segment_descriptors),
                 peers: peers.next(),
                 kafka: kafka.next(),
+                tier,
             });
             match started {
                 Ok(join) => joins.push(join),
@@ -246,7 +249,15 @@ impl Cores<'_> {
                 }
             }
         }
-        Ok(StartedCores { links: Links::new(lanes), from_cores, counters: readers, watchdog, joins, boot })
+        Ok(StartedCores {
+            links: Links::new(lanes),
+            from_cores,
+            counters: readers,
+            watchdog,
+            joins,
+            boot,
+            tier,
+        })
     }
 }
 

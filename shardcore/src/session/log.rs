@@ -292,14 +292,15 @@ fn write_page(
 }
 
 fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
-    let Stats { start, tail, bytes, disk_bytes, records, next: next_offset } = stats;
+    let Stats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, records, next: next_offset } =
+        stats;
     Message::ShardStatsInfo(ShardStatsInfo {
         start,
         tail,
         bytes,
         disk_bytes,
-        remote_bytes: None,
-        upload_lag_bytes: None,
+        remote_bytes,
+        upload_lag_bytes,
         records,
         next_offset,
         request_id,

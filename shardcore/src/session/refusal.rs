@@ -127,6 +127,7 @@ impl Refusal {
             RequestRefused::NotWritten(why) => Refusal::not_written(*why),
             RequestRefused::Unknown(why) => Refusal::outcome_unknown(*why),
             RequestRefused::Unreadable => Refusal::unreadable(),
+            RequestRefused::Offline => Refusal::offline(),
             RequestRefused::Damaged { from, next } => Refusal::damaged(*from, *next),
             RequestRefused::Broken(why) => Refusal::no_log(why),
             RequestRefused::Group(why) => Refusal::of_group(*why),
@@ -268,6 +269,18 @@ impl Refusal {
         Refusal { retry, ..Refusal::new(ErrorCode::Storage, "cannot read the log at this offset") }
     }
 
+    /// The records are in an object store that cannot be read now.
+    pub fn offline() -> Refusal {
+        let message = "the stream's object store is unavailable; retry later, or see `felix cluster health` for the cause";
+        let refusal = Refusal::new(ErrorCode::Storage, message);
+        Refusal {
+            retry: RetryClass::RetryAfter,
+            reason: Some("store_unavailable"),
+            retry_after_ms: Some(1_000),
+            ..refusal
+        }
+    }
+
     /// The broker has no log for the shard: `why` is for whoever runs it, and trying again does not help.
     pub fn no_log(why: &str) -> Refusal {
         let message = format!("the shard is not served, because its broker cannot use its log: {why}");
@@ -279,7 +292,7 @@ impl Refusal {
     pub fn damaged(from: Offset, next: Offset) -> Refusal {
         let message = format!(
             "the records from offset {from} up to {next} are damaged and cannot be read; those from offset {next} on can; \
-             `felix-broker repair log` turns the damage into a gap"
+             `felix-broker repair log` turns local damage into a gap, and `felix cluster health` names damaged objects"
         );
         Refusal { message: Cow::Owned(message), ..Refusal::unreadable() }
     }

@@ -131,6 +131,26 @@ impl Shard {
         Ok(base)
     }
 
+    /// Passes over the offsets below `end`, whose records only the object store has. Call it until the shard ends there,
+    /// and admit no reader meanwhile.
+    pub fn skip_to(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
+        let Some((log, store)) = self.log.as_mut().zip(cx.store.as_deref_mut()) else { return };
+        let count = end.0.saturating_sub(log.next(store).0).min(u32::MAX.into()) as usize;
+        let skip =
+            BatchInfo { kind: BatchKind::Skip, count, payload_bytes: 0, producer: None, annotated: false };
+        // Recovery recognizes a log without records by the missing time.
+        let mut cx = ShardCx { unix_ms: 0, store: Some(store), out: cx.out, ..*cx };
+        if let Ok(batch) = log.append_batch(skip, std::iter::empty(), &mut cx) {
+            let offsets = batch.head().base..batch.head().end();
+            self.claimed.push_back(Claimed {
+                offsets,
+                appended_ms: 0,
+                kept: Kept::Stored(batch),
+                commit: None,
+            });
+        }
+    }
+
     /// Makes the committed batches readable and acknowledges them.
     pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
         let bytes_max = cx.free_bytes + self.ring.bytes();

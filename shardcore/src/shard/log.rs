@@ -105,7 +105,7 @@ impl ShardLog {
 
     /// The first offset that can be read.
     pub fn start(&self, store: &Store) -> Offset {
-        store.log(self.at).map_or(Offset(0), Log::start)
+        store.start(self.at)
     }
 
     /// One past the last committed offset.

@@ -6,7 +6,7 @@ use felix_wire::client::Records;
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 use super::cache::watch::{WatchRequest, WatchTold};
-use super::request::{Reply, Request};
+use super::request::{Reply, Request, RequestRefused};
 use crate::id::{RequestToken, ShardId};
 use crate::projection::stream::ring::Page;
 
@@ -139,6 +139,18 @@ pub enum PageLoss {
     Damaged { from: Offset, next: Offset },
     /// The disk does not give the bytes.
     Unreadable,
+    /// The offsets are in an object store that cannot be read now.
+    Offline,
+}
+
+impl From<PageLoss> for RequestRefused {
+    fn from(loss: PageLoss) -> RequestRefused {
+        match loss {
+            PageLoss::Damaged { from, next } => RequestRefused::Damaged { from, next },
+            PageLoss::TooOld(_) | PageLoss::Unreadable => RequestRefused::Unreadable,
+            PageLoss::Offline => RequestRefused::Offline,
+        }
+    }
 }
 
 /// Why the subscriptions of a shard end.

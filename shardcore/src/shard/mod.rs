@@ -271,7 +271,7 @@ impl Shard {
         if sent.producer.is_none() {
             return Checked::Append(None);
         }
-        let readable = self.start(cx.store.as_deref())..self.ring.end();
+        let readable = self.local_start(cx.store.as_deref())..self.ring.end();
         match self.numbers.check(cx.now, sent, readable) {
             Numbering::Append(numbered) => return Checked::Append(Some(numbered)),
             waits @ (Numbering::Read | Numbering::Wait) => {
@@ -320,12 +320,18 @@ impl Shard {
         appended.ok()
     }
 
-    /// Retention or a trim moved the start of its log.
-    pub fn log_start_moved(&mut self, start: Offset) {
-        self.numbers.forget_below(start);
+    /// Retention or a trim moved the start of its log, or of the local part.
+    pub fn log_start_moved(&mut self, store: Option<&Store>) {
+        let start = self.start(store);
+        self.numbers.forget_below(self.local_start(store));
         if let Some(requests) = &mut self.requests {
             requests.state.log_starts(start);
         }
+    }
+
+    /// The first offset that can be read without an object store.
+    pub fn local_start(&self, store: Option<&Store>) -> Offset {
+        self.log().zip(store).map_or_else(|| self.start(None), |(at, store)| store.local_start(at))
     }
 
     /// The first offset that can be read.

@@ -34,6 +34,7 @@ use crate::hash::Map;
 use crate::id::Requester;
 use crate::projection::commit::StateCore;
 use crate::projection::commit::record::event_of;
+use crate::store::history::Filter;
 use crate::store::{PageFor, PageReader};
 use event_time::EventTimeRead;
 use fetch::FetchRead;
@@ -73,6 +74,8 @@ enum Step {
         until: Offset,
         bytes_max: usize,
     },
+    /// The first matching batch among offloaded offsets is needed.
+    Search(Range<Offset>, Filter),
     Done(Reply),
 }
 
@@ -259,6 +262,16 @@ impl Shard {
             Step::Read { from, until, bytes_max } => {
                 self.read_page(PageReader::Asked { slot }, from..until, bytes_max, cx);
             }
+            Step::Search(offsets, filter) => {
+                if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) {
+                    store.search(
+                        at,
+                        self.instance.page(PageReader::Asked { slot }, offsets.start),
+                        offsets.end,
+                        filter,
+                    );
+                }
+            }
             Step::Done(reply) => {
                 let reading = self.requests.as_mut().and_then(|requests| requests.reads.try_remove(slot));
                 if let Some(reading) = reading {
@@ -353,7 +366,7 @@ impl Shard {
         let StreamRequest::TimeOf { at_ms } = &*request else { return };
         let log = self.log.as_ref().zip(cx.store.as_deref()).and_then(|(log, store)| store.log(log.at()));
         let Some(log) = log else { return };
-        let mut time = TimeRead::new(*at_ms, log, self.ring.end());
+        let mut time = TimeRead::new(*at_ms, log, self.start(cx.store.as_deref())..self.ring.end());
         time.use_index(self.log(), cx);
         match time.step() {
             Step::Done(reply) => self.instance.reply(requester, reply, cx.out),

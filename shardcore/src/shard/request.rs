@@ -145,6 +145,9 @@ pub struct Stats {
     pub bytes: u64,
     /// `None` in memory.
     pub disk_bytes: Option<u64>,
+    /// `None` unless the stream is tiered.
+    pub remote_bytes: Option<u64>,
+    pub upload_lag_bytes: Option<u64>,
     pub records: u64,
     /// Where counting continues.
     pub next: Offset,
@@ -437,6 +440,8 @@ pub enum RequestRefused {
     Unknown(Doubt),
     /// What the answer needs cannot be read from the log.
     Unreadable,
+    /// The response needs an object store that cannot be read now.
+    Offline,
     /// What the answer needs is damaged in the log, between these offsets.
     Damaged {
         from: Offset,

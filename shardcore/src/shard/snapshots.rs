@@ -72,7 +72,7 @@ impl Backlog {
 impl Shard {
     /// Starts loading the producers of a shard that was just opened.
     pub fn load(&mut self, cx: &mut ShardCx<'_>) {
-        if self.numbers.begin_load(self.start(cx.store.as_deref()), self.ring.end()) {
+        if self.numbers.begin_load(self.local_start(cx.store.as_deref()), self.ring.end()) {
             self.request_snapshot(Kind::Producers, cx);
         }
     }
@@ -105,7 +105,7 @@ impl Shard {
             return self.restore_state(snapshot, cx);
         }
         self.snapshots.producers = Backlog::after(snapshot);
-        let left = self.numbers.restore(snapshot, self.start(cx.store.as_deref()));
+        let left = self.numbers.restore(snapshot, self.local_start(cx.store.as_deref()));
         self.replay_producers(left, cx);
     }
 
@@ -120,7 +120,7 @@ impl Shard {
             }
             Err(PageLoss::TooOld(start)) => self.numbers.lost_until(start),
             Err(PageLoss::Damaged { next, .. }) => self.numbers.damaged_until(next),
-            Err(PageLoss::Unreadable) => {
+            Err(PageLoss::Unreadable | PageLoss::Offline) => {
                 self.numbers.reading_failed(cx.now);
                 None
             }

@@ -14,7 +14,7 @@ mod ready;
 mod run;
 
 pub use self::disks::CoreStorage;
-pub use self::run::{CoreArgs, CoreStart, KafkaListener, PeerListener, run_core};
+pub use self::run::{CoreArgs, CoreStart, KafkaListener, PeerListener, TierLanes, run_core};
 
 // Released paths.
 pub use crate::count::{counters, tenants};

@@ -279,6 +279,7 @@ impl Outlet {
     fn loss_frame(&self, loss: PageLoss) -> Bytes {
         let refusal = match loss {
             PageLoss::Damaged { from, next } => Refusal::damaged(from, next),
+            PageLoss::Offline => Refusal::offline(),
             PageLoss::TooOld(_) | PageLoss::Unreadable => Refusal::unreadable(),
         };
         encode(&refusal.to_message(self.reads_codes))

@@ -21,6 +21,7 @@ use super::core::{Core, CoreParts, Datagram, Mail};
 use super::counters::CoreCounters;
 use super::disks::{CoreStorage, Disks, wait_unserved};
 use crate::count::load::Stage;
+use crate::host::tier::{FromTier, ToTier};
 use crate::peer::{self, PeerParts, PeerTls};
 use crate::snapshot::{CoreLimits, FromCore, ToCore};
 
@@ -59,6 +60,13 @@ pub struct CoreArgs {
     pub storage: Option<CoreStorage>,
     pub peers: Option<PeerListener>,
     pub kafka: Option<KafkaListener>,
+    pub tier: TierLanes,
+}
+
+/// A core's lanes to and from the tier thread.
+pub struct TierLanes {
+    pub to: LaneSender<(CoreId, ToTier)>,
+    pub from: CoreReceiver<FromTier>,
 }
 
 /// A core's socket for Kafka clients.
@@ -122,6 +130,9 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         from_admin: args.from_admin,
         to_admin: args.to_admin,
         unsent: VecDeque::new(),
+        core: args.core,
+        tier: args.tier,
+        unsent_to_tier: None,
         kafka,
         ready: Some(FromCore::Ready { core: args.core, addr }),
     };
@@ -158,6 +169,9 @@ struct Links {
     from_admin: CoreReceiver<ToCore>,
     to_admin: LaneSender<FromCore>,
     unsent: VecDeque<FromCore>,
+    core: CoreId,
+    tier: TierLanes,
+    unsent_to_tier: Option<ToTier>,
     kafka: Option<Tcp>,
     /// Sent once the core has loaded its shards.
     ready: Option<FromCore>,
@@ -199,6 +213,9 @@ impl Links {
                 return false;
             }
         }
+        while let Some(message) = self.tier.from.try_recv() {
+            core.handle_tier(now, message);
+        }
         for _ in 0..MAIL_BATCH {
             let Some((from, mail)) = self.mailboxes.recv() else { break };
             core.handle_mail(now, CoreId(from), mail);
@@ -217,6 +234,12 @@ impl Links {
             }
         }
         self.mailboxes.flush();
+        while let Some(message) = self.unsent_to_tier.take().or_else(|| core.poll_tier()) {
+            if let Err(LaneError::Full((_, message))) = self.tier.to.try_send((self.core, message)) {
+                self.unsent_to_tier = Some(message);
+                break;
+            }
+        }
         self.unsent.extend(self.ready.take_if(|_| core.is_loaded()));
         self.flush();
         while self.unsent.is_empty() {
@@ -265,7 +288,7 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
             continue;
         }
         let mut until = core.next_timeout();
-        if core.has_mail() || !links.unsent.is_empty() || !sent_all {
+        if core.has_mail() || !links.unsent.is_empty() || links.unsent_to_tier.is_some() || !sent_all {
             let retry = io.now() + MAIL_RETRY;
             until = Some(until.map_or(retry, |at| at.min(retry)));
         }

@@ -12,12 +12,12 @@ use felix_wire::control::{
     Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Cache, Enrollment, ErrorBody, Heartbeat,
     HeartbeatAnswer, Instance, JoinRequest, Jwks, KafkaGroupsRequest, LoadAck, LoadReport, NodePage,
     OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection, ReportAck, Snapshot,
-    TopicChanged, TopicRequest, Usage, percent_encode,
+    StoreTaskResult, TierOrders, TierReport, TopicChanged, TopicRequest, Usage, percent_encode,
 };
 use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::watch;
 
 use super::catalog::{Answer, FeedAnswer, Fetch, Kind, LONG_POLL};
@@ -267,6 +267,23 @@ impl ControlPlane {
     /// As `report`.
     pub async fn report_load(&self, node_id: &str, report: &LoadReport) -> Result<LoadAck, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/load"), report)).await
+    }
+
+    /// `POST /v1/nodes/{id}/tiers`, which waits for tasks.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn report_tiers(&self, node_id: &str, report: &TierReport) -> Result<TierOrders, ApiError> {
+        let call = Call::post(format!("/v1/nodes/{node_id}/tiers"), report);
+        self.call(Call { long_poll: true, deadline: POLL_SLACK, ..call }).await
+    }
+
+    /// `POST /v1/nodes/{id}/tiers/results`.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn report_task(&self, node_id: &str, result: &StoreTaskResult) -> Result<IgnoredAny, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/tiers/results"), result)).await
     }
 
     /// `POST /v1/nodes/{id}/heartbeat`.

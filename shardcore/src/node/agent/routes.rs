@@ -11,8 +11,8 @@ use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
 use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
 use felix_wire::control::{
-    self, Assignment, AssignmentState, Cache, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
-    RECORD_METADATA_FEATURE, Stream, StreamKey,
+    self, Assignment, AssignmentState, Cache, DEFAULT_STORE, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
+    RECORD_METADATA_FEATURE, Stream, StreamKey, Tier,
 };
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
@@ -20,7 +20,7 @@ use felix_wire::routing::KeyMapping;
 use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
 use super::memberships::Memberships;
-use crate::cluster::{Cluster, ReplicaRoute};
+use crate::cluster::{Cluster, ReplicaRoute, TierRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::node::moves::CoreMoves;
 use crate::node::storage::LogBook;
@@ -110,6 +110,8 @@ pub struct RouteMaker {
     pub serves_kafka: bool,
     /// The broker's own setting.
     pub record_publishers: bool,
+    /// The broker has an `offload_dir`.
+    pub default_store: bool,
     pub moves: CoreMoves,
     /// The last snapshot.
     pub last: Arc<Routes>,
@@ -128,6 +130,7 @@ impl RouteMaker {
             cluster_id: Arc::default(),
             serves_kafka: false,
             record_publishers: false,
+            default_store: false,
             moves: CoreMoves::default(),
             last: Arc::default(),
         }
@@ -185,9 +188,19 @@ impl RouteMaker {
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
             id: Arc::clone(&self.cluster_id),
             replica_sets,
+            tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
         };
         self.last = Arc::new(routes);
         Arc::clone(&self.last)
+    }
+
+    fn tier(&self, stream: &Stream) -> Option<(StreamUid, Arc<TierRoute>)> {
+        let default = || self.default_store.then(|| Tier { store: DEFAULT_STORE.into(), ..Tier::default() });
+        let tier = stream.tier.clone().or_else(default).filter(|_| stream.durable)?;
+        let uid = self.lives.get(&Spec::of_stream(stream).key)?.uid;
+        let held = self.last.cluster.tiers.get(&uid).filter(|held| held.stream == *stream).cloned();
+        let id = tier.id.clone().unwrap_or_else(|| format!("{}-{}", self.cluster_id, stream.incarnation));
+        Some((uid, held.unwrap_or_else(|| Arc::new(TierRoute { stream: stream.clone(), tier, id }))))
     }
 
     /// The members of every replicated stream shard, for Kafka's Metadata response.

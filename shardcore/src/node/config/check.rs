@@ -30,6 +30,8 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
 const SLOT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// Two of the largest batches, to what a core can use.
 const LOG_MEMORY: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 30;
+/// From the largest object up.
+const OFFLOAD_CACHE: std::ops::RangeInclusive<u64> = 32 << 20..=64 << 30;
 /// Longest time any setting may name, in milliseconds: one day.
 const TIME_MS_MAX: u64 = 86_400_000;
 
@@ -44,6 +46,7 @@ impl Settings {
         self.check_transport(&mut problems);
         self.check_counts(&mut problems);
         self.check_storage(&mut problems);
+        problems.extend(self.stores().err());
         self.check_tls(&mut problems);
         self.check_peers(&mut problems);
         self.check_kafka(&mut problems);
@@ -180,6 +183,7 @@ impl Settings {
             ("segment_bytes", self.segment_bytes, SEGMENT_BYTES),
             ("commit_slot_bytes", self.commit_slot_bytes, SLOT_BYTES),
             ("log_memory", self.log_memory, LOG_MEMORY),
+            ("offload_cache", self.offload_cache, OFFLOAD_CACHE),
         ] {
             refuse(
                 !range.contains(&value.0),
@@ -190,9 +194,11 @@ impl Settings {
             !self.commit_slot_bytes.0.is_multiple_of(4_096) || !self.segment_bytes.0.is_multiple_of(4_096),
             "commit_slot_bytes and segment_bytes must be multiples of 4KiB".to_owned(),
         );
-        for (name, ms) in
-            [("fsync_interval_ms", self.fsync_interval_ms), ("retention_check_ms", self.retention_check_ms)]
-        {
+        for (name, ms) in [
+            ("fsync_interval_ms", self.fsync_interval_ms),
+            ("retention_check_ms", self.retention_check_ms),
+            ("offload_after_ms", self.offload_after_ms),
+        ] {
             refuse(
                 !(1..=TIME_MS_MAX).contains(&ms),
                 format!("{name} is {ms}; it must be 1 to {TIME_MS_MAX}"),

@@ -99,6 +99,14 @@ settings! {
     retention_seconds: u64 = 0, "FELIX_DURABLE_RETENTION_SECONDS";
     /// How often to apply retention.
     retention_check_ms: u64 = 60_000, "FELIX_DURABLE_RETENTION_CHECK_MS";
+    /// Directory that keeps the history of every durable stream without a tier of its own. Brokers must share it.
+    offload_dir: Option<String> = None, "FELIX_DURABLE_OFFLOAD_DIR", Path;
+    /// File (TOML) that defines named object stores for `--tier` and backups.
+    offload_stores: Option<String> = None, "FELIX_OFFLOAD_STORES", Path;
+    /// How long a record of a tiered stream waits for its segment to be sealed before it is uploaded anyway.
+    offload_after_ms: u64 = 3_600_000, "FELIX_OFFLOAD_AFTER_MS";
+    /// Memory for objects that were read from stores, for the whole broker. It is in addition to `memory`.
+    offload_cache: Size = Size(256 * MIB), "FELIX_OFFLOAD_CACHE";
     /// Compaction I/O rate per core, quadrupled when compaction falls far behind. 0 disables compaction.
     compaction_bytes_per_sec: Size = Size(64 * MIB), "FELIX_STORAGE_COMPACTION_BYTES_PER_SEC";
     /// Rate per core at which new and rebuilt replicas are filled, on top of live writes. 0 is unlimited.

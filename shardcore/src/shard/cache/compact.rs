@@ -74,7 +74,7 @@ impl CacheShard {
         let batches = match read {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(start)) => return self.cache.copies_put_off(*start),
-            Err(PageLoss::Damaged { .. } | PageLoss::Unreadable) => {
+            Err(PageLoss::Damaged { .. } | PageLoss::Unreadable | PageLoss::Offline) => {
                 tracing::error!(%from, "cannot read a cache log; its compaction has stopped");
                 return self.cache.compaction_failed();
             }

@@ -320,10 +320,10 @@ impl GroupShard {
             Err(PageLoss::Damaged { next, .. }) => {
                 fetching.settle(from, (*next).max(Offset(from.0 + 1)), &Found::Dead);
             }
-            Err(PageLoss::Unreadable) => {
+            Err(loss) => {
                 let poll = self.fetches.remove(slot).poll;
                 self.groups.cancel(poll, cx.now, &mut self.outputs);
-                return self.end_poll(poll, Reply::Refused(RequestRefused::Unreadable));
+                return self.end_poll(poll, Reply::Refused((*loss).into()));
             }
         }
         self.fetch_on(slot, cx);

@@ -82,7 +82,7 @@ impl ShardLog {
                 return self
                     .break_down(format!("offsets {from} to {next} of {log} are damaged; {REPAIR_HINT}"));
             }
-            Err(PageLoss::Unreadable) => {
+            Err(PageLoss::Unreadable | PageLoss::Offline) => {
                 let pause = PAUSE.saturating_mul(1 << replay.failures.min(16)).min(PAUSE_MAX);
                 replay.failures += 1;
                 replay.retry_at = Some(now + pause);

@@ -9,9 +9,10 @@ use felix_wire::id::Offset;
 use super::{Reading, Step, What};
 use crate::id::Requester;
 use crate::shard::mail::PageLoss;
-use crate::shard::request::{Reply, RequestRefused, StreamRequest};
+use crate::shard::request::{Reply, StreamRequest};
 use crate::shard::{Shard, ShardCx};
 use crate::store::LogAt;
+use crate::store::history::Filter;
 
 /// A page is one index interval after a skip, and doubles while there is nothing to skip.
 const PAGE_BYTES_MIN: usize = 64 << 10;
@@ -63,10 +64,7 @@ impl EventTimeRead {
                 self.until = from;
                 return self.read();
             }
-            Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
-            }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
+            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
         }
         self.step(cx)
     }
@@ -88,6 +86,13 @@ impl EventTimeRead {
 
     fn step(&mut self, cx: &mut ShardCx<'_>) -> Step {
         let at_ms = self.at_ms.unwrap_or(self.newest.map_or(0, |(_, time)| time.saturating_add(1)));
+        let local_start =
+            cx.store.as_deref().map_or(self.from, |store| store.local_start(self.log)).min(self.end);
+        if self.from < local_start {
+            let filter = if self.at_ms.is_some() { Filter::EventSince } else { Filter::NewestEventSince };
+            self.until = local_start;
+            return Step::Search(self.from..local_start, filter(at_ms));
+        }
         let engine = cx.store.as_deref_mut().and_then(|store| store.engine(self.log));
         let from = engine.map_or(self.from, |engine| {
             engine.skip_event_times(self.log.log, self.from..self.end, at_ms, self.at_ms.is_none())

@@ -12,7 +12,7 @@ use super::{Reading, Step, What};
 use crate::id::Requester;
 use crate::shard::durable::page_of;
 use crate::shard::mail::PageLoss;
-use crate::shard::request::{Chunk, Fetch, Fetched, Reply, RequestRefused, StreamRequest};
+use crate::shard::request::{Chunk, Fetch, Fetched, Reply, StreamRequest};
 use crate::shard::{Shard, ShardCx};
 
 /// How long after a fetch the ring keeps new records, so that a consumer at the tail does not read the disk.
@@ -51,11 +51,10 @@ impl FetchRead {
                 self.until = from;
                 return self.step();
             }
-            Err(PageLoss::Damaged { from, next }) => Reply::Refused(RequestRefused::Damaged { from, next }),
             Err(PageLoss::TooOld(available)) => {
                 Reply::Cursor { too_old: true, requested: self.from, available }
             }
-            Err(PageLoss::Unreadable) => Reply::Refused(RequestRefused::Unreadable),
+            Err(loss) => Reply::Refused(loss.into()),
         })
     }
 }

@@ -66,14 +66,11 @@ impl PageRead {
                 self.sound_until = from;
                 return self.step();
             }
-            Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
-            }
             Err(PageLoss::TooOld(start)) => {
                 let (requested, available) = (self.at, start);
                 return Step::Done(Reply::Cursor { too_old: true, requested, available });
             }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
+            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
         };
         let mut records = Vec::new();
         match self.collect(batches, &mut records) {

@@ -182,8 +182,8 @@ impl ShardState {
                 self.damage = Some((known.0.min(from), known.1.max(next)));
                 *at = next.max(*at);
             }
-            Err(PageLoss::Unreadable) => {
-                self.known = Known::Lost { again: now + READ_AGAIN, why: RequestRefused::Unreadable };
+            Err(loss) => {
+                self.known = Known::Lost { again: now + READ_AGAIN, why: loss.into() };
                 return None;
             }
         }
@@ -277,10 +277,7 @@ impl StateRead {
         let batches = match read {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(_)) => return Step::Done(gone),
-            Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
-            }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
+            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
         };
         let mut records = batches.iter().flat_map(Batch::records);
         let record = records.find(|record| record.offset == version);

@@ -9,7 +9,7 @@ use felix_wire::id::Offset;
 use super::{Reading, Step, What};
 use crate::id::Requester;
 use crate::shard::mail::PageLoss;
-use crate::shard::request::{Reply, RequestRefused, Stats, StreamRequest};
+use crate::shard::request::{Reply, Stats, StreamRequest};
 use crate::shard::{Shard, ShardCx};
 
 /// Bytes of the log that one request reads.
@@ -36,9 +36,27 @@ impl Shard {
         let log = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.log(at));
         let bytes = if start == tail { 0 } else { log.map_or(self.ring.bytes() as u64, used_bytes) };
         let from = self.after_gap(from.max(start)).unwrap_or(from.max(start));
-        let stats =
-            Stats { start, tail, bytes, disk_bytes: log.map(Log::disk_bytes), records: 0, next: from };
+        let tiered = self.log().zip(cx.store.as_deref());
+        let remote = tiered.and_then(|(at, store)| store.history(at)?.summary);
+        let stats = Stats {
+            start,
+            tail,
+            bytes,
+            disk_bytes: log.map(Log::disk_bytes),
+            remote_bytes: remote.map(|remote| remote.bytes),
+            upload_lag_bytes: tiered.and_then(|(at, store)| store.upload_lag_bytes(at)),
+            records: 0,
+            next: from,
+        };
         let mut count = CountRead { stats, until: end.min(tail), records_max };
+        // The manifest has the count of everything that it lists.
+        if let Some(remote) = remote.filter(|remote| remote.start == Some(from) && from < remote.end)
+            && remote.end.min(tail) <= count.until
+            && remote.records < records_max
+        {
+            let stats = Stats { records: remote.records, next: remote.end.min(tail), ..stats };
+            return self.instance.reply(requester, Reply::Stats(Box::new(stats)), cx.out);
+        }
         if log.is_some() && from < count.until && records_max > 0 {
             let step = Step::Read { from, until: count.until, bytes_max: PAGE_BYTES };
             return self.begin_read(Reading { requester, request, what: What::Count(count) }, step, cx);
@@ -68,10 +86,7 @@ impl CountRead {
                 }
             }
             Err(PageLoss::TooOld(start)) => (self.stats.start, self.stats.next) = (start, start),
-            Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
-            }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
+            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
         }
         Step::Done(Reply::Stats(Box::new(self.stats)))
     }

@@ -4,6 +4,8 @@
 //! or of one segment if it has no index.
 //! Not here: how segments are found, which each know the newest time in them.
 
+use std::ops::Range;
+
 use felix_logstore::log::Log;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
@@ -11,8 +13,9 @@ use felix_wire::id::Offset;
 use super::Step;
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
-use crate::shard::request::{Reply, RequestRefused};
+use crate::shard::request::Reply;
 use crate::store::LogAt;
+use crate::store::history::Filter;
 
 /// See the module.
 #[derive(Debug)]
@@ -30,11 +33,13 @@ pub(super) struct TimeRead {
     probe: Offset,
     /// The offsets of the segment being searched, until its index has narrowed them.
     unindexed: Option<(Offset, Offset)>,
+    /// The offloaded offsets, which are searched first.
+    remote: Range<Offset>,
 }
 
 impl TimeRead {
-    /// Of what `log` has settled below `end`.
-    pub(super) fn new(at_ms: u64, log: &Log, end: Offset) -> TimeRead {
+    /// Of a shard with these committed offsets, whose local part is `log`.
+    pub(super) fn new(at_ms: u64, log: &Log, Range { start, end }: Range<Offset>) -> TimeRead {
         let held = |at: Offset| at.max(log.start());
         let mut low = log.start();
         let mut high = end;
@@ -45,7 +50,7 @@ impl TimeRead {
             }
             low = held(sealed.end.offset);
         }
-        TimeRead::within(at_ms, low.min(end), high)
+        TimeRead { remote: start..log.start(), ..TimeRead::within(at_ms, low.min(end), high) }
     }
 
     fn within(at_ms: u64, low: Offset, high: Offset) -> TimeRead {
@@ -58,6 +63,7 @@ impl TimeRead {
             middle: low,
             probe: low,
             unindexed: Some((low, high)),
+            remote: Range::default(),
         };
         time.halve();
         time
@@ -65,8 +71,14 @@ impl TimeRead {
 
     /// Restarts the search within one interval of the segment's index, once that is in memory. Returns whether it did.
     pub(super) fn use_index(&mut self, at: Option<LogAt>, cx: &mut ShardCx<'_>) -> bool {
-        let Some(((low, high), at)) = self.unindexed.zip(at) else { return false };
-        let engine = cx.store.as_deref_mut().and_then(|store| store.engine(at));
+        let Some(((low, high), at)) = self.unindexed.zip(at).filter(|_| self.remote.is_empty()) else {
+            return false;
+        };
+        let engine = cx
+            .store
+            .as_deref_mut()
+            .filter(|store| store.local_start(at) <= low)
+            .and_then(|store| store.engine(at));
         let Some(range) = engine.and_then(|engine| engine.locate_time(at.log, low, self.at_ms)) else {
             return false;
         };
@@ -86,6 +98,9 @@ impl TimeRead {
     }
 
     pub(super) fn step(&self) -> Step {
+        if !self.remote.is_empty() {
+            return Step::Search(self.remote.clone(), Filter::AppendedSince(self.at_ms));
+        }
         if self.low >= self.high {
             return Step::Done(Reply::TimeOf(self.found));
         }
@@ -95,6 +110,16 @@ impl TimeRead {
     /// Takes what was read; `end` is where what is settled ends now.
     pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>, end: Offset) -> Step {
         match read {
+            Ok(batches) if !self.remote.is_empty() => {
+                let remote = std::mem::take(&mut self.remote);
+                let mut records = batches.iter().flat_map(Batch::record_refs);
+                if let Some(record) =
+                    records.find(|own| own.offset >= remote.start && own.timestamp_ms >= self.at_ms)
+                {
+                    return Step::Done(Reply::TimeOf(Some(record.offset)));
+                }
+            }
+            Err(PageLoss::TooOld(start)) if !self.remote.is_empty() => self.remote.start = start,
             Ok(batches) => self.look(batches),
             Err(PageLoss::TooOld(start)) => {
                 self.low = self.low.max(start);
@@ -102,10 +127,7 @@ impl TimeRead {
                 self.found = self.found.filter(|found| *found >= start);
                 self.halve();
             }
-            Err(PageLoss::Damaged { from, next }) => {
-                return Step::Done(Reply::Refused(RequestRefused::Damaged { from, next }));
-            }
-            Err(PageLoss::Unreadable) => return Step::Done(Reply::Refused(RequestRefused::Unreadable)),
+            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
         }
         if self.low >= self.high && self.found.is_none() && self.limit < end {
             // Not in that segment after all. `high` may lie before offsets without records, which were searched already.

@@ -62,9 +62,10 @@ impl Shard {
     /// majority has stored, if the shard has replicas.
     pub fn advance_trims(&mut self, replicated: Option<Offset>, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         let start = self.start(cx.store.as_deref());
+        let stored = replicated.unwrap_or(start).min(self.local_start(cx.store.as_deref()));
         let Some(requests) = &mut self.requests else { return };
         requests.trims.retain(|trim| {
-            if trim.before <= start.min(replicated.unwrap_or(start)) {
+            if trim.before <= start.min(stored) {
                 self.instance.reply(trim.requester, Reply::Trimmed(start), cx.out);
             } else if cx.now.saturating_since(trim.since) >= timeouts.commit {
                 Writer::Request(trim.requester).fail(&self.instance, Failure::TimedOut, cx.out);

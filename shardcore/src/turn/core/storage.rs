@@ -7,6 +7,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::{BufPool, Done, Op, Token};
 
 use super::Core;
+use crate::host::tier::{FromTier, ToTier};
 use crate::store::{Store, StoreSettings, VolumeStart};
 
 impl Core {
@@ -41,6 +42,19 @@ impl Core {
         if let Some(store) = self.cx.hosts.store_mut() {
             store.complete(now, done);
         }
+    }
+
+    /// The next message for the tier thread.
+    #[inline]
+    pub fn poll_tier(&mut self) -> Option<ToTier> {
+        self.cx.hosts.poll_tier()
+    }
+
+    /// Takes a message from the tier thread. A turn is due afterwards.
+    pub fn handle_tier(&mut self, now: Tick, message: FromTier) {
+        self.cx.env.now = now;
+        self.cx.hosts.handle_tier(message, &self.cx.env);
+        self.deliver();
     }
 
     /// Bytes to receive before the next turn: about one large batch, so that the disk writes it while the next arrives, or

@@ -78,6 +78,7 @@ impl World {
             compact_bytes_per_sec: 0,
             rebuild_bytes_per_sec: 64 << 20,
             scrub_bytes_per_sec: 0,
+            offload_after: Duration::from_secs(3_600),
         };
         let store = Store::open(settings, CoreId(0), &volumes, &pool, disk.inner().now()).unwrap();
         World { disk, store, replicas: Vec::new(), events: Vec::new(), snapshots: Vec::new(), recovered }

@@ -64,6 +64,7 @@ fn settings(policy: Fsync) -> StoreSettings {
         compact_bytes_per_sec: 64 << 20,
         rebuild_bytes_per_sec: 64 << 20,
         scrub_bytes_per_sec: 0,
+        offload_after: Duration::from_secs(3_600),
     }
 }
 

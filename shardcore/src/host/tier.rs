@@ -1,0 +1,345 @@
+//! Connects the tiered shards of a core to the tier thread. Sans-io. Scope: part of [`Hosts`].
+//! Invariants: only records that a majority has committed and this broker has synced are offered for upload; an empty log
+//! serves nothing until it has moved past the history in its store, so that no offset gets a second record.
+//! Not here: routing reads and bounding retention (`store::history`), the stores (`tier`).
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use felix_logstore::engine::Snapshot;
+use felix_logstore::record::Batch;
+use felix_replica::Replica;
+use felix_runtime::clock::Tick;
+use felix_wire::id::Offset;
+
+use super::commit::{committed_by, committed_in};
+use super::logs::Change;
+use super::{Host, Hosts, Machine, Shared};
+use crate::cluster::TierRoute;
+use crate::env::Env;
+use crate::id::ShardId;
+use crate::shard::mail::{PageLoss, ShardInput, Start};
+use crate::shard::request::{Request, StreamRequest};
+use crate::store::history::{History, RemoteRead, Summary};
+use crate::store::{LogAt, PageFor, PageReader, Store};
+
+/// Bytes that the core reads and checks at once for an upload.
+const PAGE_BYTES: usize = 256 << 10;
+/// How often a shard reports a changed size.
+const REPORT_EVERY: Duration = Duration::from_millis(200);
+/// No status is queued behind this many messages.
+const OUTBOX_MAX: usize = 1_024;
+/// The longest that readers wait for the first attempt to load the manifest.
+const LOAD_WAIT: Duration = Duration::from_secs(1);
+
+/// From a core to the tier thread.
+#[derive(Debug)]
+pub enum ToTier {
+    /// The first one of a session starts its worker.
+    Status {
+        session: u64,
+        shard: ShardId,
+        status: Status,
+    },
+    Close {
+        session: u64,
+    },
+    Read(RemoteRead),
+    /// The response to [`FromTier::Read`], or `None` if the shard is not served here.
+    Page {
+        token: u64,
+        page: Option<ShardPage>,
+    },
+}
+
+/// A tiered shard as its leader sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    pub local_start: Offset,
+    /// The offset of the next record.
+    pub end: Offset,
+    /// The log has no records, and will move past whatever the store has.
+    pub blank: bool,
+    pub upload_to: Offset,
+    pub trim_to: Offset,
+    pub local_bytes: u64,
+    pub lag_bytes: u64,
+    /// The time of the last retention check. A step of the clock never moves it forward.
+    pub retention_ms: u64,
+}
+
+/// Committed batches of a shard.
+#[derive(Debug)]
+pub enum ShardPage {
+    /// The committed offsets, in response to an empty range.
+    Offsets(Range<Offset>),
+    Batches(Result<Vec<Batch>, PageLoss>),
+}
+
+/// From the tier thread to a core.
+#[derive(Debug)]
+pub enum FromTier {
+    /// The manifest was loaded or has changed. `None` means that the first attempt has failed.
+    Summary {
+        session: u64,
+        shard: ShardId,
+        summary: Option<Summary>,
+    },
+    Page {
+        token: usize,
+        page: Result<Vec<Batch>, PageLoss>,
+    },
+    State {
+        token: usize,
+        snapshot: Option<Snapshot>,
+    },
+    Read {
+        token: u64,
+        shard: ShardId,
+        offsets: Range<Offset>,
+    },
+}
+
+/// A tiered shard's progress.
+#[derive(Debug, Default)]
+pub(super) struct Tiered {
+    /// The log had no records when the shard opened, and has not caught up with the store yet.
+    blank: bool,
+    /// Reads below this offset wait for the manifest, until that time.
+    loading: Option<(Offset, Tick)>,
+    /// Records beyond the reported `upload_to` have waited since then.
+    waiting_since: Option<Tick>,
+    /// Upload to here without waiting for a seal.
+    flush_to: Offset,
+    reported: Option<(Status, Tick)>,
+    /// The history, while the shard moves between cores.
+    packed: Option<History>,
+}
+
+pub(super) type Outbox = VecDeque<ToTier>;
+
+impl Tiered {
+    /// Whether the sender must try again later.
+    pub fn holds_back(&self, input: &ShardInput) -> bool {
+        let local_start = self.loading.map_or(Offset(0), |(start, _)| start);
+        let from = match input {
+            ShardInput::Ask { ask: Request::Lease(_), .. } => return false,
+            _ if self.blank => return true,
+            ShardInput::Subscribe { start: Start::At(from), .. } => *from,
+            ShardInput::Ask { ask: Request::Stream(request), .. } => match &**request {
+                StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => return false,
+                StreamRequest::Fetch(fetch) => fetch.from,
+                _ => Offset(0),
+            },
+            ShardInput::Subscribe { start: Start::Earliest, .. } | ShardInput::Ask { .. } => Offset(0),
+            _ => return false,
+        };
+        from < local_start
+    }
+}
+
+impl Host {
+    /// Makes an open shard tiered or not, as the routes say. Call it before retention or a request can reach the shard.
+    pub(super) fn follow_tier(&mut self, shared: &mut Shared, env: &Env) {
+        let Some(route) = env.routes.cluster.tiers.get(&self.id.stream) else {
+            return self.close_tier(shared);
+        };
+        let (Machine::Stream { records, .. }, Some(store)) = (&self.machine, &mut shared.store) else {
+            return;
+        };
+        let Some(at) = records.log().filter(|at| store.history(*at).is_none()) else { return };
+        let tiered = self.tiered.get_or_insert_with(|| {
+            let blank =
+                records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
+            Box::new(Tiered {
+                blank,
+                loading: Some((store.local_start(at), env.now + LOAD_WAIT)),
+                ..Tiered::default()
+            })
+        });
+        store.open_history(at, tiered.packed.take().unwrap_or_default());
+        tiered.reported = None;
+        self.report(route, None, shared, env);
+    }
+
+    /// Ends the session, but keeps its state for [`Host::follow_tier`] on another core.
+    pub(super) fn pack_tier(&mut self, shared: &mut Shared) {
+        let at = self.stream().and_then(|shard| shard.log());
+        let history = at.zip(shared.store.as_mut()).and_then(|(at, store)| store.close_history(at));
+        if let Some((history, tiered)) = history.zip(self.tiered.as_mut()) {
+            shared.to_tier.push_back(ToTier::Close { session: history.session });
+            tiered.packed = Some(history);
+        }
+    }
+
+    pub(super) fn close_tier(&mut self, shared: &mut Shared) {
+        self.pack_tier(shared);
+        self.tiered = None;
+    }
+
+    /// Makes the local log follow the manifest: past the history if it is blank, and up to the start in any case.
+    fn follow_manifest(&mut self, protocol: Option<&Replica>, shared: &mut Shared, env: &Env) -> Option<()> {
+        let (Machine::Stream { records, .. }, Some(tiered)) = (&mut self.machine, &mut self.tiered) else {
+            return None;
+        };
+        tiered.loading.take_if(|(_, until)| *until <= env.now);
+        let (at, store) = (records.log()?, shared.store.as_mut()?);
+        let summary = store.history(at)?.summary?;
+        let start = if tiered.blank { summary.end } else { summary.start? };
+        if records.end() < start {
+            tiered.blank.then(|| shared.stream(records, env, |records, cx| records.skip_to(start, cx)));
+            return None;
+        }
+        store.trim_local(at, start);
+        tiered.blank &= store.local_start(at).min(protocol.map_or(start, |own| own.stored_start(0))) < start;
+        Some(())
+    }
+
+    /// Sends the status if it has changed.
+    fn report(
+        &mut self,
+        route: &TierRoute,
+        protocol: Option<&Replica>,
+        shared: &mut Shared,
+        env: &Env,
+    ) -> Option<()> {
+        let (Machine::Stream { records, .. }, Some(tiered)) = (&self.machine, &mut self.tiered) else {
+            return None;
+        };
+        let (at, store) = (records.log()?, shared.store.as_mut()?);
+        let (log, history) = (store.log(at)?, *store.history(at)?);
+        let before = match tiered.reported {
+            Some((_, sent)) if env.now < sent + REPORT_EVERY || shared.to_tier.len() >= OUTBOX_MAX => {
+                return None;
+            }
+            reported => reported.map(|(status, _)| status),
+        };
+        // The first report of a replicated shard comes without its protocol, and offers nothing.
+        let committed = protocol
+            .map_or(if self.replicated { Offset(0) } else { committed_in(log).end }, |own| {
+                committed_by(own, 0).end
+            });
+        let safe = committed.min(log.durable_end());
+        let sealed = log.sealed().next_back().map_or(Offset(0), |sealed| sealed.end.offset);
+        let uploaded = history.summary.unwrap_or_default().end;
+        let upload_to = safe.min(sealed.max(tiered.flush_to));
+        if committed <= upload_to.max(uploaded) || before.is_some_and(|before| before.upload_to < upload_to) {
+            tiered.waiting_since = None;
+        } else if env.now >= *tiered.waiting_since.get_or_insert(env.now) + upload_delay(route, store) {
+            tiered.flush_to = committed;
+        }
+        let status = Status {
+            local_start: log.start(),
+            end: records.end(),
+            blank: tiered.blank,
+            upload_to,
+            trim_to: history.trim_to.min(safe),
+            local_bytes: log.disk_bytes(),
+            lag_bytes: store.upload_lag_bytes(at)?,
+            retention_ms: if route.tier.retention.max_age_seconds.is_some() {
+                shared.retention_ms
+            } else {
+                0
+            },
+        };
+        if log.durable_end() < tiered.flush_to.max(history.trim_to) {
+            store.make_durable(at);
+        }
+        tiered.reported = Some((status, env.now));
+        if before != Some(status) {
+            shared.to_tier.push_back(ToTier::Status { session: history.session, shard: self.id, status });
+        }
+        Some(())
+    }
+}
+
+/// Only uploaded records can expire, so a short age limit shortens the wait.
+fn upload_delay(route: &TierRoute, store: &Store) -> Duration {
+    let age = route.tier.retention.max_age_seconds.map_or(Duration::MAX, Duration::from_secs);
+    store.settings().offload_after.min(age / 4)
+}
+
+impl Hosts {
+    /// The next message for the tier thread.
+    #[inline]
+    pub fn poll_tier(&mut self) -> Option<ToTier> {
+        let shared = &mut self.shared;
+        shared.to_tier.pop_front().or_else(|| shared.store.as_mut()?.poll_remote_read().map(ToTier::Read))
+    }
+
+    /// Takes a message from the tier thread.
+    pub fn handle_tier(&mut self, message: FromTier, env: &Env) {
+        match message {
+            FromTier::Summary { session, shard, summary } => {
+                if let Some(at) = self.take_summary(shard, session, summary) {
+                    self.log_changed(
+                        at,
+                        Change::Start(self.store().map_or(Offset(0), |store| store.local_start(at))),
+                        env,
+                    );
+                    self.tend_tier(shard, env);
+                }
+            }
+            FromTier::Page { token, page } => {
+                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
+                    self.deliver_page(reader, page.as_deref(), env);
+                }
+            }
+            FromTier::State { token, snapshot } => {
+                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
+                    self.deliver_snapshot(reader, snapshot.as_ref(), env);
+                }
+            }
+            FromTier::Read { token, shard, offsets } => {
+                if self.read_for_tier(token, shard, offsets).is_none() {
+                    self.shared.to_tier.push_back(ToTier::Page { token, page: None });
+                }
+            }
+        }
+    }
+
+    pub(super) fn sweep_tiers(&mut self, env: &Env) {
+        let tiered = self.all.values().filter(|host| host.tiered.is_some());
+        for id in tiered.map(|host| host.id).collect::<Vec<_>>() {
+            self.tend_tier(id, env);
+        }
+    }
+
+    fn tend_tier(&mut self, id: ShardId, env: &Env) {
+        let Some((host, route)) = self.all.get_mut(&id).zip(env.routes.cluster.tiers.get(&id.stream)) else {
+            return;
+        };
+        let protocol = host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
+        host.follow_manifest(protocol, &mut self.shared, env);
+        host.report(route, protocol, &mut self.shared, env);
+    }
+
+    fn take_summary(&mut self, id: ShardId, session: u64, summary: Option<Summary>) -> Option<LogAt> {
+        let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
+        let at =
+            host.stream()?.log().filter(|at| store.history(*at).is_some_and(|own| own.session == session))?;
+        host.tiered.as_mut()?.loading = None;
+        store.set_summary(at, summary?);
+        Some(at)
+    }
+
+    fn read_for_tier(&mut self, token: u64, id: ShardId, offsets: Range<Offset>) -> Option<()> {
+        let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
+        let protocol = host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
+        let at = host.stream()?.log()?;
+        let end = protocol.map_or(committed_in(store.log(at)?), |own| committed_by(own, 0)).end;
+        if offsets.is_empty() {
+            let unknown = host.tiered.as_ref().is_some_and(|own| own.blank || own.loading.is_some());
+            let page = (!unknown).then(|| ShardPage::Offsets(store.start(at)..end));
+            self.shared.to_tier.push_back(ToTier::Page { token, page });
+        } else if offsets.end <= end {
+            let page =
+                PageFor { shard: id, reader: PageReader::Tier { token }, from: offsets.start, life: 0 };
+            store.read(at, page, offsets.end, PAGE_BYTES);
+        } else {
+            return None;
+        }
+        Some(())
+    }
+}

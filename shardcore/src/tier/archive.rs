@@ -1,0 +1,309 @@
+//! One shard's records in a store: its offloaded history, or a backup. Scope: one per use, on the tier thread.
+//! Invariants: a manifest lists only objects that were read back, and an object is deleted only after a manifest has dropped
+//! it or when none can list it any more. Each version is created conditionally, so a deposed leader cannot overwrite its
+//! successor's; what it appends is committed, and therefore the same as on every replica.
+//! Not here: reading (`archive::read`), deleting (`archive::clean`), what to append and when (`offload`, `backup`).
+
+mod clean;
+mod read;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_logstore::record::Batch;
+use felix_runtime::failpoint;
+use object_store::PutMode;
+use object_store::path::Path;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::bucket::{Bucket, from_document, to_document};
+use super::cache::Cache;
+use super::error::{Error, Result};
+use super::manifest::{Extent, FORMAT, Manifest, fingerprint, number_of, sortable};
+
+/// An object is complete at this size. It is read whole, so it is also the unit of the cache.
+pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
+/// An append commits after this long, so that a backlog frees local space step by step.
+const APPEND_FOR: Duration = Duration::from_secs(2);
+
+/// Returns the first batches of a range of offsets, at least one.
+pub trait Source: AsyncFn(Range<u64>) -> Result<Vec<Batch>> {}
+impl<T: AsyncFn(Range<u64>) -> Result<Vec<Batch>>> Source for T {}
+
+/// See the module.
+pub struct Archive {
+    bucket: Rc<Bucket>,
+    cache: Rc<Cache>,
+    dir: Path,
+    /// The newest version that is known to be committed.
+    manifest: RefCell<Rc<Manifest>>,
+    /// No writer is known to have left objects that the manifest does not list.
+    tidy: Cell<bool>,
+    /// The version whose garbage has been deleted.
+    collected: Cell<u64>,
+}
+
+impl Archive {
+    /// Writes version 0 of the manifest, unless it exists.
+    pub async fn create(bucket: &Bucket, dir: &Path, source: &str) -> Result<()> {
+        if bucket.list(&dir.clone().join("manifest"), "").await?.is_empty() {
+            let (path, first) = (manifest_path(dir, 0), to_document(&Manifest::new(source)));
+            bucket.put(&path, first.clone(), PutMode::Create).await?;
+            if bucket.put(&path, first, PutMode::Create).await? {
+                bucket.delete(vec![path]).await?;
+                return Err(
+                    bucket.unavailable("it ignores conditional writes (If-None-Match), which Felix needs")
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if there is no manifest.
+    pub async fn open(bucket: &Rc<Bucket>, cache: &Rc<Cache>, dir: Path) -> Result<Option<Rc<Archive>>> {
+        let Some(manifest) = load(bucket, &dir).await? else { return Ok(None) };
+        let (bucket, cache, manifest) =
+            (Rc::clone(bucket), Rc::clone(cache), RefCell::new(Rc::new(manifest)));
+        Ok(Some(Rc::new(Archive {
+            bucket,
+            cache,
+            dir,
+            manifest,
+            tidy: Cell::new(false),
+            collected: Cell::new(0),
+        })))
+    }
+
+    pub fn manifest(&self) -> Rc<Manifest> {
+        Rc::clone(&self.manifest.borrow())
+    }
+
+    /// Whether `source` has the record that the archive ends with. It does not if the shard has lost its disk and reused
+    /// offsets. `held` is what the source has.
+    pub async fn is_continued_by(&self, source: &impl Source, held: Range<u64>) -> Result<bool> {
+        let Manifest { end, last, .. } = *self.manifest();
+        let Some(last) = last.filter(|_| held.start < end && end <= held.end) else {
+            return Ok(end <= held.end);
+        };
+        match source(end - 1..end).await {
+            Ok(batches) => Ok(batches
+                .first()
+                .and_then(|batch| fingerprint(batch, end - 1))
+                .is_none_or(|own| own == last)),
+            Err(Error::TooOld(_) | Error::Damaged { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Copies batches from the end of the archive towards `until` for a few seconds, and commits them.
+    pub async fn append(&self, source: &impl Source, until: u64) -> Result<()> {
+        let base = self.manifest();
+        let was_tidy = self.tidy.replace(false);
+        let (mut uploads, mut extents) = (JoinSet::new(), Vec::new());
+        let (mut end, mut last, mut failure) = (base.end, base.last, None);
+        let deadline = Instant::now() + APPEND_FOR;
+        while end < until && failure.is_none() && (end == base.end || Instant::now() < deadline) {
+            let permit = Arc::clone(&self.bucket.uploads).acquire_owned().await;
+            let mut object = Packed { extent: Extent::at(end), bytes: Vec::new(), last };
+            // What was read before a failure is still worth committing.
+            failure = object.fill(source, until).await.err();
+            let Packed { mut extent, bytes, .. } = object;
+            if extent.end > end {
+                (end, last) = (extent.end, object.last);
+                let (bucket, path) = (Rc::clone(&self.bucket), self.name(&mut extent, &bytes));
+                extents.push(extent);
+                uploads
+                    .spawn_local(async move { (bucket.put_verified(&path, bytes.into()).await, permit).0 });
+            }
+            while let Some(uploaded) = uploads.try_join_next() {
+                uploaded.expect("an upload does not panic")?;
+            }
+        }
+        uploads.join_all().await.into_iter().collect::<Result<()>>()?;
+        let mut next = Manifest { last, ..(*base).clone() };
+        for extent in extents {
+            self.push(&mut next, extent).await?;
+        }
+        if was_tidy {
+            next.swept = next.end;
+        }
+        if next.end > base.end {
+            failpoint::hit("tier.verified");
+            self.commit(next).await?;
+        }
+        self.tidy.set(was_tidy);
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Records that the offsets up to `until` are lost, so that readers get an error for them and uploads can continue.
+    pub async fn append_hole(&self, until: u64, now_ms: u64) -> Result<()> {
+        let mut next = Manifest { last: None, ..(*self.manifest()).clone() };
+        let hole = Extent {
+            end: until,
+            newest_ms: now_ms,
+            newest_event_ms: now_ms,
+            commits: true,
+            ..Extent::at(next.end)
+        };
+        self.push(&mut next, hole).await?;
+        self.commit(next).await
+    }
+
+    /// Moves the start to `start`, which may be beyond the end. Call [`Archive::clean`] afterwards.
+    pub async fn trim(&self, start: u64) -> Result<()> {
+        let mut next = (*self.manifest()).clone();
+        while let Some(first) = next.drop_below(start) {
+            let object = self.load(first).await;
+            if first.level > 0 {
+                next.unfold(&object?.entries);
+                continue;
+            }
+            let mut rest = Extent::at(start);
+            match object {
+                Ok(object) => object.batches.iter().for_each(|batch| rest.add(batch)),
+                Err(Error::Damaged { .. }) => {
+                    rest = Extent { records: first.records.min(first.end - start), ..first.clone() }
+                }
+                Err(error) => return Err(error),
+            }
+            *first = Extent { name: first.name.clone(), crc32c: first.crc32c, base: start, ..rest };
+        }
+        self.commit(next).await
+    }
+
+    async fn push(&self, next: &mut Manifest, extent: Extent) -> Result<()> {
+        next.push(extent);
+        while let Some(entries) = next.take_full_index() {
+            let (mut index, bytes) = (Extent::over(&entries), to_document(&entries));
+            self.bucket.put_verified(&self.name(&mut index, &bytes), bytes).await?;
+            next.push(index);
+        }
+        Ok(())
+    }
+
+    /// Gives a new object its name and checksum.
+    fn name(&self, extent: &mut Extent, bytes: &[u8]) -> Path {
+        let kind = if extent.level == 0 { "batches" } else { "index" };
+        extent.name = format!("{}-{:016x}.{kind}", sortable(extent.end), rand::random::<u64>());
+        extent.crc32c = crc32c::crc32c(bytes);
+        self.path(&extent.name)
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.dir.clone().join("data").join(name)
+    }
+
+    /// Stores a changed copy of a manifest as the next version.
+    async fn commit(&self, mut next: Manifest) -> Result<()> {
+        let base = self.manifest();
+        if self.collected.get() == base.version {
+            next.garbage.retain(|extent| !base.garbage.contains(extent));
+        }
+        // Without this check, a directory whose mount has gone would be started afresh.
+        self.expect_version(next.version).await?;
+        next.version += 1;
+        assert!(next.is_sound(), "a manifest has no gaps");
+        let (path, bytes) = (manifest_path(&self.dir, next.version), to_document(&next));
+        self.bucket.put(&path, bytes.clone(), PutMode::Create).await?;
+        failpoint::hit("tier.committed");
+        match self.bucket.get(&path).await? {
+            Some(stored) if stored == bytes => {}
+            _ => return self.refresh().await.and(Err(Error::Overtaken)),
+        }
+        // Creating a version also succeeds if it has been superseded and deleted.
+        let names = self.expect_version(next.version).await?;
+        self.adopt(next);
+        let old = names.iter().rev().skip(2).filter_map(|name| number_of(name));
+        // The next commit tries again.
+        let _ = self.bucket.delete(old.map(|version| manifest_path(&self.dir, version)).collect()).await;
+        Ok(())
+    }
+
+    /// Returns the names of the stored manifests if `version` is the newest.
+    async fn expect_version(&self, version: u64) -> Result<Vec<String>> {
+        let names = self.bucket.list(&self.dir.clone().join("manifest"), "").await?;
+        if names.iter().filter_map(|name| number_of(name)).max() == Some(version) {
+            return Ok(names);
+        }
+        self.refresh().await.and(Err(Error::Overtaken))
+    }
+
+    /// Loads the newest manifest.
+    async fn refresh(&self) -> Result<()> {
+        let known = self.manifest().version;
+        let newest = load(&self.bucket, &self.dir).await?.filter(|newest| newest.version >= known);
+        self.adopt(newest.ok_or_else(|| missing_manifest(&self.bucket, &self.dir))?);
+        Ok(())
+    }
+
+    fn adopt(&self, manifest: Manifest) {
+        if manifest.version > self.manifest().version {
+            self.manifest.replace(Rc::new(manifest));
+        }
+    }
+}
+
+/// An object that is being filled.
+struct Packed {
+    extent: Extent,
+    bytes: Vec<u8>,
+    last: Option<u32>,
+}
+
+impl Packed {
+    async fn fill(&mut self, source: &impl Source, until: u64) -> Result<()> {
+        self.bytes.reserve(OBJECT_BYTES + OBJECT_BYTES / 8);
+        while self.extent.end < until && self.bytes.len() < OBJECT_BYTES {
+            let from = self.extent.end;
+            let batches = source(from..until).await?;
+            for batch in &batches {
+                if self.extent.end < until
+                    && (batch.head().base.0..batch.head().end().0).contains(&self.extent.end)
+                {
+                    self.extent.add(batch);
+                    self.bytes.extend_from_slice(batch.bytes());
+                }
+            }
+            let Some(last) = batches
+                .iter()
+                .rfind(|batch| batch.head().end().0 == self.extent.end && from < self.extent.end)
+            else {
+                return Err(Error::Unavailable(format!("the shard returned no batch at offset {from}")));
+            };
+            self.last = fingerprint(last, self.extent.end - 1);
+        }
+        Ok(())
+    }
+}
+
+/// The error for a manifest that must exist.
+pub fn missing_manifest(bucket: &Bucket, dir: &Path) -> Error {
+    bucket.unavailable(format!(
+        "the current manifest is missing from {dir}; check that every broker uses the same bucket, or has the same directory mounted"
+    ))
+}
+
+fn manifest_path(dir: &Path, version: u64) -> Path {
+    dir.clone().join("manifest").join(format!("{}.json", sortable(version)))
+}
+
+async fn load(bucket: &Bucket, dir: &Path) -> Result<Option<Manifest>> {
+    let names = bucket.list(&dir.clone().join("manifest"), "").await?;
+    let Some(version) = names.iter().filter_map(|name| number_of(name)).max() else { return Ok(None) };
+    let path = manifest_path(dir, version);
+    let bytes: Bytes = bucket.get(&path).await?.ok_or(Error::Overtaken)?;
+    let format = from_document::<serde_json::Value>(&bytes).and_then(|json| json.get("format")?.as_u64());
+    if let Some(format) = format.filter(|format| *format > FORMAT.into()) {
+        return Err(bucket.unavailable(format!("{path} has format {format}; upgrade this broker")));
+    }
+    let manifest = from_document::<Manifest>(&bytes).filter(|own| own.version == version && own.is_sound());
+    manifest.map(Some).ok_or_else(|| Error::Corrupt(bucket.describe(&path)))
+}

@@ -1,0 +1,265 @@
+//! The operations on one store, a directory or S3. Scope: one per store, on the tier thread.
+//! Invariants: every operation has a deadline; a write is durable when it returns; an error names the store.
+//! Not here: what the objects mean (`archive`).
+
+use std::cell::Cell;
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_runtime::failpoint;
+use felix_wire::control::StoreInfo;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, PutMode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{OnceCell, Semaphore};
+
+use super::config::{Backend, StoreConfig};
+use super::error::{Error, Result};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+/// Objects in memory on their way to and from one store.
+const UPLOADS_MAX: usize = 4;
+const DOWNLOADS_MAX: usize = 8;
+/// Larger than anything that a broker writes.
+const OBJECT_BYTES_MAX: u64 = 128 << 20;
+/// Objects deleted under one deadline.
+const DELETES_AT_ONCE: usize = 1_000;
+/// S3 errors include the whole response.
+const ERROR_CHARS_MAX: usize = 500;
+
+/// See the module.
+pub struct Bucket {
+    pub info: StoreInfo,
+    directory: Option<PathBuf>,
+    client: OnceCell<Arc<dyn ObjectStore>>,
+    pub uploads: Arc<Semaphore>,
+    pub downloads: Semaphore,
+    pub written_bytes: Cell<u64>,
+    pub read_bytes: Cell<u64>,
+    pub errors: Cell<u64>,
+}
+
+impl Bucket {
+    pub fn new(StoreConfig { info, backend }: StoreConfig) -> Bucket {
+        let (directory, client) = match backend {
+            Backend::Directory(directory) => (Some(directory), None),
+            Backend::Client(client) => (None, Some(client)),
+        };
+        Bucket {
+            info,
+            directory,
+            client: OnceCell::new_with(client),
+            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            downloads: Semaphore::new(DOWNLOADS_MAX),
+            written_bytes: Cell::new(0),
+            read_bytes: Cell::new(0),
+            errors: Cell::new(0),
+        }
+    }
+
+    /// Names an object for an operator.
+    pub fn describe(&self, path: &Path) -> String {
+        format!("{}/{path}", self.info.location)
+    }
+
+    /// `None` if the object does not exist. An oversized object reads as empty, which fails every checksum.
+    pub async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
+        let bytes = self
+            .run(async |client| match client.get(path).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                Ok(object) if object.meta.size > OBJECT_BYTES_MAX => Ok(Some(Bytes::new())),
+                object => object?.bytes().await.map(Some),
+            })
+            .await?;
+        self.read_bytes.update(|sum| sum + bytes.as_ref().map_or(0, |bytes| bytes.len() as u64));
+        Ok(bytes)
+    }
+
+    /// Returns false if `mode` is `Create` and the object exists.
+    pub async fn put(&self, path: &Path, bytes: Bytes, mode: PutMode) -> Result<bool> {
+        let len = bytes.len() as u64;
+        let written = self
+            .run(async |client| match client.put_opts(path, bytes.into(), mode.into()).await {
+                Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+                result => result.map(|_| true),
+            })
+            .await?;
+        self.written_bytes.update(|sum| sum + len);
+        Ok(written)
+    }
+
+    /// Writes an object and reads it back, because some stores ignore checksum headers.
+    pub async fn put_verified(&self, path: &Path, bytes: Bytes) -> Result<()> {
+        self.put(path, bytes.clone(), PutMode::Overwrite).await?;
+        failpoint::hit("tier.written");
+        match self.get(path).await? {
+            Some(stored) if stored == bytes => Ok(()),
+            _ => Err(self.unavailable(format!("{path} reads back differently than it was written"))),
+        }
+    }
+
+    /// Reads a document that [`to_document`] encoded.
+    pub async fn get_document<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>> {
+        let parse = |bytes: Bytes| from_document(&bytes).ok_or_else(|| Error::Corrupt(self.describe(path)));
+        self.get(path).await?.map(parse).transpose()
+    }
+
+    /// The sorted names of the objects in `dir` that sort after `after`.
+    pub async fn list(&self, dir: &Path, after: &str) -> Result<Vec<String>> {
+        let mut names: Vec<String> = self
+            .run(async |client| {
+                let objects = match after {
+                    "" => client.list(Some(dir)),
+                    _ => client.list_with_offset(Some(dir), &dir.clone().join(after)),
+                };
+                objects
+                    .map_ok(|object| object.location.filename().unwrap_or_default().to_owned())
+                    .try_collect()
+                    .await
+            })
+            .await?;
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// The names of the directories in `dir`.
+    pub async fn directories(&self, dir: &Path) -> Result<Vec<String>> {
+        let found = self.run(async |client| client.list_with_delimiter(Some(dir)).await).await?;
+        Ok(found.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
+    }
+
+    /// Objects that do not exist count as deleted.
+    pub async fn delete(&self, paths: Vec<Path>) -> Result<()> {
+        for paths in paths.chunks(DELETES_AT_ONCE) {
+            self.run(async |client| {
+                let mut results = client.delete_stream(stream::iter(paths.to_vec()).map(Ok).boxed());
+                while let Some(result) = results.next().await {
+                    if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                        result?;
+                    }
+                    failpoint::hit("tier.deleted");
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes everything in `dir`, and returns whether there was anything.
+    pub async fn delete_all(&self, dir: &Path) -> Result<bool> {
+        let mut found = false;
+        loop {
+            let some = async |client: &dyn ObjectStore| {
+                client
+                    .list(Some(dir))
+                    .take(DELETES_AT_ONCE)
+                    .map_ok(|object| object.location)
+                    .try_collect()
+                    .await
+            };
+            let paths: Vec<Path> = self.run(some).await?;
+            if paths.is_empty() {
+                return self.on_directory(dir, std::fs::remove_dir_all).await.map(|()| found);
+            }
+            found = true;
+            self.delete(paths).await?;
+        }
+    }
+
+    /// Removes the `name#N` files that writes into a directory leave when they are killed. Listings hide them.
+    pub async fn delete_partial(&self, dir: &Path) -> Result<()> {
+        self.on_directory(dir, |dir| {
+            let mut partial = std::fs::read_dir(dir)?
+                .flatten()
+                .filter(|file| file.file_name().to_string_lossy().contains('#'));
+            partial.try_for_each(|file| std::fs::remove_file(file.path()))
+        })
+        .await
+    }
+
+    async fn on_directory(&self, dir: &Path, call: fn(PathBuf) -> std::io::Result<()>) -> Result<()> {
+        let Some(dir) = self.directory.as_ref().map(|root| root.join(dir.as_ref())) else { return Ok(()) };
+        match tokio::time::timeout(DEADLINE, tokio::task::spawn_blocking(move || call(dir))).await {
+            Ok(Ok(Err(error))) if error.kind() != ErrorKind::NotFound => Err(self.unavailable(error)),
+            Ok(_) => Ok(()),
+            Err(_) => Err(self.unavailable("timed out")),
+        }
+    }
+
+    async fn run<T>(&self, call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>) -> Result<T> {
+        let work = async {
+            let client = self.client.get_or_try_init(|| self.open_directory()).await?;
+            call(&**client).await.map_err(|error| match error {
+                object_store::Error::PermissionDenied { .. }
+                | object_store::Error::Unauthenticated { .. } => self
+                    .unavailable(format!("access denied; check the credentials in offload_stores: {error}")),
+                error => self.unavailable(with_cause(&error)),
+            })
+        };
+        tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| Err(self.unavailable("timed out")))
+    }
+
+    /// Runs at first use, so that a hung network file system does not delay the broker's start.
+    async fn open_directory(&self) -> Result<Arc<dyn ObjectStore>> {
+        let root = self.directory.clone().unwrap_or_default();
+        let open = move || {
+            std::fs::create_dir_all(&root)
+                .map_err(|error| format!("cannot create the directory: {error}"))?;
+            LocalFileSystem::new_with_prefix(root).map_err(|error| error.to_string())
+        };
+        let opened = tokio::task::spawn_blocking(open).await.map_err(|error| self.unavailable(error))?;
+        Ok(Arc::new(opened.map_err(|why| self.unavailable(why))?.with_fsync(true)))
+    }
+
+    pub fn unavailable(&self, why: impl Display) -> Error {
+        self.errors.update(|count| count + 1);
+        let why: String = why
+            .to_string()
+            .chars()
+            .map(|c| if c.is_control() { ' ' } else { c })
+            .take(ERROR_CHARS_MAX)
+            .collect();
+        Error::Unavailable(format!("store `{}` at {}: {why}", self.info.name, self.info.location))
+    }
+}
+
+/// HTTP errors keep their cause, such as a refused connection, at the end of a chain.
+fn with_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let cause =
+        std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string();
+    let text = error.to_string();
+    if text.contains(&cause) { text } else { format!("{cause}: {text}") }
+}
+
+/// Appends a line with the CRC-32C of `body`.
+pub fn seal(mut body: Vec<u8>) -> Bytes {
+    body.extend_from_slice(trailer(&body).as_bytes());
+    body.into()
+}
+
+/// The body of what [`seal`] returned.
+pub fn unseal(bytes: &[u8]) -> Option<&[u8]> {
+    let (body, found) = bytes.split_last_chunk::<10>()?;
+    (trailer(body).as_bytes() == found).then_some(body)
+}
+
+fn trailer(body: &[u8]) -> String {
+    format!("\n{:08x}\n", crc32c::crc32c(body))
+}
+
+/// A line of JSON and a line with its checksum.
+pub fn to_document(value: &impl Serialize) -> Bytes {
+    seal(serde_json::to_vec(value).expect("documents have string or integer keys"))
+}
+
+pub fn from_document<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    serde_json::from_slice(unseal(bytes)?).ok()
+}

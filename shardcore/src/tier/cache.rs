@@ -1,0 +1,87 @@
+//! The objects that were read last, checked and decoded. Scope: per process, on the tier thread.
+//! Invariants: concurrent readers of an object share one download; failures are not kept.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use felix_logstore::record::Batch;
+use tokio::sync::OnceCell;
+
+use super::error::Result;
+use super::manifest::Extent;
+
+/// The least that an entry counts, which bounds their number.
+const ENTRY_BYTES_MIN: u64 = 64 << 10;
+
+/// The contents of an object. One of the two is empty.
+#[derive(Debug, Default)]
+pub struct Object {
+    pub batches: Vec<Batch>,
+    pub entries: Vec<Extent>,
+}
+
+#[derive(Default)]
+struct Entry {
+    object: OnceCell<Result<Rc<Object>>>,
+    used: Cell<u64>,
+    bytes: Cell<u64>,
+}
+
+/// See the module.
+pub struct Cache {
+    pub bytes_max: u64,
+    /// By the name of the object, which is random.
+    entries: RefCell<HashMap<String, Rc<Entry>>>,
+    uses: Cell<u64>,
+}
+
+impl Cache {
+    pub fn new(bytes_max: u64) -> Cache {
+        Cache { bytes_max, entries: RefCell::default(), uses: Cell::new(0) }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.entries.borrow().values().map(|entry| entry.bytes.get()).sum()
+    }
+
+    /// Whether the object is here or on its way.
+    pub fn contains(&self, name: &str) -> bool {
+        self.entries.borrow().contains_key(name)
+    }
+
+    pub async fn get(&self, name: &str, load: impl Future<Output = Result<Object>>) -> Result<Rc<Object>> {
+        let entry = Rc::clone(self.entries.borrow_mut().entry(name.to_owned()).or_default());
+        self.uses.update(|uses| uses + 1);
+        entry.used.set(self.uses.get());
+        let result = entry.object.get_or_init(|| async { load.await.map(Rc::new) }).await.clone();
+        match &result {
+            Ok(object) if entry.bytes.get() == 0 => {
+                let batches = object.batches.iter().map(|batch| batch.bytes().len() + size_of::<Batch>());
+                let bytes = batches.sum::<usize>() + 2 * size_of_val(&*object.entries);
+                entry.bytes.set(ENTRY_BYTES_MIN.max(bytes as u64));
+                self.evict();
+            }
+            Ok(_) => {}
+            Err(_) => _ = self.entries.borrow_mut().remove(name),
+        }
+        result
+    }
+
+    fn evict(&self) {
+        let mut bytes = self.bytes();
+        let mut entries = self.entries.borrow_mut();
+        // A download whose readers have all given up leaves an empty entry.
+        entries.retain(|_, entry| entry.bytes.get() > 0 || Rc::strong_count(entry) > 1);
+        while bytes > self.bytes_max
+            && let Some((name, oldest)) = entries
+                .iter()
+                .filter(|(_, entry)| entry.bytes.get() > 0)
+                .min_by_key(|(_, entry)| entry.used.get())
+        {
+            bytes -= oldest.bytes.get();
+            let name = name.clone();
+            entries.remove(&name);
+        }
+    }
+}

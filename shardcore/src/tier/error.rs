@@ -1,0 +1,71 @@
+//! Why an operation on a store failed. Scope: values.
+
+use std::ops::Range;
+
+use felix_wire::control::{StoreFailure, StoreFailureKind};
+use felix_wire::id::Offset;
+
+use crate::shard::mail::PageLoss;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// A retry may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+    #[error("{0}")]
+    NotFound(String),
+    /// The store holds other records than the shard.
+    #[error("{0}")]
+    Conflict(String),
+    /// A manifest or descriptor is unreadable, so the extent of the damage is unknown.
+    #[error("{0} is corrupt; put back a copy of it")]
+    Corrupt(String),
+    #[error("offsets {} to {} cannot be read: {why}", offsets.start, offsets.end)]
+    Damaged { offsets: Range<u64>, why: String },
+    #[error("retention or a trim removed the records below offset {0} before they were copied")]
+    TooOld(u64),
+    /// Another writer committed first. The archive has loaded that manifest.
+    #[error("another broker has changed the manifest")]
+    Overtaken,
+}
+
+impl From<Error> for PageLoss {
+    fn from(error: Error) -> PageLoss {
+        match error {
+            Error::TooOld(start) => PageLoss::TooOld(Offset(start)),
+            Error::Damaged { offsets, .. } => {
+                PageLoss::Damaged { from: Offset(offsets.start), next: Offset(offsets.end) }
+            }
+            _ => PageLoss::Offline,
+        }
+    }
+}
+
+impl From<PageLoss> for Error {
+    fn from(loss: PageLoss) -> Error {
+        match loss {
+            PageLoss::TooOld(start) => Error::TooOld(start.0),
+            PageLoss::Damaged { from, next } => {
+                Error::Damaged { offsets: from.0..next.0, why: "the shard's log is damaged".into() }
+            }
+            PageLoss::Unreadable => Error::Unavailable("the broker cannot read the shard's log".into()),
+            PageLoss::Offline => {
+                Error::Unavailable("the store with the stream's history is unavailable".into())
+            }
+        }
+    }
+}
+
+impl From<Error> for StoreFailure {
+    fn from(error: Error) -> StoreFailure {
+        let kind = match error {
+            Error::Unavailable(_) | Error::Overtaken => StoreFailureKind::Unavailable,
+            Error::NotFound(_) => StoreFailureKind::NotFound,
+            Error::Conflict(_) | Error::TooOld(_) => StoreFailureKind::Conflict,
+            Error::Corrupt(_) | Error::Damaged { .. } => StoreFailureKind::Damaged,
+        };
+        StoreFailure { kind, message: error.to_string() }
+    }
+}

@@ -1,0 +1,170 @@
+//! The list of a shard's objects (`docs/log-format.md`). Sans-io. Scope: values.
+//! Invariants: the extents cover `start..end` without a gap; neither offset ever decreases; an object's name begins with
+//! the end of the manifest that first listed it.
+//! Not here: storing it (`archive`).
+
+use felix_logstore::record::{Batch, BatchKind};
+use felix_wire::id::Offset;
+use serde::{Deserialize, Serialize};
+
+use crate::store::history::Summary;
+
+pub const FORMAT: u32 = 1;
+/// This many extents move into an index, which keeps a manifest small at any length of history.
+pub const INDEX_EXTENTS: usize = if cfg!(test) { 4 } else { 256 };
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    pub format: u32,
+    /// Counts commits. Version 0 has no start yet.
+    pub version: u64,
+    /// The id of the stream whose records these are.
+    pub source: String,
+    pub start: u64,
+    pub end: u64,
+    /// The [`fingerprint`] of the record before `end`, if there is one.
+    pub last: Option<u32>,
+    /// Every unlisted object that ends here or earlier has been deleted.
+    pub swept: u64,
+    pub extents: Vec<Extent>,
+    /// Dropped, and perhaps not deleted yet.
+    pub garbage: Vec<Extent>,
+}
+
+/// One object: batches at level 0, and otherwise an index of the extents of the level below.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// Empty if the records were lost before they were uploaded.
+    pub name: String,
+    pub crc32c: u32,
+    pub level: u8,
+    pub base: u64,
+    pub end: u64,
+    /// Of the batches, also for an index.
+    pub bytes: u64,
+    pub records: u64,
+    pub newest_ms: u64,
+    pub newest_event_ms: u64,
+    /// It may have atomic commits.
+    pub commits: bool,
+}
+
+impl Manifest {
+    pub fn new(source: &str) -> Manifest {
+        Manifest { format: FORMAT, source: source.to_owned(), ..Manifest::default() }
+    }
+
+    pub fn summary(&self) -> Summary {
+        let Extent { bytes, records, .. } = Extent::over(&self.extents);
+        Summary {
+            start: (self.version > 0).then_some(Offset(self.start)),
+            end: Offset(self.end),
+            bytes,
+            records,
+        }
+    }
+
+    /// Whether the extents cover its offsets.
+    pub fn is_sound(&self) -> bool {
+        let ends = self
+            .extents
+            .iter()
+            .try_fold(self.start, |at, extent| (extent.base == at && extent.end > at).then_some(extent.end));
+        ends == Some(self.end)
+    }
+
+    /// Adds the extent that follows the last one.
+    pub fn push(&mut self, extent: Extent) {
+        assert!(extent.end > self.end && extent.base == self.end, "extents are consecutive");
+        self.end = extent.end;
+        self.extents.push(extent);
+    }
+
+    /// Removes the last extents if they fill an index, which the caller must then `push`.
+    pub fn take_full_index(&mut self) -> Option<Vec<Extent>> {
+        let first = self.extents.len().checked_sub(INDEX_EXTENTS)?;
+        let Extent { level, base, .. } = self.extents[first];
+        self.extents[first..].iter().all(|extent| extent.level == level).then(|| {
+            self.end = base;
+            self.extents.split_off(first)
+        })
+    }
+
+    /// Drops the extents below `start`. Returns the extent that `start` divides, which the caller must then shorten.
+    pub fn drop_below(&mut self, start: u64) -> Option<&mut Extent> {
+        let dropped = self.extents.partition_point(|extent| extent.end <= start);
+        self.garbage.extend(self.extents.drain(..dropped));
+        self.start = self.start.max(start);
+        if self.end <= start {
+            (self.end, self.last) = (start, None);
+        }
+        self.extents.first_mut().filter(|extent| extent.base < start)
+    }
+
+    /// Replaces the first extent, an index, with its entries.
+    pub fn unfold(&mut self, entries: &[Extent]) {
+        // At level 0 its entries are not deleted with it.
+        self.garbage.extend(
+            self.extents.splice(..1, entries.iter().cloned()).map(|index| Extent { level: 0, ..index }),
+        );
+    }
+}
+
+impl Extent {
+    /// An empty extent at `base`.
+    pub fn at(base: u64) -> Extent {
+        Extent { base, end: base, ..Extent::default() }
+    }
+
+    /// The totals of consecutive extents, one level above them.
+    pub fn over(extents: &[Extent]) -> Extent {
+        extents.iter().fold(Extent::at(extents.first().map_or(0, |first| first.base)), |sum, extent| Extent {
+            level: extent.level.saturating_add(1),
+            end: extent.end,
+            bytes: sum.bytes.saturating_add(extent.bytes),
+            records: sum.records.saturating_add(extent.records),
+            newest_ms: sum.newest_ms.max(extent.newest_ms),
+            newest_event_ms: sum.newest_event_ms.max(extent.newest_event_ms),
+            commits: sum.commits || extent.commits,
+            ..sum
+        })
+    }
+
+    /// Accounts for the next batch, which may begin before `end`.
+    pub fn add(&mut self, batch: &Batch) {
+        let head = batch.head();
+        if has_records(batch) {
+            for record in batch.record_refs().filter(|record| record.offset.0 >= self.end) {
+                self.records += 1;
+                self.newest_ms = self.newest_ms.max(record.timestamp_ms);
+                self.newest_event_ms =
+                    self.newest_event_ms.max(head.event_time_ms(record.timestamp_ms, record.payload));
+            }
+        }
+        self.bytes += batch.bytes().len() as u64;
+        self.commits |= head.kind == BatchKind::Commit;
+        self.end = self.end.max(head.end().0);
+    }
+}
+
+pub fn has_records(batch: &Batch) -> bool {
+    matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit)
+}
+
+/// Identifies the record at `offset`, on any replica.
+pub fn fingerprint(batch: &Batch, offset: u64) -> Option<u32> {
+    let record =
+        batch.record_refs().find(|record| record.offset.0 == offset).filter(|_| has_records(batch))?;
+    Some(crc32c::crc32c_append(crc32c::crc32c(&record.timestamp_ms.to_le_bytes()), record.payload))
+}
+
+/// A number in a form that sorts.
+pub fn sortable(number: u64) -> String {
+    format!("{number:020}")
+}
+
+/// The number that a name begins with.
+pub fn number_of(name: &str) -> Option<u64> {
+    name.get(..20)?.parse().ok()
+}

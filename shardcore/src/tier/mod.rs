@@ -1,0 +1,185 @@
+//! The tier thread: everything that touches an object store. Scope: per process.
+//! Owns: the stores, the read cache, one worker for each tiered shard that this broker leads, and the work on whole streams.
+//! Invariants: it shares only lanes with the cores and channels with the admin thread, so a slow store delays neither; each
+//! read of a core gets exactly one response.
+//! Not here: the cores' side (`host::tier`), the control plane (`node::tier`).
+
+mod archive;
+mod backup;
+mod bucket;
+mod cache;
+pub mod config;
+mod error;
+mod layout;
+mod manifest;
+mod offload;
+mod streams;
+mod supervisor;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_logstore::record::Batch;
+use felix_runtime::mailbox::{AsyncReceiver, LaneError, LaneSender};
+use felix_wire::control::{StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
+use felix_wire::id::{CoreId, Offset};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+use crate::host::tier::{FromTier, ShardPage, ToTier};
+use crate::id::ShardId;
+use crate::snapshot::Routes;
+use bucket::Bucket;
+use cache::Cache;
+use config::StoreConfig;
+use error::{Error, Result};
+
+/// Threads for the file operations of directory stores.
+const FILE_THREADS: usize = 16;
+/// The thread shares CPUs with the pinned cores. This lets them run first, and still leaves it a quarter of a busy CPU.
+const NICENESS: i32 = 5;
+/// How soon a full lane is tried again.
+const LANE_RETRY: Duration = Duration::from_millis(1);
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// What the thread is started with. It ends when the cores have dropped their lanes.
+pub struct TierArgs {
+    pub stores: Vec<StoreConfig>,
+    pub cache_bytes: u64,
+    pub to_cores: Vec<LaneSender<FromTier>>,
+    pub from_cores: AsyncReceiver<(CoreId, ToTier)>,
+    pub routes: watch::Receiver<Arc<Routes>>,
+    pub orders: mpsc::Receiver<Order>,
+    pub overview: watch::Sender<Overview>,
+}
+
+/// From the control plane.
+pub enum Order {
+    Task(StoreTask, oneshot::Sender<StoreOutcome>),
+    /// The deletions that are outstanding.
+    Delete(Vec<TierRef>),
+}
+
+/// The thread's state, for the control plane and the metrics.
+#[derive(Clone, Debug, Default)]
+pub struct Overview {
+    pub report: TierReport,
+    pub cache_bytes: u64,
+    pub written_bytes: u64,
+    pub read_bytes: u64,
+    pub errors: u64,
+}
+
+/// Starts the thread.
+///
+/// # Errors
+/// The system has no thread or descriptor to spare.
+pub fn spawn(args: TierArgs) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(FILE_THREADS)
+        .thread_name("felix-tier-file")
+        .build()?;
+    let run = move || {
+        // On Linux this applies to the calling thread and to those that it starts.
+        _ = rustix::process::nice(NICENESS);
+        tokio::task::LocalSet::new().block_on(&runtime, supervisor::run(args));
+        runtime.shutdown_background();
+    };
+    std::thread::Builder::new().name("felix-tier".into()).spawn(run).map(drop)
+}
+
+/// What the tasks of the thread share.
+struct Tier {
+    buckets: BTreeMap<String, Rc<Bucket>>,
+    cache: Rc<Cache>,
+    cores: Vec<LaneSender<FromTier>>,
+    routes: watch::Receiver<Arc<Routes>>,
+    /// Reads of shards in flight.
+    pages: RefCell<HashMap<u64, oneshot::Sender<Option<ShardPage>>>>,
+    next_token: Cell<u64>,
+    /// The overview should be updated now.
+    changed: Notify,
+}
+
+impl Tier {
+    fn bucket(&self, name: &str) -> Result<Rc<Bucket>> {
+        let unknown = || {
+            Error::Unavailable(format!(
+                "the broker has no store `{name}`; set offload_dir or offload_stores as on the others"
+            ))
+        };
+        self.buckets.get(name).cloned().ok_or_else(unknown)
+    }
+
+    async fn send(&self, core: CoreId, mut message: FromTier) {
+        while let Err(LaneError::Full(back)) = self.cores[usize::from(core.0)].try_send(message) {
+            message = back;
+            tokio::time::sleep(LANE_RETRY).await;
+        }
+    }
+
+    /// The first committed batches of a non-empty range, local or offloaded.
+    async fn read_shard(&self, core: CoreId, shard: ShardId, offsets: Range<u64>) -> Result<Vec<Batch>> {
+        match self.request(core, shard, offsets).await {
+            Some(ShardPage::Batches(batches)) => Ok(batches?),
+            _ => Err(not_served()),
+        }
+    }
+
+    async fn shard_offsets(&self, core: CoreId, shard: ShardId) -> Result<Range<u64>> {
+        match self.request(core, shard, 0..0).await {
+            Some(ShardPage::Offsets(offsets)) => Ok(offsets.start.0..offsets.end.0),
+            _ => Err(not_served()),
+        }
+    }
+
+    async fn request(&self, core: CoreId, shard: ShardId, offsets: Range<u64>) -> Option<ShardPage> {
+        let (token, (sender, response)) =
+            (self.next_token.replace(self.next_token.get() + 1), oneshot::channel());
+        self.pages.borrow_mut().insert(token, sender);
+        self.send(core, FromTier::Read { token, shard, offsets: Offset(offsets.start)..Offset(offsets.end) })
+            .await;
+        response.await.ok()?
+    }
+}
+
+fn not_served() -> Error {
+    Error::Unavailable("the shard is moving, or not ready".into())
+}
+
+fn key_of(stream: &Stream) -> StreamKey {
+    StreamKey {
+        tenant_id: stream.tenant_id.clone(),
+        namespace: stream.namespace.clone(),
+        stream: stream.stream.clone(),
+    }
+}
+
+/// Paces the attempts of a task, and logs when they start and stop failing.
+#[derive(Default)]
+struct Backoff {
+    failures: u32,
+}
+
+impl Backoff {
+    /// One failure is not reported, since a change of leader can cause it.
+    async fn failed(&mut self, reported: &RefCell<Option<Error>>, subject: &str, error: Error) {
+        self.failures += 1;
+        if self.failures > 1 && reported.replace(Some(error.clone())).is_none() {
+            tracing::error!(subject, %error, "cannot use the object store; retrying");
+        }
+        tokio::time::sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << self.failures.min(8)))).await;
+    }
+
+    fn succeeded(&mut self, reported: &RefCell<Option<Error>>, subject: &str) {
+        self.failures = 0;
+        if reported.take().is_some() {
+            tracing::info!(subject, "the object store works again");
+        }
+    }
+}

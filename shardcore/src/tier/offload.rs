@@ -1,0 +1,272 @@
+//! Offloads one shard while this broker leads it, and serves its remote reads. Scope: one per session, on the tier thread.
+//! Invariants: the core hears only of committed manifests, and only after the shard was found to continue them.
+//! Not here: what may be uploaded (`host::tier`), preparing a stream's directory (`streams`).
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use felix_logstore::record::Batch;
+use felix_wire::id::{CoreId, Offset};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::archive::{Archive, missing_manifest};
+use super::error::{Error, Result};
+use super::{Backoff, Tier, key_of, layout};
+use crate::cluster::TierRoute;
+use crate::host::tier::{FromTier, Status};
+use crate::id::ShardId;
+use crate::store::history::{Filter, Query, Summary};
+
+/// A reader gets a retryable error after this long.
+const READ_DEADLINE: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+enum Load {
+    Pending,
+    Failed,
+    /// The stream's directory is still being prepared.
+    Absent,
+    Open(Rc<Archive>),
+}
+
+/// See the module.
+pub struct Offload {
+    core: CoreId,
+    session: u64,
+    pub shard: ShardId,
+    pub status: watch::Sender<Status>,
+    load: watch::Sender<Load>,
+    /// The oldest `upload_to` that the store has not reached, and since when.
+    behind: Cell<Option<(Offset, Instant)>>,
+    failure: RefCell<Option<Error>>,
+    /// The last read that failed, with its offset.
+    read_failure: RefCell<Option<(u64, Error)>>,
+}
+
+/// What the worker remembers between rounds.
+#[derive(Default)]
+struct Progress {
+    sent: Option<Summary>,
+    /// The end up to which the stored commit state is current.
+    state_end: u64,
+}
+
+impl Offload {
+    pub fn new(core: CoreId, session: u64, shard: ShardId, status: Status) -> Offload {
+        Offload {
+            core,
+            session,
+            shard,
+            status: watch::Sender::new(status),
+            load: watch::Sender::new(Load::Pending),
+            behind: Cell::new(None),
+            failure: RefCell::default(),
+            read_failure: RefCell::default(),
+        }
+    }
+
+    pub fn summary(&self) -> Summary {
+        self.archive().map(|archive| archive.manifest().summary()).unwrap_or_default()
+    }
+
+    /// How long an upload has been due. It is as exact as the calls are frequent.
+    pub fn lag_seconds(&self) -> u64 {
+        let (end, upload_to) = (self.summary().end, self.status.borrow().upload_to);
+        let behind = [self.behind.get(), Some((upload_to, Instant::now()))];
+        self.behind.set(behind.into_iter().flatten().find(|(target, _)| *target > end));
+        self.behind.get().map_or(0, |(_, since)| since.elapsed().as_secs())
+    }
+
+    /// What an operator needs to know.
+    pub fn problem(&self) -> Option<Error> {
+        let start = self.summary().start.unwrap_or_default().0;
+        let read = self.read_failure.borrow().clone().filter(|(from, _)| *from >= start);
+        self.failure.borrow().clone().or(read.map(|(_, error)| error))
+    }
+
+    fn archive(&self) -> Option<Rc<Archive>> {
+        if let Load::Open(archive) = &*self.load.borrow() { Some(Rc::clone(archive)) } else { None }
+    }
+
+    /// Runs until it is aborted.
+    pub async fn run(self: Rc<Self>, tier: Rc<Tier>) {
+        let (mut routes, mut status) = (tier.routes.clone(), self.status.subscribe());
+        let (mut progress, mut backoff) = (Progress::default(), Backoff::default());
+        loop {
+            let route = routes.borrow_and_update().cluster.tiers.get(&self.shard.stream).cloned();
+            status.mark_unchanged();
+            let Some(current) =
+                route.clone().filter(|route| route.is_ready() || route.tier.restore.is_none())
+            else {
+                _ = routes.changed().await;
+                continue;
+            };
+            match self.round(&current, &mut progress, &tier).await {
+                Ok(true) => backoff.succeeded(&self.failure, &self.name(&current)),
+                Ok(false) => {
+                    backoff.succeeded(&self.failure, &self.name(&current));
+                    tokio::select! {
+                        _ = status.changed() => {}
+                        Ok(_) = routes.wait_for(|routes| routes.cluster.tiers.get(&self.shard.stream) != route.as_ref()) => {}
+                    }
+                }
+                Err(error) => {
+                    if self.archive().is_none()
+                        && !matches!(self.load.send_replace(Load::Failed), Load::Failed)
+                    {
+                        self.send(None, &tier).await;
+                    }
+                    backoff.failed(&self.failure, &self.name(&current), error).await;
+                }
+            }
+        }
+    }
+
+    /// Takes the most urgent step. Returns whether there may be another.
+    async fn round(&self, route: &Arc<TierRoute>, progress: &mut Progress, tier: &Tier) -> Result<bool> {
+        let status = *self.status.borrow();
+        let archive = match self.archive() {
+            Some(archive) => Some(archive),
+            None => self.open(route, tier).await?,
+        };
+        if progress.sent.replace(self.summary()) != Some(self.summary()) {
+            self.send(progress.sent, tier).await;
+        }
+        let Some(archive) = archive.filter(|_| route.is_ready() && !status.blank) else { return Ok(false) };
+        let manifest = archive.manifest();
+        let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
+        let start =
+            archive.retention_start(route.tier.retention, status.lag_bytes, status.retention_ms).await;
+        let wanted = status.trim_to.0.max(*start.as_ref().unwrap_or(&0));
+        if manifest.version == 0 {
+            archive.trim(status.local_start.0).await?;
+        } else if manifest.start < wanted {
+            archive.trim(wanted).await?;
+            self.send(Some(self.summary()), tier).await;
+            // Otherwise a backlog of uploads could postpone the deletion forever. A failure is reported below.
+            _ = archive.clean().await;
+        } else if manifest.end < status.local_start.0 {
+            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+            archive.append_hole(status.local_start.0, now_ms).await?;
+            tracing::error!(
+                shard = self.name(route),
+                from = manifest.end,
+                to = status.local_start.0,
+                "neither the broker nor the store has these offsets"
+            );
+        } else if manifest.end < status.upload_to.0 {
+            archive.append(&source, status.upload_to.0).await?;
+            self.save_state(&archive, progress).await?;
+        } else {
+            archive.clean().await?;
+            self.save_state(&archive, progress).await?;
+            self.probe(&archive).await;
+            return start.map(|_| false);
+        }
+        Ok(true)
+    }
+
+    async fn open(&self, route: &TierRoute, tier: &Tier) -> Result<Option<Rc<Archive>>> {
+        let bucket = tier.bucket(&route.tier.store)?;
+        let dir = layout::shard(&layout::history(&key_of(&route.stream), &route.id)?, self.shard.shard.0);
+        let found = Archive::open(&bucket, &tier.cache, dir.clone()).await?;
+        // Until the stream is ready, its store may still change.
+        let Some(archive) = found.filter(|archive| route.is_ready() || archive.manifest().version > 0) else {
+            if route.is_ready() {
+                return Err(missing_manifest(&bucket, &dir));
+            }
+            self.load.send_replace(Load::Absent);
+            return Ok(None);
+        };
+        let status = *self.status.borrow();
+        let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
+        if !status.blank && !archive.is_continued_by(&source, status.local_start.0..status.end.0).await? {
+            return Err(Error::Conflict(format!(
+                "the store has other records up to offset {} than the shard, whose disk may be an older copy; \
+                 offloading has stopped. Recover the history with `felix stream restore --as`",
+                archive.manifest().end
+            )));
+        }
+        self.load.send_replace(Load::Open(Rc::clone(&archive)));
+        Ok(Some(archive))
+    }
+
+    /// Keeps the snapshot current, so that a new leader replays no remote commits.
+    async fn save_state(&self, archive: &Archive, progress: &mut Progress) -> Result<()> {
+        let manifest = archive.manifest();
+        if manifest.extents.iter().any(|extent| extent.commits && extent.end > progress.state_end) {
+            progress.state_end = archive.state().await?.map_or(u64::MAX, |snapshot| snapshot.end.0);
+        }
+        Ok(())
+    }
+
+    /// Repeats the read that failed last, so that the problem is reported for as long as it lasts.
+    async fn probe(&self, archive: &Rc<Archive>) {
+        let Some((from, _)) = self.read_failure.borrow().clone() else { return };
+        let result = archive.read(from..from + 1, 1, Filter::All).await;
+        self.read_failure.replace(
+            result.err().filter(|error| !matches!(error, Error::TooOld(_))).map(|error| (from, error)),
+        );
+    }
+
+    /// Responds to a read of the core.
+    pub async fn respond(&self, token: usize, query: Query) -> FromTier {
+        let mut load = self.load.subscribe();
+        let loaded = async {
+            load.wait_for(|load| !matches!(load, Load::Pending))
+                .await
+                .map_or(Load::Failed, |load| load.clone())
+        };
+        let Query::Batches { from, until, local_start, bytes_max, filter } = query else {
+            let state = async {
+                if let Load::Open(archive) = loaded.await { archive.state().await.ok()? } else { None }
+            };
+            return FromTier::State { token, snapshot: timeout(READ_DEADLINE, state).await.ok().flatten() };
+        };
+        let read = async {
+            match loaded.await {
+                Load::Open(archive) if archive.manifest().version > 0 => {
+                    archive.read(from.0..until.0, bytes_max, filter).await
+                }
+                Load::Open(_) | Load::Absent => Err(Error::TooOld(local_start.0)),
+                Load::Pending | Load::Failed => {
+                    Err(Error::Unavailable("the manifest cannot be loaded".into()))
+                }
+            }
+        };
+        let page = timeout(READ_DEADLINE, read).await;
+        let page = page.unwrap_or_else(|_| Err(Error::Unavailable("a read from the store timed out".into())));
+        self.note_read(from, &page);
+        FromTier::Page { token, page: page.map_err(Into::into) }
+    }
+
+    fn note_read(&self, from: Offset, page: &Result<Vec<Batch>>) {
+        let (from, error) = match page {
+            Ok(_) | Err(Error::TooOld(_)) => return,
+            Err(error @ Error::Damaged { offsets, .. }) => (offsets.start, error),
+            Err(error) => (from.0, error),
+        };
+        if self.read_failure.replace(Some((from, error.clone()))).is_none() {
+            tracing::error!(%error, "cannot read offloaded records");
+        }
+    }
+
+    /// Makes the worker repeat a failed read.
+    pub fn recheck(&self) {
+        if self.read_failure.borrow().is_some() {
+            self.status.send_modify(|_| {});
+        }
+    }
+
+    async fn send(&self, summary: Option<Summary>, tier: &Tier) {
+        tier.send(self.core, FromTier::Summary { session: self.session, shard: self.shard, summary }).await;
+    }
+
+    fn name(&self, route: &TierRoute) -> String {
+        let stream = &route.stream;
+        format!("{}/{}/{}/{}", stream.tenant_id, stream.namespace, stream.stream, self.shard.shard.0)
+    }
+}

@@ -1,0 +1,127 @@
+//! Prepares, restores and deletes the directories of whole streams. Scope: functions, on the tier thread.
+//! Invariants: a stream is reported as prepared only when every shard has a manifest, and a restored one only when every
+//! object was checked on both sides. Each step can be repeated after a crash.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_runtime::failpoint;
+use felix_wire::control::{RestoreSource, Stream, StreamKey, TierRef};
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path;
+
+use super::archive::{Archive, OBJECT_BYTES, missing_manifest};
+use super::bucket::{Bucket, to_document};
+use super::error::{Error, Result};
+use super::{Backoff, Tier, key_of, layout};
+use crate::cluster::TierRoute;
+use crate::store::history::Filter;
+
+const SHARDS_AT_ONCE: usize = 4;
+/// An upload of a deleted stream may still arrive, so its directory must stay empty for this long.
+const DELETE_SETTLE: Duration = Duration::from_secs(3);
+
+/// The work that the leader of a stream's shard 0 does for the stream.
+pub struct Setup {
+    pub route: Arc<TierRoute>,
+    pub done: Cell<bool>,
+    pub copied_bytes: Cell<u64>,
+    pub failure: RefCell<Option<Error>>,
+}
+
+impl Setup {
+    pub fn new(route: Arc<TierRoute>) -> Setup {
+        Setup { route, done: Cell::new(false), copied_bytes: Cell::new(0), failure: RefCell::default() }
+    }
+
+    /// Ends when the store has the stream's current definition.
+    pub async fn run(self: Rc<Self>, tier: Rc<Tier>) {
+        let (mut backoff, stream) = (Backoff::default(), &self.route.stream);
+        let name = format!("{}/{}/{}", stream.tenant_id, stream.namespace, stream.stream);
+        while let Err(error) = self.attempt(&tier).await {
+            backoff.failed(&self.failure, &name, error).await;
+        }
+        backoff.succeeded(&self.failure, &name);
+        self.done.set(true);
+        tier.changed.notify_one();
+    }
+
+    async fn attempt(&self, tier: &Tier) -> Result<()> {
+        let TierRoute { stream, tier: target, id } = &*self.route;
+        let (bucket, dir) = (tier.bucket(&target.store)?, layout::history(&key_of(stream), id)?);
+        if self.route.is_ready() {
+            open(&bucket, layout::shard(&dir, 0), tier).await?;
+        } else {
+            self.copied_bytes.set(0);
+            let prepare = async |shard| {
+                let dir = layout::shard(&dir, shard);
+                Archive::create(&bucket, &dir, id).await?;
+                match &target.restore {
+                    Some(source) => {
+                        self.restore(source, shard, &*open(&bucket, dir, tier).await?, tier).await
+                    }
+                    None => Ok(()),
+                }
+            };
+            stream::iter(0..stream.shards)
+                .map(|shard| prepare(shard))
+                .buffer_unordered(SHARDS_AT_ONCE)
+                .try_collect::<()>()
+                .await?;
+            failpoint::hit("tier.prepared");
+        }
+        let path = dir.join(layout::STREAM_FILE);
+        if bucket.get_document::<Stream>(&path).await.ok().flatten().as_ref() != Some(stream) {
+            bucket.put_verified(&path, to_document(stream)).await?;
+        }
+        Ok(())
+    }
+
+    async fn restore(&self, from: &RestoreSource, shard: u32, target: &Archive, tier: &Tier) -> Result<()> {
+        let RestoreSource { store, namespace, stream, backup, ends } = from.clone();
+        let key = StreamKey { tenant_id: self.route.stream.tenant_id.clone(), namespace, stream };
+        let dir = layout::shard(&layout::restore_source(&key, &backup)?, shard);
+        let source = Archive::open(&tier.bucket(&store)?, &tier.cache, dir).await?;
+        let found = source
+            .zip(ends.get(shard as usize).copied())
+            .filter(|(source, end)| source.manifest().end >= *end);
+        let (source, end) = found.ok_or_else(|| {
+            Error::NotFound(format!("store `{store}` lacks shard {shard} of backup `{backup}`"))
+        })?;
+        if target.manifest().version == 0 {
+            target.trim(source.manifest().start.min(end)).await?;
+        }
+        let read = async |offsets| source.read(offsets, OBJECT_BYTES / 16, Filter::All).await;
+        let mut counted = 0;
+        loop {
+            let summary = target.manifest().summary();
+            self.copied_bytes
+                .update(|sum| sum + summary.bytes - std::mem::replace(&mut counted, summary.bytes));
+            if summary.end.0 >= end {
+                return Ok(());
+            }
+            target.append(&read, end).await?;
+        }
+    }
+}
+
+/// Opens an archive that must exist.
+pub async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Archive>> {
+    Archive::open(bucket, &tier.cache, dir.clone()).await?.ok_or_else(|| missing_manifest(bucket, &dir))
+}
+
+/// Deletes the directory of a deleted stream.
+pub async fn delete(tier: &Tier, order: &TierRef) -> Result<()> {
+    let (bucket, dir) = (tier.bucket(&order.store)?, layout::history(&order.key, &order.id)?);
+    // First, so that a partly deleted history is not offered for a restore.
+    bucket.delete(vec![dir.clone().join(layout::STREAM_FILE)]).await?;
+    bucket.delete_all(&dir).await?;
+    loop {
+        tokio::time::sleep(DELETE_SETTLE).await;
+        if !bucket.delete_all(&dir).await? {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! The tier thread's loop: starts and stops its tasks, and adds up their state. Scope: per process.
+//! Invariants: nothing here waits for a store.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_wire::control::{
+    RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TierProblem, TierRef, TierReport, TierTotals,
+};
+use felix_wire::id::CoreId;
+use tokio::sync::Notify;
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::bucket::Bucket;
+use super::cache::Cache;
+use super::error::Error;
+use super::offload::Offload;
+use super::streams::{self, Setup};
+use super::{Backoff, Order, Overview, Tier, TierArgs, backup, key_of};
+use crate::cluster::TierRoute;
+use crate::host::tier::{FromTier, ToTier};
+use crate::id::StreamUid;
+use crate::shard::mail::PageLoss;
+use crate::snapshot::Owner;
+use crate::store::history::{Query, RemoteRead};
+
+const OVERVIEW_EVERY: Duration = Duration::from_millis(500);
+const RECHECK_EVERY: Duration = Duration::from_secs(5);
+/// The control plane has given up on a task by then.
+const TASK_DEADLINE: Duration = Duration::from_secs(30);
+
+/// A task that ends when this is dropped, and its state.
+struct Running<T> {
+    state: Rc<T>,
+    task: JoinHandle<()>,
+}
+
+impl<T> Running<T> {
+    fn start<F: Future<Output = ()> + 'static>(state: T, run: impl FnOnce(Rc<T>) -> F) -> Running<T> {
+        let state = Rc::new(state);
+        Running { task: spawn_local(run(Rc::clone(&state))), state }
+    }
+}
+
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+struct Supervisor {
+    tier: Rc<Tier>,
+    shards: BTreeMap<(CoreId, u64), Running<Offload>>,
+    streams: BTreeMap<StreamUid, Running<Setup>>,
+    deletions: BTreeMap<TierRef, Running<RefCell<Option<Error>>>>,
+}
+
+pub async fn run(args: TierArgs) {
+    let TierArgs { stores, cache_bytes, to_cores, mut from_cores, mut routes, mut orders, overview } = args;
+    let tier = Rc::new(Tier {
+        buckets: stores
+            .into_iter()
+            .map(|store| (store.info.name.clone(), Rc::new(Bucket::new(store))))
+            .collect(),
+        cache: Rc::new(Cache::new(cache_bytes)),
+        cores: to_cores,
+        routes: routes.clone(),
+        pages: RefCell::default(),
+        next_token: Cell::new(0),
+        changed: Notify::new(),
+    });
+    let mut own = Supervisor {
+        tier: Rc::clone(&tier),
+        shards: BTreeMap::new(),
+        streams: BTreeMap::new(),
+        deletions: BTreeMap::new(),
+    };
+    let (mut report, mut recheck) = (interval(OVERVIEW_EVERY), interval(RECHECK_EVERY));
+    report.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    overview.send_replace(own.overview());
+    loop {
+        let in_use = !tier.buckets.is_empty()
+            || !own.shards.is_empty()
+            || !overview.borrow().report.problems.is_empty();
+        tokio::select! {
+            message = from_cores.recv() => match message {
+                Some((core, message)) => own.handle(core, message),
+                None => return,
+            },
+            changed = routes.changed() => match changed {
+                Ok(()) => own.follow_routes(),
+                Err(_) => return,
+            },
+            Some(order) = orders.recv() => own.obey(order),
+            _ = report.tick(), if in_use => drop(overview.send_replace(own.overview())),
+            () = tier.changed.notified() => drop(overview.send_replace(own.overview())),
+            _ = recheck.tick(), if in_use => own.shards.values().for_each(|shard| shard.state.recheck()),
+        }
+    }
+}
+
+impl Supervisor {
+    fn handle(&mut self, core: CoreId, message: ToTier) {
+        let tier = Rc::clone(&self.tier);
+        match message {
+            ToTier::Status { session, shard, status } => {
+                let start =
+                    || Running::start(Offload::new(core, session, shard, status), |own| own.run(tier));
+                self.shards.entry((core, session)).or_insert_with(start).state.status.send_replace(status);
+            }
+            ToTier::Close { session } => _ = self.shards.remove(&(core, session)),
+            ToTier::Read(RemoteRead { token, session, query }) => {
+                let offload = self.shards.get(&(core, session)).map(|shard| Rc::clone(&shard.state));
+                spawn_local(async move {
+                    let response = match (offload, query) {
+                        (Some(offload), _) => offload.respond(token, query).await,
+                        (None, Query::State) => FromTier::State { token, snapshot: None },
+                        (None, Query::Batches { .. }) => {
+                            FromTier::Page { token, page: Err(PageLoss::Offline) }
+                        }
+                    };
+                    tier.send(core, response).await;
+                });
+            }
+            ToTier::Page { token, page } => {
+                _ = tier.pages.borrow_mut().remove(&token).map(|reader| reader.send(page))
+            }
+        }
+    }
+
+    /// The leader of a stream's shard 0 looks after its directory.
+    fn follow_routes(&mut self) {
+        let routes = Arc::clone(&self.tier.routes.borrow());
+        let leads = |uid| {
+            routes.route(uid).is_some_and(|route| matches!(route.owners.first(), Some(Owner::Here { .. })))
+        };
+        self.streams
+            .retain(|uid, setup| leads(*uid) && routes.cluster.tiers.get(uid) == Some(&setup.state.route));
+        for (uid, route) in routes.cluster.tiers.iter().filter(|(uid, _)| leads(**uid)) {
+            let tier = Rc::clone(&self.tier);
+            self.streams
+                .entry(*uid)
+                .or_insert_with(|| Running::start(Setup::new(Arc::clone(route)), |own| own.run(tier)));
+        }
+        self.tier.changed.notify_one();
+    }
+
+    fn obey(&mut self, order: Order) {
+        match order {
+            Order::Task(task, response) => {
+                let tier = Rc::clone(&self.tier);
+                spawn_local(async move {
+                    let result = timeout(TASK_DEADLINE, backup::run(&tier, task)).await;
+                    let result =
+                        result.unwrap_or_else(|_| Err(Error::Unavailable("the store is too slow".into())));
+                    _ = response.send(result.unwrap_or_else(|error| StoreOutcome::Failed(error.into())));
+                });
+            }
+            Order::Delete(orders) => {
+                self.deletions.retain(|order, _| orders.contains(order));
+                for order in orders {
+                    let (tier, own) = (Rc::clone(&self.tier), order.clone());
+                    self.deletions.entry(order).or_insert_with(|| {
+                        Running::start(RefCell::default(), |failure| delete(tier, own, failure))
+                    });
+                }
+                self.tier.changed.notify_one();
+            }
+        }
+    }
+
+    fn overview(&self) -> Overview {
+        let buckets = || self.tier.buckets.values();
+        let unready =
+            || self.streams.values().map(|setup| &setup.state).filter(|setup| !setup.route.is_ready());
+        let restores =
+            unready().filter(|setup| setup.route.tier.restore.is_some()).map(|setup| RestoreProgress {
+                key: key_of(&setup.route.stream),
+                incarnation: setup.route.stream.incarnation,
+                copied_bytes: setup.copied_bytes.get(),
+            });
+        let deleted =
+            self.deletions.iter().filter(|(_, own)| own.task.is_finished()).map(|(order, _)| order.clone());
+        let report = TierReport {
+            stores: buckets().map(|bucket| bucket.info.clone()).collect(),
+            prepared: unready()
+                .filter(|setup| setup.done.get())
+                .map(|setup| reference(&setup.route))
+                .take(TIER_ITEMS_MAX)
+                .collect(),
+            deleted: deleted.collect(),
+            restores: restores.take(TIER_ITEMS_MAX).collect(),
+            problems: self.problems(),
+            totals: self.totals(),
+        };
+        Overview {
+            report,
+            cache_bytes: self.tier.cache.bytes(),
+            written_bytes: buckets().map(|bucket| bucket.written_bytes.get()).sum(),
+            read_bytes: buckets().map(|bucket| bucket.read_bytes.get()).sum(),
+            errors: buckets().map(|bucket| bucket.errors.get()).sum(),
+        }
+    }
+
+    /// One for each stream that has any.
+    fn problems(&self) -> Vec<TierProblem> {
+        let routes = self.tier.routes.borrow();
+        let of_shards = self.shards.values().filter_map(|shard| {
+            let (error, id) = (shard.state.problem()?, shard.state.shard);
+            Some((reference(routes.cluster.tiers.get(&id.stream)?), error, format!("shard {}: ", id.shard.0)))
+        });
+        let setups = self.streams.values().map(|setup| &setup.state);
+        let of_streams = setups.filter_map(|setup| {
+            Some((reference(&setup.route), setup.failure.borrow().clone()?, String::new()))
+        });
+        let of_deletions = self.deletions.iter().filter_map(|(order, own)| {
+            Some((order.clone(), own.state.borrow().clone()?, "cannot delete the history: ".to_owned()))
+        });
+        let mut seen = BTreeSet::new();
+        let distinct = of_shards
+            .chain(of_streams)
+            .chain(of_deletions)
+            .filter(|(stream, ..)| seen.insert(stream.clone()));
+        let problem =
+            |(TierRef { key, incarnation, store, .. }, error, context): (TierRef, Error, String)| {
+                let mut problem = TierProblem { key, incarnation, store, error: error.into() };
+                problem.error.message.insert_str(0, &context);
+                problem
+            };
+        distinct.take(TIER_ITEMS_MAX).map(problem).collect()
+    }
+
+    fn totals(&self) -> TierTotals {
+        let mut totals = TierTotals::default();
+        for shard in self.shards.values().map(|shard| &shard.state) {
+            let status = shard.status.borrow();
+            totals.local_bytes += status.local_bytes;
+            totals.lag_bytes += status.lag_bytes;
+            totals.remote_bytes += shard.summary().bytes;
+            totals.lag_seconds = totals.lag_seconds.max(shard.lag_seconds());
+        }
+        totals
+    }
+}
+
+async fn delete(tier: Rc<Tier>, order: TierRef, failure: Rc<RefCell<Option<Error>>>) {
+    let name = format!("{}/{}/{}", order.key.tenant_id, order.key.namespace, order.key.stream);
+    let mut backoff = Backoff::default();
+    while let Err(error) = streams::delete(&tier, &order).await {
+        backoff.failed(&failure, &name, error).await;
+    }
+    backoff.succeeded(&failure, &name);
+    tracing::info!(stream = name, store = order.store, "deleted the history of a deleted stream");
+}
+
+fn reference(route: &TierRoute) -> TierRef {
+    TierRef {
+        key: key_of(&route.stream),
+        incarnation: route.stream.incarnation,
+        store: route.tier.store.clone(),
+        id: route.id.clone(),
+    }
+}
