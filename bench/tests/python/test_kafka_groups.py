@@ -45,6 +45,8 @@ def test_members_share_the_partitions_and_take_over_from_one_that_leaves(dev, st
     topic, revoked = dev.topic(4), []
     settings = {"partition.assignment.strategy": strategy}
     with dev.consumer(topic, settings) as first:
+        # Avoids an offset lookup: if a rebalance interrupts one, librdkafka keeps fetching the revoked partition.
+        first.commit(offsets=[TopicPartition(topic, partition, 0) for partition in range(4)], asynchronous=False)
         first.subscribe([topic], on_revoke=lambda _, lost: revoked.extend(lost))
         settle([first], [4])
         with dev.consumer(topic, settings) as second:
