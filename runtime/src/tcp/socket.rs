@@ -45,6 +45,8 @@ impl Socket {
             out.extend_from_slice(received);
             return Ok(flow);
         };
+        // Growing by one TLS record at a time would copy the earlier ones again.
+        out.reserve(len);
         while !received.is_empty() {
             tls.read_tls(&mut received)?;
             let state = tls

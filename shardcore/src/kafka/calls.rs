@@ -80,6 +80,11 @@ impl Budget {
         self.held < self.max
     }
 
+    /// Whether memory may be spent on speed. The margin keeps such uses from starving the requests that free memory.
+    pub fn is_plentiful(&self) -> bool {
+        self.held < self.max / 4
+    }
+
     /// Whether there is room. If not, the connection runs again when there is.
     pub fn admits(&mut self, connection: TcpKey) -> bool {
         if !self.has_room() {

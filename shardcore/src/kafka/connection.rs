@@ -27,6 +27,8 @@ const FRAME_BYTES_MAX: usize = 8 << 20;
 const FRAME_BYTES_BEFORE_LOGIN_MAX: usize = 64 << 10;
 /// Input that needs no budget, so that heartbeats pass when memory is short.
 const FREE_INPUT_BYTES: usize = 16 << 10;
+/// Input that is read while memory is plentiful, so that pipelined requests share a turn and a disk write.
+const READ_AHEAD_BYTES: usize = 128 << 10;
 /// Unsent responses above which no request starts.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// Produce requests in progress, which can share a group commit.
@@ -114,11 +116,13 @@ impl Connection {
     }
 
     /// Reads up to about `max` bytes, and returns how many.
-    pub fn read(&mut self, streams: &mut impl Streams, max: usize, env: &Env) -> usize {
+    pub fn read(&mut self, streams: &mut impl Streams, max: usize, budget: &mut Budget, env: &Env) -> usize {
         self.is_queued = false;
         let before = self.input.len();
+        let reads_ahead = budget.is_plentiful() && self.login.expires_at(env).is_some();
+        let ahead_bytes = if reads_ahead { READ_AHEAD_BYTES } else { 0 };
         while self.is_readable && self.wanted_bytes() > 0 && self.input.len() - before < max {
-            let wanted = self.wanted_bytes();
+            let wanted = self.wanted_bytes().max(ahead_bytes.saturating_sub(self.input.len()));
             let flow = streams.read(self.key, &mut self.input, wanted);
             (self.is_readable, self.at_eof) = (flow == Flow::Open, flow == Flow::Closed);
             self.close_if(
@@ -129,6 +133,7 @@ impl Connection {
         if env.limits.bind_subject && self.login.certificates.is_empty() {
             self.login.certificates = streams.peer_certificates(self.key);
         }
+        self.account(budget);
         self.input.len() - before
     }
 
@@ -250,7 +255,7 @@ impl Connection {
         let waits_for_client =
             self.is_blocked || self.pending.iter().all(|pending| pending.header.api == ApiKey::Fetch);
         let stalled = waits_for_client
-            && (self.admitted_bytes > 0 || self.accounted_bytes > 4 * FREE_INPUT_BYTES)
+            && (self.admitted_bytes > 0 || self.accounted_bytes > 4 * FREE_INPUT_BYTES + self.input_bytes())
             && now >= self.progress_at + STALL_MAX;
         self.close_if(stalled, "it held memory that other clients need, without making progress")
     }
@@ -259,7 +264,7 @@ impl Connection {
     pub fn account(&mut self, budget: &mut Budget) {
         let pending: usize =
             self.pending.iter().map(|pending| pending.bytes + pending.step.held_bytes()).sum();
-        let bytes = self.admitted_bytes + pending + self.output_bytes();
+        let bytes = self.input_bytes() + pending + self.output_bytes();
         budget.held = budget.held + bytes - std::mem::replace(&mut self.accounted_bytes, bytes);
     }
 
@@ -288,6 +293,12 @@ impl Connection {
         } else {
             (self.admitted_bytes + self.free_bytes).saturating_sub(self.input.len())
         }
+    }
+
+    /// The part of the input that the budget pays for: an admitted frame, or what was read ahead.
+    fn input_bytes(&self) -> usize {
+        // A read may overshoot by a TLS record.
+        self.admitted_bytes.max(self.input.len().saturating_sub(self.free_bytes + FREE_INPUT_BYTES))
     }
 
     fn output_bytes(&self) -> usize {
@@ -362,8 +373,10 @@ impl Connection {
                 return false;
             }
             (self.admitted_bytes, self.progress_at) = (len, cx.core.env.now);
-            // Pages become resident only as bytes arrive. A read may overshoot by a TLS record.
-            self.input.reserve((len + 3 * FREE_INPUT_BYTES).saturating_sub(self.input.len()));
+            if self.input.len() < len {
+                // Pages become resident only as bytes arrive. A read may overshoot by a TLS record.
+                self.input.reserve(len + 3 * FREE_INPUT_BYTES - self.input.len());
+            }
         }
         true
     }

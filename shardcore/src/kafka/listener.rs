@@ -95,7 +95,8 @@ impl Listener {
             && let Some(key) = self.readable.pop_front()
         {
             let Some(connection) = self.connections.get_mut(&key) else { continue };
-            bytes += connection.read(streams, QUANTUM_BYTES, env).max(READ_BYTES_MIN);
+            bytes +=
+                connection.read(streams, QUANTUM_BYTES, &mut self.shared.buffers, env).max(READ_BYTES_MIN);
             self.runnable.insert(key);
         }
         more

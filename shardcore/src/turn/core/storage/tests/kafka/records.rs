@@ -171,6 +171,17 @@ fn a_record_above_the_limits_is_returned_and_no_partition_starves() {
 }
 
 #[test]
+fn pipelined_requests_are_read_in_one_turn() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    (0..5).for_each(|_| rig.send(client, 9, &produce(1, batch(&[&[0; 20_000]], None))));
+    rig.run(1);
+    assert!(rig.pipes.all[client].sent.is_empty());
+    (0..5).for_each(|offset| assert_eq!(outcome(&rig.receive(client, 9)), Ok(offset)));
+    rig.finish();
+}
+
+#[test]
 fn clients_that_hold_memory_without_progress_are_closed_when_others_need_it() {
     let mut rig = Rig::new();
     let (client, large) = (rig.client(ALL), batch(&[&[0; 400_000]], None));
