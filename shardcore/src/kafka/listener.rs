@@ -26,6 +26,8 @@ const QUANTUM_BYTES: usize = 512 << 10;
 const READ_BYTES_MIN: usize = 32 << 10;
 /// Bytes decompressed and converted in one turn.
 const CONVERT_BYTES: usize = 1 << 20;
+/// How often a listener without connections polls for new ones. A system call in every turn would slow native clients.
+const IDLE_POLL: Duration = Duration::from_millis(1);
 /// How often calls are resent and groups are checked.
 const SWEEP: Duration = Duration::from_millis(50);
 const WARNING_EVERY: Duration = Duration::from_secs(10);
@@ -45,6 +47,7 @@ pub struct Listener {
     writable: BTreeSet<TcpKey>,
     closed: Vec<TcpKey>,
     timers: BTreeSet<(Tick, TcpKey)>,
+    next_poll: Tick,
     next_sweep: Tick,
     next_warning: Tick,
 }
@@ -67,6 +70,7 @@ impl Listener {
             writable: BTreeSet::new(),
             closed: Vec::new(),
             timers: BTreeSet::new(),
+            next_poll: Tick::ZERO,
             next_sweep: Tick::ZERO,
             next_warning: Tick::ZERO,
         }
@@ -75,8 +79,13 @@ impl Listener {
     /// Starts a turn: accepts and reads. Returns whether there is more to receive.
     pub fn receive(&mut self, streams: &mut impl Streams, env: &Env) -> bool {
         self.shared.convert_bytes = CONVERT_BYTES;
+        // An event that is not polled keeps the core awake, so this needs no timer.
+        if self.connections.is_empty() && env.now < self.next_poll {
+            return false;
+        }
         let mut events = std::mem::take(&mut self.events);
         let more = streams.poll(&mut events);
+        self.next_poll = if more { env.now } else { env.now + IDLE_POLL };
         for (key, event) in events.drain(..) {
             match (event, self.connections.get_mut(&key)) {
                 (TcpEvent::Accepted(remote), _) => self.accept(key, remote, env),
