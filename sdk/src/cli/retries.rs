@@ -42,6 +42,9 @@ pub fn printer() -> impl Fn(&Retry) + Send + Sync {
 pub fn interruption(error: &Error) -> String {
     match error {
         Error::Auth(refusal) => refusal.to_string(),
+        Error::Refused(refusal) if refusal.is(&ErrorCode::Storage) => {
+            format!("the broker cannot read the next records ({refusal}); waiting")
+        }
         _ => format!("the broker is unreachable ({error}); reconnecting"),
     }
 }
@@ -54,6 +57,8 @@ fn is_noteworthy(retry: &Retry) -> bool {
         None | Some(Draining | NotLeader | ShardUnavailable | StaleWidth | Unauthenticated) => {
             retry.elapsed >= ROUTINE_FOR
         }
+        // `felix sub` has already printed the interruption.
+        Some(ErrorCode::Storage) if retry.operation == "subscribe" => retry.elapsed >= ROUTINE_FOR,
         Some(_) => true,
     }
 }

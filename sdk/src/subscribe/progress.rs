@@ -24,7 +24,8 @@ pub enum Item {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
-    /// The connection was lost or the broker ended the subscription. The client is reconnecting.
+    /// The connection was lost, the broker ended the subscription, or it cannot read the records (code `storage`, as
+    /// during an outage of the object store). The client retries from the same offset.
     Away {
         /// The shard.
         shard: u32,

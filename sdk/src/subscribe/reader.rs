@@ -100,11 +100,14 @@ pub(crate) struct Reader {
     cursor: Cursor,
     outlet: Outlet,
     backoff: Backoff,
+    /// Since when the broker accepts the subscription but cannot read its records.
+    unreadable_since: Option<Instant>,
 }
 
 impl Reader {
     pub(crate) fn new(leaders: Arc<Leaders>, shard: u32, cursor: Cursor, outlet: Outlet) -> Self {
-        Self { shared: leaders.shared.clone(), leaders, shard, cursor, outlet, backoff: Backoff::default() }
+        let (shared, backoff) = (leaders.shared.clone(), Backoff::default());
+        Self { shared, leaders, shard, cursor, outlet, backoff, unreadable_since: None }
     }
 
     pub(crate) fn shard(&self) -> u32 {
@@ -145,9 +148,9 @@ impl Reader {
             self.cursor.lost();
             let mut since = None;
             if let Some((at, error)) = away {
-                self.notify(Notice::Away { shard: self.shard, error }).await;
-                since = Some(at);
-                self.leaders.back_off(self.backoff.next_delay(jitter_seed())).await;
+                let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
+                since = self.interrupted(at, error).await;
+                self.leaders.back_off(self.backoff.next_delay(jitter_seed()).max(wait)).await;
             }
             let owner = owner.filter(|owner| owner.dialable().is_some());
             if owner.is_none() {
@@ -160,11 +163,27 @@ impl Reader {
                 Err(error) => return drop(self.tell(error).await),
             };
             if let Some(since) = since {
-                let next = self.cursor.position().map(|position| position.next);
-                let (shard, live) = (self.shard, source.live);
-                self.notify(Notice::Back { shard, next, live, away: since.elapsed() }).await;
+                self.resumed(since, source.live).await;
             }
         }
+    }
+
+    /// Reports an interruption. Returns its start if subscribing again ends it; after a storage error, only a record does.
+    async fn interrupted(&mut self, at: Instant, error: Error) -> Option<Instant> {
+        let is_new = self.unreadable_since.is_none();
+        if error.is_code(&ErrorCode::Storage) {
+            let since = *self.unreadable_since.get_or_insert(at);
+            self.shared.identity.retrying("subscribe", error.clone(), since.elapsed());
+        }
+        if is_new {
+            self.notify(Notice::Away { shard: self.shard, error }).await;
+        }
+        self.unreadable_since.is_none().then_some(at)
+    }
+
+    async fn resumed(&self, since: Instant, live: Option<Offset>) {
+        let next = self.cursor.position().map(|position| position.next);
+        self.notify(Notice::Back { shard: self.shard, next, live, away: since.elapsed() }).await;
     }
 
     /// Subscribes, wherever the shard is, until a broker takes it.
@@ -309,6 +328,9 @@ impl Reader {
                 Ok(batch) => batch,
                 Err(end) => return end,
             };
+            if let Some(since) = self.unreadable_since.take() {
+                self.resumed(since, source.live).await;
+            }
             let before = self.cursor.position();
             match self.cursor.batch(batch.base_offset, batch.skipped_before, batch.count()) {
                 Take::ReadAgain => return End::Again(None),

@@ -435,3 +435,21 @@ async fn records_that_went_while_the_broker_was_away_are_a_typed_end() {
         broker.state.change(|s| (s.held_from, s.records[0]) = (0, vec![Bytes::from_static(b"0"); 5]));
     }
 }
+
+#[tokio::test]
+async fn a_store_outage_is_one_interruption_and_skips_nothing() {
+    let broker = FakeBroker::start(1).await;
+    put(&broker.state, 0, 0..5);
+    let client = broker.connect().await;
+    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    assert_eq!(take(&mut events, 5).await, range(0..5));
+    broker.state.change(|s| s.ending = Some((u64::MAX, Ending::Error(ErrorCode::Storage))));
+    put(&broker.state, 0, 5..8);
+    broker.state.when("three retries", |s| (s.subscribes.len() > 3).then_some(())).await;
+    broker.state.change(|s| s.ending = None);
+    let Notice::Away { error, .. } = notice(&mut events).await else { panic!("away") };
+    assert_eq!(error.code(), Some(&ErrorCode::Storage));
+    assert!(matches!(notice(&mut events).await, Notice::Back { next: Some(Offset(5)), .. }));
+    assert_eq!(take(&mut events, 3).await, range(5..8));
+    assert_eq!(only(&events).resumed, 1);
+}

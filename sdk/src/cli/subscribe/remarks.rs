@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use felix_wire::error_code::ErrorCode;
+
 use crate::cli::output::remark;
 use crate::cli::retries::interruption;
 use crate::subscribe::{Gap, Notice};
@@ -12,6 +14,8 @@ use crate::subscribe::{Gap, Notice};
 #[derive(Debug, Default)]
 pub struct Remarks {
     away: BTreeSet<u32>,
+    /// The interruption began with a storage error.
+    unreadable: bool,
     /// Records are known to be missing.
     pub missing: bool,
 }
@@ -32,14 +36,17 @@ impl Remarks {
             Notice::Away { shard, error } => {
                 let first = self.away.is_empty();
                 self.away.insert(*shard);
+                if first {
+                    self.unreadable = error.is_code(&ErrorCode::Storage);
+                }
                 first.then(|| interruption(error))
             }
             Notice::Back { shard, away, .. } => {
                 self.away.remove(shard);
                 let seconds = away.as_secs_f64();
-                self.away
-                    .is_empty()
-                    .then(|| format!("the broker is back after {seconds:.1} s; resuming every shard"))
+                let back =
+                    if self.unreadable { "the records are readable again" } else { "the broker is back" };
+                self.away.is_empty().then(|| format!("{back} after {seconds:.1} s; resuming every shard"))
             }
             Notice::Lagged { shard, from } => {
                 Some(format!("shard {shard}: fell behind; resuming from offset {from}"))
