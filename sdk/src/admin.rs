@@ -61,6 +61,7 @@ pub struct NewStream {
     common: NewCache,
     durable: bool,
     retention: Retention,
+    tier: Option<wire::Tier>,
 }
 
 /// The settings of a new cache: one shard, unless changed.
@@ -74,7 +75,7 @@ pub struct NewCache {
 
 impl NewStream {
     pub fn new(name: impl Into<String>) -> NewStream {
-        NewStream { common: NewCache::new(name), durable: false, retention: Retention::default() }
+        NewStream { common: NewCache::new(name), durable: false, retention: Retention::default(), tier: None }
     }
 
     pub fn durable(self, durable: bool) -> NewStream {
@@ -99,6 +100,32 @@ impl NewStream {
     pub fn max_bytes(mut self, bytes: u64) -> NewStream {
         self.retention.max_size_bytes = Some(bytes);
         self
+    }
+
+    /// Keeps a durable stream's history in an object store. [`NewStream::max_age`] and [`NewStream::max_bytes`] then
+    /// limit only the local part.
+    pub fn tier(mut self, store: impl Into<String>) -> NewStream {
+        self.tier_mut().store = store.into();
+        self
+    }
+
+    /// The age limit of the whole history. Without [`NewStream::tier`], it selects the store `default`.
+    pub fn tier_max_age(mut self, age: Duration) -> NewStream {
+        self.tier_mut().retention.max_age_seconds = Some(age.as_secs().max(1));
+        self
+    }
+
+    /// The size limit of each shard's whole history. See [`NewStream::tier_max_age`].
+    pub fn tier_max_bytes(mut self, bytes: u64) -> NewStream {
+        self.tier_mut().retention.max_size_bytes = Some(bytes);
+        self
+    }
+
+    fn tier_mut(&mut self) -> &mut wire::Tier {
+        self.tier.get_or_insert_with(|| wire::Tier {
+            store: wire::DEFAULT_STORE.to_owned(),
+            ..wire::Tier::default()
+        })
     }
 }
 
@@ -179,8 +206,11 @@ impl Admin {
     /// # Errors
     /// [`AdminError::Refused`] with `conflict` if it exists with other settings.
     pub async fn create_stream(&self, stream: NewStream) -> Result<Resource, AdminError> {
-        let NewStream { common, durable, retention } = stream;
-        let body = json!({"stream": common.name, "kind": "Stream", "delivery": "AtLeastOnce", "durable": durable, "retention": retention});
+        let NewStream { common, durable, retention, tier } = stream;
+        let mut body = json!({"stream": common.name, "kind": "Stream", "delivery": "AtLeastOnce", "durable": durable, "retention": retention});
+        if let Some(tier) = tier {
+            body["tier"] = json!(tier);
+        }
         self.create::<wire::Stream>(
             "streams",
             body,
@@ -281,6 +311,7 @@ impl Admin {
             Some(error) if response.status < 500 || error.code == "busy" => {
                 Err(AdminError::Refused { code: error.code, message: error.message })
             }
+            Some(error) if error.code == "store_unavailable" => Err(AdminError::Unreachable(error.message)),
             _ => Err(lost(response.message())),
         }
     }

@@ -42,7 +42,7 @@ use self::failure::{Failure, Outcome};
 use self::front::AnyFormat;
 use self::nouns::{
     Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
-    signing_key, stream, tenant, token,
+    signing_key, store, stream, tenant, token,
 };
 use self::output::Format;
 use self::settings::{Settings, TargetArgs};
@@ -92,6 +92,9 @@ enum Command {
     /// Manage streams
     #[command(subcommand)]
     Stream(stream::Verb),
+    /// List the object stores for tiers and backups
+    #[command(subcommand)]
+    Store(store::Verb),
     /// Manage caches, and read and write their keys
     #[command(subcommand)]
     Cache(cache::Verb),
@@ -192,6 +195,7 @@ impl Command {
             Command::Tenant(verb) => verb.run(&context(settings()?)),
             Command::Namespace(verb) => verb.run(&context(settings()?)),
             Command::Stream(verb) => verb.run(&context(settings()?)),
+            Command::Store(verb) => verb.run(&context(settings()?)),
             Command::Cache(verb) => verb.run(&context(settings()?)),
             Command::Counter(verb) => verb.run(&context(settings()?)),
             Command::Group(verb) => verb.run(&context(settings()?)),
@@ -217,6 +221,7 @@ impl Command {
             Command::Tenant(verb) => verb.output().output,
             Command::Namespace(verb) => verb.output().output,
             Command::Stream(verb) => verb.output().output,
+            Command::Store(verb) => verb.output().output,
             Command::Cache(verb) => verb.output().output,
             Command::Counter(verb) => verb.output().output,
             Command::Group(verb) => verb.output().output,

@@ -586,7 +586,12 @@ impl Group {
         WorkerBuilder::new(self.clone())
     }
 
-    async fn seek_to(&self, shard: u32, to: SeekTo, if_new: bool) -> Result<GroupPosition, RequestError> {
+    pub(crate) async fn seek_to(
+        &self,
+        shard: u32,
+        to: SeekTo,
+        if_new: bool,
+    ) -> Result<GroupPosition, RequestError> {
         // A position that is given to a group without one is the same the second time.
         let repeat = if if_new { Repeat::Same } else { Repeat::Twice };
         let ask = self.ask("group_seek", Features::GROUP_ADMIN, shard, repeat).await?;

@@ -179,6 +179,29 @@ impl Api {
         no_content(self.exchange(&Method::DELETE, &path(segments), None)?)
     }
 
+    /// [`Api::delete`] with a query string, already encoded.
+    ///
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn delete_with(&self, segments: &[&str], query: &str) -> Outcome {
+        no_content(self.exchange(&Method::DELETE, &format!("{}?{query}", path(segments)), None)?)
+    }
+
+    /// A PUT with a query string, already encoded.
+    ///
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn put_with<T: DeserializeOwned>(
+        &self,
+        segments: &[&str],
+        query: &str,
+        body: &impl Serialize,
+    ) -> Outcome<T> {
+        confirmation(
+            &self.exchange(&Method::PUT, &format!("{}?{query}", path(segments)), Some(json(body)?))?.1,
+        )
+    }
+
     fn exchange(&self, method: &Method, target: &str, body: Option<Vec<u8>>) -> Outcome<(u16, Vec<u8>)> {
         let send = |header: Option<(&str, &str)>| {
             self.http
@@ -255,7 +278,7 @@ fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]
         (503, "unavailable") | (500, _) if *method != Method::GET => Kind::OutcomeUnknown,
         // Without a code the error is a gateway's, which may have forwarded the request.
         (500.., "") | (502 | 504, _) if *method != Method::GET => Kind::OutcomeUnknown,
-        (502..=504, "") => Kind::Unreachable,
+        (502..=504, "" | "store_unavailable") => Kind::Unreachable,
         _ => Kind::Refused,
     };
     let message = match &error {

@@ -20,6 +20,7 @@ mod redundancy;
 mod served;
 pub mod shard;
 pub mod signing_key;
+pub mod store;
 pub mod stream;
 pub mod tenant;
 pub mod token;

@@ -38,6 +38,16 @@ pub fn printer() -> impl Fn(&Retry) + Send + Sync {
     }
 }
 
+/// Prints why a request to the control plane is repeated, unless that was printed recently.
+pub fn note(why: &str) {
+    static PRINTED: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if !QUIET.load(Ordering::Relaxed) && printed.is_none_or(|at| at.elapsed() >= REPEAT_AFTER) {
+        *printed = Some(Instant::now());
+        remark(&format!("felix: {why}; retrying"));
+    }
+}
+
 /// Describes why a subscription or watch was interrupted.
 pub fn interruption(error: &Error) -> String {
     match error {

@@ -24,6 +24,10 @@ pub struct ShardStats {
     pub bytes: u64,
     /// The size of the leader's segment files, including preallocated space. `None` for an in-memory stream.
     pub disk_bytes: Option<u64>,
+    /// Bytes in the object store. `None` without a tier, and until the leader has reached the store.
+    pub remote_bytes: Option<u64>,
+    /// Local bytes that the object store does not have yet. `None` without a tier.
+    pub upload_lag_bytes: Option<u64>,
 }
 
 impl Log {
@@ -33,9 +37,9 @@ impl Log {
     /// # Errors
     /// See [`RequestError`]. Older brokers cause [`Error::NotServed`](crate::Error::NotServed).
     pub async fn stats(&self, shard: u32) -> Result<ShardStats, RequestError> {
-        let ShardStatsInfo { start, tail, bytes, disk_bytes, .. } =
+        let ShardStatsInfo { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, .. } =
             self.request_stats(shard, Offset(0)..Offset(0), None).await?;
-        Ok(ShardStats { start, tail, bytes, disk_bytes })
+        Ok(ShardStats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes })
     }
 
     /// Counts the available records in a range of offsets. The broker reads that part of its log, but sends no records.

@@ -4,6 +4,8 @@ mod cache;
 #[cfg(feature = "cli")]
 mod cli;
 #[cfg(feature = "cli")]
+mod cli_backup;
+#[cfg(feature = "cli")]
 mod cli_broker;
 #[cfg(feature = "cli")]
 mod cli_cache;

@@ -1,5 +1,8 @@
 //! `felix stream`: the streams of the namespace in use.
 
+mod backup;
+pub(super) mod positions;
+mod restore;
 mod stats;
 mod trim;
 
@@ -7,7 +10,8 @@ use std::ops::Range;
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_wire::control::{
-    Consistency, Delivery, KeyRouting, Retention, Stream, StreamCreate, StreamKind, StreamPatch, StreamView,
+    Consistency, DEFAULT_STORE, Delivery, KeyRouting, Retention, Stream, StreamCreate, StreamKind,
+    StreamPatch, StreamView, Tier,
 };
 use felix_wire::input::{self, TimeUnit};
 use futures::StreamExt;
@@ -40,7 +44,8 @@ pub enum Verb {
     /// Show each shard's offsets, record count and size
     ///
     /// START: the oldest available offset. TAIL: one past the last record. SIZE: stored bytes, including headers. ON DISK:
-    /// the leader's files, including preallocated space.
+    /// the leader's files, including preallocated space. A tiered stream also has REMOTE, the bytes in its store, and
+    /// UPLOAD LAG, the local bytes that the store lacks.
     Stats(stats::StatsArgs),
     /// Create a stream
     Create(CreateArgs),
@@ -50,7 +55,19 @@ pub enum Verb {
     Trim(trim::TrimArgs),
     /// Remove all records but keep the stream, its offsets and its groups
     Purge(trim::PurgeArgs),
-    /// Delete a stream and its records
+    /// Copy a stream and its group positions to an object store, or delete such a backup
+    ///
+    /// The stream stays in use. Running the command again resumes it, and adds only the newer records. Each shard is
+    /// consistent by itself.
+    Backup(backup::BackupArgs),
+    /// List a stream's backups and offloaded histories, even if the stream no longer exists
+    Backups(backup::ListArgs),
+    /// Create a stream from a backup, with its offsets, record times and group positions
+    ///
+    /// It never overwrites a stream. The brokers continue if the command is interrupted; run it again to set the group
+    /// positions.
+    Restore(restore::RestoreArgs),
+    /// Delete a stream and its records, including those in its tier. Backups stay
     Rm {
         /// Stream name
         stream: String,
@@ -98,14 +115,27 @@ pub struct SetArgs {
 /// What can be changed later.
 #[derive(Clone, Debug, Args)]
 struct MutableArgs {
-    /// Delete records older than this, such as 7d. `none` or 0 lifts the limit; `default` uses the broker's
+    /// Delete records older than this, such as 7d. `none` or 0 lifts the limit; `default` uses the broker's. With a
+    /// tier, it limits only the local records
     #[arg(long, visible_alias = "retention-seconds", value_name = "TIME", allow_negative_numbers = true)]
     #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
     retention_age: Option<Limit>,
-    /// Delete the oldest records when a shard exceeds this size, such as 10GB. Also takes `none` and `default`
+    /// Delete the oldest records when a shard exceeds this size, such as 10GB. Also takes `none` and `default`.
+    /// With a tier, it limits only the local records
     #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
     #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
     retention_bytes: Option<Limit>,
+    /// Keep the history in this object store; see `felix store ls`. A tier cannot be removed, or changed once in use
+    #[arg(long, value_name = "STORE")]
+    tier: Option<String>,
+    /// Delete records older than this from the tier too. `none` or 0 lifts the limit [default: none]
+    #[arg(long, value_name = "TIME", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
+    tier_retention_age: Option<Limit>,
+    /// Limit each shard's whole history to this size. `none` or 0 lifts the limit [default: none]
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
+    #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
+    tier_retention_bytes: Option<Limit>,
     /// Replicas of each shard, including the leader. A new stream gets 3 if it is durable and the cluster has three
     /// brokers, else 1
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
@@ -190,6 +220,24 @@ impl MutableArgs {
         }
     }
 
+    /// The tier that was asked for, the rest from `held`. `None` without any tier flag.
+    fn tier(&self, held: Option<&Tier>) -> Option<Tier> {
+        if self.tier.is_none() && self.tier_retention_age.is_none() && self.tier_retention_bytes.is_none() {
+            return None;
+        }
+        let store = self.tier.as_ref().or(held.map(|tier| &tier.store)).map_or(DEFAULT_STORE, String::as_str);
+        let held = held.map(|tier| tier.retention).unwrap_or_default();
+        let retention = Retention {
+            max_age_seconds: self.tier_retention_age.map_or(held.max_age_seconds, |limit| limit.0),
+            max_size_bytes: self.tier_retention_bytes.map_or(held.max_size_bytes, |limit| limit.0),
+        };
+        Some(Tier {
+            store: store.to_owned(),
+            retention: retention.effective(Retention::default()),
+            ..Tier::default()
+        })
+    }
+
     fn names_retention(&self) -> bool {
         self.retention_age.is_some() || self.retention_bytes.is_some()
     }
@@ -197,6 +245,9 @@ impl MutableArgs {
     /// # Errors
     /// `Usage`: a stream in memory would not do what was asked for.
     fn check_retention(&self, durable: bool) -> Outcome {
+        if !durable && self.tier(None).is_some() {
+            return Err(Failure::usage("a tier applies only to streams created with --durable"));
+        }
         if durable || !self.names_retention() {
             return Ok(());
         }
@@ -213,6 +264,9 @@ impl Verb {
             Verb::Stats(args) => args.output,
             Verb::Trim(args) => args.target.output,
             Verb::Purge(args) => args.output,
+            Verb::Backup(args) => args.target.output,
+            Verb::Backups(args) => args.output,
+            Verb::Restore(args) => args.output,
             Verb::Rm { .. } => OutputArgs::default(),
         }
     }
@@ -263,6 +317,9 @@ impl Verb {
                 args.mutable.check_retention(held.durable)?;
                 context.format.one(&details(context.format, &api.patch(&path, &args.body(&held)?)?))
             }
+            Verb::Backup(args) => args.run(context, &api),
+            Verb::Backups(args) => args.run(context, &api),
+            Verb::Restore(args) => args.run(context, &api),
             Verb::Stats(_) | Verb::Trim(_) | Verb::Purge(_) => unreachable!("these need no control plane"),
             Verb::Rm { stream, yes } => {
                 confirm(&format!("delete the stream `{stream}` and its records"), yes)?;
@@ -298,10 +355,13 @@ async fn each_shard<T>(shards: Range<u32>, request: impl AsyncFn(u32) -> T) -> V
 }
 
 fn list(format: Format, streams: &[StreamView]) -> Outcome {
-    let headers = ["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
+    let mut headers = vec!["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
+    if streams.iter().any(|view| view.stream.tier.is_some()) {
+        headers.extend(["TIER", "TIER RETENTION"]);
+    }
     format.rows(streams, &headers, |view| {
         let stream = &view.stream;
-        vec![
+        let mut cells = vec![
             stream.stream.clone(),
             stream.shards.to_string(),
             copies(view.copies, stream.replication_factor),
@@ -309,8 +369,18 @@ fn list(format: Format, streams: &[StreamView]) -> Outcome {
             format!("{:?}", stream.delivery),
             stream.durable.to_string(),
             shown(stream.retention, view.effective_retention),
-        ]
+        ];
+        if let Some(tier) = &stream.tier {
+            let state = if stream.is_restoring() { "(restoring)" } else { "" };
+            cells.extend([format!("{}{state}", tier.store), tier_retention(tier)]);
+        }
+        cells.resize(headers.len(), "-".to_owned());
+        cells
     })
+}
+
+fn tier_retention(tier: &Tier) -> String {
+    shown(tier.retention, Some(tier.retention.effective(Retention::default())))
 }
 
 /// Actual replicas, followed by the requested number where it differs.
@@ -346,6 +416,9 @@ fn details(format: Format, view: &StreamView) -> Value {
     if format == Format::Table {
         document["copies"] = copies(view.copies, view.stream.replication_factor).into();
         document["effective_retention"] = shown(view.stream.retention, view.effective_retention).into();
+        if let Some(tier) = &view.stream.tier {
+            document["tier"]["retention"] = tier_retention(tier).into();
+        }
         for name in ["max_age_seconds", "max_size_bytes"] {
             if document["retention"][name] == Retention::UNLIMITED {
                 document["retention"][name] = "unlimited".into();
@@ -368,15 +441,19 @@ impl CreateArgs {
             durable: self.durable,
             region: self.region.clone(),
             routing: self.routing.map(Into::into),
-            tier: None,
+            tier: self.mutable.tier(None),
         }
     }
 }
 
 impl SetArgs {
     fn body(&self, held: &Stream) -> Outcome<StreamPatch> {
+        let tier = self.mutable.tier(held.tier.as_ref());
+        if tier.is_some() && self.mutable.tier.is_none() && held.tier.is_none() {
+            return Err(Failure::usage("the stream has no tier; choose a store with --tier"));
+        }
         let patch = StreamPatch {
-            tier: None,
+            tier,
             retention: self.mutable.names_retention().then(|| self.mutable.retention(held.retention)),
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),
@@ -399,6 +476,9 @@ mod tests {
         let none = MutableArgs {
             retention_age: None,
             retention_bytes: None,
+            tier: None,
+            tier_retention_age: None,
+            tier_retention_bytes: None,
             replication_factor: None,
             consistency: None,
             delivery: None,

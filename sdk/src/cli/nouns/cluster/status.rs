@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use felix_wire::control::{AuditEntry, ClusterEvent, ClusterHealth, FleetFeatures};
 use felix_wire::input::escape;
+use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use crate::cli::api::Api;
@@ -16,7 +17,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn health(format: Format, api: &Api) -> Outcome {
     let health: ClusterHealth = api.get(&["v1", "cluster", "health"]).map_err(too_old)?;
-    let summary = format!(
+    let mut summary = format!(
         "{} broker(s), {} shard(s), {} replicated, {} unavailable, {} under-replicated, largest lag {}",
         health.brokers,
         health.shards,
@@ -25,6 +26,13 @@ pub(super) fn health(format: Format, api: &Api) -> Outcome {
         health.under_replicated_shards,
         health.max_lag
     );
+    if let Some(tier) = health.tier {
+        let [local, remote, lag] = [tier.local_bytes, tier.remote_bytes, tier.lag_bytes].map(HumanBytes);
+        summary += &format!("; tiered: {local} local, {remote} remote, {lag} not uploaded");
+        if tier.lag_seconds > 0 {
+            summary += &format!(" (due for {} s)", tier.lag_seconds);
+        }
+    }
     if format == Format::Json {
         format.one(&health)?;
     } else if !health.findings.is_empty() {

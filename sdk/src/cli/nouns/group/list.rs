@@ -1,15 +1,15 @@
 //! `felix group ls`: the native and Kafka groups of a stream, a row each.
 
-use felix_wire::control::{KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets};
+use felix_wire::control::BackupKafkaGroup;
 use felix_wire::error_code::ErrorCode;
 use serde::Serialize;
 
 use super::losses::{self, Lost};
-use crate::cache::keys::CacheKey;
 use crate::cli::connect::connect;
 use crate::cli::failure::Outcome;
 use crate::cli::named::Named;
 use crate::cli::nouns::Context;
+use crate::cli::nouns::stream::positions::kafka_offsets;
 use crate::cli::on_runtime;
 use crate::cli::output::remark;
 use crate::client::Client;
@@ -117,17 +117,7 @@ pub fn point_out_kafka_group(context: &Context, stream: &str, group: &str) {
 
 /// The Kafka groups that have committed offsets in the stream's current incarnation.
 async fn kafka_groups(client: &Client, stream: &str) -> Result<Vec<Row>, RequestError> {
-    let name = client.shared.resolve(stream.into()).map_err(RequestError::Unavailable)?;
-    let path = format!("{}/{}", name.namespace(), name.stream());
-    let cache = client.cache((KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE)).map_err(RequestError::Unavailable)?;
-    let mut keys = cache.keys("");
-    let mut found = Vec::new();
-    while let Some(CacheKey { key, .. }) = keys.next().await? {
-        let Some((_, group)) = KafkaOffsets::parse_key(&key) else { continue };
-        let stored = cache.get(&key).await?.and_then(|entry| serde_json::from_slice(&entry.value).ok());
-        let offsets = stored.and_then(|mut stored: KafkaOffsets| stored.streams.remove(&path));
-        found.extend(offsets.map(|offsets| (group.to_owned(), offsets)));
-    }
+    let mut found = kafka_offsets(client, stream).await?;
     if found.is_empty() {
         return Ok(Vec::new());
     }
@@ -142,9 +132,9 @@ async fn kafka_groups(client: &Client, stream: &str) -> Result<Vec<Row>, Request
         let ShardStats { start, tail, .. } = extents.get(*shard as usize)?;
         Some(tail.0.saturating_sub(u64::try_from(*next).unwrap_or(0).max(start.0)))
     };
-    found.retain(|(_, stored)| stored.incarnation == incarnation.0);
-    found.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let rows = found.into_iter().map(|(group, stored)| Row {
+    found.retain(|stored| stored.offsets.incarnation == incarnation.0);
+    found.sort_by(|one, other| one.group.cmp(&other.group));
+    let rows = found.into_iter().map(|BackupKafkaGroup { group, offsets: stored, .. }| Row {
         group,
         kind: KAFKA,
         lag: stored.offsets.iter().filter_map(lag).sum(),

@@ -37,6 +37,10 @@ struct Size {
     records_exact: bool,
     bytes: u64,
     disk_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remote_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    upload_lag_bytes: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -66,14 +70,14 @@ impl StatsArgs {
         if context.format == Format::Json {
             context.format.one(&json!({ "stream": self.stream, "shards": rows, "total": total }))?;
         } else {
+            let mut headers = vec!["SHARD", "START", "TAIL", "RECORDS", "SIZE", "ON DISK"];
+            if rows.iter().filter_map(|row| row.figures).any(|figures| figures.size.is_tiered()) {
+                headers.extend(["REMOTE", "UPLOAD LAG"]);
+            }
             let mut lines: Vec<_> = rows.iter().map(Row::cells).collect();
             let sums = total.map_or_else(|| vec!["unknown".to_owned()], Size::cells);
             lines.push([vec!["total".to_owned(), String::new(), String::new()], sums].concat());
-            context.format.rows(
-                &lines,
-                &["SHARD", "START", "TAIL", "RECORDS", "SIZE", "ON DISK"],
-                Vec::clone,
-            )?;
+            context.format.rows(&lines, &headers, Vec::clone)?;
             if total.is_some_and(|total| !total.records_exact) {
                 remark(
                     "~ includes offsets that a failover or power loss left unused; pass --count for exact numbers",
@@ -98,8 +102,13 @@ impl StatsArgs {
             }
         });
         let all = all.await.into_iter().collect::<Outcome<Vec<_>>>()?;
+        // The size of a history that the leader has not reached yet is unknown.
+        let size = |stats: &ShardStats| match stats.upload_lag_bytes {
+            Some(_) => stats.remote_bytes.unwrap_or(u64::MAX).max(stats.bytes),
+            None => stats.bytes,
+        };
         let count =
-            self.count || all.iter().flatten().map(|stats| stats.bytes).sum::<u64>() <= COUNTED_BYTES_MAX;
+            self.count || all.iter().flatten().map(size).fold(0, u64::saturating_add) <= COUNTED_BYTES_MAX;
         let rows = each_shard(shards, async |shard| match &all[shard as usize] {
             Ok(stats) => {
                 Row { shard, figures: Some(figures(log, shard, *stats, count).await), unreachable: None }
@@ -111,7 +120,7 @@ impl StatsArgs {
 }
 
 async fn figures(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Figures {
-    let ShardStats { start, tail, bytes, disk_bytes } = stats;
+    let ShardStats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes } = stats;
     let offsets = tail.get().saturating_sub(start.get());
     let counted = match disk_bytes {
         Some(_) if offsets > 0 && !count => None,
@@ -121,27 +130,46 @@ async fn figures(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Figur
         }
         None => Some(offsets),
     };
-    let size =
-        Size { records: counted.unwrap_or(offsets), records_exact: counted.is_some(), bytes, disk_bytes };
+    let size = Size {
+        records: counted.unwrap_or(offsets),
+        records_exact: counted.is_some(),
+        bytes,
+        disk_bytes,
+        remote_bytes,
+        upload_lag_bytes,
+    };
     Figures { start: start.get(), tail: tail.get(), size }
 }
 
 impl Size {
+    fn is_tiered(self) -> bool {
+        self.remote_bytes.or(self.upload_lag_bytes).is_some()
+    }
+
     fn plus(self, other: Size) -> Size {
+        let sum = |own: Option<u64>, other: Option<u64>| Some(own? + other?);
         Size {
             records: self.records + other.records,
             records_exact: self.records_exact && other.records_exact,
             bytes: self.bytes + other.bytes,
-            disk_bytes: self.disk_bytes.zip(other.disk_bytes).map(|(own, other)| own + other),
+            disk_bytes: sum(self.disk_bytes, other.disk_bytes),
+            remote_bytes: sum(self.remote_bytes, other.remote_bytes),
+            upload_lag_bytes: sum(self.upload_lag_bytes, other.upload_lag_bytes),
         }
     }
 
     fn cells(self) -> Vec<String> {
-        vec![
+        let size =
+            |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), |bytes| HumanBytes(bytes).to_string());
+        let mut cells = vec![
             format!("{}{}", if self.records_exact { "" } else { "~" }, self.records),
             HumanBytes(self.bytes).to_string(),
-            self.disk_bytes.map_or_else(|| "-".to_owned(), |bytes| HumanBytes(bytes).to_string()),
-        ]
+            size(self.disk_bytes),
+        ];
+        if self.is_tiered() {
+            cells.extend([self.remote_bytes, self.upload_lag_bytes].map(size));
+        }
+        cells
     }
 }
 

@@ -1,0 +1,34 @@
+//! `felix store`: the object stores that the brokers are configured with.
+
+use clap::Subcommand;
+use felix_wire::control::StoreView;
+
+use super::{Api, Context, Format, Outcome, OutputArgs, joined, remark};
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Verb {
+    /// List the stores, and the running brokers that have them
+    Ls(#[command(flatten)] OutputArgs),
+}
+
+impl Verb {
+    pub fn output(&self) -> OutputArgs {
+        let Verb::Ls(output) = self;
+        *output
+    }
+
+    /// # Errors
+    /// The control plane's error.
+    pub fn run(self, context: &Context) -> Outcome {
+        let stores: Vec<StoreView> = Api::of(&context.settings)?.list(&["v1", "stores"], "")?;
+        if stores.is_empty() && context.format == Format::Table {
+            remark(
+                "no running broker has a store; define one with the broker's offload_dir or offload_stores",
+            );
+        }
+        context.format.rows(&stores, &["STORE", "REGION", "LOCATION", "BROKERS"], |store| {
+            let location = store.location.clone().unwrap_or_else(|| "-".to_owned());
+            vec![store.name.clone(), store.region.clone(), location, joined(&store.brokers)]
+        })
+    }
+}

@@ -1,0 +1,242 @@
+//! The positions of native and Kafka groups in a stream's backup.
+//! Invariants: a restore sets only positions that do not exist, and none past the restored records.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use felix_wire::client::ShardKind;
+use felix_wire::control::{
+    Backup, BackupGroup, BackupKafkaGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets,
+    KafkaStreamOffsets, Stream,
+};
+use felix_wire::id::Offset;
+use futures::{StreamExt, TryStreamExt};
+use serde_json::Value;
+
+use super::{SHARDS_AT_ONCE, each_shard};
+use crate::cache::keys::CacheKey;
+use crate::cache::{Cache, Condition};
+use crate::cli::api::Api;
+use crate::cli::connect::connect;
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::nouns::served::wait_until_known;
+use crate::cli::on_runtime;
+use crate::cli::output::remark;
+use crate::cli::settings::Settings;
+use crate::client::Client;
+use crate::group::SeekTo;
+use crate::request::RequestError;
+
+/// As long as brokers keep an unused Kafka group.
+const KAFKA_GROUP_TTL: Duration = Duration::from_secs(7 * 86_400);
+/// Attempts to change a Kafka group whose members commit at the same time.
+const PUT_ATTEMPTS_MAX: u32 = 20;
+
+#[derive(Default)]
+pub struct Captured {
+    pub groups: Vec<BackupGroup>,
+    pub kafka_groups: Vec<BackupKafkaGroup>,
+    /// What had to be left out.
+    pub warning: Option<String>,
+}
+
+/// Counts of positions, one for each group and shard.
+#[derive(Default)]
+pub struct Restored {
+    pub set: usize,
+    pub kept: usize,
+}
+
+/// Reads the positions of the stream's groups.
+pub fn capture(settings: &Settings, stream: &Stream) -> Outcome<Captured> {
+    let captured = with_client(settings, async |client| {
+        let mut captured = Captured::default();
+        let mut listing = client.groups(stream.stream.as_str())?;
+        while let Some(group) = listing.next().await? {
+            for (shard, position) in
+                group.shards.iter().filter_map(|info| Some((info.shard, info.committed?)))
+            {
+                captured.groups.push(BackupGroup {
+                    group: group.name.clone(),
+                    shard,
+                    position: position.get(),
+                });
+            }
+        }
+        match kafka_offsets(client, &stream.stream).await {
+            Ok(found) => captured.kafka_groups = found,
+            Err(error) if error.is_not_found() => {}
+            Err(error) if error.code() == Some(&felix_wire::error_code::ErrorCode::Forbidden) => {
+                captured.warning = Some(format!(
+                    "the backup will have no Kafka offsets, because the token lacks cache.read on {KAFKA_NAMESPACE}/{KAFKA_GROUPS_CACHE}"
+                ));
+            }
+            Err(error) => return Err(error.into()),
+        }
+        captured.kafka_groups.retain(|group| group.offsets.incarnation == stream.incarnation);
+        Ok(captured)
+    });
+    captured
+        .map_err(|failure| failure.while_doing("cannot read the group positions (--no-groups skips them)"))
+}
+
+/// Every Kafka group's offsets under the stream's name, in any incarnation.
+pub async fn kafka_offsets(client: &Client, stream: &str) -> Result<Vec<BackupKafkaGroup>, RequestError> {
+    let name = client.shared.resolve(stream.into())?;
+    let path = format!("{}/{}", name.namespace(), name.stream());
+    let mut found = Vec::new();
+    // A request would wait for the cache to appear.
+    if !client.knows((KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE).into(), ShardKind::Cache).await? {
+        return Ok(found);
+    }
+    let cache = client.cache((KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE))?;
+    let mut keys = cache.keys("");
+    while let Some(CacheKey { key, .. }) = keys.next().await? {
+        let Some((namespace, group)) = KafkaOffsets::parse_key(&key) else { continue };
+        let stored = cache.get(&key).await?.and_then(|entry| serde_json::from_slice(&entry.value).ok());
+        if let Some(offsets) = stored.and_then(|mut stored: KafkaOffsets| stored.streams.remove(&path)) {
+            found.push(BackupKafkaGroup {
+                namespace: namespace.to_owned(),
+                group: group.to_owned(),
+                offsets,
+            });
+        }
+    }
+    Ok(found)
+}
+
+/// Gives the restored stream the positions in the backup.
+pub fn restore(settings: &Settings, api: &Api, backup: &Backup, stream: &Stream) -> Outcome<Restored> {
+    let doing =
+        "the records are restored, but not all group positions (run the command again, or pass --no-groups)";
+    if backup.groups.is_empty() && backup.kafka_groups.is_empty() {
+        return Ok(Restored::default());
+    }
+    let source = stream.tier.as_ref().and_then(|tier| tier.restore.as_ref());
+    let ends = source.map_or(&[][..], |source| &source.ends);
+    let mut restored = Restored::default();
+    with_client(settings, async |client| restore_native(client, backup, stream, ends, &mut restored).await)
+        .map_err(|failure| failure.while_doing(doing))?;
+    if backup.kafka_groups.is_empty() {
+        return Ok(restored);
+    }
+    api.post_empty::<Value>(&["v1", "tenants", &stream.tenant_id, "kafka", "groups"])
+        .map_err(|failure| failure.while_doing(doing))?;
+    wait_until_known(settings, &format!("{KAFKA_NAMESPACE}/{KAFKA_GROUPS_CACHE}"));
+    with_client(settings, async |client| {
+        let cache = client.cache((KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE))?;
+        for BackupKafkaGroup { namespace, group, offsets } in &backup.kafka_groups {
+            // A group that logged in to the stream's namespace follows the stream.
+            let login = if *namespace == backup.stream.namespace { &stream.namespace } else { namespace };
+            let set = restore_kafka(&cache, &KafkaOffsets::key(login, group), stream, offsets, ends).await?;
+            restored.set += set;
+            restored.kept += offsets.offsets.len() - set;
+        }
+        Ok(())
+    })
+    .map_err(|failure| failure.while_doing(doing))?;
+    Ok(restored)
+}
+
+async fn restore_native(
+    client: &Client,
+    backup: &Backup,
+    stream: &Stream,
+    ends: &[u64],
+    restored: &mut Restored,
+) -> Outcome {
+    let log = client.log(stream.stream.as_str())?;
+    let stats = each_shard(0..stream.shards, async |shard| log.stats(shard).await).await;
+    let stats = stats.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let mut groups = BTreeMap::new();
+    for BackupGroup { group, .. } in &backup.groups {
+        if !groups.contains_key(group) {
+            groups.insert(group, client.group(stream.stream.as_str(), group)?);
+        }
+    }
+    let seeks = backup.groups.iter().filter_map(|BackupGroup { group, shard, position }| {
+        let (stats, end) = stats.get(*shard as usize).zip(ends.get(*shard as usize))?;
+        let offset = Offset(*position.min(end)).min(stats.tail).max(stats.start);
+        Some(groups[group].seek_to(*shard, SeekTo::Offset(offset), true))
+    });
+    let mut seeks = futures::stream::iter(seeks).buffer_unordered(SHARDS_AT_ONCE);
+    while let Some(position) = seeks.try_next().await? {
+        *if position.moved { &mut restored.set } else { &mut restored.kept } += 1;
+    }
+    Ok(())
+}
+
+/// Returns how many offsets it has added to the group at `key`.
+async fn restore_kafka(
+    cache: &Cache,
+    key: &str,
+    stream: &Stream,
+    saved: &KafkaStreamOffsets,
+    ends: &[u64],
+) -> Outcome<usize> {
+    let unreadable = |error: serde_json::Error| Failure::other(format!("the Kafka group `{key}`: {error}"));
+    for _ in 0..PUT_ATTEMPTS_MAX {
+        let entry = cache.get(key).await?;
+        let condition =
+            entry.as_ref().and_then(|entry| entry.version).map_or(Condition::Absent, Condition::Version);
+        let stored =
+            entry.map(|entry| serde_json::from_slice(&entry.value)).transpose().map_err(unreadable)?;
+        let mut stored: KafkaOffsets = stored.unwrap_or_default();
+        let own = stored.streams.entry(format!("{}/{}", stream.namespace, stream.stream)).or_default();
+        let added = merge(own, stream.incarnation, saved, ends);
+        let value = serde_json::to_vec(&stored).map_err(unreadable)?;
+        if added == 0 || cache.put_if(key, value, KAFKA_GROUP_TTL, condition).await?.applied {
+            if added > 0 && condition != Condition::Absent {
+                remark(&format!(
+                    "the Kafka group `{key}` already existed; if it is in use, it sees the restored offsets after \
+                     its next commit, or after 10 s without members"
+                ));
+            }
+            return Ok(added);
+        }
+    }
+    Err(Failure::new(Kind::Conflict, format!("the Kafka group `{key}` keeps changing; stop its members")))
+}
+
+/// Adds the saved offsets that this incarnation lacks, and returns their number.
+fn merge(own: &mut KafkaStreamOffsets, incarnation: u64, saved: &KafkaStreamOffsets, ends: &[u64]) -> usize {
+    if own.incarnation != incarnation {
+        *own = KafkaStreamOffsets { incarnation, ..KafkaStreamOffsets::default() };
+    }
+    let before = own.offsets.len();
+    for (shard, offset) in &saved.offsets {
+        if let Some(end) = ends.get(*shard as usize).filter(|_| !own.offsets.contains_key(shard)) {
+            own.offsets.insert(*shard, i64::try_from(*end).unwrap_or(i64::MAX).min(*offset));
+            own.metadata.extend(saved.metadata.get(shard).map(|text| (*shard, text.clone())));
+        }
+    }
+    own.offsets.len() - before
+}
+
+fn with_client<T>(settings: &Settings, requests: impl AsyncFnOnce(&Client) -> Outcome<T>) -> Outcome<T> {
+    on_runtime(async {
+        let client = connect(settings).await?;
+        let outcome = requests(&client).await;
+        client.close().await;
+        outcome
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_kafka_offsets_are_clamped_and_replace_only_those_of_another_incarnation() {
+        let offsets = |incarnation, offsets: &[(u32, i64)]| KafkaStreamOffsets {
+            incarnation,
+            offsets: offsets.iter().copied().collect(),
+            ..KafkaStreamOffsets::default()
+        };
+        let saved = offsets(1, &[(0, 5), (1, 90)]);
+        for (mut own, added, first) in [(offsets(2, &[(0, 7)]), 1, 7), (offsets(1, &[(0, 7)]), 2, 5)] {
+            assert_eq!(merge(&mut own, 2, &saved, &[10, 20]), added);
+            assert_eq!(own, offsets(2, &[(0, first), (1, 20)]));
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! `felix stream restore`: creates a stream from a backup, and waits while a broker copies it.
+//! Invariants: it replaces no stream and no group position, so running it again resumes it.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use felix_wire::control::{
+    BACKUP_FORMAT, Backup, KeyRouting, RestoreSource, StoreFailureKind, Stream, StreamCreate, StreamView,
+    Tier,
+};
+use indicatif::{HumanBytes, ProgressBar};
+use serde_json::json;
+
+use super::backup::{Backups, DEFAULT_NAME, Patience, find, progress_bar, total_bytes};
+use super::{ConsistencyArg, positions};
+use crate::cli::api::Api;
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::named::absent;
+use crate::cli::nouns::redundancy::Requested;
+use crate::cli::nouns::served::wait_until_served;
+use crate::cli::nouns::{Context, Format, OutputArgs, remark};
+use crate::cli::output::print_line;
+
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+/// How long a restore may show neither progress nor a problem.
+const STALL_MAX: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Debug, Args)]
+pub struct RestoreArgs {
+    /// Name of the stream that was backed up
+    stream: String,
+    /// Store that holds the backup [default: that stream's tier, else `default`]
+    #[arg(long)]
+    store: Option<String>,
+    /// Backup name from `felix stream backups` [default: `latest`, or the only one]
+    #[arg(long)]
+    name: Option<String>,
+    /// Namespace of the stream that was backed up [default: the current one]
+    #[arg(long, value_name = "NAMESPACE")]
+    from_namespace: Option<String>,
+    /// Name of the new stream [default: the same]
+    #[arg(long = "as", value_name = "NEW_NAME")]
+    new_name: Option<String>,
+    /// Store for the new stream's history [default: the backup's]
+    #[arg(long, value_name = "STORE")]
+    tier: Option<String>,
+    /// Region of the new stream [default: that of the backed-up stream]
+    #[arg(long)]
+    region: Option<String>,
+    /// Replicas of each shard [default: as for `stream create`]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Which replicas must store a record before it is acknowledged [default: as for `stream create`]
+    #[arg(long, value_enum)]
+    consistency: Option<ConsistencyArg>,
+    /// Do not restore the positions of consumer groups
+    #[arg(long)]
+    no_groups: bool,
+    #[command(flatten)]
+    patience: Patience,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+impl RestoreArgs {
+    /// # Errors
+    /// `Conflict` if another stream has the name, or the error of the control plane, the brokers or the store.
+    pub fn run(self, context: &Context, api: &Api) -> Outcome {
+        let (tenant, namespace) = (context.settings.tenant()?, context.settings.namespace());
+        let name = self.new_name.as_deref().unwrap_or(&self.stream);
+        let from = self.from_namespace.as_deref().unwrap_or(namespace);
+        let path = ["v1", "tenants", tenant, "namespaces", namespace, "streams", name];
+        let existing = find(api, &path)?;
+        let begun = existing.as_ref().map(|stream| self.resumed_source(stream, from)).transpose()?;
+        let store = begun.map(|source| &source.store).or(self.store.as_ref());
+        let backups = Backups::new(api, [tenant, from, &self.stream], store.map(String::as_str))?;
+        let listed = self.patience.retry(&ProgressBar::hidden(), || backups.list())?;
+        let wanted = begun.map(|source| &source.backup).or(self.name.as_ref());
+        let backup = self.choose(listed, wanted.map(String::as_str), &backups.store)?;
+        let stream = match existing {
+            Some(stream) => {
+                remark(&format!("resuming the restore of `{name}`"));
+                stream
+            }
+            None => self
+                .create(api, &path[..6], self.body(name, from, &backups.store, &backup))
+                .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?,
+        };
+        self.wait(api, &path, stream.incarnation, total_bytes(&backup)).map_err(|failure| {
+            let advice = format!("run the command again to resume, or abort with `felix stream rm {name}`");
+            Failure::new(failure.kind, format!("{failure}; {advice}"))
+        })?;
+        wait_until_served(&context.settings, name, stream.shards);
+        let restored = match self.no_groups {
+            true => positions::Restored::default(),
+            false => positions::restore(&context.settings, api, &backup, &stream)?,
+        };
+        if context.format == Format::Json {
+            let mut summary = backups.summary(&backup);
+            (summary["stream"], summary["source"]) = (json!(name), json!(format!("{from}/{}", self.stream)));
+            (summary["positions_set"], summary["positions_kept"]) =
+                (json!(restored.set), json!(restored.kept));
+            return Format::Json.one(&summary);
+        }
+        if restored.kept > 0 {
+            remark(&format!("{} group position(s) already existed and were kept", restored.kept));
+        }
+        print_line(&format!(
+            "restored `{name}` from `{}` in the store `{}`: {} shard(s), {}, {} group position(s)",
+            backup.name,
+            backups.store,
+            stream.shards,
+            HumanBytes(total_bytes(&backup)),
+            restored.set
+        ))
+    }
+
+    /// The source of an existing stream, if this command would have created that stream.
+    fn resumed_source<'a>(&self, existing: &'a Stream, from: &str) -> Outcome<&'a RestoreSource> {
+        let agrees = |flag: &Option<String>, value: &String| flag.as_ref().is_none_or(|flag| flag == value);
+        let tier = existing.tier.as_ref().filter(|tier| agrees(&self.tier, &tier.store));
+        let source = tier.and_then(|tier| tier.restore.as_ref()).filter(|source| {
+            (source.namespace == from && source.stream == self.stream)
+                && agrees(&self.store, &source.store)
+                && agrees(&self.name, &source.backup)
+        });
+        let message =
+            format!("the stream `{}` already exists; restore under another name with --as", existing.stream);
+        source.ok_or_else(|| Failure::new(Kind::Conflict, message))
+    }
+
+    fn choose(&self, mut listed: Vec<Backup>, wanted: Option<&str>, store: &str) -> Outcome<Backup> {
+        let named = listed.iter().position(|backup| backup.name == wanted.unwrap_or(DEFAULT_NAME));
+        if let Some(at) = named.or((wanted.is_none() && listed.len() == 1).then_some(0)) {
+            return match listed.swap_remove(at) {
+                backup if backup.format <= BACKUP_FORMAT => Ok(backup),
+                _ => Err(Failure::other("a newer release wrote this backup; upgrade felix")),
+            };
+        }
+        let names = Vec::from_iter(listed.iter().map(|backup| backup.name.as_str())).join(", ");
+        let (has, stream) = (format!("the store `{store}` has"), &self.stream);
+        Err(match wanted {
+            _ if listed.is_empty() => Failure::new(
+                Kind::NotFound,
+                format!("{has} no backup of `{stream}`; check --store and --from-namespace"),
+            ),
+            Some(name) => {
+                Failure::new(Kind::NotFound, format!("{has} no backup `{name}` of `{stream}`, only: {names}"))
+            }
+            None => Failure::usage(format!(
+                "{has} several backups of `{stream}`; choose one with --name: {names}"
+            )),
+        })
+    }
+
+    /// The new stream, apart from its redundancy.
+    fn body(&self, name: &str, from: &str, store: &str, backup: &Backup) -> StreamCreate {
+        let Stream { kind, shards, retention, consistency, delivery, routing, ref region, .. } =
+            backup.stream;
+        let restore = RestoreSource {
+            store: store.to_owned(),
+            namespace: from.to_owned(),
+            stream: self.stream.clone(),
+            backup: backup.name.clone(),
+            ends: backup.shards.iter().map(|shard| shard.end).collect(),
+        };
+        let store = self.tier.as_deref().unwrap_or(store).to_owned();
+        StreamCreate {
+            stream: name.to_owned(),
+            kind,
+            shards,
+            replication_factor: 1,
+            retention,
+            consistency,
+            delivery,
+            durable: true,
+            region: self.region.clone().or(region.clone()),
+            routing: routing.or(Some(KeyRouting::Modulo)),
+            tier: Some(Tier { store, restore: Some(restore), ..Tier::default() }),
+        }
+    }
+
+    fn create(&self, api: &Api, streams: &[&str], body: StreamCreate) -> Outcome<Stream> {
+        let (replication_factor, consistency) = (self.replication_factor, self.consistency.map(Into::into));
+        let create = |replication_factor, consistency| {
+            api.post(streams, &StreamCreate { replication_factor, consistency, ..body.clone() })
+        };
+        Ok(Requested { replication_factor, consistency, durable: true }.create(api, create)?.document)
+    }
+
+    /// Waits until a broker has copied and verified the records.
+    fn wait(&self, api: &Api, path: &[&str], incarnation: u64, bytes: u64) -> Outcome {
+        let bar = progress_bar(bytes, "{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
+        let (mut copied, mut advanced_at) = (None, Instant::now());
+        loop {
+            let view = self.patience.retry(&bar, || {
+                let view: StreamView = api.get(path)?;
+                match view.tier_problem.clone().filter(|_| view.stream.is_restoring()) {
+                    // A restore that advances is past the problem.
+                    Some(problem) if problem.is_retryable() && view.restored_bytes > copied => Ok(view),
+                    Some(problem) => Err(Failure::new(kind_of(problem.kind), problem.message)),
+                    None => Ok(view),
+                }
+            })?;
+            if view.stream.incarnation != incarnation {
+                return Err(Failure::new(Kind::Conflict, "the stream was deleted and recreated"));
+            }
+            if !view.stream.is_restoring() {
+                return Ok(());
+            }
+            if view.restored_bytes != copied {
+                (copied, advanced_at) = (view.restored_bytes, Instant::now());
+                bar.set_position(copied.unwrap_or(0));
+            } else if advanced_at.elapsed() > STALL_MAX.max(self.patience.retry_for) {
+                return Err(Failure::new(
+                    Kind::Unreachable,
+                    "the restore is not advancing; see `felix cluster health`",
+                ));
+            }
+            std::thread::sleep(POLL_PAUSE);
+        }
+    }
+}
+
+fn kind_of(problem: StoreFailureKind) -> Kind {
+    match problem {
+        StoreFailureKind::NotFound => Kind::NotFound,
+        StoreFailureKind::Damaged | StoreFailureKind::Conflict => Kind::Conflict,
+        StoreFailureKind::Unavailable => Kind::Unreachable,
+    }
+}
