@@ -11,6 +11,7 @@ pub const ORPHANS_MAX: usize = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "most definitions are streams")]
 pub enum Definition {
     Stream(Stream),
     Cache(Cache),
