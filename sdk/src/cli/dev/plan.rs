@@ -90,6 +90,12 @@ pub struct DevArgs {
     /// Keep streams and caches in memory only; durable streams are rejected
     #[arg(long, conflicts_with = "demo")]
     memory: bool,
+    /// Offload every durable stream to this directory, the store `default`
+    #[arg(long, value_name = "DIR", conflicts_with = "memory")]
+    offload_dir: Option<String>,
+    /// File that defines the brokers' object stores
+    #[arg(long, value_name = "FILE", conflicts_with = "memory")]
+    offload_stores: Option<String>,
     /// After the catalog was lost: rebuild it from the broker's logs. The failed start prints the id
     #[arg(long, value_name = "ID")]
     adopt_cluster: Option<String>,
@@ -167,6 +173,11 @@ impl Plan {
             broker_settings.extend(divided.then(|| ("pin".to_owned(), "false".to_owned())));
         }
         broker_settings.extend(args.set);
+        for (key, path) in [("offload_dir", args.offload_dir), ("offload_stores", args.offload_stores)] {
+            if let Some(path) = path {
+                broker_settings.insert(key.to_owned(), absolute(path.into())?.display().to_string());
+            }
+        }
         broker_settings.extend(args.adopt_cluster.map(|id| (ADOPT_SETTING.to_owned(), id)));
         broker_settings.extend(args.accept_lost_volume.map(|id| ("accept_lost_volume".to_owned(), id)));
         let millis = |key: &str| match broker_settings
