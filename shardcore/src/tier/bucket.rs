@@ -5,6 +5,7 @@
 use std::cell::Cell;
 use std::fmt::Display;
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -211,7 +212,10 @@ impl Bucket {
     async fn open_directory(&self) -> Result<Arc<dyn ObjectStore>> {
         let root = self.directory.clone().unwrap_or_default();
         let open = move || {
-            std::fs::create_dir_all(&root)
+            std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&root)
                 .map_err(|error| format!("cannot create the directory: {error}"))?;
             LocalFileSystem::new_with_prefix(root).map_err(|error| error.to_string())
         };

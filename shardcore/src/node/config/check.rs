@@ -30,8 +30,8 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
 const SLOT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// Two of the largest batches, to what a core can use.
 const LOG_MEMORY: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 30;
-/// From the largest object up.
-const OFFLOAD_CACHE: std::ops::RangeInclusive<u64> = 32 << 20..=64 << 30;
+/// From two objects up.
+const OFFLOAD_CACHE: std::ops::RangeInclusive<u64> = 8 << 20..=64 << 30;
 /// Longest time any setting may name, in milliseconds: one day.
 const TIME_MS_MAX: u64 = 86_400_000;
 
