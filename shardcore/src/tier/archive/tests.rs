@@ -1,1 +1,329 @@
+use std::collections::BTreeSet;
 
+use felix_logstore::record::BatchKind;
+use felix_runtime::sim::SimRng;
+use felix_wire::control::{Retention, StoreInfo};
+use felix_wire::id::Offset;
+use object_store::memory::InMemory;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
+use tokio::task::LocalSet;
+use tokio::time::timeout;
+
+use super::*;
+use crate::projection::commit::record::{CommitRecord, StateChange};
+use crate::projection::commit::{Found, StateCore};
+use crate::projection::test_log::TestLog;
+use crate::store::history::Filter;
+use crate::tier::config::{Backend, StoreConfig};
+
+/// Each operation of the test store takes at least this long, so a timeout interrupts a writer between any two.
+const OP: Duration = Duration::from_millis(1);
+
+struct World {
+    bucket: Rc<Bucket>,
+    log: TestLog,
+}
+
+impl World {
+    /// Batch `n` has three records of the time `time(n)`.
+    async fn new(batches: u64, time: impl Fn(u64) -> u64) -> World {
+        let config = ThrottleConfig {
+            wait_put_per_call: OP,
+            wait_get_per_call: 5 * OP,
+            wait_list_per_call: OP,
+            wait_delete_per_call: OP,
+            ..ThrottleConfig::default()
+        };
+        let mut world = World::over(Backend::Client(Arc::new(ThrottledStore::new(InMemory::new(), config))));
+        for n in 0..batches {
+            world.log.append(&[0, 1, 2].map(|i| format!("{:0400}", 3 * n + i).into_bytes()), time(n));
+        }
+        Archive::create(&world.bucket, &Path::from("0"), "id").await.unwrap();
+        world.open().await.trim(0).await.unwrap();
+        world
+    }
+
+    fn over(backend: Backend) -> World {
+        let info = StoreInfo { name: "s".into(), region: "r".into(), location: "here".into() };
+        World { bucket: Rc::new(Bucket::new(StoreConfig { info, backend })), log: TestLog::default() }
+    }
+
+    /// As a new process would.
+    async fn open(&self) -> Rc<Archive> {
+        Archive::open(&self.bucket, &Rc::new(Cache::new(1 << 20)), Path::from("0")).await.unwrap().unwrap()
+    }
+
+    fn source(&self) -> impl Source {
+        async |offsets: Range<u64>| Ok(self.log.page(Offset(offsets.start), 2).unwrap().0)
+    }
+
+    async fn uploaded(&self) -> Rc<Archive> {
+        let archive = self.open().await;
+        archive.append(&self.source(), self.log.end.0).await.unwrap();
+        archive
+    }
+
+    async fn objects(&self) -> BTreeSet<String> {
+        self.bucket.list(&Path::from("0/data"), "").await.unwrap().into_iter().collect()
+    }
+
+    /// A new reader gets each record from the start to the end once.
+    async fn assert_readable(&self) -> Rc<Archive> {
+        let archive = self.open().await;
+        let Manifest { start, end, .. } = *archive.manifest();
+        let mut at = start;
+        while at < end {
+            let from = at;
+            for record in
+                archive.read(at..end, 20_000, Filter::All).await.unwrap().iter().flat_map(Batch::records)
+            {
+                if record.offset.0 >= from {
+                    assert_eq!((record.offset.0, Some(record.payload)), (at, self.log.record(Offset(at))));
+                    at += 1;
+                }
+            }
+        }
+        assert_eq!(archive.manifest().summary().records, end - start);
+        archive
+    }
+}
+
+fn run(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    LocalSet::new().block_on(&runtime.unwrap(), test);
+}
+
+#[test]
+fn two_writers_that_are_killed_at_random_lose_nothing_and_leave_nothing_behind() {
+    for seed in 0..60 {
+        run(async {
+            let (world, rng) = (World::new(200, |n| n).await, RefCell::new(SimRng::new(seed)));
+            let below = |n: u64| rng.borrow_mut().next_u64() % n;
+            let (acked_end, acked_start) = (Cell::new(0), Cell::new(0));
+            let writer = async || {
+                let mut archive = world.open().await;
+                for _ in 0..12 {
+                    let Manifest { start, end, .. } = *archive.manifest();
+                    let step = async {
+                        match below(4) {
+                            0 => archive.trim(start + below(end - start + 1) / 2).await?,
+                            1 => archive.clean().await?,
+                            _ => archive.append(&world.source(), (end + 3 * below(30)).min(570)).await?,
+                        }
+                        acked_end.set(acked_end.get().max(archive.manifest().end));
+                        acked_start.set(acked_start.get().max(archive.manifest().start));
+                        Ok::<(), Error>(())
+                    };
+                    if timeout(OP * below(80) as u32, step).await.is_err() {
+                        let reopened = Archive::open(&world.bucket, &archive.cache, Path::from("0")).await;
+                        archive = reopened.ok().flatten().unwrap_or(archive);
+                    }
+                }
+            };
+            tokio::join!(writer(), writer());
+            let found = world.assert_readable().await.manifest();
+            assert!(found.end >= acked_end.get() && found.start >= acked_start.get(), "seed {seed}");
+
+            let archive = world.uploaded().await;
+            archive.clean().await.unwrap();
+            world.assert_readable().await;
+            archive.trim(600).await.unwrap();
+            archive.clean().await.unwrap();
+            // A writer that has been overtaken may still upload what its successor has already swept.
+            let late = |name: &String| number_of(name).unwrap() <= found.swept;
+            let left: Vec<_> = world.objects().await.into_iter().filter(|name| !late(name)).collect();
+            assert!(left.is_empty(), "seed {seed}: {left:?}");
+        });
+    }
+}
+
+#[test]
+fn a_deposed_writer_cannot_commit_a_version_that_was_already_deleted() {
+    run(async {
+        let world = World::new(40, |n| n).await;
+        let (deposed, leader) = (world.open().await, world.open().await);
+        for until in [30, 60, 90, 120] {
+            leader.append(&world.source(), until).await.unwrap();
+        }
+        assert_eq!(deposed.append(&world.source(), 15).await, Err(Error::Overtaken));
+        assert_eq!(deposed.manifest(), world.assert_readable().await.manifest());
+    });
+}
+
+#[test]
+fn a_manifest_stays_small_and_retention_drops_whole_objects() {
+    run(async {
+        let world = World::new(400, |n| 1_000 * n).await;
+        let archive = world.uploaded().await;
+        assert!(world.objects().await.len() > 100 && archive.manifest().extents.len() <= 9);
+        let object_bytes = world.log.bytes() / 100;
+        let by_size = Retention { max_size_bytes: Some(10 * object_bytes), max_age_seconds: None };
+        let by_age = Retention { max_size_bytes: None, max_age_seconds: Some(100) };
+        assert_eq!(archive.retention_start(Retention::default(), 0, u64::MAX).await, Ok(0));
+        assert_eq!(archive.retention_start(by_size, 0, 0).await, Ok(1_080));
+        assert_eq!(archive.retention_start(by_size, 5 * object_bytes, 0).await, Ok(1_140));
+        assert_eq!(archive.retention_start(by_age, 0, 302_000).await, Ok(600));
+
+        let reader = world.open().await;
+        archive.trim(601).await.unwrap();
+        archive.clean().await.unwrap();
+        assert_eq!(world.assert_readable().await.manifest().start, 601);
+        assert_eq!(reader.read(0..9, 1, Filter::All).await, Err(Error::TooOld(601)));
+    });
+}
+
+#[test]
+fn a_missing_or_corrupt_object_is_damage_and_a_missing_manifest_an_outage() {
+    run(async {
+        let world = World::new(64, |n| n).await;
+        world.uploaded().await;
+        let read = async |from| world.open().await.read(from..192, 1, Filter::All).await;
+        for name in world.objects().await {
+            let (path, last) = (Path::from("0/data").join(&*name), number_of(&name).unwrap() - 1);
+            let sound = world.bucket.get(&path).await.unwrap().unwrap();
+            let mut flipped = sound.to_vec();
+            flipped[sound.len() / 2] ^= 1;
+            for bytes in [Some(flipped.into()), Some(sound.slice(..100)), None] {
+                world.bucket.delete(vec![path.clone()]).await.unwrap();
+                if let Some(bytes) = bytes {
+                    world.bucket.put(&path, bytes, PutMode::Create).await.unwrap();
+                }
+                let result = read(last).await;
+                assert!(
+                    matches!(&result, Err(Error::Damaged { offsets, why }) if offsets.contains(&last) && why.contains(&name))
+                );
+            }
+            world.bucket.put(&path, sound, PutMode::Create).await.unwrap();
+        }
+        let archive = world.assert_readable().await;
+        let reader = world.open().await;
+        world.bucket.delete_all(&Path::from("0")).await.unwrap();
+        assert!(matches!(reader.read(0..3, 1, Filter::All).await, Err(Error::Unavailable(_))));
+        assert!(matches!(archive.trim(3).await, Err(Error::Unavailable(_))));
+        assert!(world.bucket.list(&Path::from("0"), "").await.unwrap().is_empty());
+    });
+}
+
+#[test]
+fn an_object_that_reads_back_differently_is_not_committed() {
+    run(async {
+        let world = World::new(4, |n| n).await;
+        let (archive, source) = (world.open().await, world.source());
+        let lose_upload = async {
+            while world.objects().await.is_empty() {}
+            world.bucket.delete_all(&Path::from("0/data")).await.unwrap();
+        };
+        let (result, ()) = tokio::join!(archive.append(&source, 12), lose_upload);
+        assert!(matches!(result, Err(Error::Unavailable(why)) if why.contains("reads back differently")));
+        assert_eq!(world.open().await.manifest().end, 0);
+    });
+}
+
+#[test]
+fn searches_by_time_agree_with_a_scan() {
+    run(async {
+        let time = |n: u64| 1 + n * 37 % 101;
+        let world = World::new(100, time).await;
+        let archive = world.uploaded().await;
+        for (from, at_ms) in
+            [0, 100, 200].into_iter().flat_map(|from| (0..104).step_by(3).map(move |at| (from, at)))
+        {
+            let expected = (from / 3..100).find(|n| time(*n) >= at_ms).map(|n| 3 * n);
+            for filter in [Filter::AppendedSince(at_ms), Filter::EventSince(at_ms)] {
+                let found = archive.read(from..300, 1, filter).await.unwrap();
+                assert_eq!(found.first().map(|batch| batch.head().base.0), expected, "{from} {filter:?}");
+            }
+        }
+        let newest = archive.read(0..300, 1, Filter::NewestEventSince(0)).await.unwrap();
+        assert_eq!(newest[0].head().timestamp_ms, 101);
+    });
+}
+
+#[test]
+fn a_shard_that_reused_offsets_does_not_continue_the_archive() {
+    run(async {
+        let (world, other) = (World::new(10, |n| n).await, World::new(20, |n| n + 1).await);
+        let archive = world.uploaded().await;
+        assert_eq!(archive.is_continued_by(&world.source(), 0..30).await, Ok(true));
+        assert_eq!(archive.is_continued_by(&world.source(), 0..27).await, Ok(false));
+        assert_eq!(archive.is_continued_by(&other.source(), 0..60).await, Ok(false));
+
+        archive.append_hole(45, 1).await.unwrap();
+        archive.append(&other.source(), 60).await.unwrap();
+        assert!(
+            matches!(archive.read(30..60, 1, Filter::All).await, Err(Error::Damaged { offsets, .. }) if offsets == (30..45))
+        );
+        assert_eq!(archive.read(45..60, 1, Filter::All).await.unwrap()[0].head().base.0, 45);
+    });
+}
+
+fn commit(log: &mut TestLog, key: &[u8]) -> Offset {
+    let record = CommitRecord { event: b"event", changes: vec![StateChange::Put { key, value: b"value" }] };
+    log.append_as(BatchKind::Commit, &[record.encode(1 << 20).unwrap().to_vec()], 1, None)
+}
+
+async fn version_of(archive: &Archive, key: &[u8]) -> Option<Offset> {
+    let snapshot = archive.state().await.unwrap().unwrap();
+    let mut state = StateCore::decode(&snapshot.body, 0, Offset(0)..snapshot.end).unwrap();
+    if let Found::InLog { version, .. } = state.get(key) { Some(version) } else { None }
+}
+
+#[test]
+fn commit_state_comes_from_its_snapshot_or_else_from_a_replay() {
+    run(async {
+        let mut world = World::new(8, |n| n).await;
+        let first = commit(&mut world.log, b"first");
+        assert_eq!(version_of(&*world.uploaded().await, b"first").await, Some(first));
+        let second = commit(&mut world.log, b"second");
+        assert_eq!(version_of(&*world.uploaded().await, b"second").await, Some(second));
+
+        let before = world.bucket.read_bytes.get();
+        assert_eq!(version_of(&*world.open().await, b"first").await, Some(first));
+        assert!(
+            world.bucket.read_bytes.get() - before < 2_000,
+            "only the manifest and the snapshot are read"
+        );
+
+        let [name] = &world.bucket.list(&Path::from("0/state"), "").await.unwrap()[..] else {
+            panic!("one snapshot")
+        };
+        world
+            .bucket
+            .put(&Path::from("0/state").join(&**name), "bad".into(), PutMode::Overwrite)
+            .await
+            .unwrap();
+        let archive = world.open().await;
+        assert_eq!(version_of(&archive, b"first").await, Some(first));
+        archive.trim(second.0).await.unwrap();
+        assert_eq!(version_of(&archive, b"first").await, None);
+    });
+}
+
+/// `FELIX_WRITE_GOLDEN=1` writes the sample, which is only right for a new format.
+#[test]
+fn the_golden_archive_is_read_whole() {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/archive");
+    let mut world = World::over(Backend::Directory(root));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    LocalSet::new().block_on(&runtime, async {
+        let key = commit(&mut world.log, b"felix");
+        (1..6)
+            .for_each(|n| _ = world.log.append(&[format!("record {n}").into_bytes()], 1_700_000_000_000 + n));
+        if std::env::var_os("FELIX_WRITE_GOLDEN").is_some() {
+            Archive::create(&world.bucket, &Path::from("0"), "c1-7").await.unwrap();
+            let archive = world.open().await;
+            for until in 1..=6 {
+                let source =
+                    async |offsets: Range<u64>| Ok(world.log.page(Offset(offsets.start), 1).unwrap().0);
+                archive.append(&source, until).await.unwrap();
+            }
+            archive.state().await.unwrap();
+        }
+        let archive = world.assert_readable().await;
+        assert_eq!((archive.manifest().end, archive.manifest().extents[0].level), (6, 1));
+        assert_eq!(archive.is_continued_by(&world.source(), 0..6).await, Ok(true));
+        assert_eq!((version_of(&archive, b"felix").await, world.bucket.errors.get()), (Some(key), 0));
+        let stored = world.bucket.get(&manifest_path(&archive.dir, 6)).await.unwrap();
+        assert_eq!(stored, Some(to_document(&*archive.manifest())));
+    });
+}
