@@ -37,7 +37,7 @@ FELIX_KILLS ?= 30
 # The Python tests that run a second time, against three brokers.
 CLUSTER_PYTHON ?= (test_publish or test_cache or test_groups or test_commits) and not (async or kills)
 # The longest tests of the benchmark tool. Each needs the machine to itself, so only `make test-long` runs them.
-LONG_RUST ?= test(/rows_of_the_table_are_measured|agents_load_a_broker_that|two_agents_load_one|a_small_cluster_is_measured|a_cache_of_many_keys_is_served|the_kafka_listener_is_compared/)
+LONG_RUST ?= test(/three_brokers_take_direct|a_sweep_plots|a_history_case_reads|a_shards_case_has|requests_of_a_broker_and_of_a_sink|a_drift_is_told|rows_of_the_table_are_measured|agents_load_a_broker_that|two_agents_load_one|a_small_cluster_is_measured|a_cache_of_many_keys_is_served|the_kafka_listener_is_compared/)
 test-slow:
 	.ci/tools
 	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default() and not $(LONG_RUST)'
