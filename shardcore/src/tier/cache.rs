@@ -1,18 +1,24 @@
 //! The objects that were read last, checked and decoded. Scope: per process, on the tier thread.
-//! Invariants: concurrent readers of an object share one download; failures are not kept.
+//! Invariants: concurrent readers of an object share one download; failures are not kept; read-ahead never evicts what
+//! a reader still needs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use felix_logstore::record::Batch;
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
+use super::archive::OBJECT_BYTES;
 use super::error::Result;
 use super::manifest::Extent;
 
 /// The least that an entry counts, which bounds their number.
-const ENTRY_BYTES_MIN: u64 = 64 << 10;
+const ENTRY_BYTES_MIN: u64 = OBJECT_BYTES as u64 / 64;
+/// A reader that pauses for longer is assumed to have left.
+const NEEDED_FOR: Duration = Duration::from_secs(10);
 
 /// The contents of an object. One of the two is empty.
 #[derive(Debug, Default)]
@@ -26,11 +32,19 @@ struct Entry {
     object: OnceCell<Result<Rc<Object>>>,
     used: Cell<u64>,
     bytes: Cell<u64>,
+    /// `None` once a reader has reached its end.
+    needed_until: Cell<Option<Instant>>,
+}
+
+impl Entry {
+    fn is_needed(&self, now: Instant) -> bool {
+        self.needed_until.get().is_some_and(|until| now < until)
+    }
 }
 
 /// See the module.
 pub struct Cache {
-    pub bytes_max: u64,
+    bytes_max: u64,
     /// By the name of the object, which is random.
     entries: RefCell<HashMap<String, Rc<Entry>>>,
     uses: Cell<u64>,
@@ -50,10 +64,25 @@ impl Cache {
         self.entries.borrow().contains_key(name)
     }
 
+    /// Whether another object would fit into half of the cache, together with those that readers still need.
+    pub fn has_room_ahead(&self) -> bool {
+        let (entries, now) = (self.entries.borrow(), Instant::now());
+        let needed = entries.values().filter(|entry| entry.is_needed(now));
+        let bytes = needed
+            .map(|entry| if entry.object.initialized() { entry.bytes.get() } else { OBJECT_BYTES as u64 });
+        bytes.sum::<u64>() + OBJECT_BYTES as u64 <= self.bytes_max / 2
+    }
+
+    /// A reader has passed the object, which may now be evicted before the others.
+    pub fn passed(&self, name: &str) {
+        self.entries.borrow().get(name).inspect(|entry| entry.needed_until.set(None));
+    }
+
     pub async fn get(&self, name: &str, load: impl Future<Output = Result<Object>>) -> Result<Rc<Object>> {
         let entry = Rc::clone(self.entries.borrow_mut().entry(name.to_owned()).or_default());
         self.uses.update(|uses| uses + 1);
         entry.used.set(self.uses.get());
+        entry.needed_until.set(Some(Instant::now() + NEEDED_FOR));
         let result = entry.object.get_or_init(|| async { load.await.map(Rc::new) }).await.clone();
         match &result {
             Ok(object) if entry.bytes.get() == 0 => {
@@ -69,7 +98,7 @@ impl Cache {
     }
 
     fn evict(&self) {
-        let mut bytes = self.bytes();
+        let (mut bytes, now) = (self.bytes(), Instant::now());
         let mut entries = self.entries.borrow_mut();
         // A download whose readers have all given up leaves an empty entry.
         entries.retain(|_, entry| entry.bytes.get() > 0 || Rc::strong_count(entry) > 1);
@@ -77,7 +106,7 @@ impl Cache {
             && let Some((name, oldest)) = entries
                 .iter()
                 .filter(|(_, entry)| entry.bytes.get() > 0)
-                .min_by_key(|(_, entry)| entry.used.get())
+                .min_by_key(|(_, entry)| (entry.is_needed(now), entry.used.get()))
         {
             bytes -= oldest.bytes.get();
             let name = name.clone();

@@ -15,10 +15,10 @@ use crate::tier::cache::Object;
 use crate::tier::error::{Error, Result};
 use crate::tier::manifest::{Extent, Manifest, has_records};
 
-/// Objects that are downloaded ahead of a sequential reader, if the cache has room for eight such readers.
+/// Objects that are downloaded ahead of a sequential reader.
 const READ_AHEAD_MAX: u64 = 4;
 /// A smaller read is a lookup.
-const SEQUENTIAL_BYTES: usize = 16 << 10;
+pub(super) const SEQUENTIAL_BYTES: usize = OBJECT_BYTES / 256;
 
 /// Selects extents. It is called in offset order, on an index before its entries, and must select an index if it would
 /// select one of the entries.
@@ -68,23 +68,30 @@ impl Archive {
             }
             page.push(batch.clone());
         }
+        if first + page.len() == object.batches.len() {
+            self.cache.passed(&extent.name);
+        }
         Ok(page)
     }
 
     async fn read_ahead(self: &Rc<Self>, manifest: &Manifest, mut offsets: Range<u64>) {
-        for _ in 0..READ_AHEAD_MAX.min(self.cache.bytes_max / (16 * OBJECT_BYTES as u64)) {
+        for _ in 0..READ_AHEAD_MAX {
             let Ok(Some(extent)) = self.find(&manifest.extents, offsets.start, &mut |_| true).await else {
                 return;
             };
-            // Readers that are waiting come first.
-            if offsets.is_empty() || self.bucket.downloads.available_permits() <= 1 {
+            if offsets.is_empty() {
                 return;
             }
             offsets.start = extent.end;
-            if !self.cache.contains(&extent.name) {
+            if self.cache.contains(&extent.name) {
+                continue;
+            }
+            // One object per read, which is in the cache before the next read decides. Waiting readers come first.
+            if self.bucket.downloads.available_permits() > 1 && self.cache.has_room_ahead() {
                 let archive = Rc::clone(self);
                 tokio::task::spawn_local(async move { archive.load(&extent).await.is_ok() });
             }
+            return;
         }
     }
 

@@ -9,6 +9,7 @@ use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use tokio::task::LocalSet;
 use tokio::time::timeout;
 
+use super::read::SEQUENTIAL_BYTES;
 use super::*;
 use crate::projection::commit::record::{CommitRecord, StateChange};
 use crate::projection::commit::{Found, StateCore};
@@ -325,5 +326,25 @@ fn the_golden_archive_is_read_whole() {
         assert_eq!((version_of(&archive, b"felix").await, world.bucket.errors.get()), (Some(key), 0));
         let stored = world.bucket.get(&manifest_path(&archive.dir, 6)).await.unwrap();
         assert_eq!(stored, Some(to_document(&*archive.manifest())));
+    });
+}
+
+#[test]
+fn many_readers_download_each_object_once() {
+    run(async {
+        let world = World::new(1_600, |n| n).await;
+        world.uploaded().await;
+        let cache = Rc::new(Cache::new(64 * OBJECT_BYTES as u64));
+        let archive = Archive::open(&world.bucket, &cache, Path::from("0")).await.unwrap().unwrap();
+        let before = world.bucket.read_bytes.get();
+        for step in 0..100 {
+            for from in (0..16).map(|reader| 300 * reader + 3 * step) {
+                let page = archive.read(from..(from / 300 + 1) * 300, SEQUENTIAL_BYTES, Filter::All).await;
+                assert_eq!(page.unwrap()[0].head().base.0, from);
+            }
+            assert!(cache.bytes() <= 64 * OBJECT_BYTES as u64);
+        }
+        let ratio = (world.bucket.read_bytes.get() - before) as f64 / world.log.bytes() as f64;
+        assert!(ratio < 1.3, "{ratio}");
     });
 }
