@@ -23,17 +23,25 @@ const SHARDS_AT_ONCE: usize = 4;
 /// An upload of a deleted stream may still arrive, so its directory must stay empty for this long.
 const DELETE_SETTLE: Duration = Duration::from_secs(3);
 
-/// The work that the leader of a stream's shard 0 does for the stream.
+/// The work on a stream's directory.
 pub struct Setup {
     pub route: Arc<TierRoute>,
+    /// The broker leads shard 0. Any other only checks that it can see the directory.
+    pub leads: bool,
     pub done: Cell<bool>,
     pub copied_bytes: Cell<u64>,
     pub failure: RefCell<Option<Error>>,
 }
 
 impl Setup {
-    pub fn new(route: Arc<TierRoute>) -> Setup {
-        Setup { route, done: Cell::new(false), copied_bytes: Cell::new(0), failure: RefCell::default() }
+    pub fn new(route: Arc<TierRoute>, leads: bool) -> Setup {
+        Setup {
+            route,
+            leads,
+            done: Cell::new(false),
+            copied_bytes: Cell::new(0),
+            failure: RefCell::default(),
+        }
     }
 
     /// Ends when the store has the stream's current definition.
@@ -73,7 +81,7 @@ impl Setup {
             failpoint::hit("tier.prepared");
         }
         let path = dir.join(layout::STREAM_FILE);
-        if bucket.get_document::<Stream>(&path).await.ok().flatten().as_ref() != Some(stream) {
+        if self.leads && bucket.get_document::<Stream>(&path).await.ok().flatten().as_ref() != Some(stream) {
             bucket.put_verified(&path, to_document(stream)).await?;
         }
         Ok(())

@@ -133,19 +133,24 @@ impl Supervisor {
         }
     }
 
-    /// The leader of a stream's shard 0 looks after its directory.
+    /// The leader of a stream's shard 0 looks after its directory. Every broker also checks one stream in each store, so that a
+    /// directory that is not shared shows before a failover needs it.
     fn follow_routes(&mut self) {
-        let routes = Arc::clone(&self.tier.routes.borrow());
-        let leads = |uid| {
-            routes.route(uid).is_some_and(|route| matches!(route.owners.first(), Some(Owner::Here { .. })))
-        };
-        self.streams
-            .retain(|uid, setup| leads(*uid) && routes.cluster.tiers.get(uid) == Some(&setup.state.route));
-        for (uid, route) in routes.cluster.tiers.iter().filter(|(uid, _)| leads(**uid)) {
-            let tier = Rc::clone(&self.tier);
-            self.streams
-                .entry(*uid)
-                .or_insert_with(|| Running::start(Setup::new(Arc::clone(route)), |own| own.run(tier)));
+        let (routes, mut checked) = (Arc::clone(&self.tier.routes.borrow()), BTreeSet::new());
+        let mut before = std::mem::take(&mut self.streams);
+        for (uid, route) in &routes.cluster.tiers {
+            let leads = routes
+                .route(*uid)
+                .is_some_and(|route| matches!(route.owners.first(), Some(Owner::Here { .. })));
+            let store = &route.tier.store;
+            if route.is_ready() && self.tier.buckets.contains_key(store) && checked.insert(store) || leads {
+                let kept =
+                    before.remove(uid).filter(|own| own.state.route == *route && own.state.leads == leads);
+                let start = || {
+                    Running::start(Setup::new(Arc::clone(route), leads), |own| own.run(Rc::clone(&self.tier)))
+                };
+                self.streams.insert(*uid, kept.unwrap_or_else(start));
+            }
         }
         self.tier.changed.notify_one();
     }
