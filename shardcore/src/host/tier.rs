@@ -64,7 +64,9 @@ pub struct Status {
     pub upload_to: Offset,
     pub trim_to: Offset,
     pub local_bytes: u64,
+    /// The local bytes from `lag_from` on.
     pub lag_bytes: u64,
+    pub lag_from: Offset,
     /// The time of the last retention check. A step of the clock never moves it forward.
     pub retention_ms: u64,
 }
@@ -237,6 +239,7 @@ impl Host {
             trim_to: history.trim_to.min(safe),
             local_bytes: log.disk_bytes(),
             lag_bytes: store.upload_lag_bytes(at)?,
+            lag_from: uploaded,
             retention_ms: if route.tier.retention.max_age_seconds.is_some() {
                 shared.retention_ms
             } else {

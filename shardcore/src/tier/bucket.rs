@@ -28,6 +28,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// Objects in memory on their way to and from one store.
 const UPLOADS_MAX: usize = 4;
 const DOWNLOADS_MAX: usize = 8;
+/// Operations in flight, each of which may take a descriptor. Every shard loads its manifest when a broker starts.
+const OPERATIONS_MAX: usize = 24;
 /// Larger than anything that a broker writes.
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
 /// Objects deleted under one deadline.
@@ -42,6 +44,7 @@ pub struct Bucket {
     client: OnceCell<Arc<dyn ObjectStore>>,
     pub uploads: Arc<Semaphore>,
     pub downloads: Semaphore,
+    operations: Semaphore,
     pub written_bytes: Cell<u64>,
     pub read_bytes: Cell<u64>,
     pub errors: Cell<u64>,
@@ -59,6 +62,7 @@ impl Bucket {
             client: OnceCell::new_with(client),
             uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
             downloads: Semaphore::new(DOWNLOADS_MAX),
+            operations: Semaphore::new(OPERATIONS_MAX),
             written_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
             errors: Cell::new(0),
@@ -196,6 +200,7 @@ impl Bucket {
     }
 
     async fn run<T>(&self, call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>) -> Result<T> {
+        let _permit = self.operations.acquire().await;
         let work = async {
             let client = self.client.get_or_try_init(|| self.open_directory()).await?;
             call(&**client).await.map_err(|error| match error {

@@ -44,6 +44,7 @@ pub struct Offload {
     failure: RefCell<Option<Error>>,
     /// The last read that failed, with its offset.
     read_failure: RefCell<Option<(u64, Error)>>,
+    probe_due: Cell<bool>,
 }
 
 /// What the worker remembers between rounds.
@@ -65,6 +66,7 @@ impl Offload {
             behind: Cell::new(None),
             failure: RefCell::default(),
             read_failure: RefCell::default(),
+            probe_due: Cell::new(false),
         }
     }
 
@@ -138,8 +140,9 @@ impl Offload {
         let Some(archive) = archive.filter(|_| route.is_ready() && !status.blank) else { return Ok(false) };
         let manifest = archive.manifest();
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
-        let start =
-            archive.retention_start(route.tier.retention, status.lag_bytes, status.retention_ms).await;
+        // Right after an upload, the status still counts the uploaded bytes as lag.
+        let lag_bytes = if status.lag_from.0 == manifest.end { status.lag_bytes } else { 0 };
+        let start = archive.retention_start(route.tier.retention, lag_bytes, status.retention_ms).await;
         let wanted = status.trim_to.0.max(*start.as_ref().unwrap_or(&0));
         if manifest.version == 0 {
             archive.trim(status.local_start.0).await?;
@@ -205,7 +208,9 @@ impl Offload {
 
     /// Repeats the read that failed last, so that the problem is reported for as long as it lasts.
     async fn probe(&self, archive: &Rc<Archive>) {
-        let Some((from, _)) = self.read_failure.borrow().clone() else { return };
+        let Some((from, _)) = self.read_failure.borrow().clone().filter(|_| self.probe_due.take()) else {
+            return;
+        };
         let result = archive.read(from..from + 1, 1, Filter::All).await;
         self.read_failure.replace(
             result.err().filter(|error| !matches!(error, Error::TooOld(_))).map(|error| (from, error)),
@@ -257,6 +262,7 @@ impl Offload {
     /// Makes the worker repeat a failed read.
     pub fn recheck(&self) {
         if self.read_failure.borrow().is_some() {
+            self.probe_due.set(true);
             self.status.send_modify(|_| {});
         }
     }

@@ -170,6 +170,7 @@ impl World {
         let server = tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
         let status = Arc::new(NodeStatus::new(1));
         let settings = AgentSettings {
+            default_store: false,
             default_retention: Default::default(),
             node: NodeId::new("me").unwrap(),
             cores: 1,

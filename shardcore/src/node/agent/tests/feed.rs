@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use felix_wire::control::{AssignmentChange, AssignmentOp, CatalogOp, StreamChange, TenantChange};
 
 use super::*;
-use crate::node::agent::feed::{Feed, FeedItem};
+use crate::node::agent::feed::Feed;
 
 fn created(seq: u64, id: &str) -> TenantChange {
     TenantChange { seq, op: CatalogOp::Created, tenant_id: id.to_owned(), tenant: Some(tenant(id)) }
