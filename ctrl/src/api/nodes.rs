@@ -102,6 +102,7 @@ async fn register(
     let node = written.await?;
     plane.orphan_reports().remove(&node.node_id);
     plane.tiers().forget(&node.node_id);
+    plane.relay.restarted(&node.node_id);
     plane.metrics.node_registrations.inc();
     plane.wake_placement();
     tracing::info!(node = node.node_id, incarnation = node.status.incarnation, "a broker registered");
