@@ -194,6 +194,7 @@ impl Host {
             return None;
         }
         store.trim_local(at, start);
+        records.follow_history(summary, store.local_start(at));
         tiered.blank &= store.local_start(at).min(protocol.map_or(start, |own| own.stored_start(0))) < start;
         Some(())
     }

@@ -19,6 +19,7 @@ use crate::count::load::append_work;
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::OwnIds;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
+use crate::store::history::Summary;
 use crate::store::{PageFor, PageReader, Store};
 
 /// The largest record of which two fit a shared batch.
@@ -148,6 +149,17 @@ impl Shard {
                 kept: Kept::Stored(batch),
                 commit: None,
             });
+        }
+    }
+
+    /// Learns where the records end from the object store, if the local log has none. Readers would otherwise wait for
+    /// records at the unused offsets that a history can end with.
+    pub fn follow_history(&mut self, remote: Summary, local_start: Offset) {
+        if self.records_end() <= local_start && local_start <= remote.end {
+            let end = self.ring.end();
+            let unread =
+                self.gap.as_ref().filter(|gap| gap.offsets.end == end).map_or(end, |gap| gap.offsets.start);
+            self.gap = Some(Gap { offsets: unread..end, records_end: remote.records_end.min(end) });
         }
     }
 

@@ -23,6 +23,8 @@ pub struct Summary {
     /// The start of the shard. `None` until offloading has begun; the local start applies then.
     pub start: Option<Offset>,
     pub end: Offset,
+    /// One past the last record.
+    pub records_end: Offset,
     pub bytes: u64,
     pub records: u64,
 }

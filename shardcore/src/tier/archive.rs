@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::bucket::{Bucket, from_document, to_document};
 use super::cache::Cache;
 use super::error::{Error, Result};
-use super::manifest::{Extent, FORMAT, Manifest, fingerprint, number_of, sortable};
+use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
 
 /// An object is complete at this size. It is read whole, so it is also the unit of the cache.
 pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
@@ -108,16 +108,21 @@ impl Archive {
         let base = self.manifest();
         let was_tidy = self.tidy.replace(false);
         let (mut uploads, mut extents) = (JoinSet::new(), Vec::new());
-        let (mut end, mut last, mut failure) = (base.end, base.last, None);
+        let (mut next, mut end, mut failure) = ((*base).clone(), base.end, None);
         let deadline = Instant::now() + APPEND_FOR;
         while end < until && failure.is_none() && (end == base.end || Instant::now() < deadline) {
             let permit = Arc::clone(&self.bucket.uploads).acquire_owned().await;
-            let mut object = Packed { extent: Extent::at(end), bytes: Vec::new(), last };
+            let mut object = Packed {
+                extent: Extent::at(end),
+                bytes: Vec::new(),
+                last: None,
+                records_end: next.records_end,
+            };
             // What was read before a failure is still worth committing.
             failure = object.fill(source, until).await.err();
             let Packed { mut extent, bytes, .. } = object;
             if extent.end > end {
-                (end, last) = (extent.end, object.last);
+                (end, next.last, next.records_end) = (extent.end, object.last, object.records_end);
                 let (bucket, path) = (Rc::clone(&self.bucket), self.name(&mut extent, &bytes));
                 extents.push(extent);
                 uploads
@@ -128,7 +133,6 @@ impl Archive {
             }
         }
         uploads.join_all().await.into_iter().collect::<Result<()>>()?;
-        let mut next = Manifest { last, ..(*base).clone() };
         for extent in extents {
             self.push(&mut next, extent).await?;
         }
@@ -145,7 +149,7 @@ impl Archive {
 
     /// Records that the offsets up to `until` are lost, so that readers get an error for them and uploads can continue.
     pub async fn append_hole(&self, until: u64, now_ms: u64) -> Result<()> {
-        let mut next = Manifest { last: None, ..(*self.manifest()).clone() };
+        let mut next = Manifest { last: None, records_end: until, ..(*self.manifest()).clone() };
         let hole = Extent {
             end: until,
             newest_ms: now_ms,
@@ -256,6 +260,7 @@ struct Packed {
     extent: Extent,
     bytes: Vec<u8>,
     last: Option<u32>,
+    records_end: u64,
 }
 
 impl Packed {
@@ -270,12 +275,11 @@ impl Packed {
                 {
                     self.extent.add(batch);
                     self.bytes.extend_from_slice(batch.bytes());
+                    self.records_end = if has_records(batch) { self.extent.end } else { self.records_end };
                 }
             }
-            let Some(last) = batches
-                .iter()
-                .rfind(|batch| batch.head().end().0 == self.extent.end && from < self.extent.end)
-            else {
+            let added = |batch: &&Batch| from < self.extent.end && batch.head().end().0 == self.extent.end;
+            let Some(last) = batches.iter().rfind(added) else {
                 return Err(Error::Unavailable(format!("the shard returned no batch at offset {from}")));
             };
             self.last = fingerprint(last, self.extent.end - 1);

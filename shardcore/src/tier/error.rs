@@ -47,9 +47,10 @@ impl From<PageLoss> for Error {
     fn from(loss: PageLoss) -> Error {
         match loss {
             PageLoss::TooOld(start) => Error::TooOld(start.0),
-            PageLoss::Damaged { from, next } => {
-                Error::Damaged { offsets: from.0..next.0, why: "the shard's log is damaged".into() }
-            }
+            PageLoss::Damaged { from, next } => Error::Damaged {
+                offsets: from.0..next.0,
+                why: "the shard's log or its offloaded history is damaged; see `felix cluster health`".into(),
+            },
             PageLoss::Unreadable => Error::Unavailable("the broker cannot read the shard's log".into()),
             PageLoss::Offline => {
                 Error::Unavailable("the store with the stream's history is unavailable".into())

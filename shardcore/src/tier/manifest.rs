@@ -23,6 +23,8 @@ pub struct Manifest {
     pub source: String,
     pub start: u64,
     pub end: u64,
+    /// One past the last record. The offsets from there to `end` have none.
+    pub records_end: u64,
     /// The [`fingerprint`] of the record before `end`, if there is one.
     pub last: Option<u32>,
     /// Every unlisted object that ends here or earlier has been deleted.
@@ -60,6 +62,7 @@ impl Manifest {
         Summary {
             start: (self.version > 0).then_some(Offset(self.start)),
             end: Offset(self.end),
+            records_end: Offset(self.records_end.max(self.start)),
             bytes,
             records,
         }
