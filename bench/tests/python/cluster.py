@@ -10,13 +10,17 @@ NODES = ["node-1", "node-2", "node-3"]
 
 
 class Cluster(Broker):
-    """Clients connect to the first broker. Metrics are sums, and a kill, stop or start applies to all three."""
+    """Clients connect to the first broker. Metrics are sums, and a kill, stop or start applies to all three.
+
+    A setting that is a list has one value for each broker.
+    """
 
     def __init__(self, plane, folder, settings=(), **options):
         def settings_of(node):
             files = {"peer_cert": f"{node}.pem", "peer_key": f"{node}.key", "peer_ca": "peer-ca.pem"}
             peer = {"peer_bind": "127.0.0.1:0", **{key: folder / name for key, name in files.items()}}
-            return {"commit_slot_bytes": "4MiB", **dict(settings), "node_id": node, **peer}
+            own = {key: value[NODES.index(node)] for key, value in dict(settings).items() if isinstance(value, list)}
+            return {"commit_slot_bytes": "4MiB", **dict(settings), **own, "node_id": node, **peer}
 
         write_peer_certificates(folder, NODES)
         self._others = []
@@ -28,6 +32,11 @@ class Cluster(Broker):
             for name in ["ca.pem", "leaf.pem", "leaf.key"]:
                 shutil.copy(folder / name, folder / node)
             self._others.append(Broker(plane, folder / node, settings=settings_of(node), **options))
+
+    @property
+    def members(self):
+        """To address only one of them, call the method of `Broker`."""
+        return [self, *self._others]
 
     def start(self):
         super().start()
@@ -41,6 +50,10 @@ class Cluster(Broker):
     def serves_caches(self):
         self._until_healthy()
         super().serves_caches()
+
+    def is_replicated(self):
+        health = self.plane.operate("GET", "cluster/health")
+        return health["under_replicated_shards"] == health["unavailable_shards"] == 0
 
     def _until_healthy(self):
         def healthy():

@@ -25,16 +25,12 @@ class KafkaCluster(Cluster, Clients):
 
     def __init__(self, plane, folder):
         super().__init__(plane, folder, {"kafka_listen": "127.0.0.1:0", "fsync": "on_commit"}, cores=2)
-        self.brokers = {broker.kafka_addr: broker for broker in [self, *self._others]}
+        self.brokers = {broker.kafka_addr: broker for broker in self.members}
         self.servers, self.token = ",".join(self.brokers), plane.mint(ALL_RIGHTS, ttl=3600)
 
     def start(self):
         """Starts only the first broker."""
         Broker.start(self)
-
-    def is_replicated(self):
-        health = self.plane.operate("GET", "cluster/health")
-        return health["under_replicated_shards"] == health["unavailable_shards"] == 0
 
     def victim(self, topic, kill):
         """The group's coordinator for odd kills, and a partition's leader for even ones."""

@@ -167,6 +167,10 @@ def test_the_kafka_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("kafka"), terminal)
 
 
+def test_the_tiering_guide_runs_against_felix_dev(terminal):
+    run_against_dev(commands("tiering"), terminal)
+
+
 def test_the_tuning_guide_evens_out_the_cores(terminal):
     dev, load, balance, pins = commands("tuning")
     # Saturating both CPUs would starve the other tests, so only `make test-long` runs the example at full speed.
@@ -226,7 +230,7 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide.
     others = ["kafka", "install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
-    others += ["monitoring", "tuning"]
+    others += ["monitoring", "tuning", "tiering"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
 
 
