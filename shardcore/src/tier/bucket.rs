@@ -34,7 +34,7 @@ const OPERATIONS_MAX: usize = 24;
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
 /// Objects deleted under one deadline.
 const DELETES_AT_ONCE: usize = 1_000;
-/// S3 errors include the whole response.
+/// Part of an error comes from the server.
 const ERROR_CHARS_MAX: usize = 500;
 
 /// See the module.
@@ -203,12 +203,7 @@ impl Bucket {
         let _permit = self.operations.acquire().await;
         let work = async {
             let client = self.client.get_or_try_init(|| self.open_directory()).await?;
-            call(&**client).await.map_err(|error| match error {
-                object_store::Error::PermissionDenied { .. }
-                | object_store::Error::Unauthenticated { .. } => self
-                    .unavailable(format!("access denied; check the credentials in offload_stores: {error}")),
-                error => self.unavailable(with_cause(&error)),
-            })
+            call(&**client).await.map_err(|error| self.unavailable(explain(&error)))
         };
         tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| Err(self.unavailable("timed out")))
     }
@@ -240,12 +235,20 @@ impl Bucket {
     }
 }
 
-/// HTTP errors keep their cause, such as a refused connection, at the end of a chain.
-fn with_cause(error: &(dyn std::error::Error + 'static)) -> String {
+/// The root cause, without the request's URL and the XML around an S3 error. The client has no typed error for a denied listing.
+fn explain(error: &(dyn std::error::Error + 'static)) -> String {
     let cause =
         std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string();
-    let text = error.to_string();
-    if text.contains(&cause) { text } else { format!("{cause}: {text}") }
+    let Some((_, response)) = cause.split_once("status code: ") else { return cause };
+    let element = |name: &str| Some(response.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    let parts: Vec<&str> =
+        [response.split(':').next(), element("Code"), element("Message")].into_iter().flatten().collect();
+    let denied = response.starts_with("401") || response.starts_with("403");
+    format!(
+        "{}{}",
+        if denied { "access denied; check the credentials in offload_stores: " } else { "" },
+        parts.join(": ")
+    )
 }
 
 /// Appends a line with the CRC-32C of `body`.
