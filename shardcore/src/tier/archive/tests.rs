@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
-use felix_wire::control::{Retention, StoreInfo};
+use felix_wire::control::{Backup, Retention, StoreInfo};
 use felix_wire::id::Offset;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
@@ -326,6 +326,8 @@ fn the_golden_archive_is_read_whole() {
         assert_eq!((version_of(&archive, b"felix").await, world.bucket.errors.get()), (Some(key), 0));
         let stored = world.bucket.get(&manifest_path(&archive.dir, 6)).await.unwrap();
         assert_eq!(stored, Some(to_document(&*archive.manifest())));
+        let stored = world.bucket.get(&Path::from("backup.json")).await.unwrap().unwrap();
+        assert_eq!(to_document(&from_document::<Backup>(&stored).unwrap()), stored);
     });
 }
 
