@@ -105,9 +105,11 @@ const LEADER_OFFSETS_MAX: u64 = 1_000;
 /// Warns that the `skipped` offsets before `offset` hold no records, unless failovers explain that.
 pub fn warn_of_skipped(shard: u32, offset: u64, skipped: u64, clustered: bool) {
     if skipped > if clustered { LEADER_OFFSETS_MAX } else { 0 } {
+        let unless =
+            if skipped > LEADER_OFFSETS_MAX { "" } else { ", unless the stream was restored from a cluster" };
         remark(&format!(
             "warning: shard {shard}: the {skipped} offset(s) before {offset} hold no records; a power loss or a log \
-             repair may have removed some"
+             repair may have removed some{unless}"
         ));
     }
 }

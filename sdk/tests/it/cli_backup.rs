@@ -117,6 +117,9 @@ fn a_restore_waits_for_the_copy_resumes_and_never_overwrites() {
     let (done, requests) = scripted("restore s", vec![(200, restoring), listed, restored.clone()]);
     assert!(done.ok().starts_with("restored `s` from `only` in the store `far`"));
     assert!(requests.iter().all(|(line, _)| line.starts_with("GET")));
+    let mut grown = backup("only");
+    grown["shards"][0]["end"] = json!(20);
+    scripted("restore s", vec![restored.clone(), (200, json!({"items": [grown]}))]).0.fails(4, "older state");
     scripted("restore s --name other", vec![restored]).0.fails(4, "--as");
     scripted("restore s", vec![(200, stream(&Value::Null))]).0.fails(4, "already exists");
     let several = (200, json!({"items": [backup("a"), backup("b")]}));

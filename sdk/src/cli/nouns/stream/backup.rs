@@ -90,10 +90,11 @@ impl Patience {
     pub fn retry<T>(self, bar: &ProgressBar, mut step: impl FnMut() -> Outcome<T>) -> Outcome<T> {
         let mut failing_since = None;
         loop {
+            let began = Instant::now();
             match step() {
                 Err(failure) if matches!(failure.kind, Kind::Unreachable | Kind::OutcomeUnknown) => {
                     let is_first = failing_since.is_none();
-                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.retry_for {
+                    if failing_since.get_or_insert(began).elapsed() >= self.retry_for {
                         return Err(failure);
                     }
                     if is_first {
@@ -191,7 +192,10 @@ impl ListArgs {
         context.format.rows(&items, &["NAME", "CREATED", "SHARDS", "SIZE", "GROUPS"], |backup| {
             vec![
                 backup.name.clone(),
-                date::show(backup.created_at_millis / 1_000, date::now_s()),
+                match backup.created_at_millis {
+                    0 => "-".to_owned(),
+                    millis => date::show(millis / 1_000, date::now_s()),
+                },
                 backup.shards.len().to_string(),
                 HumanBytes(total_bytes(backup)).to_string(),
                 group_count(&backups.summary(backup)).to_string(),

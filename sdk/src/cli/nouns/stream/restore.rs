@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_wire::control::{
-    BACKUP_FORMAT, Backup, KeyRouting, RestoreSource, StoreFailureKind, Stream, StreamCreate, StreamView,
-    Tier,
+    BACKUP_FORMAT, Backup, KeyRouting, OFFLOAD_BACKUP_PREFIX, RestoreSource, StoreFailureKind, Stream,
+    StreamCreate, StreamView, Tier,
 };
 use indicatif::{HumanBytes, ProgressBar};
 use serde_json::json;
@@ -77,7 +77,21 @@ impl RestoreArgs {
         let listed = self.patience.retry(&ProgressBar::hidden(), || backups.list())?;
         let wanted = begun.map(|source| &source.backup).or(self.name.as_ref());
         let backup = self.choose(listed, wanted.map(String::as_str), &backups.store)?;
-        let stream = match existing {
+        if backup.name.starts_with(OFFLOAD_BACKUP_PREFIX) {
+            remark(
+                "restoring an offloaded history, which ends at its last upload and has no group positions",
+            );
+        }
+        let ends = || backup.shards.iter().map(|shard| &shard.end);
+        let stream = match existing.clone() {
+            Some(stream)
+                if !stream.is_restoring() && begun.is_some_and(|source| source.ends.iter().ne(ends())) =>
+            {
+                let message = format!(
+                    "the stream `{name}` was restored from an older state of this backup; restore under another name with --as"
+                );
+                return Err(Failure::new(Kind::Conflict, message));
+            }
             Some(stream) => {
                 remark(&format!("resuming the restore of `{name}`"));
                 stream
@@ -87,6 +101,9 @@ impl RestoreArgs {
                 .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?,
         };
         self.wait(api, &path, stream.incarnation, total_bytes(&backup)).map_err(|failure| {
+            if find(api, &path).is_ok_and(|stream| stream.is_none()) {
+                return Failure::new(Kind::NotFound, format!("`{name}` was deleted during the restore"));
+            }
             let advice = format!("run the command again to resume, or abort with `felix stream rm {name}`");
             Failure::new(failure.kind, format!("{failure}; {advice}"))
         })?;
