@@ -107,6 +107,10 @@ pub fn next_tombstone_slot() -> Key {
 }
 
 /// The directories in a store whose streams were deleted.
+pub fn store_id(store: &str) -> Key {
+    key(&["store-id", store])
+}
+
 pub fn tier_deletions(store: &str) -> Key {
     prefix(&["tier-deletion", store])
 }

@@ -272,6 +272,56 @@ def test_a_misconfigured_store_is_not_an_empty_history(broker, mistake, hint):
     until_no_problem(stream)
 
 
+@long
+def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder, new_store):
+    with running(make_folder, TieredBroker, new_store()) as broker:
+        deleted = Stream.create(broker, "deleted")
+        deleted.offload(MIB // 8)
+        broker.restart(broker.store.empty)
+        broker.run("stream rm deleted --yes")
+        stream = Stream.create(broker, "fresh")
+        stream.publish(4 * MIB)
+        for affected in [stream, deleted]:
+            assert "not the store that the cluster uses" in until_problem(affected, "store_unavailable")
+        failed = broker.run("stream backup fresh --retry-for 1s", check=False)
+        assert failed.returncode == UNREACHABLE and "felix-store-id" in failed.stderr
+        broker.restart()
+        stream.until_uploaded()
+        stream.check()
+        until("the history is deleted", lambda: not deleted.objects(suffix=""), RECOVERY_S)
+
+
+@long
+def test_tier_retention_by_age_removes_local_and_remote_records(broker):
+    stream = Stream.create(broker, "aged")
+    stream.offload(MIB // 4)
+    broker.run("stream set aged --tier-retention-age 1s")
+    until("the records have expired", lambda: stream.stats()[0]["start"] == len(stream.sent[0]), RECOVERY_S)
+    until("the objects are deleted", lambda: not stream.objects(), RECOVERY_S)
+    until("the segments are deleted", lambda: stream.stats()[0]["disk_bytes"] < MIB // 4, RECOVERY_S)
+
+
+@long
+def test_a_disk_that_was_rolled_back_does_not_extend_the_history(spare):
+    stream = Stream.create(spare, "rewound")
+    stream.offload(MIB // 8)
+    spare.stop()
+    shutil.copytree(spare.folder / "data", spare.folder / "copy")
+    spare.start()
+    stream.offload(MIB // 8)
+    spare.stop()
+    manifests = stream.manifests()
+    shutil.rmtree(spare.folder / "data")
+    (spare.folder / "copy").rename(spare.folder / "data")
+    spare.start()
+    until_problem(stream, "tier_conflict")
+    # Reusing the offsets must not hide the conflict.
+    spare.run("pub rewound", stdin="other\n" * 1_000)
+    spare.restart()
+    until_problem(stream, "tier_conflict")
+    assert stream.manifests() == manifests
+
+
 @pytest.mark.parametrize("damage", ["corrupt", pytest.param("missing", marks=long)])
 def test_a_damaged_object_is_reported_and_can_be_put_back(broker, damage):
     stream = Stream.create(broker, damage)

@@ -1,5 +1,6 @@
 //! Brokers' tier reports, `/v1/stores`, and the checks that a request may use a store.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -159,17 +160,46 @@ async fn report(
         return Err(ApiError::conflict(format!("the broker did not register with `{TIERING_FEATURE}`")));
     }
     let (applied, refused) = apply(&plane, &report).await?;
-    let stores = report.stores.clone();
-    plane.tiers().insert(&node_id, Reported { at: clock::since_boot(), report, refused });
+    let (store_ids, recorded) = store_ids(&plane, &report).await?;
+    let (stores, now) = (report.stores.clone(), clock::since_boot());
+    // A broker that has just started needs the ids before it can use a store.
+    let urgent = applied || recorded || plane.tiers().current(now).all(|(other, _)| *other != node_id);
+    plane.tiers().insert(&node_id, Reported { at: now, report, refused });
     let mut drain = plane.drain_signal();
     let tasks = tokio::select! {
         biased;
         tasks = plane.relay.take(&node_id, &stores) => tasks,
-        () = std::future::ready(()), if applied => Vec::new(),
+        () = std::future::ready(()), if urgent => Vec::new(),
         () = tokio::time::sleep(POLL_WAIT) => Vec::new(),
         _ = drain.wait_for(|draining| *draining) => Vec::new(),
     };
-    Ok(Json(TierOrders { delete: deletions(&plane, &node_id)?, tasks }))
+    Ok(Json(TierOrders { store_ids, delete: deletions(&plane, &node_id)?, tasks }))
+}
+
+/// The ids of the broker's stores, and whether this report was the first to have one.
+async fn store_ids(
+    plane: &Plane,
+    report: &TierReport,
+) -> Result<(BTreeMap<String, String>, bool), CatalogError> {
+    let (mut ids, mut recorded) = (BTreeMap::new(), false);
+    for name in report.stores.iter().map(|store| &store.name) {
+        if let Some(id) = report.store_ids.get(name).cloned()
+            && plane.ledger.get::<String>(row::store_id(name))?.is_none()
+        {
+            check_name(NameKind::Store, &id)?;
+            let key = row::store_id(name);
+            let write = plane.ledger.write(move |tx| {
+                if !tx.exists(&key)? {
+                    tx.put(key.clone(), &id);
+                }
+                Ok::<_, CatalogError>(())
+            });
+            write.await?;
+            recorded = true;
+        }
+        ids.extend(plane.ledger.get(row::store_id(name))?.map(|id| (name.clone(), id)));
+    }
+    Ok((ids, recorded))
 }
 
 fn check(report: &TierReport) -> Result<(), ApiError> {

@@ -27,7 +27,7 @@ const UNAVAILABLE: Kind = Kind {
     severity: WARNING,
     code: "store_unavailable",
     problem: "",
-    action: "check the store and its credentials on {nodes}; local records are kept until they are uploaded",
+    action: "restore access to the store on {nodes}; local records are kept until they are uploaded",
 };
 const REFUSED: Kind = Kind {
     severity: WARNING,

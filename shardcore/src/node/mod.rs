@@ -208,17 +208,8 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let unused_roots = volumes::unused(&roots);
     let kernel_boot = storage::boot_id().map_err(NodeError::io("the kernel's boot id"))?;
     let logs = LogBook::new(roots.clone(), kernel_boot);
-    let started = Cores {
-        settings,
-        machine: &machine,
-        keys: &keys,
-        tls,
-        clock,
-        roots: &roots,
-        kernel_boot,
-        node: node.clone(),
-    };
-    let started = started.start(group, peers.listeners, kafka.listeners)?;
+    let started = Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, kernel_boot };
+    let started = started.start(node.clone(), group, peers.listeners, kafka.listeners)?;
     let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));

@@ -139,7 +139,6 @@ pub struct Cores<'a> {
     /// The folders of the volumes, which are there, and the kernel's boot id.
     pub roots: &'a [PathBuf],
     pub kernel_boot: [u8; 16],
-    pub node: NodeId,
 }
 
 /// The admin thread's ends of the running cores.
@@ -190,6 +189,7 @@ impl Cores<'_> {
     /// The first core that does not start.
     pub fn start(
         self,
+        node: NodeId,
         group: ReusePortGroup,
         peers: Vec<PeerListener>,
         kafka: Vec<KafkaListener>,
@@ -205,7 +205,7 @@ impl Cores<'_> {
         let boot = boot_number();
         let wakers: Vec<CoreWaker> = (0..cores).map(|_| CoreWaker::new()).collect();
         let (to_admin, from_cores) = lane_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
-        let (tier, tier_lanes) = TierLink::start(self.settings, self.node.clone(), &wakers)?;
+        let (tier, tier_lanes) = TierLink::start(self.settings, node, &wakers)?;
         let (mut lanes, mut readers, mut joins) = (Vec::new(), Vec::new(), Vec::new());
         let mut watchdog = Watchdog::default();
         let (mut peers, mut kafka) = (peers.into_iter(), kafka.into_iter());

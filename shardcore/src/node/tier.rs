@@ -104,7 +104,10 @@ impl Reporter {
             if !report.prepared.is_empty() {
                 self.catalog_changed.notify_one();
             }
-            self.to_tier.send(Order::Delete(orders.delete)).await.ok()?;
+            self.to_tier
+                .send(Order::Update { store_ids: orders.store_ids, delete: orders.delete })
+                .await
+                .ok()?;
             if orders.tasks.is_empty() {
                 tokio::time::sleep_until(earliest).await;
             }

@@ -26,7 +26,7 @@ use crate::snapshot::Owner;
 const READS_AT_ONCE: usize = 16;
 
 pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
-    let (bucket, key) = (tier.bucket(&task.store)?, &task.key);
+    let (bucket, key) = (tier.checked_bucket(&task.store).await?, &task.key);
     match task.action {
         StoreAction::List => list(tier, &bucket, key).await.map(StoreOutcome::Listed),
         StoreAction::Copy { backup, incarnation, shard, until } => {
@@ -51,11 +51,14 @@ pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
         }
         StoreAction::Delete { backup } => {
             let dir = layout::backup(key, &backup)?;
-            if !bucket.directories(&layout::backups(key)?).await?.contains(&backup) {
-                return Err(Error::NotFound(format!(
-                    "store `{}` has no backup `{backup}` of this stream",
-                    task.store
-                )));
+            let names = bucket.directories(&layout::backups(key)?).await?;
+            if !names.contains(&backup) {
+                let message = format!(
+                    "store `{}` has no backup `{backup}` of this stream; complete or not, it has [{}]",
+                    task.store,
+                    names.join(", ")
+                );
+                return Err(Error::NotFound(message));
             }
             bucket.delete(vec![dir.clone().join(layout::BACKUP_FILE)]).await?;
             // Manifests go next, so that a later backup under this name never builds on deleted objects.
@@ -105,7 +108,7 @@ impl Leader {
         if archive.manifest().source != self.source || !archive.is_continued_by(&source, held.clone()).await?
         {
             return Err(Error::Conflict(
-                "this backup holds another stream's records; choose a new name with --name".into(),
+                "this backup has the records of an earlier stream with the same name; choose a new name with --name".into(),
             ));
         }
         let manifest = archive.manifest();
@@ -137,7 +140,7 @@ async fn archives(tier: &Tier, bucket: &Rc<Bucket>, dir: &Path, count: u32) -> R
         let archive = Archive::open(bucket, &tier.cache, layout::shard(dir, shard)).await?;
         archive.ok_or_else(|| Error::NotFound(format!("{} lacks shard {shard}", bucket.describe(dir))))
     };
-    stream::iter(0..count).map(|shard| read(shard)).buffered(READS_AT_ONCE).try_collect().await
+    stream::iter(0..count).map(&read).buffered(READS_AT_ONCE).try_collect().await
 }
 
 async fn list(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey) -> Result<Vec<Backup>> {
@@ -152,7 +155,7 @@ async fn list(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey) -> Result<Vec<B
     };
     let names = bucket.directories(&layout::backups(key)?).await?;
     let mut found: Vec<Option<Backup>> =
-        stream::iter(names).map(|name| backup(name)).buffered(READS_AT_ONCE).try_collect().await?;
+        stream::iter(names).map(&backup).buffered(READS_AT_ONCE).try_collect().await?;
     for id in bucket.directories(&layout::histories(key)?).await? {
         match history(tier, bucket, key, &id).await {
             // It must not keep a sound backup from being restored.

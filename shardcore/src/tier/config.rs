@@ -89,6 +89,9 @@ fn parse(text: &str, base: &Path, region: &str) -> Result<Vec<StoreConfig>, Stri
         return Err(format!("it must define 1 to {STORES_MAX} stores"));
     }
     let open = |(name, entry): (String, Entry)| {
+        if entry.directory.as_ref().is_some_and(|dir| dir.starts_with("~")) {
+            return Err(format!("store `{}`: `~` is not expanded; use an absolute path", excerpt(&name)));
+        }
         entry.open(&name, base, region).map_err(|why| format!("store `{}`: {why}", excerpt(&name)))
     };
     entries.into_iter().map(open).collect()
@@ -132,20 +135,21 @@ impl Entry {
             })
             .ok_or("`url` must look like s3://bucket or s3://bucket/prefix; the server goes in `endpoint`")?;
         let printable = |key: &str| !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
-        let mut builder =
-            match (&self.access_key_id, &self.secret_access_key, &self.credentials) {
-                (Some(id), Some(secret), None) if printable(id) && printable(secret) => {
-                    AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret)
-                }
-                (Some(_), Some(_), None) => {
-                    return Err("a key is empty, or contains a space or a non-ASCII character".into());
-                }
-                (None, None, Some(Credentials::Environment)) => AmazonS3Builder::from_env(),
-                _ => return Err(
+        let mut builder = match (&self.access_key_id, &self.secret_access_key, &self.credentials) {
+            (Some(id), Some(secret), None) if printable(id) && printable(secret) => {
+                AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret)
+            }
+            (Some(_), Some(_), None) => {
+                return Err("`access_key_id` or `secret_access_key` is empty, or contains a space or a non-ASCII character".into());
+            }
+            (None, None, Some(Credentials::Environment)) => AmazonS3Builder::from_env(),
+            _ => {
+                return Err(
                     "set either `access_key_id` and `secret_access_key`, or credentials = \"environment\""
                         .into(),
-                ),
-            };
+                );
+            }
+        };
         let mut options = ClientOptions::new();
         if let Some(endpoint) = &self.endpoint {
             let url = Url::parse(endpoint)
@@ -156,7 +160,8 @@ impl Entry {
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
         }
         if let Some(file) = &self.ca_file {
-            let pem = read_pem(base.join(file)).map_err(|error| format!("ca_file: {error}"))?;
+            let pem = read_pem(base.join(file))
+                .map_err(|error| format!("ca_file {}: {error}", base.join(file).display()))?;
             let roots = Certificate::from_pem_bundle(&pem).map_err(|error| format!("ca_file: {error}"))?;
             options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
@@ -195,6 +200,7 @@ mod tests {
             (format!("[a]\nurl = 's3://id:hunter2@b'\n{KEYS}"), "must look like s3://bucket"),
             (format!("[a]\nurl = 's3://b'\nendpoint = 'host:9000'\n{KEYS}"), "must look like https://host"),
             (format!("[a]\ndirectory = '/a'\n{KEYS}"), "takes no S3 settings"),
+            ("[a]\ndirectory = '~/a'".to_owned(), "`~` is not expanded"),
             ("[a]\ndirectory = 's3://b'".to_owned(), "expected a directory"),
             ("['../a']\ndirectory = '/a'".to_owned(), "a name has"),
             ("secret_access_key = 'hunter2'".to_owned(), "needs a heading"),

@@ -10,6 +10,7 @@ mod bucket;
 mod cache;
 pub mod config;
 mod error;
+mod identity;
 mod layout;
 mod manifest;
 mod offload;
@@ -36,6 +37,7 @@ use bucket::Bucket;
 use cache::Cache;
 use config::StoreConfig;
 use error::{Error, Result};
+use identity::StoreIds;
 
 /// Threads for the file operations of directory stores.
 const FILE_THREADS: usize = 16;
@@ -60,8 +62,11 @@ pub struct TierArgs {
 /// From the control plane.
 pub enum Order {
     Task(StoreTask, oneshot::Sender<StoreOutcome>),
-    /// The deletions that are outstanding.
-    Delete(Vec<TierRef>),
+    /// The recorded ids of the stores, and the deletions that are outstanding.
+    Update {
+        store_ids: StoreIds,
+        delete: Vec<TierRef>,
+    },
 }
 
 /// The thread's state, for the control plane and the metrics.
@@ -99,6 +104,9 @@ struct Tier {
     cache: Rc<Cache>,
     cores: Vec<LaneSender<FromTier>>,
     routes: watch::Receiver<Arc<Routes>>,
+    /// What the control plane has recorded, once it has responded, and what this broker offers it.
+    store_ids: watch::Sender<Option<StoreIds>>,
+    found_ids: RefCell<StoreIds>,
     /// Reads of shards in flight.
     pages: RefCell<HashMap<u64, oneshot::Sender<Option<ShardPage>>>>,
     next_token: Cell<u64>,

@@ -62,6 +62,7 @@ impl Setup {
         if self.route.is_ready() {
             open(&bucket, layout::shard(&dir, 0), tier).await?;
         } else {
+            tier.checked_bucket(&target.store).await?;
             self.copied_bytes.set(0);
             let prepare = async |shard| {
                 let dir = layout::shard(&dir, shard);
@@ -74,7 +75,7 @@ impl Setup {
                 }
             };
             stream::iter(0..stream.shards)
-                .map(|shard| prepare(shard))
+                .map(&prepare)
                 .buffer_unordered(SHARDS_AT_ONCE)
                 .try_collect::<()>()
                 .await?;
@@ -91,7 +92,7 @@ impl Setup {
         let RestoreSource { store, namespace, stream, backup, ends } = from.clone();
         let key = StreamKey { tenant_id: self.route.stream.tenant_id.clone(), namespace, stream };
         let dir = layout::shard(&layout::restore_source(&key, &backup)?, shard);
-        let source = Archive::open(&tier.bucket(&store)?, &tier.cache, dir).await?;
+        let source = Archive::open(&tier.checked_bucket(&store).await?, &tier.cache, dir).await?;
         let found = source
             .zip(ends.get(shard as usize).copied())
             .filter(|(source, end)| source.manifest().end >= *end);
@@ -122,7 +123,7 @@ pub async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Arch
 
 /// Deletes the directory of a deleted stream.
 pub async fn delete(tier: &Tier, order: &TierRef) -> Result<()> {
-    let (bucket, dir) = (tier.bucket(&order.store)?, layout::history(&order.key, &order.id)?);
+    let (bucket, dir) = (tier.checked_bucket(&order.store).await?, layout::history(&order.key, &order.id)?);
     // First, so that a partly deleted history is not offered for a restore.
     bucket.delete(vec![dir.clone().join(layout::STREAM_FILE)]).await?;
     bucket.delete_all(&dir).await?;

@@ -11,7 +11,7 @@ use felix_wire::control::{
     RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TierProblem, TierRef, TierReport, TierTotals,
 };
 use felix_wire::id::CoreId;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -69,6 +69,8 @@ pub async fn run(args: TierArgs) {
         cache: Rc::new(Cache::new(cache_bytes)),
         cores: to_cores,
         routes: routes.clone(),
+        store_ids: watch::Sender::new(None),
+        found_ids: RefCell::default(),
         pages: RefCell::default(),
         next_token: Cell::new(0),
         changed: Notify::new(),
@@ -83,6 +85,7 @@ pub async fn run(args: TierArgs) {
     report.set_missed_tick_behavior(MissedTickBehavior::Delay);
     recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
     overview.send_replace(own.overview());
+    tier.buckets.keys().for_each(|name| _ = spawn_local(check_store(Rc::clone(&tier), name.clone())));
     loop {
         let in_use = !tier.buckets.is_empty()
             || !own.shards.is_empty()
@@ -166,7 +169,8 @@ impl Supervisor {
                     _ = response.send(result.unwrap_or_else(|error| StoreOutcome::Failed(error.into())));
                 });
             }
-            Order::Delete(orders) => {
+            Order::Update { store_ids, delete: orders } => {
+                self.tier.store_ids.send_replace(Some(store_ids));
                 self.deletions.retain(|order, _| orders.contains(order));
                 for order in orders {
                     let (tier, own) = (Rc::clone(&self.tier), order.clone());
@@ -193,6 +197,7 @@ impl Supervisor {
             self.deletions.iter().filter(|(_, own)| own.task.is_finished()).map(|(order, _)| order.clone());
         let report = TierReport {
             stores: buckets().map(|bucket| bucket.info.clone()).collect(),
+            store_ids: self.tier.found_ids.borrow().clone(),
             prepared: unready()
                 .filter(|setup| setup.done.get())
                 .map(|setup| reference(&setup.route))
@@ -251,6 +256,15 @@ impl Supervisor {
         }
         totals
     }
+}
+
+/// Logs a wrong store when the broker starts, rather than at its first use.
+async fn check_store(tier: Rc<Tier>, name: String) {
+    let (mut backoff, failure) = (Backoff::default(), RefCell::default());
+    while let Err(error) = tier.checked_bucket(&name).await {
+        backoff.failed(&failure, &name, error).await;
+    }
+    backoff.succeeded(&failure, &name);
 }
 
 async fn delete(tier: Rc<Tier>, order: TierRef, failure: Rc<RefCell<Option<Error>>>) {

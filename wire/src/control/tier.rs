@@ -1,5 +1,7 @@
 //! Tiered storage and backups. Only brokers have credentials for object stores, so the control plane passes them tasks.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{KafkaStreamOffsets, Retention, Stream, StreamKey};
@@ -153,6 +155,8 @@ pub struct TierRef {
 #[serde(default)]
 pub struct TierReport {
     pub stores: Vec<StoreInfo>,
+    /// The ids that the broker has found in stores, by name. The cluster keeps the first one reported.
+    pub store_ids: BTreeMap<String, String>,
     /// Streams whose directory is ready. Each is repeated until the catalog has its id.
     pub prepared: Vec<TierRef>,
     /// Deletions that are complete.
@@ -241,6 +245,8 @@ pub enum StoreFailureKind {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct TierOrders {
+    /// The ids that the broker's stores must have, as far as the cluster knows them.
+    pub store_ids: BTreeMap<String, String>,
     /// Directories of deleted streams. Each is repeated until a broker reports it as deleted.
     pub delete: Vec<TierRef>,
     /// Each is sent once.
