@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{ClusterHealth, Definition, StoreFailureKind, Stream, StreamKey, TierTotals};
+use felix_wire::control::{ClusterHealth, Definition, StoreFailureKind, StreamKey, TierTotals};
 
 use super::{CRITICAL, Facts, Kind, WARNING};
 use crate::supervisor::Supervisor;
@@ -63,12 +63,11 @@ pub fn check_tiers(
     health: &mut ClusterHealth,
 ) {
     let streams = facts.resources.iter().filter_map(|resource| match resource {
-        Definition::Stream(stream) => Some((stream.incarnation, stream)),
+        Definition::Stream(stream) => Some(stream),
         Definition::Cache(_) => None,
     });
-    let streams: BTreeMap<u64, &Stream> = streams.collect();
     let mut used = BTreeMap::<&str, BTreeSet<Option<&str>>>::new();
-    for stream in streams.values() {
+    for stream in streams {
         if let Some(tier) = &stream.tier {
             used.entry(&tier.store).or_default().insert(stream.region.as_deref());
         }
@@ -97,7 +96,8 @@ pub fn check_tiers(
             let scope = format!("for {} minutes, ", report.totals.lag_seconds / 60);
             health.findings.push(LAGGING.finding(node_id, &scope, node_id));
         }
-        for problem in report.problems.iter().filter(|problem| streams.contains_key(&problem.incarnation)) {
+        // A stream that the catalog lacks has a problem too if its history cannot be deleted.
+        for problem in &report.problems {
             let kind = match problem.error.kind {
                 StoreFailureKind::NotFound | StoreFailureKind::Damaged => DAMAGED,
                 StoreFailureKind::Conflict => CONFLICT,
