@@ -4,6 +4,7 @@ It prints the figures in docs/performance.md. FELIX_BIN_DIR names the binaries, 
 """
 
 import contextlib
+import fcntl
 import json
 import os
 import pathlib
@@ -20,6 +21,7 @@ from tiered import MIB, Stream, TieredBroker
 from waiting import until
 
 ROUNDS = 7
+NULL = os.open(os.devnull, os.O_WRONLY)
 CACHE_MIB = 64
 # The publishes that cause uploads, or the reader, run at this many 4 KiB records per second.
 BACKGROUND_RATE = 12_500
@@ -53,10 +55,11 @@ def fill(broker, name, flags, mib):
 
 
 def replay(broker, name, bytes_per_s=None):
-    """Reads a stream into a pipe, at most at the given rate."""
+    """Reads and discards a stream, at most at the given rate."""
     process, read, began = broker.spawn(f"sub {name} --from earliest --until-end"), 0, time.monotonic()
-    while chunk := os.read(process.stdout.fileno(), MIB):
-        read += len(chunk)
+    fcntl.fcntl(process.stdout, fcntl.F_SETPIPE_SZ, MIB)
+    while count := os.splice(process.stdout.fileno(), NULL, MIB):
+        read += count
         if bytes_per_s:
             time.sleep(max(0, began + read / bytes_per_s - time.monotonic()))
             if time.monotonic() > began + 3.5:
