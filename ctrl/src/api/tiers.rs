@@ -128,7 +128,7 @@ fn awaits_reports(plane: &Plane) -> Result<bool, StoreError> {
     Ok(nodes.iter().any(|node| plane.tiers().awaits(node, clock::wall_millis())))
 }
 
-/// Whoever manages streams sees the names and regions. Locations and brokers need `node.view`.
+/// A caller with `stream.manage` sees names and regions. Locations and brokers need `node.view`.
 async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<StoreView>>, ApiError> {
     let sees_brokers = caller.allows(Action::NodeView, Object::Cluster);
     if !sees_brokers {

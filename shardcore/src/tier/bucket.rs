@@ -25,7 +25,7 @@ use super::config::{Backend, StoreConfig};
 use super::error::{Error, Result};
 
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Objects in memory on their way to and from one store.
+/// Uploads and downloads in flight for one store.
 const UPLOADS_MAX: usize = 4;
 const DOWNLOADS_MAX: usize = 8;
 /// Operations in flight, each of which may take a descriptor. Every shard loads its manifest when a broker starts.

@@ -59,7 +59,7 @@ impl Cache {
         self.entries.borrow().values().map(|entry| entry.bytes.get()).sum()
     }
 
-    /// Whether the object is here or on its way.
+    /// Whether the object is cached or being downloaded.
     pub fn contains(&self, name: &str) -> bool {
         self.entries.borrow().contains_key(name)
     }
