@@ -76,6 +76,19 @@ def test_each_certificate_problem_is_reported(tmp_path):
     assert [statuses(*peer, f"--node-id=broker-{n}")["peer_cert"] for n in (1, 2)] == ["ok", "error"]
 
 
+def test_each_store_problem_is_reported(tmp_path):
+    data, file = f"--data-dir={tmp_path}/data", tmp_path / "stores.toml"
+    file.write_text("[a]\nurl = 's3://b'\nendpoint = 'http://127.0.0.1:1'\naccess_key_id = 'i'\nsecret_access_key = 's'")
+    for directory, status in [("history", "ok"), ("data/history", "warning"), ("stores.toml/history", "error")]:
+        assert statuses(data, f"--offload-dir={tmp_path / directory}")["store"] == status
+    for mode, status in [(0o644, "warning"), (0o600, None)]:
+        file.chmod(mode)
+        found = statuses(data, f"--offload-stores={file}")
+        assert (found["store"], found.get("private_key")) == ("skipped", status)
+    assert statuses(data, f"--offload-stores={tmp_path}/missing")["store"] == "error"
+    assert list(tmp_path.iterdir()) == [file]
+
+
 def test_the_fix_script_quotes_paths_and_is_only_printed(tmp_path):
     directory = tmp_path / "it's $(touch oops) `touch oops`\ntouch oops"
     directory.mkdir()

@@ -5,6 +5,7 @@
 mod certificates;
 mod host;
 mod script;
+mod stores;
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -122,6 +123,7 @@ impl Doctor {
         let settings = &self.config.settings;
         let mut rows = self.configuration();
         rows.extend(host::check(settings, self.file.is_some()));
+        rows.extend(stores::check(settings));
         rows.extend(certificates::check(settings, self.ca_file.as_deref()));
         let worst = rows.iter().map(|row| row.status).filter(|status| *status >= Status::Warning).max();
         let status = u8::from(worst.is_some() && !self.fix_script);

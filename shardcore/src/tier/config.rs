@@ -48,6 +48,16 @@ pub struct StoreConfig {
     pub(super) backend: Backend,
 }
 
+impl StoreConfig {
+    /// `None` for an S3 store.
+    pub fn directory(&self) -> Option<&Path> {
+        match &self.backend {
+            Backend::Directory(directory) => Some(directory),
+            Backend::Client(_) => None,
+        }
+    }
+}
+
 pub(super) enum Backend {
     Directory(PathBuf),
     Client(Arc<dyn ObjectStore>),
@@ -150,27 +160,28 @@ impl Entry {
                 );
             }
         };
-        let mut options = ClientOptions::new();
+        if let Some(file) = &self.ca_file {
+            let pem = read_pem(base.join(file))
+                .map_err(|error| format!("ca_file {}: {error}", base.join(file).display()))?;
+            let roots = Certificate::from_pem_bundle(&pem).map_err(|error| format!("ca_file: {error}"))?;
+            // This replaces the options that came from the environment, such as AWS_ALLOW_HTTP.
+            let options = roots.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate);
+            builder = builder.with_client_options(options);
+        }
         if let Some(endpoint) = &self.endpoint {
             let url = Url::parse(endpoint)
                 .ok()
                 .filter(|url| matches!(url.scheme(), "http" | "https") && plain(url));
             let url = url.ok_or("`endpoint` must look like https://host or http://host:port")?;
-            options = options.with_allow_http(url.scheme() == "http");
+            builder = builder.with_allow_http(url.scheme() == "http");
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
-        }
-        if let Some(file) = &self.ca_file {
-            let pem = read_pem(base.join(file))
-                .map_err(|error| format!("ca_file {}: {error}", base.join(file).display()))?;
-            let roots = Certificate::from_pem_bundle(&pem).map_err(|error| format!("ca_file: {error}"))?;
-            options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
         if let Some(region) = &self.s3_region {
             check_name(NameKind::Stream, region).map_err(|_| "`s3_region` must look like eu-west-1")?;
             builder = builder.with_region(region);
         }
         let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
-        let client = builder.with_bucket_name(bucket).with_client_options(options).with_retry(retry).build();
+        let client = builder.with_bucket_name(bucket).with_retry(retry).build();
         Ok(Arc::new(PrefixStore::new(client.map_err(|error| error.to_string())?, prefix)))
     }
 }

@@ -194,7 +194,7 @@ fn expiry(check: &'static str, path: &str, validity: Option<(i64, i64)>, remedy:
     }
 }
 
-fn exposed(key: &Path) -> Option<Row> {
+pub fn exposed(key: &Path) -> Option<Row> {
     key.metadata().ok().filter(|metadata| metadata.mode() & 0o004 != 0)?;
     let row = Row::new("private_key", Status::Warning, format!("{} is world-readable", key.display()));
     Some(Row {

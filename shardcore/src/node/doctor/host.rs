@@ -124,7 +124,7 @@ fn nearest(directory: &Path) -> &Path {
     directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
-fn unwritable(directory: &Path) -> Option<Row> {
+pub fn unwritable(directory: &Path) -> Option<Row> {
     use rustix::fs::Access;
     let (existing, shown) = (nearest(directory), directory.display());
     let row = |text: String| Row::new("storage", Status::Error, format!("cannot write to {shown}: {text}"));

@@ -1,0 +1,48 @@
+//! The doctor's checks of object stores. It contacts no server.
+
+use std::path::{Path, absolute};
+
+use super::certificates::exposed;
+use super::host::unwritable;
+use super::{Row, Status};
+use crate::node::config::Settings;
+use crate::tier::config::StoreConfig;
+
+const CHECK: &str = "store";
+
+pub fn check(settings: &Settings) -> Vec<Row> {
+    let stores = match settings.stores() {
+        Ok(stores) => stores,
+        Err(why) => {
+            return vec![Row::new(CHECK, Status::Error, why).remedy("correct the store's definition")];
+        }
+    };
+    let mut rows: Vec<Row> = stores.iter().map(|store| row(store, settings)).collect();
+    // Only the definition of an S3 store can contain a key.
+    let file =
+        settings.offload_stores.as_deref().filter(|_| stores.iter().any(|store| store.directory().is_none()));
+    rows.extend(file.and_then(|file| exposed(Path::new(file))));
+    rows
+}
+
+fn row(store: &StoreConfig, settings: &Settings) -> Row {
+    let shown = format!("`{}` at {}", store.info.name, store.info.location);
+    let Some(directory) = store.directory() else {
+        return Row::new(
+            CHECK,
+            Status::Skipped,
+            format!("{shown} is not contacted; see `felix cluster health`"),
+        );
+    };
+    if let Some(row) = unwritable(directory) {
+        return Row { check: CHECK, ..row };
+    }
+    let local = settings.storage_dirs().into_iter().chain(settings.data_dir.as_deref().map(Into::into));
+    match local.filter_map(|dir| absolute(dir).ok()).find(|dir| directory.starts_with(dir)) {
+        Some(dir) => {
+            Row::new(CHECK, Status::Warning, format!("{shown} would be lost with {}", dir.display()))
+                .remedy("move the store to storage that outlives this machine")
+        }
+        None => Row::new(CHECK, Status::Ok, format!("{shown} is writable")),
+    }
+}
