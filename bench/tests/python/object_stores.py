@@ -10,6 +10,7 @@ import shutil
 import urllib.error
 import urllib.request
 
+from certificates import write_authority_and_leaf
 from deployment import free_block
 from processes import ROOT, start
 from waiting import until
@@ -63,6 +64,11 @@ class Bucket:
         self.definition |= {"access_key_id": KEY, "secret_access_key": SECRET}
         self.empty = self.definition | {"url": f"s3://felix/{prefix}-empty"}
         self.denied = self.definition | {"secret_access_key": "wrong"}
+        self.encrypted = self.definition | server.tls
+        self.untrusted = self.definition | {"endpoint": server.tls["endpoint"]}
+        # With both keys set, the client does not query instance metadata.
+        self.environment = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_ALLOW_HTTP": "true"}
+        self.environment |= {"AWS_ENDPOINT": server.endpoint, "AWS_METADATA_ENDPOINT": server.endpoint}
 
     def objects(self, prefix):
         found = {}
@@ -100,13 +106,17 @@ class SeaweedFS:
         credentials = [{"accessKey": KEY, "secretKey": SECRET}]
         identity = {"name": KEY, "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
         (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        write_authority_and_leaf(folder)
         names = [f"{part}.port{kind}" for kind in ["", ".grpc"] for part in ["s3", "filer", "master", "volume"]]
+        names.append("s3.port.https")
         port = free_block(len(names))
         self._ports = {name: port + at for at, name in enumerate(names)}
         self.endpoint, self._files = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}/buckets/felix"
+        self.tls = {"endpoint": f"https://127.0.0.1:{self._ports['s3.port.https']}", "ca_file": str(folder / "ca.pem")}
         self._command = [weed, "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
         self._command += ["-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=64"]
         self._command += ["-s3", "-s3.config=s3.json", "-s3.iam=false", "-s3.port.iceberg=0"]
+        self._command += ["-s3.cert.file=leaf.pem", "-s3.key.file=leaf.key"]
         self._command += ["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]
         self._command += [f"-{name}={port}" for name, port in self._ports.items()]
         self.start()

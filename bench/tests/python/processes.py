@@ -250,7 +250,7 @@ class Broker:
     def port(self):
         return int(self.addr.rsplit(":", 1)[1])
 
-    def spawn(self, command, env=()):
+    def spawn(self, command, env=(), stdout=subprocess.PIPE):
         """Starts a `felix` command against this broker, with text pipes. It ends with the broker at the latest."""
         env = {
             "FELIX_BROKERS": self.addr,
@@ -262,7 +262,7 @@ class Broker:
             "FELIX_CONTEXT_DIR": str(self.folder),
             **dict(env),
         }
-        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        pipes = {"stdin": subprocess.PIPE, "stdout": stdout, "stderr": subprocess.PIPE}
         self._commands.append(start([program("felix"), *command.split()], os.devnull, env=env, text=True, **pipes))
         return self._commands[-1]
 

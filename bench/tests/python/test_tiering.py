@@ -15,7 +15,7 @@ from cluster import NODES
 from conftest import Brokers
 from kafka_dev import take
 from object_stores import Bucket, Directory, SeaweedFS
-from processes import OTHER_TENANT, Broker
+from processes import NAMESPACE, OTHER_TENANT, Broker, stream_definition
 from tiered import KEYS, MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster, define
 from waiting import DEADLINE_S, Job, in_time, until
 
@@ -252,10 +252,13 @@ def test_an_outage_deletes_nothing_and_readers_resume(broker):
 
 
 @long
-@pytest.mark.parametrize("mistake, hint", [("empty", "manifest is missing"), ("denied", "check the credentials")])
+@pytest.mark.parametrize(
+    "mistake, hint",
+    [("empty", "manifest is missing"), ("denied", "check the credentials"), ("untrusted", "certificate")],
+)
 def test_a_misconfigured_store_is_not_an_empty_history(broker, mistake, hint):
     if not hasattr(broker.store, mistake):
-        pytest.skip("a directory has no credentials")
+        pytest.skip("needs an S3 server")
     stream = Stream.create(broker, mistake)
     stream.offload(4 * MIB)
     stream.until_evicted()
@@ -270,6 +273,38 @@ def test_a_misconfigured_store_is_not_an_empty_history(broker, mistake, hint):
     check_follower(stream, follower)
     stream.until_uploaded()
     until_no_problem(stream)
+
+
+@long
+def test_a_bucket_works_over_tls_and_with_credentials_from_the_environment(make_folder, new_store):
+    store = new_store()
+    if isinstance(store, Directory):
+        pytest.skip("needs an S3 server")
+    with running(make_folder, TieredBroker, store, env=store.environment) as broker:
+        stream = Stream.create(broker, "reached")
+        for definition in [store.encrypted, {"url": store.definition["url"], "credentials": "environment"}]:
+            broker.restart(definition)
+            stream.offload(4 * MIB)
+            stream.until_evicted()
+            stream.check()
+
+
+@long
+def test_requests_that_wait_for_the_store_name_it(spare):
+    stream = Stream.create(spare, "waiting")
+    stream.offload(MIB)
+    with spare.store.outage():
+        failed = spare.run("stream trim waiting --before 3 --yes", check=False)
+        assert failed.returncode != 0 and "object store has not recorded the trim" in failed.stderr
+        source = {"store": "archive", "namespace": NAMESPACE, "stream": "waiting", "backup": "latest", "ends": [1]}
+        body = stream_definition("copy", 1, True, None) | {"tier": {"store": "archive", "restore": source}}
+        spare.plane.call("POST", f"namespaces/{NAMESPACE}/streams", body)
+        (spare.folder / "record").write_text("record")
+        for command in [f"pub copy {spare.folder / 'record'}", "sub copy"]:
+            waiting = spare.spawn(command)
+            assert "still being restored" in first_warning(waiting)
+            waiting.kill()
+    until("the trim takes effect", lambda: (stream.stats() or [{}])[0].get("start") == 3, RECOVERY_S)
 
 
 @long

@@ -35,10 +35,10 @@ def define(folder, definition):
 class TieredBroker(Broker, Clients):
     user = f"{TENANT}/{NAMESPACE}"
 
-    def __init__(self, plane, folder, store, cores=1, **settings):
+    def __init__(self, plane, folder, store, cores=1, env=(), **settings):
         self.store = store
         settings = SETTINGS | settings | {"offload_stores": define(folder, store.definition)}
-        super().__init__(plane, folder, settings=settings, cores=cores)
+        super().__init__(plane, folder, settings=settings, cores=cores, env=env)
         self._admin = self.login(TENANT)
         self.servers, self.token = self.kafka_addr, self._admin["FELIX_AUTH_TOKEN"]
         until("the store is known", lambda: self.plane.operate("GET", "stores")["items"])
@@ -54,8 +54,8 @@ class TieredBroker(Broker, Clients):
             "FELIX_CONTROLPLANE_TOKEN": self.plane.mint(rights, tenant, audience="felix-controlplane", ttl=3600),
         }
 
-    def spawn(self, command, env=()):
-        return super().spawn(command, self._admin | dict(env))
+    def spawn(self, command, env=(), **options):
+        return super().spawn(command, self._admin | dict(env), **options)
 
     def json(self, command, **options):
         return json.loads(self.run(f"{command} -o json", **options).stdout)

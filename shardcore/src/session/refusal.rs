@@ -9,6 +9,7 @@ use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use crate::access::Forbidden;
+use crate::id::ShardId;
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::RouteError;
@@ -246,6 +247,12 @@ impl Refusal {
                 let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
                 return Refusal { reason: Some("disk_unanswered"), ..refusal };
             }
+            Doubt::StoreUnconfirmed => {
+                let message =
+                    "the stream's object store has not recorded the trim yet; see `felix cluster health`";
+                let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
+                return Refusal { reason: Some("store_unavailable"), ..refusal };
+            }
             Doubt::NoQuorum => (
                 ErrorCode::QuorumTimeout,
                 "the shard has no majority of replicas; the outcome of this write is unknown",
@@ -314,6 +321,18 @@ impl Refusal {
     /// The broker is shutting down.
     pub fn draining() -> Refusal {
         Refusal::new(ErrorCode::Draining, "the broker is shutting down")
+    }
+
+    /// The shard belongs to this broker, which does not serve it yet.
+    pub fn not_ready(routes: &Routes, shard: ShardId) -> Refusal {
+        let message = match routes.cluster.tiers.get(&shard.stream) {
+            None => return Refusal::unavailable("not_ready"),
+            Some(route) if route.stream.is_restoring() => "the stream is still being restored",
+            Some(_) => {
+                "the shard is still opening, or waiting for its object store; see `felix cluster health`"
+            }
+        };
+        Refusal { message: Cow::Borrowed(message), ..Refusal::unavailable("not_ready") }
     }
 
     /// Nobody serves the shard here now; nothing was written.

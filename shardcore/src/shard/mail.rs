@@ -128,6 +128,8 @@ pub enum Doubt {
     NoQuorum,
     /// The shard is led elsewhere, or at a later generation.
     Moved,
+    /// The object store has not recorded a trim in time.
+    StoreUnconfirmed,
 }
 
 /// Why a page below the ring could not be read.

@@ -171,7 +171,7 @@ impl Context {
             Some(&Owner::Here { core, generation }) if !expired => {
                 return Ok(Place { shard, core, generation });
             }
-            Some(Owner::Here { .. }) => Refusal::unavailable("not_ready"),
+            Some(Owner::Here { .. }) => Refusal::not_ready(&self.env.routes, shard),
             Some(Owner::Node { node, addr, generation }) => {
                 Refusal::redirect(node, addr.as_deref(), *generation)
             }

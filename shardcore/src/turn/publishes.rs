@@ -418,10 +418,13 @@ impl Publishes {
             let InFlight { receipt, acks, deadline, .. } = &self.in_flight[token.0 as usize];
             *deadline <= cx.env.now && (cut_off || !matches!(acks, Acks::None) || !cx.is_open(receipt.origin))
         });
+        let cluster = &cx.env.routes.cluster;
         let refusal = if cut_off {
             Refusal::unavailable("owner_unavailable")
-        } else if lane.is_unserved() && cx.env.routes.cluster.replicas.contains_key(&shard) {
-            Refusal::unavailable("not_ready")
+        } else if lane.is_unserved()
+            && (cluster.replicas.contains_key(&shard) || cluster.tiers.contains_key(&shard.stream))
+        {
+            Refusal::not_ready(&cx.env.routes, shard)
         } else {
             Refusal::overloaded(
                 u64::try_from(cx.env.limits.publish_queue_wait.as_millis() / 4).unwrap_or(u64::MAX),

@@ -3,17 +3,22 @@
 //! and on a majority of the replicas.
 //! Not here: retention (`host::timers`), how replicas agree on a start (`felix_replica`).
 
+use std::time::Duration;
+
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use crate::id::Requester;
-use crate::shard::log::{Failure, Timeouts, Writer};
+use crate::shard::log::Timeouts;
+use crate::shard::mail::Doubt;
 use crate::shard::request::{Reply, RequestRefused};
 use crate::shard::{Shard, ShardCx};
 use crate::store::NotWritten;
 
 /// Trims that may wait at one shard.
 const TRIMS_MAX: usize = 64;
+/// How long a trim waits for an object store. It is below the SDK's request timeout, so that clients learn the cause.
+const STORE_WAIT: Duration = Duration::from_secs(8);
 
 /// A trim whose new start is not durable yet.
 #[derive(Debug)]
@@ -63,12 +68,18 @@ impl Shard {
     pub fn advance_trims(&mut self, replicated: Option<Offset>, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         let start = self.start(cx.store.as_deref());
         let stored = replicated.unwrap_or(start).min(self.local_start(cx.store.as_deref()));
+        let tiered =
+            self.log().zip(cx.store.as_deref()).is_some_and(|(at, store)| store.history(at).is_some());
         let Some(requests) = &mut self.requests else { return };
         requests.trims.retain(|trim| {
+            let (wait, why) = match tiered && start < trim.before {
+                true => (timeouts.commit.min(STORE_WAIT), Doubt::StoreUnconfirmed),
+                false => (timeouts.commit, Doubt::Unconfirmed),
+            };
             if trim.before <= start.min(stored) {
                 self.instance.reply(trim.requester, Reply::Trimmed(start), cx.out);
-            } else if cx.now.saturating_since(trim.since) >= timeouts.commit {
-                Writer::Request(trim.requester).fail(&self.instance, Failure::TimedOut, cx.out);
+            } else if cx.now.saturating_since(trim.since) >= wait {
+                self.instance.refuse(trim.requester, RequestRefused::Unknown(why), cx.out);
             } else {
                 return true;
             }

@@ -152,7 +152,7 @@ impl Readers {
                 self.end(token, cx);
             }
             ShardOutput::SubscribeMoved { token } => {
-                self.refuse(token, &Refusal::unavailable("not_ready"), cx)
+                self.refuse(token, &Refusal::not_ready(&cx.env.routes, key.shard), cx)
             }
             ShardOutput::Page { reader: Reader::Live, page } => self.live_page(key, &page, cx),
             ShardOutput::Page { reader: Reader::CatchUp(token), page } => {

@@ -208,6 +208,9 @@ impl RestoreArgs {
     /// Waits until a broker has copied and verified the records.
     fn wait(&self, api: &Api, path: &[&str], incarnation: u64, bytes: u64) -> Outcome {
         let bar = progress_bar(bytes, "{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
+        bar.println(
+            "if you interrupt this command, the copy continues; run it again to restore the group positions",
+        );
         let (mut copied, mut advanced_at) = (None, Instant::now());
         loop {
             let view = self.patience.retry(&bar, || {
