@@ -131,7 +131,8 @@ def compare(label, arms):
     rounds = [[measure() for measure in arms.values()] for _ in range(ROUNDS)]
     for at, name in enumerate(arms):
         ratios = sorted(figures[at] / figures[0] for figures in rounds)
-        median, spread = statistics.median(figures[at] for figures in rounds), f"{ratios[LOW]:.2f} to {ratios[HIGH]:.2f}"
+        median = statistics.median(figures[at] for figures in rounds)
+        spread = f"{ratios[LOW]:.2f} to {ratios[HIGH]:.2f}"
         print(f"{label}, {name}: {median:.0f}, ratio {statistics.median(ratios):.2f} ({spread})", flush=True)
 
 

@@ -78,7 +78,7 @@ def test_each_certificate_problem_is_reported(tmp_path):
 
 def test_each_store_problem_is_reported(tmp_path):
     data, file = f"--data-dir={tmp_path}/data", tmp_path / "stores.toml"
-    file.write_text("[a]\nurl = 's3://b'\nendpoint = 'http://127.0.0.1:1'\naccess_key_id = 'i'\nsecret_access_key = 's'")
+    file.write_text("[a]\nurl='s3://b'\nendpoint='http://127.0.0.1:1'\naccess_key_id='i'\nsecret_access_key='s'")
     for directory, status in [("history", "ok"), ("data/history", "warning"), ("stores.toml/history", "error")]:
         assert statuses(data, f"--offload-dir={tmp_path / directory}")["store"] == status
     for mode, status in [(0o644, "warning"), (0o600, None)]:
