@@ -27,7 +27,7 @@ use super::error::{Error, Result};
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Uploads and downloads in flight for one store.
 const UPLOADS_MAX: usize = 4;
-const DOWNLOADS_MAX: usize = 8;
+pub const DOWNLOADS_MAX: usize = 8;
 /// Operations in flight, each of which may take a descriptor. Every shard loads its manifest when a broker starts.
 const OPERATIONS_MAX: usize = 24;
 /// Larger than anything that a broker writes.

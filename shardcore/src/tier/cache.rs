@@ -12,6 +12,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::archive::OBJECT_BYTES;
+use super::bucket::DOWNLOADS_MAX;
 use super::error::Result;
 use super::manifest::Extent;
 
@@ -83,7 +84,11 @@ impl Cache {
         self.uses.update(|uses| uses + 1);
         entry.used.set(self.uses.get());
         entry.needed_until.set(Some(Instant::now() + NEEDED_FOR));
-        let result = entry.object.get_or_init(|| async { load.await.map(Rc::new) }).await.clone();
+        let download = async || {
+            self.evict();
+            load.await.map(Rc::new)
+        };
+        let result = entry.object.get_or_init(download).await.clone();
         match &result {
             Ok(object) if entry.bytes.get() == 0 => {
                 let batches = object.batches.iter().map(|batch| batch.bytes().len() + size_of::<Batch>());
@@ -97,12 +102,15 @@ impl Cache {
         result
     }
 
+    /// Leaves room for the downloads in flight, up to half of the cache.
     fn evict(&self) {
         let (mut bytes, now) = (self.bytes(), Instant::now());
         let mut entries = self.entries.borrow_mut();
         // A download whose readers have all given up leaves an empty entry.
         entries.retain(|_, entry| entry.bytes.get() > 0 || Rc::strong_count(entry) > 1);
-        while bytes > self.bytes_max
+        let downloads = entries.values().filter(|entry| entry.bytes.get() == 0).take(DOWNLOADS_MAX).count();
+        let reserved = ((downloads * OBJECT_BYTES) as u64).min(self.bytes_max / 2);
+        while bytes + reserved > self.bytes_max
             && let Some((name, oldest)) = entries
                 .iter()
                 .filter(|(_, entry)| entry.bytes.get() > 0)
@@ -111,6 +119,30 @@ impl Cache {
             bytes -= oldest.bytes.get();
             let name = name.clone();
             entries.remove(&name);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn downloads_in_flight_take_up_to_half_of_the_cache() {
+        let size = 4 * OBJECT_BYTES as u64;
+        let cache = Cache::new(size);
+        for name in 0..size / ENTRY_BYTES_MIN {
+            cache.get(&name.to_string(), async { Ok(Object::default()) }).await.unwrap();
+        }
+        assert_eq!(cache.bytes(), size);
+        let mut downloads = Vec::new();
+        for (name, cached) in [("a", size / 4 * 3), ("b", size / 2), ("c", size / 2)] {
+            let mut download = Box::pin(cache.get(name, std::future::pending()));
+            assert!((&mut download).now_or_never().is_none());
+            downloads.push(download);
+            assert_eq!(cache.bytes(), cached);
         }
     }
 }
