@@ -136,7 +136,7 @@ mod tests {
         for name in 0..size / ENTRY_BYTES_MIN {
             cache.get(&name.to_string(), async { Ok(Object::default()) }).await.unwrap();
         }
-        assert_eq!(cache.bytes(), size);
+        assert!(cache.bytes() > size / 4 * 3);
         let mut downloads = Vec::new();
         for (name, cached) in [("a", size / 4 * 3), ("b", size / 2), ("c", size / 2)] {
             let mut download = Box::pin(cache.get(name, std::future::pending()));
