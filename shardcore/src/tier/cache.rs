@@ -126,6 +126,7 @@ impl Cache {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use tokio::task::unconstrained;
 
     use super::*;
 
@@ -139,7 +140,8 @@ mod tests {
         assert!(cache.bytes() > size / 4 * 3);
         let mut downloads = Vec::new();
         for (name, cached) in [("a", size / 4 * 3), ("b", size / 2), ("c", size / 2)] {
-            let mut download = Box::pin(cache.get(name, std::future::pending()));
+            // Tokio could otherwise yield before the download starts.
+            let mut download = Box::pin(unconstrained(cache.get(name, std::future::pending())));
             assert!((&mut download).now_or_never().is_none());
             downloads.push(download);
             assert_eq!(cache.bytes(), cached);
