@@ -85,8 +85,12 @@ def test_a_moving_cache_answers_every_request(three, replicas):
     with repeating(step) as steps:
         move_back_and_forth(three, name, steps, kind="cache", replicas=replicas)
     assert client.cache_get(*S, name, "kept") == b"value"
-    (row,) = three.json("shard", "ls", f"--name={name}", "--cores")
-    assert row["core"] in (0, 1) and "pinned_core" in row
+
+    def listed():
+        (row,) = three.json("shard", "ls", f"--name={name}", "--cores")
+        return row.get("core") == row["pinned_core"]
+
+    until("the shard is listed on its pinned core", listed)
 
 
 def test_claims_and_pins_outlive_a_move_and_a_restart(one):

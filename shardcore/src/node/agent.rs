@@ -236,6 +236,7 @@ impl Agent {
 
     /// Takes a core's measurement.
     pub fn take_load(&mut self, sample: CoreSample) {
+        self.load.note_moving(self.routes.moves.moving());
         self.load.take(sample, self.process.cores, &self.routes.last);
     }
 
@@ -577,6 +578,7 @@ impl Agent {
             logs.delete(key, links);
         }
         if self.routes.last.is_known() && self.load.start_measuring(now) {
+            self.load.note_moving(self.routes.moves.moving());
             links.measure();
         }
         if self.routes.moves.needs_routes(now) {

@@ -1,7 +1,8 @@
 //! Collects the cores' measurements, and decides what to send to the control plane. Sans-io.
 //! Scope: per process, on the admin thread.
 //! Invariants: a report needs a measurement from every core, so a stuck core makes the broker unreachable rather than idle;
-//! only changed shards are sent; at most `labels_max` streams have metrics of their own.
+//! a shard that is between two cores keeps its last figures; only changed shards are sent; at most `labels_max` streams
+//! have metrics of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,11 +10,11 @@ use std::time::Duration;
 
 use felix_runtime::Tick;
 use felix_wire::control::{
-    CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
+    CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, Traffic,
 };
 
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
-use crate::id::Resource;
+use crate::id::{Resource, ShardId};
 use crate::snapshot::{Routes, StreamName};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -52,9 +53,11 @@ pub struct LoadReporter {
     labels_max: usize,
     /// The measurement in progress, by core.
     samples: Option<Vec<CoreSample>>,
+    /// The shards that have been moving between cores at some time during that measurement.
+    moving: BTreeSet<ShardId>,
     measure_at: Tick,
     cores: Vec<CoreLoad>,
-    shards: BTreeMap<ShardRef, ShardSample>,
+    shards: BTreeMap<ShardRef, ShardWork>,
     /// The shards that have changed or gone since they were last sent.
     unsent: BTreeSet<ShardRef>,
     seq: u64,
@@ -81,6 +84,11 @@ impl LoadReporter {
         due
     }
 
+    /// Notes the shards that are moving between cores. Call it at the start of a measurement and before each `take`.
+    pub fn note_moving(&mut self, shards: impl Iterator<Item = ShardId>) {
+        self.moving.extend(shards);
+    }
+
     /// Takes the measurement of one of so many cores.
     pub fn take(&mut self, sample: CoreSample, cores: u16, routes: &Routes) {
         self.samples.get_or_insert_default().push(sample);
@@ -88,12 +96,16 @@ impl LoadReporter {
             return;
         };
         samples.sort_by_key(|sample| sample.load.core);
+        self.keep_moving_shards(&mut samples);
         self.add_up(&samples, routes);
         self.cores = samples.iter().map(|sample| sample.load.clone()).collect();
         let shards =
-            samples.into_iter().flat_map(|sample| sample.shards).map(|work| (work.sample.shard, work.sample));
+            samples.into_iter().flat_map(|sample| sample.shards).map(|work| (work.sample.shard, work));
         let before = std::mem::replace(&mut self.shards, shards.collect());
-        let changed = self.shards.iter().filter(|(shard, sample)| before.get(shard) != Some(sample));
+        let changed = self
+            .shards
+            .iter()
+            .filter(|(shard, work)| before.get(shard).is_none_or(|old| old.sample != work.sample));
         self.unsent.extend(
             changed
                 .map(|(shard, _)| shard)
@@ -118,7 +130,7 @@ impl LoadReporter {
         };
         let mut items = 0;
         while let Some(&shard) = self.unsent.first() {
-            let sample = self.shards.get(&shard);
+            let sample = self.shards.get(&shard).map(|work| &work.sample);
             items += 1 + sample.map_or(0, |sample| sample.groups.len());
             match sample {
                 _ if items > LOAD_REPORT_ITEMS_MAX => break,
@@ -139,6 +151,17 @@ impl LoadReporter {
             Some(LoadAck { restart: true }) => (0, self.seq > 0),
             None => (0, false),
         };
+    }
+
+    /// No core measures a shard that has left one core and not yet arrived at the next.
+    fn keep_moving_shards(&mut self, samples: &mut [CoreSample]) {
+        let mut missing = std::mem::take(&mut self.moving);
+        samples.iter().flat_map(|sample| &sample.shards).for_each(|work| _ = missing.remove(&work.id));
+        for ShardWork { id, sample, .. } in self.shards.values().filter(|work| missing.contains(&work.id)) {
+            let core = &mut samples[usize::from(sample.core)];
+            core.load.shards += 1;
+            core.shards.push(ShardWork { id: *id, served: Traffic::default(), sample: sample.clone() });
+        }
     }
 
     fn add_up(&self, samples: &[CoreSample], routes: &Routes) {
@@ -167,5 +190,58 @@ impl LoadReporter {
                 total.size_bytes += sample.size_bytes;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use felix_wire::control::ShardSample;
+    use felix_wire::id::ShardIndex;
+
+    use super::*;
+    use crate::id::StreamUid;
+
+    const ID: ShardId = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
+    const SHARD: ShardRef = ShardRef { incarnation: 1, index: 0 };
+
+    /// Measures two cores, of which `holder` has the shard, and returns the report.
+    fn measure(reporter: &mut LoadReporter, holder: Option<u16>, moving: bool) -> LoadReport {
+        assert!(reporter.start_measuring(reporter.next_due().unwrap()));
+        reporter.note_moving(moving.then_some(ID).into_iter());
+        for core in 0..2 {
+            let per_second = Traffic::default();
+            let sample = ShardSample {
+                shard: SHARD,
+                core,
+                leader: true,
+                per_second,
+                size_bytes: 9,
+                items: 1,
+                groups: Vec::new(),
+            };
+            let shards = Vec::from_iter((holder == Some(core)).then_some(ShardWork {
+                id: ID,
+                served: per_second,
+                sample,
+            }));
+            let load = CoreLoad { core, shards: shards.len() as u32, ..CoreLoad::default() };
+            reporter.take(CoreSample { load, shards, timings: Timings::default() }, 2, &Routes::default());
+        }
+        let report = reporter.next().unwrap();
+        reporter.answered(Some(LoadAck { restart: false }));
+        report
+    }
+
+    #[test]
+    fn a_shard_between_two_cores_stays_in_the_reports() {
+        let reporter = &mut LoadReporter::new(1, 10);
+        assert_eq!(measure(reporter, Some(1), false).shards[0].core, 1);
+        for _ in 0..2 {
+            let report = measure(reporter, None, true);
+            assert_eq!((report.removed, report.cores[1].shards), (vec![], 1));
+        }
+        let arrived = measure(reporter, Some(0), true);
+        assert_eq!((arrived.shards[0].core, arrived.cores[1].shards), (0, 0));
+        assert_eq!(measure(reporter, None, false).removed, [SHARD]);
     }
 }

@@ -128,6 +128,11 @@ impl CoreMoves {
         }
     }
 
+    /// The shards that have a move in progress.
+    pub fn moving(&self) -> impl Iterator<Item = ShardId> {
+        self.moves.keys().copied()
+    }
+
     /// Whether new routes are needed, although the catalog has not changed.
     pub fn needs_routes(&mut self, now: Tick) -> bool {
         let rested =
