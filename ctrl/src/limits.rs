@@ -59,7 +59,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::feed::WAIT_MAX.as_secs());
 /// Replicas of the cache for Kafka groups, and of a new topic by default.
 pub const KAFKA_REPLICAS: u32 = 3;
-/// Backup steps in flight, in all and of one tenant. Each holds a request open.
+/// Backup steps in flight, in all and of one tenant. Most hold a request open.
 pub const STORE_TASKS_MAX: usize = 128;
 pub const STORE_TASKS_PER_TENANT_MAX: usize = 32;
 /// A backup step, from its request to the broker's result.

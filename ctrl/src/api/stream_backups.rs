@@ -68,6 +68,28 @@ impl Target {
         Ok(stream)
     }
 
+    /// Checks that no stream still needs the backup.
+    fn require_no_restore(&self, plane: &Plane, backup: &str) -> Result<(), ApiError> {
+        let StreamKey { tenant_id, namespace, stream } = &self.key;
+        let reads = |other: &Stream| {
+            let source = other.tier.as_ref().and_then(|tier| tier.restore.as_ref());
+            source.is_some_and(|from| {
+                (&from.store, &from.namespace, &from.stream, &*from.backup)
+                    == (&self.store, namespace, stream, backup)
+            })
+        };
+        let streams = plane.ledger.list::<Stream>(&row::streams())?;
+        match streams
+            .iter()
+            .find(|other| other.tenant_id == *tenant_id && other.is_restoring() && reads(other))
+        {
+            Some(Stream { namespace, stream, .. }) => Err(ApiError::conflict(format!(
+                "`{namespace}/{stream}` is being restored from this backup; wait for it, or abort it with `felix stream rm`"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     async fn run(
         &self,
         plane: &Plane,
@@ -167,10 +189,9 @@ async fn delete(
 ) -> Result<StatusCode, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let what = format!("-backup {backup}");
-    Target::read(&plane, key, &params)
-        .await?
-        .change(&plane, &caller, StoreAction::Delete { backup }, what)
-        .await?;
+    let target = Target::read(&plane, key, &params).await?;
+    target.require_no_restore(&plane, &backup)?;
+    target.change(&plane, &caller, StoreAction::Delete { backup }, what).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

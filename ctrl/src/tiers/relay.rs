@@ -1,5 +1,6 @@
 //! Passes backup steps to the brokers that poll for them. Scope: one per active instance.
-//! Invariants: a task exists only while its request waits; it is sent once, and only that broker can complete it.
+//! Invariants: a task is sent once, only while its request waits, and only that broker can complete it; a backup is never
+//! written and deleted at once.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,6 +17,8 @@ use crate::limits::{STORE_TASK_TIMEOUT, STORE_TASKS_MAX, STORE_TASKS_PER_TENANT_
 
 /// A running broker always polls, also while it works on a task. After this long without a poll, the task has no broker.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A broker gives up on a task after 30 s.
+const BROKER_DEADLINE: Duration = Duration::from_secs(35);
 
 /// See the module.
 #[derive(Default)]
@@ -26,26 +29,58 @@ pub struct Relay {
 
 struct Pending {
     tenant: String,
+    change: Option<Change>,
     /// The broker that must take the task, or has taken it.
     node_id: Option<String>,
     unsent: Option<StoreTask>,
     /// When it was queued, or its broker last polled.
     seen_at: Instant,
+    taken_at: Option<Instant>,
     reply: oneshot::Sender<StoreOutcome>,
+}
+
+/// What a task does to a backup.
+struct Change {
+    store: String,
+    key: StreamKey,
+    backup: String,
+    deletes: bool,
+}
+
+impl Change {
+    fn of(StoreTask { store, key, action, .. }: &StoreTask) -> Option<Change> {
+        let (backup, deletes) = match action {
+            StoreAction::List => return None,
+            StoreAction::Copy { backup, .. } => (backup, false),
+            StoreAction::Finish { backup } => (&backup.name, false),
+            StoreAction::Delete { backup } => (backup, true),
+        };
+        Some(Change { store: store.clone(), key: key.clone(), backup: backup.clone(), deletes })
+    }
+
+    fn conflicts_with(&self, other: &Change) -> bool {
+        (&self.store, &self.key, &self.backup) == (&other.store, &other.key, &other.backup)
+            && self.deletes != other.deletes
+    }
 }
 
 impl Pending {
     fn is_taken_by(&self, node_id: &str) -> bool {
         self.unsent.is_none() && self.node_id.as_deref() == Some(node_id)
     }
+
+    /// A broker continues a task after its request has ended.
+    fn may_be_changing(&self) -> bool {
+        self.change.is_some() && self.taken_at.is_some_and(|at| at.elapsed() < BROKER_DEADLINE)
+    }
 }
 
-/// Withdraws a task when its request ends.
+/// Withdraws a task when its request ends, unless it may still change a backup.
 struct Ticket<'a>(&'a Relay, u64);
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.0.tasks().remove(&self.1);
+        self.0.tasks().retain(|id, pending| *id != self.1 || pending.may_be_changing());
     }
 }
 
@@ -63,10 +98,11 @@ impl Relay {
         let id = rand::random::<u64>() >> 11;
         let (reply, mut outcome) = oneshot::channel();
         let tenant = key.tenant_id.clone();
-        let unsent = Some(StoreTask { id, store: store.to_owned(), key, action });
-        if !self.push(id, Pending { tenant, node_id, unsent, seen_at: Instant::now(), reply }) {
-            return Err(unavailable("too many backup requests are in flight; retry later".to_owned()));
-        }
+        let task = StoreTask { id, store: store.to_owned(), key, action };
+        let (change, unsent) = (Change::of(&task), Some(task));
+        let pending =
+            Pending { tenant, change, node_id, unsent, seen_at: Instant::now(), taken_at: None, reply };
+        self.push(id, pending).map_err(|why| unavailable(why.to_owned()))?;
         let _ticket = Ticket(self, id);
         let deadline = Instant::now() + STORE_TASK_TIMEOUT;
         let silent_at = || self.tasks().get(&id).map_or(deadline, |pending| pending.seen_at + POLL_TIMEOUT);
@@ -104,7 +140,7 @@ impl Relay {
                 let is_ours = pending.node_id.as_ref().is_none_or(|wanted| wanted == node_id);
                 let has_store = |task: &mut StoreTask| stores.iter().any(|own| own.name == task.store);
                 if let Some(task) = pending.unsent.take_if(|task| is_ours && has_store(task)) {
-                    pending.node_id = Some(node_id.to_owned());
+                    (pending.node_id, pending.taken_at) = (Some(node_id.to_owned()), Some(Instant::now()));
                     taken.push(task);
                 }
                 if pending.is_taken_by(node_id) {
@@ -117,7 +153,7 @@ impl Relay {
         }
     }
 
-    /// Ignores a result that nobody waits for, or that comes from another broker.
+    /// Ignores a result that comes from another broker.
     pub fn complete(&self, node_id: &str, StoreTaskResult { id, outcome }: StoreTaskResult) {
         let mut tasks = self.tasks();
         if tasks.get(&id).is_some_and(|pending| pending.is_taken_by(node_id))
@@ -127,15 +163,24 @@ impl Relay {
         }
     }
 
-    fn push(&self, id: u64, pending: Pending) -> bool {
+    fn push(&self, id: u64, pending: Pending) -> Result<(), &'static str> {
         let mut tasks = self.tasks();
+        tasks.retain(|_, other| !other.reply.is_closed() || other.may_be_changing());
         let of_tenant = tasks.values().filter(|other| other.tenant == pending.tenant).count();
-        let fits = tasks.len() < STORE_TASKS_MAX && of_tenant < STORE_TASKS_PER_TENANT_MAX;
-        if fits {
-            tasks.insert(id, pending);
-            self.queued.send_replace(());
+        if tasks.len() >= STORE_TASKS_MAX || of_tenant >= STORE_TASKS_PER_TENANT_MAX {
+            return Err("too many backup requests are in flight; retry later");
         }
-        fits
+        let mut changes = tasks.values().filter_map(|other| other.change.as_ref());
+        match pending.change.as_ref().and_then(|own| changes.find(|other| other.conflicts_with(own))) {
+            Some(Change { deletes: true, .. }) => {
+                return Err("a broker is still deleting this backup; retry later");
+            }
+            Some(_) => return Err("a broker is still writing this backup; retry later"),
+            None => {}
+        }
+        tasks.insert(id, pending);
+        self.queued.send_replace(());
+        Ok(())
     }
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<u64, Pending>> {
@@ -147,11 +192,15 @@ impl Relay {
 mod tests {
     use super::*;
 
+    fn target() -> ([StoreInfo; 1], StreamKey) {
+        let stores = [StoreInfo { name: "s".into(), region: "r".into(), location: "/s".into() }];
+        (stores, StreamKey { tenant_id: "t".into(), namespace: "n".into(), stream: "a".into() })
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_task_fails_as_soon_as_its_broker_has_stopped_polling_or_restarted() {
         let relay = Relay::default();
-        let stores = [StoreInfo { name: "s".into(), region: "r".into(), location: "/s".into() }];
-        let key = StreamKey { tenant_id: "t".into(), namespace: "n".into(), stream: "a".into() };
+        let (stores, key) = target();
         for (polls, restarts, seconds) in [(1, false, 5), (4, false, 9), (1, true, 0)] {
             let began = Instant::now();
             let broker = async {
@@ -166,5 +215,28 @@ mod tests {
             assert!(result.is_err_and(|failure| failure.is_retryable()));
             assert_eq!(began.elapsed().as_secs(), seconds);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn copying_and_deleting_a_backup_exclude_each_other_even_after_an_interruption() {
+        let (relay, (stores, key)) = (Relay::default(), target());
+        let copy =
+            |name: &str| StoreAction::Copy { backup: name.into(), incarnation: 1, shard: 0, until: None };
+        let delete = || StoreAction::Delete { backup: "x".into() };
+        // Ends the request as soon as the broker has taken its task.
+        let interrupted = async |action| {
+            tokio::select! {
+                result = relay.run(None, "s", key.clone(), action) => Err(result.unwrap_err().message),
+                tasks = relay.take("b", &stores) => Ok(tasks[0].id),
+            }
+        };
+        let id = interrupted(copy("x")).await.unwrap();
+        assert!(interrupted(delete()).await.unwrap_err().contains("still writing"));
+        relay.complete("b", StoreTaskResult { id, outcome: StoreOutcome::Done });
+        interrupted(delete()).await.unwrap();
+        assert!(interrupted(copy("x")).await.unwrap_err().contains("still deleting"));
+        interrupted(copy("other")).await.unwrap();
+        tokio::time::sleep(BROKER_DEADLINE).await;
+        interrupted(copy("x")).await.unwrap();
     }
 }
