@@ -110,11 +110,21 @@ pub fn region_refusal(
     bridges: &RegionBridges,
 ) -> Option<String> {
     let home = stream.region.as_deref()?;
-    let foreign = stores.iter().find(|own| own.name == store && !bridges.allows(Some(home), &own.region))?;
-    Some(format!(
-        "the store `{store}` is in region `{}`, but `{}` must stay in `{home}`; use another store, or bridge the regions",
-        foreign.region, stream.stream
-    ))
+    let regions = || stores.iter().filter(|own| own.name == store).map(|own| own.region.as_str());
+    // A restore only reads its source, so a bridge from there is enough.
+    let is_source = stream.is_restoring() && stream.stores().next() != Some(store);
+    let foreign = regions().find(|region| {
+        !(bridges.allows(Some(home), region) || is_source && bridges.allows(Some(region), home))
+    })?;
+    Some(match regions().find(|region| *region != foreign) {
+        Some(other) => format!(
+            "brokers count the store `{store}` as in region `{foreign}` and in `{other}`; set its `region` in offload_stores"
+        ),
+        None => format!(
+            "the store `{store}` is in region `{foreign}`, but `{}` must stay in `{home}`; use another store, or bridge the regions",
+            stream.stream
+        ),
+    })
 }
 
 /// Enables tiering on its first use, or explains why the stream cannot have its tier.

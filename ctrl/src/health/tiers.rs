@@ -51,7 +51,7 @@ const STORE_DIFFERS: Kind = Kind {
     severity: WARNING,
     code: "store_mismatch",
     problem: "brokers define the store with different locations or regions",
-    action: "run `felix store ls`, and give every broker the same definition",
+    action: "run `felix store ls`, and give every broker the same definition, with a `region` if the brokers' regions differ",
 };
 
 /// Adds the findings and totals of tiering to `health`.

@@ -183,6 +183,8 @@ async fn a_restore_needs_permission_on_its_source_and_shows_its_progress() {
     assert_eq!(world.create_stream(merged(body(json!({})), &json!({"region": "eu"}))).await.status, 412);
     let directory = world.directory(&world.create_stream(body(json!({}))).await.json(), "default");
     assert_eq!(world.patch(S, json!({"tier": body(json!({"stream": "other"}))["tier"]})).await.status, 400);
+    let deleted = world.delete("/v1/tenants/t/namespaces/n/streams/old/backups/b?store=far").await;
+    assert!(deleted.status == 409 && message(&deleted).contains("`n/s` is being restored"));
     let error = json!({"kind": "damaged", "message": "an object is missing"});
     let report = json!({"restores": [merged(directory.clone(), &json!({"copied_bytes": 5}))],
         "problems": [merged(directory.clone(), &json!({"error": error}))], "totals": {"remote_bytes": 3, "lag_seconds": 400}});
@@ -209,6 +211,10 @@ async fn health_compares_the_brokers_stores_and_tenants_see_no_locations() {
     assert_eq!(world.tier_findings().await, ["store_missing"]);
     world.poll("b", json!({"stores": [{"name": "far", "region": "us", "location": "s3://g"}]})).await;
     assert_eq!(world.tier_findings().await, ["store_mismatch"]);
+    world.poll("b", json!({"stores": [{"name": "far", "region": "eu", "location": "s3://f"}]})).await;
+    let refused =
+        world.create_stream(merged(tiered("eu", &json!({"store": "far"})), &json!({"region": "eu"}))).await;
+    assert!(message(&refused).contains("set its `region`"));
 }
 
 #[tokio::test(start_paused = true)]
