@@ -87,6 +87,12 @@ def test_each_store_problem_is_reported(tmp_path):
         assert (found["store"], found.get("private_key")) == ("skipped", status)
     assert statuses(data, f"--offload-stores={tmp_path}/missing")["store"] == "error"
     assert list(tmp_path.iterdir()) == [file]
+    (tmp_path / "link").symlink_to("data")
+    assert statuses(f"--offload-dir={tmp_path}/link")["store"] == "error"
+    for name in ["data", "etc"]:
+        (tmp_path / name).mkdir()
+    for directory in ["link/history", "etc/../data/history"]:
+        assert statuses(data, f"--offload-dir={tmp_path / directory}")["store"] == "warning"
 
 
 def test_the_fix_script_quotes_paths_and_is_only_printed(tmp_path):

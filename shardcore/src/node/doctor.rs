@@ -150,8 +150,12 @@ impl Doctor {
             Err(error) => vec![error.to_string()],
         };
         let doubts = self.config.settings.doubts();
-        let errors =
-            problems.iter().map(|problem| row(Status::Error, problem).remedy(format!("edit {file}")));
+        // The store check reports this one.
+        let of_stores = self.config.settings.stores().err();
+        let errors = problems
+            .iter()
+            .filter(|problem| Some(*problem) != of_stores.as_ref())
+            .map(|problem| row(Status::Error, problem).remedy(format!("edit {file}")));
         let warnings = self.config.warnings.iter().chain(&doubts).map(|doubt| {
             row(Status::Warning, doubt)
                 .remedy("see `felix-broker config print --origin` for each setting's source")

@@ -164,6 +164,9 @@ impl Entry {
             let pem = read_pem(base.join(file))
                 .map_err(|error| format!("ca_file {}: {error}", base.join(file).display()))?;
             let roots = Certificate::from_pem_bundle(&pem).map_err(|error| format!("ca_file: {error}"))?;
+            if roots.is_empty() {
+                return Err(format!("ca_file {} contains no PEM certificate", base.join(file).display()));
+            }
             // This replaces the options that came from the environment, such as AWS_ALLOW_HTTP.
             let options = roots.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate);
             builder = builder.with_client_options(options);
@@ -211,6 +214,7 @@ mod tests {
             (format!("[a]\nurl = 's3://id:hunter2@b'\n{KEYS}"), "must look like s3://bucket"),
             (format!("[a]\nurl = 's3://b'\nendpoint = 'host:9000'\n{KEYS}"), "must look like https://host"),
             (format!("[a]\ndirectory = '/a'\n{KEYS}"), "takes no S3 settings"),
+            (format!("{S3}{KEYS}ca_file = '/dev/null'"), "no PEM certificate"),
             ("[a]\ndirectory = '~/a'".to_owned(), "`~` is not expanded"),
             ("[a]\ndirectory = 's3://b'".to_owned(), "expected a directory"),
             ("['../a']\ndirectory = '/a'".to_owned(), "a name has"),

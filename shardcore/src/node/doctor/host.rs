@@ -120,8 +120,8 @@ fn mtu(settings: &Settings) -> Vec<Row> {
 }
 
 /// The directory, or before the first start the ancestor in which the broker will create it.
-fn nearest(directory: &Path) -> &Path {
-    directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
+pub fn nearest(directory: &Path) -> &Path {
+    directory.ancestors().find(|path| path.exists() || path.is_symlink()).unwrap_or(Path::new("."))
 }
 
 pub fn unwritable(directory: &Path) -> Option<Row> {
