@@ -238,6 +238,9 @@ impl BackupArgs {
         captured.warning.iter().for_each(|warning| remark(&format!("warning: {warning}")));
         let bar =
             progress_bar(u64::from(source.shards) * STEPS_PER_SHARD, "{wide_bar} {percent}% {msg} {eta}");
+        bar.println(
+            "if you interrupt this command, run it again to resume, or with --delete to remove the copy",
+        );
         let shards = self.copy_all(&backups, source.shards, &bar)?;
         let request = BackupRequest { shards, groups: captured.groups, kafka_groups: captured.kafka_groups };
         let backup: Backup = self.patience.retry(&bar, || api.put_with(&path, &backups.query(), &request))?;

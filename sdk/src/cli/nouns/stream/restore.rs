@@ -159,11 +159,12 @@ impl RestoreArgs {
         Err(match wanted {
             _ if listed.is_empty() => Failure::new(
                 Kind::NotFound,
-                format!("{has} no backup of `{stream}`; check --store and --from-namespace"),
+                format!("{has} no complete backup of `{stream}`; check --store and --from-namespace"),
             ),
-            Some(name) => {
-                Failure::new(Kind::NotFound, format!("{has} no backup `{name}` of `{stream}`, only: {names}"))
-            }
+            Some(name) => Failure::new(
+                Kind::NotFound,
+                format!("{has} no complete backup `{name}` of `{stream}`, only: {names}"),
+            ),
             None => Failure::usage(format!(
                 "{has} several backups of `{stream}`; choose one with --name: {names}"
             )),
