@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, LOGS, Message, ReplicaId};
-use felix_wire::control::{Stream, Tier};
+use felix_wire::control::{RegionBridges, Stream, Tier};
 use felix_wire::id::{CoreId, Generation, NodeId, Offset};
 
 use crate::id::{ShardId, StreamUid};
@@ -37,6 +37,8 @@ pub struct Cluster {
     pub replica_sets: BTreeMap<ShardId, Arc<[NodeId]>>,
     /// The streams that keep their history in an object store, or are about to.
     pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
+    /// Which regions may have the data of which others.
+    pub bridges: RegionBridges,
 }
 
 /// Where a stream keeps its history.

@@ -308,6 +308,42 @@ def test_requests_that_wait_for_the_store_name_it(spare):
 
 
 @long
+def test_a_store_that_hangs_is_reported(spare):
+    if not isinstance(spare.store, Directory):
+        pytest.skip("needs a directory")
+    stream = Stream.create(spare, "hanging")
+    stream.offload(MIB // 8)
+    marker = spare.store.root / "felix-store-id"
+    kept = marker.rename(f"{marker}.kept")
+    # Opening it blocks until it has a writer.
+    os.mkfifo(marker)
+    listing = spare.spawn("stream backups hanging")
+    try:
+        assert "not responding" in until_problem(stream, "store_unavailable")
+    finally:
+        listing.kill()
+        os.close(os.open(marker, os.O_RDWR))
+        kept.rename(marker)
+    until_no_problem(stream)
+
+
+@long
+def test_uploads_stop_when_the_store_leaves_the_region_of_the_stream(spare):
+    region = spare.plane.operate("GET", "stores")["items"][0]["region"]
+    stream = Stream.create(spare, "resident", f"--tier archive --region {region}")
+    stream.offload(MIB // 8)
+    uploaded = stream.objects()
+    spare.restart(spare.store.definition | {"region": "elsewhere"})
+    stream.publish(2 * MIB)
+    until("an upload is overdue", lambda: spare.metric("tier_lag_seconds") or stream.objects() != uploaded)
+    assert stream.objects() == uploaded
+    assert "is in region `elsewhere`" in until_problem(stream, "store_unavailable")
+    spare.restart()
+    stream.until_uploaded()
+    stream.check()
+
+
+@long
 def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder, new_store):
     with running(make_folder, TieredBroker, new_store()) as broker:
         deleted = Stream.create(broker, "deleted")

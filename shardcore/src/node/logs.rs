@@ -39,7 +39,8 @@ pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> 
 /// # Errors
 /// It is not a valid filter.
 pub fn filter(level: &str) -> Result<EnvFilter, LogError> {
-    EnvFilter::try_new(level)
+    // The S3 client logs every retry, which floods the log during an outage. A later directive overrides this one.
+    EnvFilter::try_new(format!("object_store::client::retry=off,{level}"))
         .map_err(|error| LogError::Level { level: excerpt(level), reason: excerpt(&error.to_string()) })
 }
 

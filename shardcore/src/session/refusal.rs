@@ -248,8 +248,7 @@ impl Refusal {
                 return Refusal { reason: Some("disk_unanswered"), ..refusal };
             }
             Doubt::StoreUnconfirmed => {
-                let message =
-                    "the stream's object store has not recorded the trim yet; see `felix cluster health`";
+                let message = "the stream's object store has not recorded the trim; see `felix cluster health`, and trim again when the store is back";
                 let refusal = Refusal::new(ErrorCode::Unacknowledged, message);
                 return Refusal { reason: Some("store_unavailable"), ..refusal };
             }

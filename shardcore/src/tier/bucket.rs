@@ -20,11 +20,14 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::Instant;
 
 use super::config::{Backend, StoreConfig};
 use super::error::{Error, Result};
 
 const DEADLINE: Duration = Duration::from_secs(60);
+/// A store that completes nothing for this long is reported, well before its operations time out.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Uploads and downloads in flight for one store.
 const UPLOADS_MAX: usize = 4;
 pub const DOWNLOADS_MAX: usize = 8;
@@ -45,6 +48,8 @@ pub struct Bucket {
     pub uploads: Arc<Semaphore>,
     pub downloads: Semaphore,
     operations: Semaphore,
+    /// When the store last responded or was idle.
+    silent_since: Cell<Instant>,
     pub written_bytes: Cell<u64>,
     pub read_bytes: Cell<u64>,
     pub errors: Cell<u64>,
@@ -63,6 +68,7 @@ impl Bucket {
             uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
             downloads: Semaphore::new(DOWNLOADS_MAX),
             operations: Semaphore::new(OPERATIONS_MAX),
+            silent_since: Cell::new(Instant::now()),
             written_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
             errors: Cell::new(0),
@@ -72,6 +78,16 @@ impl Bucket {
     /// Names an object for an operator.
     pub fn describe(&self, path: &Path) -> String {
         format!("{}/{path}", self.info.location)
+    }
+
+    /// An error while operations are in flight and none of them completes.
+    pub fn stall(&self) -> Option<Error> {
+        (!self.is_idle() && self.silent_since.get().elapsed() > SILENCE_MAX)
+            .then(|| self.error("it is not responding"))
+    }
+
+    fn is_idle(&self) -> bool {
+        self.operations.available_permits() == OPERATIONS_MAX
     }
 
     /// `None` if the object does not exist. An oversized object reads as empty, which fails every checksum.
@@ -200,10 +216,15 @@ impl Bucket {
     }
 
     async fn run<T>(&self, call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>) -> Result<T> {
+        if self.is_idle() {
+            self.silent_since.set(Instant::now());
+        }
         let _permit = self.operations.acquire().await;
         let work = async {
             let client = self.client.get_or_try_init(|| self.open_directory()).await?;
-            call(&**client).await.map_err(|error| self.unavailable(explain(&error)))
+            let result = call(&**client).await;
+            self.silent_since.set(Instant::now());
+            result.map_err(|error| self.unavailable(explain(&error)))
         };
         tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| Err(self.unavailable("timed out")))
     }
@@ -225,6 +246,10 @@ impl Bucket {
 
     pub fn unavailable(&self, why: impl Display) -> Error {
         self.errors.update(|count| count + 1);
+        self.error(why)
+    }
+
+    fn error(&self, why: impl Display) -> Error {
         let why: String = why
             .to_string()
             .chars()

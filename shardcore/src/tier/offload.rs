@@ -151,6 +151,8 @@ impl Offload {
             self.send(Some(self.summary()), tier).await;
             // Otherwise a backlog of uploads could postpone the deletion forever. A failure is reported below.
             _ = archive.clean().await;
+        } else if let Some(refusal) = region_refusal(route, tier) {
+            return Err(refusal);
         } else if manifest.end < status.local_start.0 {
             let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
             archive.append_hole(status.local_start.0, now_ms).await?;
@@ -275,4 +277,15 @@ impl Offload {
         let stream = &route.stream;
         format!("{}/{}/{}/{}", stream.tenant_id, stream.namespace, stream.stream, self.shard.shard.0)
     }
+}
+
+/// The control plane checks the regions when a stream gets its tier, but the store's region and the bridges can change later.
+fn region_refusal(route: &TierRoute, tier: &Tier) -> Option<Error> {
+    let (home, store) = (route.stream.region.as_deref()?, &tier.buckets.get(&route.tier.store)?.info);
+    (!tier.routes.borrow().cluster.bridges.allows(Some(home), &store.region)).then(|| {
+        Error::Unavailable(format!(
+            "store `{}` is in region `{}`, but the stream must stay in `{home}`; correct the store's region, or bridge the regions",
+            store.name, store.region
+        ))
+    })
 }

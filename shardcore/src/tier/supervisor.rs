@@ -220,13 +220,18 @@ impl Supervisor {
     /// One for each stream that has any.
     fn problems(&self) -> Vec<TierProblem> {
         let routes = self.tier.routes.borrow();
+        let stall =
+            |route: &TierRoute| route.tier.stores().find_map(|store| self.tier.buckets.get(store)?.stall());
         let of_shards = self.shards.values().filter_map(|shard| {
-            let (error, id) = (shard.state.problem()?, shard.state.shard);
-            Some((reference(routes.cluster.tiers.get(&id.stream)?), error, format!("shard {}: ", id.shard.0)))
+            let (id, route) = (shard.state.shard, routes.cluster.tiers.get(&shard.state.shard.stream)?);
+            let error =
+                shard.state.problem().or_else(|| self.tier.buckets.get(&route.tier.store)?.stall())?;
+            Some((reference(route), error, format!("shard {}: ", id.shard.0)))
         });
-        let setups = self.streams.values().map(|setup| &setup.state);
+        let setups = self.streams.values().map(|setup| &setup.state).filter(|setup| !setup.done.get());
         let of_streams = setups.filter_map(|setup| {
-            Some((reference(&setup.route), setup.failure.borrow().clone()?, String::new()))
+            let error = setup.failure.borrow().clone().or_else(|| stall(&setup.route))?;
+            Some((reference(&setup.route), error, String::new()))
         });
         let of_deletions = self.deletions.iter().filter_map(|(order, own)| {
             Some((order.clone(), own.state.borrow().clone()?, "cannot delete the history: ".to_owned()))

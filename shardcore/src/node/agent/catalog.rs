@@ -284,6 +284,11 @@ impl Catalog {
         self.assignments.items()
     }
 
+    /// Which regions may have the data of which others.
+    pub fn bridges(&self) -> &RegionBridges {
+        &self.bridges
+    }
+
     /// The brokers that must not have the data of the region `home`.
     pub fn barred_from(&self, home: &str) -> Arc<[NodeId]> {
         let outside = self.regions.iter().filter(|(_, region)| !self.bridges.allows(Some(home), region));

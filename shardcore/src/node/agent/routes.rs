@@ -189,6 +189,7 @@ impl RouteMaker {
             id: Arc::clone(&self.cluster_id),
             replica_sets,
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
+            bridges: catalog.bridges().clone(),
         };
         self.last = Arc::new(routes);
         Arc::clone(&self.last)
