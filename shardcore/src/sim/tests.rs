@@ -14,25 +14,13 @@ use super::storage_plan::{End, StorageHappening};
 use super::*;
 use crate::snapshot::{CoreLimits, SlowSubscriber};
 
-/// Durable seeds that every run of the tests takes.
-const DURABLE_SEEDS: u64 = 300;
-
-/// Seeds of requests that every run of the tests takes.
-const ASK_SEEDS: u64 = 200;
-
-/// The number an environment variable holds.
-fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().and_then(|text| text.parse().ok())
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().and_then(|text| text.parse().ok())
 }
 
-/// Seeds from `FELIX_SIM_SEEDS`, else what fits a minute of two slow cores.
-fn seeds() -> u64 {
-    number("FELIX_SIM_SEEDS").unwrap_or(500)
-}
-
-/// The same for durable plans, which take longer.
-fn durable_seeds() -> u64 {
-    number("FELIX_SIM_DURABLE_SEEDS").unwrap_or(DURABLE_SEEDS)
+/// How many seeds to run: as many as `variable` says, else `full` in `make test-long` and a sample of those otherwise.
+fn seeds(variable: &str, full: u64) -> u64 {
+    number(variable).unwrap_or(if number("FELIX_TEST_LONG") == Some(1) { full } else { full * 2 / 5 })
 }
 
 fn fail(failure: &Failure, kind: &str) -> ! {
@@ -70,17 +58,17 @@ const NOT_ASKED: [&str; 4] = ["auth refused", "offsets without records", "retent
 
 #[test]
 fn every_seed_keeps_what_was_acked_in_order_and_comes_to_rest() {
-    run_seeds(seeds(), Kind::Memory, 100);
+    run_seeds(seeds("FELIX_SIM_SEEDS", 500), Kind::Memory, 100);
 }
 
 #[test]
 fn every_durable_seed_keeps_what_was_acked_through_restarts_and_failing_disks() {
-    run_seeds(durable_seeds(), Kind::Durable, DURABLE_SEEDS);
+    run_seeds(seeds("FELIX_SIM_DURABLE_SEEDS", 300), Kind::Durable, 300);
 }
 
 #[test]
 fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
-    run_seeds(number("FELIX_SIM_ASK_SEEDS").unwrap_or(ASK_SEEDS), Kind::Asks, ASK_SEEDS);
+    run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Asks, 200);
 }
 
 #[test]
@@ -167,7 +155,7 @@ fn every_planted_defect_is_found_within_its_seeds() {
 
 #[test]
 fn every_cluster_seed_keeps_what_was_acked_through_failovers() {
-    run_seeds(number("FELIX_SIM_CLUSTER_SEEDS").unwrap_or(40), Kind::Cluster, 300);
+    run_seeds(seeds("FELIX_SIM_CLUSTER_SEEDS", 60), Kind::Cluster, 300);
 }
 
 #[test]
