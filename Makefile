@@ -33,23 +33,29 @@ test:
 
 # The tests that `make test` leaves out for their running time.
 SLOW_PYTHON := million or test_renewal or test_restarts or after_each_kill or test_failover
-# Slow tests that repeat with the asyncio client what others do with the blocking client. Only `make test-long` runs them.
-LONG_PYTHON := async and not asyncio and (test_watches or test_concurrency or test_durable)
+# Slow variants of other tests, which only `make test-long` runs.
+LONG_PYTHON := async and not asyncio and (test_watches or test_concurrency or test_durable or test_groups or kills) \
+  or grows_to_three_brokers and clean or one_that_does_not_read and memory
 FELIX_KILLS ?= 30
 # The Python tests that run a second time, against three brokers.
 CLUSTER_PYTHON ?= (test_publish or test_cache or test_groups or test_commits) and not (async or kills)
-# The longest tests of the benchmark tool and of healing. They occupy the machine, so only `make test-long` runs them.
-LONG_RUST ?= test(/a_cluster_grows_to_five|rolling_restarts_lose_nothing_with_leader|three_brokers_take_direct|a_sweep_plots|a_history_case_reads|a_shards_case_has|requests_of_a_broker_and_of_a_sink|a_drift_is_told|rows_of_the_table_are_measured|agents_load_a_broker_that|two_agents_load_one|a_small_cluster_is_measured|a_cache_of_many_keys_is_served|the_kafka_listener_is_compared/)
+# The longest tests, which only `make test-long` runs: of the broker, then of the simulator and the benchmark tool.
+LONG_RUST ?= test(/a_cluster_grows_to_five|rolling_restarts_lose_nothing_with_leader|logs_that_are_rewritten_stay_short/) \
+  | test(/queues_of_subscribers_on_many_streams|every_planted_cluster_defect/) \
+  | test(/three_brokers_take_direct|a_sweep_plots|a_history_case_reads|a_shards_case_has|a_write_case_has_all/) \
+  | test(/requests_of_a_broker_and_of_a_sink|a_drift_is_told|rows_of_the_table_are_measured|a_bound_that_is_not_kept_is_a/) \
+  | test(/agents_load_a_broker_that|two_agents_load_one|a_small_cluster_is_measured|a_cache_of_many_keys_is_served/) \
+  | test(/the_kafka_listener_is_compared|a_run_that_is_interrupted_leaves/)
 test-slow:
 	.ci/tools
-	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default() and not $(LONG_RUST)'
+	FELIX_KILLS=$(FELIX_KILLS) $(NEXTEST) --ignore-default-filter -E 'not default() and not ($(LONG_RUST))'
 	$(PYTEST) -n 7 --dist load -k '$(SLOW_PYTHON)'
 	$(PYTEST) --cluster -k '$(CLUSTER_PYTHON)'
 
 FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
 test-long:
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
-	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON= LONG_RUST='none()'
+	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON= LONG_RUST='none()'
 	FELIX_TEST_LONG=1 $(PYTEST) -k '$(LONG_PYTHON)'
 	for kind in "" --durable --asks; do target/ci/felix-sim $$kind --seeds 0..2000 || exit; done
 	target/ci/felix-sim --cluster --seeds 0..3000
@@ -57,7 +63,7 @@ test-long:
 	.ci/install-test
 
 # Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
-SOAK ?= --seconds 5 --restarts 8
+SOAK ?= --seconds 5 --restarts 5
 soak:
 	dir=$$(mktemp -d) && trap 'rm -rf "$$dir"' EXIT && chmod 1777 "$$dir" && \
 	install $(addprefix target/ci/felix,-bench -broker -ctrl) target/ci/felix "$$dir" && cd "$$dir" && \

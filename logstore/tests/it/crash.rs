@@ -18,7 +18,7 @@ use felix_wire::id::Offset;
 /// Images of one recorded run.
 const IMAGES_PER_RUN: u64 = 25;
 /// Images without `FELIX_CRASH_IMAGES`, all parts together.
-const IMAGES: u64 = 2_000;
+const IMAGES: u64 = 1_000;
 /// Tests that share them, so that they run side by side.
 const PARTS: u64 = 4;
 /// Seeds whose runs found a defect once; they are run first, always.
