@@ -141,7 +141,9 @@ impl From<StoreFailure> for ApiError {
     fn from(StoreFailure { kind, message }: StoreFailure) -> ApiError {
         match kind {
             StoreFailureKind::NotFound => ApiError::not_found(message),
-            StoreFailureKind::Damaged => ApiError::new(StatusCode::CONFLICT, "damaged", message),
+            StoreFailureKind::Damaged | StoreFailureKind::Lost => {
+                ApiError::new(StatusCode::CONFLICT, "damaged", message)
+            }
             StoreFailureKind::Conflict => ApiError::conflict(message),
             StoreFailureKind::Unavailable => ApiError::store_unavailable(message),
         }

@@ -2,7 +2,7 @@
 
 use felix_wire::control::{
     Assignment, CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Stream, StreamChange, StreamCreate,
-    StreamPatch, Tier, check_name, incarnation_id,
+    StreamPatch, check_name, incarnation_id,
 };
 
 use super::{
@@ -140,7 +140,7 @@ fn stream_of(
         region: body.region.clone(),
         routing,
         incarnation,
-        tier: body.tier.clone().map(|tier| Tier { id: None, ..tier }),
+        tier: body.tier.as_ref().map(tier::requested),
     }
 }
 

@@ -40,7 +40,7 @@ pub fn is_directory_id(id: &str, incarnation: u64) -> bool {
 }
 
 pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
-    let Some(Tier { store, retention, id, restore }) = &stream.tier else { return Ok(()) };
+    let Some(Tier { store, retention, id, restore, .. }) = &stream.tier else { return Ok(()) };
     if !stream.durable {
         return Err(CatalogError::Invalid("a stream with a tier must be durable"));
     }
@@ -62,10 +62,15 @@ pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
     }
 }
 
+/// A tier without the fields that only the control plane sets.
+pub(super) fn requested(tier: &Tier) -> Tier {
+    Tier { id: None, read_only: false, ..tier.clone() }
+}
+
 /// Whether a repeated creation asks for the tier that the stream has, apart from what the control plane added.
 pub(super) fn is_same(wanted: Option<&Tier>, found: Option<&Tier>) -> bool {
     match found {
-        Some(found) => Tier { id: None, ..found.clone() } == wanted.cloned().unwrap_or_else(default_tier),
+        Some(found) => requested(found) == wanted.cloned().unwrap_or_else(default_tier),
         None => wanted.is_none(),
     }
 }

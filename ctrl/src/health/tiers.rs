@@ -99,7 +99,7 @@ pub fn check_tiers(
         // A stream that the catalog lacks has a problem too if its history cannot be deleted.
         for problem in &report.problems {
             let kind = match problem.error.kind {
-                StoreFailureKind::NotFound | StoreFailureKind::Damaged => DAMAGED,
+                StoreFailureKind::NotFound | StoreFailureKind::Damaged | StoreFailureKind::Lost => DAMAGED,
                 StoreFailureKind::Conflict => CONFLICT,
                 StoreFailureKind::Unavailable => UNAVAILABLE,
             };

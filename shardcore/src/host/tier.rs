@@ -106,6 +106,9 @@ pub enum FromTier {
 /// A tiered shard's progress.
 #[derive(Debug, Default)]
 pub(super) struct Tiered {
+    /// The id of the stream's directory, and whether it is read-only, as the routes last had them.
+    directory: String,
+    read_only: bool,
     /// The log had no records when the shard opened, and has not caught up with the store yet.
     blank: bool,
     /// Reads below this offset wait for the manifest, until that time.
@@ -150,7 +153,7 @@ impl Host {
         let (Machine::Stream { records, .. }, Some(store)) = (&self.machine, &mut shared.store) else {
             return;
         };
-        let Some(at) = records.log().filter(|at| store.history(*at).is_none()) else { return };
+        let Some(at) = records.log() else { return };
         let tiered = self.tiered.get_or_insert_with(|| {
             let blank =
                 records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
@@ -160,7 +163,15 @@ impl Host {
                 ..Tiered::default()
             })
         });
-        store.open_history(at, tiered.packed.take().unwrap_or_default());
+        if store.history(at).is_none() {
+            store.open_history(at, tiered.packed.take().unwrap_or_default());
+        } else if tiered.directory == route.id && tiered.read_only == route.tier.read_only {
+            return;
+        }
+        if tiered.directory != route.id || tiered.read_only != route.tier.read_only {
+            (tiered.directory, tiered.read_only) = (route.id.clone(), route.tier.read_only);
+            store.reset_history(at, tiered.read_only);
+        }
         tiered.reported = None;
         self.report(route, None, shared, env);
     }

@@ -26,7 +26,10 @@ pub struct Summary {
     /// One past the last record.
     pub records_end: Offset,
     pub bytes: u64,
+    /// `u64::MAX` if it is unknown.
     pub records: u64,
+    /// The store may lack what the manifest lists, so local retention must wait.
+    pub doubted: bool,
 }
 
 /// The remote part of one log, while its shard is served.
@@ -38,6 +41,8 @@ pub struct History {
     pub summary: Option<Summary>,
     /// The start that an operator has requested.
     pub trim_to: Offset,
+    /// The store's part cannot be trimmed.
+    pub read_only: bool,
 }
 
 /// Which batches a remote read wants. All but `All` return at most one batch.
@@ -99,6 +104,12 @@ impl Store {
         self.remote.histories.remove(&at)
     }
 
+    /// Follows a change of the stream's tier. A trim that was requested before it is withdrawn.
+    pub fn reset_history(&mut self, at: LogAt, read_only: bool) {
+        let reset = |history: &mut History| (history.read_only, history.trim_to) = (read_only, Offset(0));
+        self.remote.histories.entry(at).and_modify(reset);
+    }
+
     /// Takes a newer manifest.
     pub fn set_summary(&mut self, at: LogAt, summary: Summary) {
         self.remote.histories.entry(at).and_modify(|history| history.summary = Some(summary));
@@ -120,7 +131,8 @@ impl Store {
 
     /// The offset that local retention must not pass.
     pub(super) fn offloaded_end(&self, at: LogAt) -> Offset {
-        self.history(at).map_or(Offset(u64::MAX), |history| history.summary.unwrap_or_default().end)
+        let Some(history) = self.history(at) else { return Offset(u64::MAX) };
+        history.summary.filter(|summary| !summary.doubted).unwrap_or_default().end
     }
 
     /// Roughly the local bytes of a tiered log that its store lacks.

@@ -1,7 +1,8 @@
 //! One shard's records in a store: its offloaded history, or a backup. Scope: one per use, on the tier thread.
 //! Invariants: a manifest lists only objects that were read back, and an object is deleted only after a manifest has dropped
 //! it or when none can list it any more. Each version is created conditionally, so a deposed leader cannot overwrite its
-//! successor's; what it appends is committed, and therefore the same as on every replica.
+//! successor's; what it appends is committed, and therefore the same as on every replica. An archive never adopts another
+//! writer's manifest: its user opens a new archive, and checks that against the shard.
 //! Not here: reading (`archive::read`), deleting (`archive::clean`), what to append and when (`offload`, `backup`).
 
 mod clean;
@@ -11,13 +12,14 @@ mod state;
 mod tests;
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Ordering;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_logstore::record::Batch;
+use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::failpoint;
 use object_store::PutMode;
 use object_store::path::Path;
@@ -28,6 +30,7 @@ use super::bucket::{Bucket, from_document, to_document};
 use super::cache::Cache;
 use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
+use crate::store::history::Filter;
 
 /// An object is complete at this size. It is read whole, so it is also the unit of the cache.
 pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
@@ -43,7 +46,7 @@ pub struct Archive {
     bucket: Rc<Bucket>,
     cache: Rc<Cache>,
     dir: Path,
-    /// The newest version that is known to be committed.
+    /// The version that was opened, or the last one that this archive committed.
     manifest: RefCell<Rc<Manifest>>,
     /// No writer is known to have left objects that the manifest does not list.
     tidy: Cell<bool>,
@@ -69,38 +72,50 @@ impl Archive {
 
     /// `None` if there is no manifest.
     pub async fn open(bucket: &Rc<Bucket>, cache: &Rc<Cache>, dir: Path) -> Result<Option<Rc<Archive>>> {
-        let Some(manifest) = load(bucket, &dir).await? else { return Ok(None) };
-        let (bucket, cache, manifest) =
-            (Rc::clone(bucket), Rc::clone(cache), RefCell::new(Rc::new(manifest)));
-        Ok(Some(Rc::new(Archive {
-            bucket,
-            cache,
+        let Some(version) = versions(bucket, &dir).await?.pop() else { return Ok(None) };
+        let manifest = load(bucket, &dir, version).await?;
+        Ok(Some(Archive::with(bucket, cache, dir, manifest)))
+    }
+
+    fn with(bucket: &Rc<Bucket>, cache: &Rc<Cache>, dir: Path, manifest: Manifest) -> Rc<Archive> {
+        Rc::new(Archive {
+            bucket: Rc::clone(bucket),
+            cache: Rc::clone(cache),
             dir,
-            manifest,
+            manifest: RefCell::new(Rc::new(manifest)),
             tidy: Cell::new(false),
             collected: Cell::new(0),
-        })))
+        })
     }
 
     pub fn manifest(&self) -> Rc<Manifest> {
         Rc::clone(&self.manifest.borrow())
     }
 
-    /// Whether `source` has the record that the archive ends with. It does not if the shard has lost its disk and reused
-    /// offsets. `held` is what the source has.
-    pub async fn is_continued_by(&self, source: &impl Source, held: Range<u64>) -> Result<bool> {
-        let Manifest { end, last, .. } = *self.manifest();
-        let Some(last) = last.filter(|_| held.start < end && end <= held.end) else {
-            return Ok(end <= held.end);
-        };
-        match source(end - 1..end).await {
-            Ok(batches) => Ok(batches
-                .first()
-                .and_then(|batch| fingerprint(batch, end - 1))
-                .is_none_or(|own| own == last)),
-            Err(Error::TooOld(_) | Error::Damaged { .. }) => Ok(true),
-            Err(error) => Err(error),
+    /// Whether `source` agrees with the archive from its last record on. It does not if the shard has lost its disk and reused
+    /// offsets, or another cluster has extended the archive. `held` is what the source has.
+    pub async fn is_continued_by(self: &Rc<Self>, source: &impl Source, held: Range<u64>) -> Result<bool> {
+        let Manifest { start, end, records_end, last, .. } = *self.manifest();
+        let mut at = records_end.saturating_sub(1).max(start).max(held.start);
+        while at < end && end <= held.end {
+            let page = if_readable(source(at..end).await)?;
+            let Some(own) = page.first() else { break };
+            let stored = match last {
+                _ if at >= records_end => Some(None),
+                Some(last) if at + 1 == end => Some(Some(last)),
+                _ => if_readable(self.read(at..at + 1, 1, Filter::All).await)?
+                    .first()
+                    .map(|batch| fingerprint(batch, at)),
+            };
+            // A repair leaves a gap where the log had records.
+            if own.head().kind != BatchKind::Skip
+                && stored.is_some_and(|stored| stored != fingerprint(own, at))
+            {
+                return Ok(false);
+            }
+            at = if has_records(own) { at + 1 } else { own.head().end().0.max(at + 1) };
         }
+        Ok(end <= held.end)
     }
 
     /// Copies batches from the end of the archive towards `until` for a few seconds, and commits them.
@@ -220,38 +235,41 @@ impl Archive {
         failpoint::hit("tier.committed");
         match self.bucket.get(&path).await? {
             Some(stored) if stored == bytes => {}
-            _ => return self.refresh().await.and(Err(Error::Overtaken)),
+            _ => return Err(Error::Overtaken),
         }
         // Creating a version also succeeds if it has been superseded and deleted.
-        let names = self.expect_version(next.version).await?;
-        self.adopt(next);
-        let old = names.iter().rev().skip(2).filter_map(|name| number_of(name));
+        let stored = self.expect_version(next.version).await?;
+        self.manifest.replace(Rc::new(next));
+        let old = stored.iter().rev().skip(2).map(|version| manifest_path(&self.dir, *version));
         // The next commit tries again.
-        let _ = self.bucket.delete(old.map(|version| manifest_path(&self.dir, version)).collect()).await;
+        let _ = self.bucket.delete(old.collect()).await;
         Ok(())
     }
 
-    /// Returns the names of the stored manifests if `version` is the newest.
-    async fn expect_version(&self, version: u64) -> Result<Vec<String>> {
-        let names = self.bucket.list(&self.dir.clone().join("manifest"), "").await?;
-        if names.iter().filter_map(|name| number_of(name)).max() == Some(version) {
-            return Ok(names);
+    /// Returns the stored versions if `version` is the newest.
+    async fn expect_version(&self, version: u64) -> Result<Vec<u64>> {
+        let stored = versions(&self.bucket, &self.dir).await?;
+        match stored.last().cmp(&Some(&version)) {
+            Ordering::Equal => Ok(stored),
+            Ordering::Greater => Err(Error::Overtaken),
+            Ordering::Less => Err(missing_manifest(&self.bucket, &self.dir)),
         }
-        self.refresh().await.and(Err(Error::Overtaken))
     }
 
-    /// Loads the newest manifest.
-    async fn refresh(&self) -> Result<()> {
-        let known = self.manifest().version;
-        let newest = load(&self.bucket, &self.dir).await?.filter(|newest| newest.version >= known);
-        self.adopt(newest.ok_or_else(|| missing_manifest(&self.bucket, &self.dir))?);
-        Ok(())
+    /// The store's newest manifest, which must descend from the known one. It may list records that the shard lacks.
+    async fn newest(&self) -> Result<Rc<Manifest>> {
+        let known = self.manifest();
+        let newest = Archive::open(&self.bucket, &self.cache, self.dir.clone()).await?;
+        let newest = newest.map(|archive| archive.manifest()).filter(|own| own.descends_from(&known));
+        newest.ok_or_else(|| missing_manifest(&self.bucket, &self.dir))
     }
+}
 
-    fn adopt(&self, manifest: Manifest) {
-        if manifest.version > self.manifest().version {
-            self.manifest.replace(Rc::new(manifest));
-        }
+/// No batches if they are gone or damaged.
+fn if_readable(page: Result<Vec<Batch>>) -> Result<Vec<Batch>> {
+    match page {
+        Err(Error::TooOld(_) | Error::Damaged { .. }) => Ok(Vec::new()),
+        page => page,
     }
 }
 
@@ -299,9 +317,13 @@ fn manifest_path(dir: &Path, version: u64) -> Path {
     dir.clone().join("manifest").join(format!("{}.json", sortable(version)))
 }
 
-async fn load(bucket: &Bucket, dir: &Path) -> Result<Option<Manifest>> {
+/// The versions of the stored manifests, oldest first.
+async fn versions(bucket: &Bucket, dir: &Path) -> Result<Vec<u64>> {
     let names = bucket.list(&dir.clone().join("manifest"), "").await?;
-    let Some(version) = names.iter().filter_map(|name| number_of(name)).max() else { return Ok(None) };
+    Ok(names.iter().filter_map(|name| number_of(name)).collect())
+}
+
+async fn load(bucket: &Bucket, dir: &Path, version: u64) -> Result<Manifest> {
     let path = manifest_path(dir, version);
     let bytes: Bytes = bucket.get(&path).await?.ok_or(Error::Overtaken)?;
     let format = from_document::<serde_json::Value>(&bytes).and_then(|json| json.get("format")?.as_u64());
@@ -309,5 +331,5 @@ async fn load(bucket: &Bucket, dir: &Path) -> Result<Option<Manifest>> {
         return Err(bucket.unavailable(format!("{path} has format {format}; upgrade this broker")));
     }
     let manifest = from_document::<Manifest>(&bytes).filter(|own| own.version == version && own.is_sound());
-    manifest.map(Some).ok_or_else(|| Error::Corrupt(bucket.describe(&path)))
+    manifest.ok_or_else(|| Error::Corrupt(bucket.describe(&path)))
 }

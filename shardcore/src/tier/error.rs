@@ -19,6 +19,9 @@ pub enum Error {
     /// The store holds other records than the shard.
     #[error("{0}")]
     Conflict(String),
+    /// The right store lacks a history that the catalog has recorded.
+    #[error("{0}")]
+    Lost(String),
     /// A manifest or descriptor is unreadable, so the extent of the damage is unknown.
     #[error("{0} is corrupt; put back a copy of it")]
     Corrupt(String),
@@ -26,7 +29,7 @@ pub enum Error {
     Damaged { offsets: Range<u64>, why: String },
     #[error("retention or a trim removed the records below offset {0} before they were copied")]
     TooOld(u64),
-    /// Another writer committed first. The archive has loaded that manifest.
+    /// Another writer committed first. The archive must be opened again.
     #[error("another broker has changed the manifest")]
     Overtaken,
 }
@@ -64,6 +67,7 @@ impl From<Error> for StoreFailure {
         let kind = match error {
             Error::Unavailable(_) | Error::Overtaken => StoreFailureKind::Unavailable,
             Error::NotFound(_) => StoreFailureKind::NotFound,
+            Error::Lost(_) => StoreFailureKind::Lost,
             Error::Conflict(_) | Error::TooOld(_) => StoreFailureKind::Conflict,
             Error::Corrupt(_) | Error::Damaged { .. } => StoreFailureKind::Damaged,
         };

@@ -65,6 +65,7 @@ impl Manifest {
             records_end: Offset(self.records_end.max(self.start)),
             bytes,
             records,
+            doubted: false,
         }
     }
 
@@ -75,6 +76,12 @@ impl Manifest {
             .iter()
             .try_fold(self.start, |at, extent| (extent.base == at && extent.end > at).then_some(extent.end));
         ends == Some(self.end)
+    }
+
+    /// Whether commits can have made this manifest from `known`.
+    pub fn descends_from(&self, known: &Manifest) -> bool {
+        let grown = self.version > known.version && self.start >= known.start && self.end >= known.end;
+        self == known || grown && self.source == known.source
     }
 
     /// Adds the extent that follows the last one.

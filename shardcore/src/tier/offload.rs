@@ -1,19 +1,21 @@
 //! Offloads one shard while this broker leads it, and serves its remote reads. Scope: one per session, on the tier thread.
-//! Invariants: the core hears only of committed manifests, and only after the shard was found to continue them.
+//! Invariants: the core hears only of committed manifests, and only of the part that the shard was found to continue; nothing
+//! in the store changes while the tier is read-only, or while the store's manifest is missing or differs from the shard.
 //! Not here: what may be uploaded (`host::tier`), preparing a stream's directory (`streams`).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use felix_logstore::record::Batch;
+use felix_wire::control::Retention;
 use felix_wire::id::{CoreId, Offset};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::archive::{Archive, missing_manifest};
+use super::archive::Archive;
 use super::error::{Error, Result};
+use super::streams::absent_history;
 use super::{Backoff, Tier, key_of, layout};
 use crate::cluster::TierRoute;
 use crate::host::tier::{FromTier, Status};
@@ -30,6 +32,8 @@ enum Load {
     /// The stream's directory is still being prepared.
     Absent,
     Open(Rc<Archive>),
+    /// The archive differs from the shard. Only the offsets below this one are the shard's own, since they had left its disk.
+    Forked(Rc<Archive>, Offset),
 }
 
 /// See the module.
@@ -45,12 +49,20 @@ pub struct Offload {
     /// The last read that failed, with its offset.
     read_failure: RefCell<Option<(u64, Error)>>,
     probe_due: Cell<bool>,
+    /// The store's manifest must be compared with the known one before the next step.
+    audit_due: Cell<bool>,
+    /// The last comparison found the manifest missing or different.
+    doubted: Cell<bool>,
 }
 
 /// What the worker remembers between rounds.
 #[derive(Default)]
 struct Progress {
+    /// The id of the directory that the rest is about.
+    directory: String,
     sent: Option<Summary>,
+    /// The highest start that this worker has tried to commit.
+    ordered_start: u64,
     /// The end up to which the stored commit state is current.
     state_end: u64,
 }
@@ -67,11 +79,28 @@ impl Offload {
             failure: RefCell::default(),
             read_failure: RefCell::default(),
             probe_due: Cell::new(false),
+            audit_due: Cell::new(false),
+            doubted: Cell::new(false),
         }
     }
 
     pub fn summary(&self) -> Summary {
-        self.archive().map(|archive| archive.manifest().summary()).unwrap_or_default()
+        match &*self.load.borrow() {
+            Load::Open(archive) => Summary { doubted: self.doubted.get(), ..archive.manifest().summary() },
+            Load::Forked(archive, end) => {
+                let (all, end) = (archive.manifest().summary(), *end);
+                let start = all.start.map(|start| start.min(end));
+                Summary {
+                    start,
+                    end,
+                    records_end: all.records_end.min(end),
+                    records: u64::MAX,
+                    doubted: true,
+                    ..all
+                }
+            }
+            Load::Pending | Load::Failed | Load::Absent => Summary::default(),
+        }
     }
 
     /// How long an upload has been due. It is as exact as the calls are frequent.
@@ -93,51 +122,82 @@ impl Offload {
         if let Load::Open(archive) = &*self.load.borrow() { Some(Rc::clone(archive)) } else { None }
     }
 
+    fn is_loaded(&self) -> bool {
+        matches!(*self.load.borrow(), Load::Open(_) | Load::Forked(..))
+    }
+
     /// Runs until it is aborted.
     pub async fn run(self: Rc<Self>, tier: Rc<Tier>) {
-        let (mut routes, mut status) = (tier.routes.clone(), self.status.subscribe());
-        let (mut progress, mut backoff) = (Progress::default(), Backoff::default());
+        let (mut routes, mut progress) = (tier.routes.clone(), Progress::default());
         loop {
             let route = routes.borrow_and_update().cluster.tiers.get(&self.shard.stream).cloned();
-            status.mark_unchanged();
-            let Some(current) =
-                route.clone().filter(|route| route.is_ready() || route.tier.restore.is_none())
-            else {
-                _ = routes.changed().await;
-                continue;
+            let work = async {
+                match route.as_deref().filter(|route| route.is_ready() || route.tier.restore.is_none()) {
+                    Some(route) => self.work(route, &mut progress, &tier).await,
+                    None => std::future::pending().await,
+                }
             };
-            match self.round(&current, &mut progress, &tier).await {
-                Ok(true) => backoff.succeeded(&self.failure, &self.name(&current)),
-                Ok(false) => {
-                    backoff.succeeded(&self.failure, &self.name(&current));
-                    tokio::select! {
-                        _ = status.changed() => {}
-                        Ok(_) = routes.wait_for(|routes| routes.cluster.tiers.get(&self.shard.stream) != route.as_ref()) => {}
+            // No step outlives the definition that it began under.
+            tokio::select! {
+                biased;
+                changed = routes.wait_for(|routes| routes.cluster.tiers.get(&self.shard.stream) != route.as_ref()) => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+                () = work => {}
+            }
+        }
+    }
+
+    async fn work(&self, route: &TierRoute, progress: &mut Progress, tier: &Tier) {
+        let (mut status, mut backoff, name) = (self.status.subscribe(), Backoff::default(), self.name(route));
+        if progress.directory != route.id {
+            *progress = Progress { directory: route.id.clone(), ..Progress::default() };
+            self.load.send_replace(Load::Pending);
+            self.read_failure.take();
+            self.failure.take();
+        }
+        self.audit_due.set(true);
+        loop {
+            status.mark_unchanged();
+            match self.round(route, progress, tier).await {
+                Ok(more) => {
+                    backoff.succeeded(&self.failure, &name);
+                    if !more {
+                        _ = status.changed().await;
                     }
                 }
                 Err(error) => {
-                    if self.archive().is_none()
-                        && !matches!(self.load.send_replace(Load::Failed), Load::Failed)
-                    {
-                        self.send(None, &tier).await;
+                    self.audit_due.set(true);
+                    if matches!(*self.load.borrow(), Load::Pending | Load::Absent) {
+                        self.load.send_replace(Load::Failed);
+                        self.send(None, tier).await;
                     }
-                    backoff.failed(&self.failure, &self.name(&current), error).await;
+                    backoff.failed(&self.failure, &name, error).await;
                 }
             }
         }
     }
 
     /// Takes the most urgent step. Returns whether there may be another.
-    async fn round(&self, route: &Arc<TierRoute>, progress: &mut Progress, tier: &Tier) -> Result<bool> {
-        let status = *self.status.borrow();
-        let archive = match self.archive() {
-            Some(archive) => Some(archive),
-            None => self.open(route, tier).await?,
-        };
-        if progress.sent.replace(self.summary()) != Some(self.summary()) {
-            self.send(progress.sent, tier).await;
+    async fn round(&self, route: &TierRoute, progress: &mut Progress, tier: &Tier) -> Result<bool> {
+        // A blank log is moving past the end that it was given, so that end must stay.
+        let pinned = route.tier.read_only || self.status.borrow().blank;
+        let due = !pinned && self.audit_due.take() || !self.is_loaded();
+        let followed = if due { self.follow(route, progress, tier).await } else { Ok(()) };
+        if followed.is_ok() || self.is_loaded() {
+            self.announce(progress, tier).await;
         }
-        let Some(archive) = archive.filter(|_| route.is_ready() && !status.blank) else { return Ok(false) };
+        followed?;
+        let status = *self.status.borrow();
+        let Some(archive) = self.archive().filter(|_| route.is_ready() && !status.blank && !pinned) else {
+            let load = self.load.borrow().clone();
+            if let Load::Open(archive) | Load::Forked(archive, _) = load {
+                self.probe(&archive).await;
+            }
+            return Ok(false);
+        };
         let manifest = archive.manifest();
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
         // Right after an upload, the status still counts the uploaded bytes as lag.
@@ -147,8 +207,9 @@ impl Offload {
         if manifest.version == 0 {
             archive.trim(status.local_start.0).await?;
         } else if manifest.start < wanted {
+            progress.ordered_start = progress.ordered_start.max(wanted);
             archive.trim(wanted).await?;
-            self.send(Some(self.summary()), tier).await;
+            self.announce(progress, tier).await;
             // Otherwise a backlog of uploads could postpone the deletion forever. A failure is reported below.
             _ = archive.clean().await;
         } else if let Some(refusal) = region_refusal(route, tier) {
@@ -174,36 +235,75 @@ impl Offload {
         Ok(true)
     }
 
-    async fn open(&self, route: &TierRoute, tier: &Tier) -> Result<Option<Rc<Archive>>> {
+    /// Loads the store's manifest, and adopts it if the shard continues it. Otherwise the known one stays.
+    async fn follow(&self, route: &TierRoute, progress: &Progress, tier: &Tier) -> Result<()> {
+        let result = self.adopt_newest(route, progress, tier).await;
+        match &result {
+            Ok(()) => self.doubted.set(false),
+            Err(Error::Conflict(_) | Error::Lost(_) | Error::Corrupt(_)) => self.doubted.set(true),
+            Err(_) => {}
+        }
+        match result {
+            // The cluster that owns the history may have moved on.
+            Err(Error::Conflict(_)) if route.tier.read_only && self.is_loaded() => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn adopt_newest(&self, route: &TierRoute, progress: &Progress, tier: &Tier) -> Result<()> {
         let bucket = tier.bucket(&route.tier.store)?;
         let dir = layout::shard(&layout::history(&key_of(&route.stream), &route.id)?, self.shard.shard.0);
         let found = Archive::open(&bucket, &tier.cache, dir.clone()).await?;
         // Until the stream is ready, its store may still change.
         let Some(archive) = found.filter(|archive| route.is_ready() || archive.manifest().version > 0) else {
             if route.is_ready() {
-                return Err(missing_manifest(&bucket, &dir));
+                return Err(absent_history(&bucket, &dir, tier).await);
             }
             self.load.send_replace(Load::Absent);
-            return Ok(None);
+            return Ok(());
         };
+        let (newest, known) = (archive.manifest(), self.archive().map(|known| known.manifest()));
         let status = *self.status.borrow();
-        let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
-        if !status.blank && !archive.is_continued_by(&source, status.local_start.0..status.end.0).await? {
-            return Err(Error::Conflict(format!(
-                "the store has other records up to offset {} than the shard, whose disk may be an older copy; \
-                 offloading has stopped. Recover the history with `felix stream restore --as`",
-                archive.manifest().end
+        if known.as_ref() == Some(&newest) {
+            return Ok(());
+        }
+        if newest.source != route.id || known.as_ref().is_some_and(|known| !newest.descends_from(known)) {
+            return Err(Error::Lost(format!(
+                "the manifest in {} was replaced with an older one, or with another stream's",
+                bucket.describe(&dir)
             )));
         }
-        self.load.send_replace(Load::Open(Rc::clone(&archive)));
-        Ok(Some(archive))
+        let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
+        if !status.blank && !archive.is_continued_by(&source, status.local_start.0..status.end.0).await? {
+            if !self.is_loaded() {
+                self.load.send_replace(Load::Forked(archive, status.local_start));
+            }
+            return Err(Error::Conflict(format!(
+                "the store has other records up to offset {} than the shard, because another cluster writes to its \
+                 directory or its disk is an older copy; offloading has stopped, and local records are kept",
+                newest.end
+            )));
+        }
+        // A deposed leader may still apply the tier's retention, but any other trim is repeated here.
+        let ordered = progress.ordered_start.max(status.trim_to.0).max(status.local_start.0);
+        if known.is_some_and(|known| known.version > 0 && newest.start > ordered.max(known.start))
+            && route.tier.retention.effective(Retention::default()) == Retention::default()
+        {
+            return Err(Error::Conflict(format!(
+                "another writer has removed the offsets below {0} from the store; offloading has stopped, and local \
+                 records are kept. If that was intended, repeat the trim with `--before {0}`",
+                newest.start
+            )));
+        }
+        self.load.send_replace(Load::Open(archive));
+        Ok(())
     }
 
     /// Keeps the snapshot current, so that a new leader replays no remote commits.
     async fn save_state(&self, archive: &Archive, progress: &mut Progress) -> Result<()> {
         let manifest = archive.manifest();
         if manifest.extents.iter().any(|extent| extent.commits && extent.end > progress.state_end) {
-            progress.state_end = archive.state().await?.map_or(u64::MAX, |snapshot| snapshot.end.0);
+            progress.state_end = archive.save_state().await?.map_or(u64::MAX, |snapshot| snapshot.end.0);
         }
         Ok(())
     }
@@ -238,6 +338,7 @@ impl Offload {
                 Load::Open(archive) if archive.manifest().version > 0 => {
                     archive.read(from.0..until.0, bytes_max, filter).await
                 }
+                Load::Forked(archive, _) => archive.read(from.0..until.0, bytes_max, filter).await,
                 Load::Open(_) | Load::Absent => Err(Error::TooOld(local_start.0)),
                 Load::Pending | Load::Failed => {
                     Err(Error::Unavailable("the manifest cannot be loaded".into()))
@@ -245,7 +346,12 @@ impl Offload {
             }
         };
         let page = timeout(READ_DEADLINE, read).await;
-        let page = page.unwrap_or_else(|_| Err(Error::Unavailable("a read from the store timed out".into())));
+        let page = match page {
+            // Another cluster's trim must not make a reader skip local records.
+            Ok(Err(Error::TooOld(start))) => Err(Error::TooOld(start.min(local_start.0))),
+            Ok(page) => page,
+            Err(_) => Err(Error::Unavailable("a read from the store timed out".into())),
+        };
         self.note_read(from, &page);
         FromTier::Page { token, page: page.map_err(Into::into) }
     }
@@ -266,6 +372,20 @@ impl Offload {
         if self.read_failure.borrow().is_some() {
             self.probe_due.set(true);
             self.status.send_modify(|_| {});
+        }
+    }
+
+    /// Makes the worker compare its manifest with the store's.
+    pub fn audit(&self) {
+        self.audit_due.set(true);
+        self.status.send_modify(|_| {});
+    }
+
+    async fn announce(&self, progress: &mut Progress, tier: &Tier) {
+        let summary = Some(self.summary());
+        if progress.sent != summary {
+            self.send(summary, tier).await;
+            progress.sent = summary;
         }
     }
 

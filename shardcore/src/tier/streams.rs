@@ -60,7 +60,14 @@ impl Setup {
         let TierRoute { stream, tier: target, id } = &*self.route;
         let (bucket, dir) = (tier.bucket(&target.store)?, layout::history(&key_of(stream), id)?);
         if self.route.is_ready() {
-            open(&bucket, layout::shard(&dir, 0), tier).await?;
+            let dir = layout::shard(&dir, 0);
+            if Archive::open(&bucket, &tier.cache, dir.clone()).await?.is_none() {
+                return Err(absent_history(&bucket, &dir, tier).await);
+            }
+        } else if target.read_only {
+            return Err(Error::Unavailable(
+                "the history cannot be created, because the catalog was restored and is not confirmed".into(),
+            ));
         } else {
             tier.checked_bucket(&target.store).await?;
             self.copied_bytes.set(0);
@@ -82,7 +89,10 @@ impl Setup {
             failpoint::hit("tier.prepared");
         }
         let path = dir.join(layout::STREAM_FILE);
-        if self.leads && bucket.get_document::<Stream>(&path).await.ok().flatten().as_ref() != Some(stream) {
+        if self.leads
+            && !target.read_only
+            && bucket.get_document::<Stream>(&path).await.ok().flatten().as_ref() != Some(stream)
+        {
             bucket.put_verified(&path, to_document(stream)).await?;
         }
         Ok(())
@@ -119,6 +129,14 @@ impl Setup {
 /// Opens an archive that must exist.
 pub async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Archive>> {
     Archive::open(bucket, &tier.cache, dir.clone()).await?.ok_or_else(|| missing_manifest(bucket, &dir))
+}
+
+/// Tells a lost history from a broker that looks in the wrong place.
+pub async fn absent_history(bucket: &Bucket, dir: &Path, tier: &Tier) -> Error {
+    match tier.checked_bucket(&bucket.info.name).await {
+        Ok(_) => Error::Lost(format!("the current manifest is missing from {}", bucket.describe(dir))),
+        Err(_) => missing_manifest(bucket, dir),
+    }
 }
 
 /// Deletes the directory of a deleted stream.

@@ -30,6 +30,8 @@ use crate::store::history::{Query, RemoteRead};
 
 const OVERVIEW_EVERY: Duration = Duration::from_millis(500);
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
+/// Shards that reload their manifest at each recheck. Stores charge for requests, so this does not grow with the shards.
+const AUDITS_AT_ONCE: usize = 4;
 /// The control plane has given up on a task by then.
 const TASK_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -57,6 +59,7 @@ struct Supervisor {
     shards: BTreeMap<(CoreId, u64), Running<Offload>>,
     streams: BTreeMap<StreamUid, Running<Setup>>,
     deletions: BTreeMap<TierRef, Running<RefCell<Option<Error>>>>,
+    audited: usize,
 }
 
 pub async fn run(args: TierArgs) {
@@ -80,6 +83,7 @@ pub async fn run(args: TierArgs) {
         shards: BTreeMap::new(),
         streams: BTreeMap::new(),
         deletions: BTreeMap::new(),
+        audited: 0,
     };
     let (mut report, mut recheck) = (interval(OVERVIEW_EVERY), interval(RECHECK_EVERY));
     report.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -102,7 +106,7 @@ pub async fn run(args: TierArgs) {
             Some(order) = orders.recv() => own.obey(order),
             _ = report.tick(), if in_use => drop(overview.send_replace(own.overview())),
             () = tier.changed.notified() => drop(overview.send_replace(own.overview())),
-            _ = recheck.tick(), if in_use => own.shards.values().for_each(|shard| shard.state.recheck()),
+            _ = recheck.tick(), if in_use => own.recheck(),
         }
     }
 }
@@ -145,7 +149,8 @@ impl Supervisor {
             let leads = routes
                 .route(*uid)
                 .is_some_and(|route| matches!(route.owners.first(), Some(Owner::Here { .. })));
-            let store = &route.tier.store;
+            let (store, has_history) = (&route.tier.store, route.is_ready() || route.stream.is_restoring());
+            let leads = leads && (has_history || !route.tier.read_only);
             if route.is_ready() && self.tier.buckets.contains_key(store) && checked.insert(store) || leads {
                 let kept =
                     before.remove(uid).filter(|own| own.state.route == *route && own.state.leads == leads);
@@ -156,6 +161,14 @@ impl Supervisor {
             }
         }
         self.tier.changed.notify_one();
+    }
+
+    /// Repeats failed reads, and has the next few shards compare their manifests with the store's.
+    fn recheck(&mut self) {
+        self.shards.values().for_each(|shard| shard.state.recheck());
+        let turn = self.shards.values().cycle().skip(self.audited % self.shards.len().max(1));
+        turn.take(AUDITS_AT_ONCE).for_each(|shard| shard.state.audit());
+        self.audited += AUDITS_AT_ONCE;
     }
 
     fn obey(&mut self, order: Order) {
@@ -251,13 +264,15 @@ impl Supervisor {
     }
 
     fn totals(&self) -> TierTotals {
-        let mut totals = TierTotals::default();
+        let (mut totals, routes) = (TierTotals::default(), self.tier.routes.borrow());
         for shard in self.shards.values().map(|shard| &shard.state) {
             let status = shard.status.borrow();
             totals.local_bytes += status.local_bytes;
             totals.lag_bytes += status.lag_bytes;
             totals.remote_bytes += shard.summary().bytes;
-            totals.lag_seconds = totals.lag_seconds.max(shard.lag_seconds());
+            if routes.cluster.tiers.get(&shard.shard.stream).is_some_and(|route| !route.tier.read_only) {
+                totals.lag_seconds = totals.lag_seconds.max(shard.lag_seconds());
+            }
         }
         totals
     }

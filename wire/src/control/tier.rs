@@ -32,6 +32,9 @@ pub struct Tier {
     /// The backup that a new stream starts from. The stream is not served until it has an `id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreSource>,
+    /// Another cluster may own the directory, so brokers read it and change nothing there. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 impl Tier {
@@ -235,6 +238,8 @@ pub enum StoreFailureKind {
     Damaged,
     /// The store holds other records than the shard.
     Conflict,
+    /// The store is the right one, but the stream's manifest is gone.
+    Lost,
     /// The store is unreachable or rejects the credentials, or the shard has moved. A retry may succeed.
     #[serde(other)]
     Unavailable,

@@ -19,6 +19,8 @@ use crate::store::NotWritten;
 const TRIMS_MAX: usize = 64;
 /// How long a trim waits for an object store. It is below the SDK's request timeout, so that clients learn the cause.
 const STORE_WAIT: Duration = Duration::from_secs(8);
+const READ_ONLY: &str = "the stream's history is read-only, because the catalog was restored and another cluster may own it; \
+                         see `felix cluster health`";
 
 /// A trim whose new start is not durable yet.
 #[derive(Debug)]
@@ -43,6 +45,9 @@ impl Shard {
         };
         if log.is_stopped() {
             return self.instance.refuse(requester, RequestRefused::NotWritten(NotWritten::Stopped), cx.out);
+        }
+        if self.has_read_only_history(cx) && self.start(cx.store.as_deref()) < before {
+            return self.instance.refuse(requester, RequestRefused::Invalid(READ_ONLY.into()), cx.out);
         }
         let trims = &mut self.requests.get_or_insert_default().trims;
         if trims.len() >= TRIMS_MAX {
@@ -70,6 +75,7 @@ impl Shard {
         let stored = replicated.unwrap_or(start).min(self.local_start(cx.store.as_deref()));
         let tiered =
             self.log().zip(cx.store.as_deref()).is_some_and(|(at, store)| store.history(at).is_some());
+        let read_only = self.has_read_only_history(cx);
         let Some(requests) = &mut self.requests else { return };
         requests.trims.retain(|trim| {
             let (wait, why) = match tiered && start < trim.before {
@@ -78,7 +84,7 @@ impl Shard {
             };
             if trim.before <= start.min(stored) {
                 self.instance.reply(trim.requester, Reply::Trimmed(start), cx.out);
-            } else if cx.now.saturating_since(trim.since) >= wait {
+            } else if cx.now.saturating_since(trim.since) >= wait || read_only && start < trim.before {
                 self.instance.refuse(trim.requester, RequestRefused::Unknown(why), cx.out);
             } else {
                 return true;
@@ -89,6 +95,11 @@ impl Shard {
         if let Some(before) = requests.trims.iter().map(|trim| trim.before).max() {
             self.request_start(before, cx);
         }
+    }
+
+    fn has_read_only_history(&self, cx: &ShardCx<'_>) -> bool {
+        let history = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.history(at));
+        history.is_some_and(|history| history.read_only)
     }
 
     fn request_start(&self, start: Offset, cx: &mut ShardCx<'_>) {

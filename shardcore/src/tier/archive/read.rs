@@ -32,15 +32,18 @@ impl Archive {
         bytes_max: usize,
         filter: Filter,
     ) -> Result<Vec<Batch>> {
-        let attempt = async || match filter {
-            Filter::All => self.read_page(&self.manifest(), offsets.clone(), bytes_max).await,
-            _ => self.search(&self.manifest(), offsets.clone(), filter).await,
+        let attempt = async |manifest| match filter {
+            Filter::All => self.read_page(&manifest, offsets.clone(), bytes_max).await,
+            _ => self.search(&manifest, offsets.clone(), filter).await,
         };
-        match attempt().await {
-            Err(Error::Damaged { .. }) => self.refresh().await?,
-            result => return result,
+        match attempt(self.manifest()).await {
+            // Another writer may have dropped the object, or an index above it.
+            Err(damage @ Error::Damaged { .. }) => match self.newest().await {
+                Err(Error::Corrupt(_)) => Err(damage),
+                newest => attempt(newest?).await,
+            },
+            result => result,
         }
-        attempt().await
     }
 
     async fn read_page(

@@ -13,8 +13,17 @@ use crate::tier::error::{Error, Result};
 use crate::tier::manifest::{Extent, number_of, sortable};
 
 impl Archive {
-    /// Builds the state, and stores it if that took a replay. `None` if it is too large, or some commits are damaged.
+    /// Builds the state. `None` if it is too large, or some commits are damaged.
     pub async fn state(&self) -> Result<Option<Snapshot>> {
+        self.build_state(false).await
+    }
+
+    /// Also stores the state, if building it took a replay.
+    pub async fn save_state(&self) -> Result<Option<Snapshot>> {
+        self.build_state(true).await
+    }
+
+    async fn build_state(&self, save: bool) -> Result<Option<Snapshot>> {
         let (manifest, dir) = (self.manifest(), self.dir.clone().join("state"));
         let (start, end) = (Offset(manifest.start), Offset(manifest.end));
         let (mut state, mut from, mut older) = (StateCore::new(0, start), manifest.start, Vec::new());
@@ -49,7 +58,7 @@ impl Archive {
             from = end;
         }
         let body = state.encode();
-        if from > restored {
+        if save && from > restored {
             let name = sortable(manifest.end);
             self.bucket.put(&dir.clone().join(&*name), seal(body.clone()), PutMode::Overwrite).await?;
             older.retain(|other| *other != name);

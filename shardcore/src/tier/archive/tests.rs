@@ -115,7 +115,7 @@ fn two_writers_that_are_killed_at_random_lose_nothing_and_leave_nothing_behind()
                         acked_start.set(acked_start.get().max(archive.manifest().start));
                         Ok::<(), Error>(())
                     };
-                    if timeout(OP * below(80) as u32, step).await.is_err() {
+                    if timeout(OP * below(80) as u32, step).await != Ok(Ok(())) {
                         let reopened = Archive::open(&world.bucket, &archive.cache, Path::from("0")).await;
                         archive = reopened.ok().flatten().unwrap_or(archive);
                     }
@@ -147,7 +147,8 @@ fn a_deposed_writer_cannot_commit_a_version_that_was_already_deleted() {
             leader.append(&world.source(), until).await.unwrap();
         }
         assert_eq!(deposed.append(&world.source(), 15).await, Err(Error::Overtaken));
-        assert_eq!(deposed.manifest(), world.assert_readable().await.manifest());
+        assert_eq!(leader.manifest(), world.assert_readable().await.manifest());
+        assert_eq!(deposed.manifest().end, 0, "it does not adopt an unchecked manifest");
     });
 }
 
@@ -258,13 +259,30 @@ fn a_shard_that_reused_offsets_does_not_continue_the_archive() {
     });
 }
 
+#[test]
+fn an_archive_that_ends_without_a_record_is_compared_too() {
+    run(async {
+        let (mut world, mut other) = (World::new(10, |n| n).await, World::new(10, |n| n + 1).await);
+        let longer = World::new(11, |n| n).await;
+        for log in [&mut world.log, &mut other.log] {
+            log.append_as(BatchKind::GenerationStart, &[Vec::new()], 1, None);
+        }
+        let archive = world.uploaded().await;
+        assert_eq!(archive.manifest().last, None);
+        assert_eq!(archive.is_continued_by(&world.source(), 0..31).await, Ok(true));
+        assert_eq!(archive.is_continued_by(&other.source(), 0..31).await, Ok(false));
+        assert_eq!(archive.is_continued_by(&longer.source(), 0..33).await, Ok(false));
+        assert_eq!(longer.uploaded().await.is_continued_by(&world.source(), 0..31).await, Ok(false));
+    });
+}
+
 fn commit(log: &mut TestLog, key: &[u8]) -> Offset {
     let record = CommitRecord { event: b"event", changes: vec![StateChange::Put { key, value: b"value" }] };
     log.append_as(BatchKind::Commit, &[record.encode(1 << 20).unwrap().to_vec()], 1, None)
 }
 
 async fn version_of(archive: &Archive, key: &[u8]) -> Option<Offset> {
-    let snapshot = archive.state().await.unwrap().unwrap();
+    let snapshot = archive.save_state().await.unwrap().unwrap();
     let mut state = StateCore::decode(&snapshot.body, 0, Offset(0)..snapshot.end).unwrap();
     if let Found::InLog { version, .. } = state.get(key) { Some(version) } else { None }
 }
@@ -318,7 +336,7 @@ fn the_golden_archive_is_read_whole() {
                     async |offsets: Range<u64>| Ok(world.log.page(Offset(offsets.start), 1).unwrap().0);
                 archive.append(&source, until).await.unwrap();
             }
-            archive.state().await.unwrap();
+            archive.save_state().await.unwrap();
         }
         let archive = world.assert_readable().await;
         assert_eq!((archive.manifest().end, archive.manifest().extents[0].level), (6, 1));

@@ -246,7 +246,7 @@ impl RestoreArgs {
 fn kind_of(problem: StoreFailureKind) -> Kind {
     match problem {
         StoreFailureKind::NotFound => Kind::NotFound,
-        StoreFailureKind::Damaged | StoreFailureKind::Conflict => Kind::Conflict,
+        StoreFailureKind::Damaged | StoreFailureKind::Conflict | StoreFailureKind::Lost => Kind::Conflict,
         StoreFailureKind::Unavailable => Kind::Unreachable,
     }
 }
