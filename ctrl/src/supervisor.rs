@@ -6,6 +6,7 @@
 
 mod change;
 mod decision;
+mod deletions;
 mod hosts;
 mod operator;
 mod planner;
@@ -60,6 +61,9 @@ pub struct Policy {
     pub paused: bool,
     /// Unreplicated shards may become replicated.
     pub replication: bool,
+    /// The catalog was restored and is not confirmed. No replica is deleted, and no shard loses a replica to match its
+    /// replication factor.
+    pub unconfirmed: bool,
 }
 
 impl Default for Policy {
@@ -70,6 +74,7 @@ impl Default for Policy {
             stall_after: Duration::from_secs(120),
             paused: false,
             replication: false,
+            unconfirmed: false,
         }
     }
 }

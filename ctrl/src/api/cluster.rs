@@ -64,7 +64,7 @@ async fn report(
 /// A stored membership may become an assignment, so it must be one that this control plane could have written.
 fn is_malformed(stored: &Quorum) -> bool {
     let sets = [&stored.voters, &stored.next_voters];
-    let salted = || stored.salts.iter().chain(&stored.set_aside).chain(&stored.deletions);
+    let salted = || stored.salted();
     let mut names =
         sets.into_iter().flatten().map(|voter| &voter.node_id).chain(salted().map(|own| &own.node_id));
     sets.iter().any(|set| set.len() > MEMBERS_MAX || !set.is_sorted_by(|a, b| a.node_id < b.node_id))

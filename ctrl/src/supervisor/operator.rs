@@ -47,19 +47,6 @@ fn refusal_code(obstacle: Obstacle, joins: bool) -> Option<&'static str> {
 }
 
 impl Order {
-    fn new(step: &str, old: &Assignment, decision: Decision) -> Order {
-        let answer = MoveAnswer {
-            step: step.to_owned(),
-            assignment: decision.row.clone(),
-            dry_run: false,
-            from: old.leader.clone(),
-            zones_before: None,
-            zones_after: None,
-            loss: None,
-        };
-        Order { decision, answer }
-    }
-
     fn losing(mut self, loss: String) -> Order {
         self.answer.loss = Some(loss);
         self
@@ -119,7 +106,7 @@ impl Supervisor {
             leader: Some(destination.to_owned()),
             rebuild: None,
         };
-        let mut order = Order::new(
+        let mut order = self.order(
             if joins { "stage" } else { "fence" },
             row,
             change.start(row, spec, MoveReason::Operator),
@@ -152,7 +139,7 @@ impl Supervisor {
         (edit.row.successor, edit.quorum.leaving) =
             (None, edit.row.joining.take().filter(|id| *id != row.leader));
         let to = row.joining.as_ref().or(row.successor.as_ref()).cloned().unwrap_or_default();
-        Ok(Order::new("cancel", row, edit.finish(Cause::Aborted, &row.leader, &to)))
+        Ok(self.order("cancel", row, edit.finish(Cause::Aborted, &row.leader, &to)))
     }
 
     /// Makes the best surviving replica the only voter of a shard that has lost its majority.
@@ -187,7 +174,7 @@ impl Supervisor {
         }
         let decision =
             self.force(Edit::new(row), Voter { node_id: survivor.clone(), replica: status.replica }, row);
-        Ok(Order::new("promote", row, decision).losing(loss))
+        Ok(self.order("promote", row, decision).losing(loss))
     }
 
     /// Restarts a shard that has no usable replica, empty, on another broker.
@@ -232,7 +219,8 @@ impl Supervisor {
         } else {
             restart_on(row, &to, Cause::Abandoned)
         };
-        Ok(Order::new("discard", row, decision)
+        Ok(self
+            .order("discard", row, decision)
             .losing(format!("every record; the shard restarts empty on {to}")))
     }
 
@@ -362,7 +350,7 @@ impl Supervisor {
             shard.newest_membership().map_or(0, |newest| newest.voters_generation);
         let voter = Voter { node_id: survivor.clone(), replica: stored.replica_of(survivor) };
         let decision = self.force(edit, voter, &shard.row);
-        Ok(Order::new("promote", &shard.row, decision).losing(format!("any records that {survivor} lacks")))
+        Ok(self.order("promote", &shard.row, decision).losing(format!("any records that {survivor} lacks")))
     }
 
     fn describe_move(&self, shard: &Shard, now: Duration) -> Option<MoveView> {
@@ -391,6 +379,20 @@ impl Supervisor {
             caught_up: serving.zip(destination).is_some_and(|(serving, id)| serving.in_sync(id).is_some()),
             drained: serving.is_some_and(|serving| serving.leader.phase == ReplicaPhase::HandingOver),
         })
+    }
+
+    fn order(&self, step: &str, old: &Assignment, decision: Decision) -> Order {
+        let decision = self.guard(decision);
+        let answer = MoveAnswer {
+            step: step.to_owned(),
+            assignment: decision.row.clone(),
+            dry_run: false,
+            from: old.leader.clone(),
+            zones_before: None,
+            zones_after: None,
+            loss: None,
+        };
+        Order { decision, answer }
     }
 
     fn known(&self, shard: ShardRef) -> Result<(&Shard, &Spec), Refusal> {

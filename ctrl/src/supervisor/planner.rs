@@ -101,7 +101,7 @@ impl Supervisor {
     /// The first writes of the moves that can start now.
     pub fn start_moves(&self, now: Duration) -> Vec<Decision> {
         let start = |step: Step<'_>| {
-            Some(step.change.start(step.row, self.specs.get(&step.row.incarnation)?, step.reason))
+            Some(self.guard(step.change.start(step.row, self.specs.get(&step.row.incarnation)?, step.reason)))
         };
         self.plan(None, now).into_iter().filter(|step| step.blocked.is_none()).filter_map(start).collect()
     }
@@ -185,6 +185,9 @@ impl<'a, 'h> Planner<'a, 'h> {
             () if row.quorum.is_some() && serving.is_none() => {
                 "the shard has no serving leader; see `felix cluster health`"
             }
+            () if step.change == Change::default() && self.wanted(shard) > self.spec.replicas => {
+                "the catalog was restored and is not confirmed; see `felix cluster health`"
+            }
             () if step.change == Change::default() => "a replica has stopped; see `felix cluster health`",
             () => return Step { blocked: step.blocked.or_else(|| self.unconvertible(shard)), ..step },
         };
@@ -217,7 +220,7 @@ impl<'a, 'h> Planner<'a, 'h> {
 
     /// Replaces an evicted member, or adds or removes members to reach the replication factor.
     fn resize(&self, shard: &Shard, evicted: Option<&String>, mut step: Step<'a>) -> Step<'a> {
-        let (row, wanted) = (&shard.row, self.spec.replicas);
+        let (row, wanted) = (&shard.row, self.wanted(shard));
         let before: Vec<usize> = row.members().filter_map(|member| self.hosts.find(member)).collect();
         let surplus = (row.members().count() > wanted).then(|| self.worst_member(shard, &before)).flatten();
         step.change.remove = evicted.cloned().or(surplus);
@@ -238,6 +241,12 @@ impl<'a, 'h> Planner<'a, 'h> {
         let zones = [&before, &after].map(|members| self.hosts.count_zones(members.iter().copied()));
         step.loses_zone = zones[1] < zones[0].min(wanted);
         step
+    }
+
+    /// How many replicas the shard should have. An unconfirmed catalog's replication factor may be outdated.
+    fn wanted(&self, shard: &Shard) -> usize {
+        let kept = if self.supervisor.policy.unconfirmed { shard.row.members().count() } else { 0 };
+        self.spec.replicas.max(kept)
     }
 
     fn worst_member(&self, shard: &Shard, members: &[usize]) -> Option<String> {

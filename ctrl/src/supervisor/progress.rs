@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{
-    Lifecycle, MoveReason, NodeLoad, Quorum, RandomId, ReplicaStatus, Salted, Takeover, Voter,
+    Lifecycle, MoveReason, NodeLoad, Quorum, RandomId, ReplicaStatus, Takeover, Voter,
 };
 
 use super::change::{Edit, is_moving};
@@ -217,19 +217,6 @@ impl<'a> Serving<'a> {
             let mut edit = self.edit();
             (edit.quorum.leased, edit.quorum.takeover) = (leased, takeover);
             self.step(edit)
-        })
-    }
-}
-
-impl Supervisor {
-    /// Drops the deletion orders that were carried out, or whose broker was removed.
-    pub(super) fn forget_deletions(&self, shard: &Shard, quorum: &Quorum) -> Option<Decision> {
-        let done =
-            |order: &Salted| shard.deleted.contains(order) || !self.brokers.contains_key(&order.node_id);
-        quorum.deletions.iter().any(done).then(|| {
-            let mut edit = Edit::new(&shard.row);
-            edit.quorum.deletions.retain(|order| !done(order));
-            edit.finish(Cause::Progress, &shard.row.leader, "")
         })
     }
 }

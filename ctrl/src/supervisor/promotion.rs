@@ -40,7 +40,7 @@ impl Supervisor {
                     None => self
                         .serving(shard, now)?
                         .next_step(&mut loads)
-                        .or_else(|| self.forget_deletions(shard, quorum)),
+                        .or_else(|| self.update_deletions(shard, quorum)),
                     Some(_) if !shard.has_majority(|member| self.usable(shard, member, now).is_some()) => {
                         blocked.push(shard.row.shard_ref());
                         None
@@ -55,7 +55,7 @@ impl Supervisor {
         for shard in blocked {
             self.shards.entry(shard).and_modify(|shard| shard.since = now);
         }
-        decisions
+        decisions.into_iter().map(|decision| self.guard(decision)).collect()
     }
 
     fn cause(&self, shard: &Shard, quorum: &Quorum, now: Duration) -> Option<Cause> {

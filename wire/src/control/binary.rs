@@ -275,6 +275,8 @@ fn take_quorum(quorum: fb::Quorum<'_>) -> Result<Quorum, BinaryError> {
         },
         previous_leader: quorum.previous_leader().map(str::to_owned),
         pinned: quorum.pinned(),
+        // Only the control plane acts on the other fields.
+        ..Quorum::default()
     })
 }
 

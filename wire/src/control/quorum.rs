@@ -37,6 +37,9 @@ pub struct Quorum {
     /// Orders to delete replicas. Each stays until its broker confirms it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletions: Vec<Salted>,
+    /// Orders to delete replicas that wait until an operator has confirmed a restored catalog.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub withheld: Vec<Salted>,
     /// Set if the shard began unreplicated. Batches of lower generations count as term 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub first_term: Option<u64>,
@@ -97,6 +100,11 @@ impl Quorum {
     /// The salt of a member's logs.
     pub fn salt_of(&self, node_id: &str) -> u64 {
         self.salts.iter().find(|salted| salted.node_id == node_id).map_or(0, |salted| salted.salt)
+    }
+
+    /// Every replica that it names by its salt.
+    pub fn salted(&self) -> impl Iterator<Item = &Salted> {
+        [&self.salts, &self.set_aside, &self.deletions, &self.withheld].into_iter().flatten()
     }
 
     /// Whether the two differ in anything that a restored catalog must recover from the brokers.

@@ -358,3 +358,26 @@ fn a_restored_catalog_takes_its_voters_from_the_brokers() {
     assert_eq!(world.first().quorum.as_ref().unwrap().voters, current.quorum.unwrap().voters);
     assert_eq!(world.state(), ShardState::Serving);
 }
+
+#[test]
+fn an_unconfirmed_catalog_fails_over_and_adds_replicas_but_removes_and_deletes_none() {
+    let mut world = World::uniform(4, 1);
+    world.supervisor.policy.unconfirmed = true;
+    world.supervisor.specs.insert(0, Spec { replicas: 1, ..SPEC });
+    assert_eq!(world.run(20), []);
+    let leader: usize = world.first().leader.parse().unwrap();
+    world.brokers[leader].running = false;
+    world.now += world.supervisor.policy.restore_after;
+    world.run(20);
+    world.brokers[leader].running = true;
+    world.run(20);
+    let voters = &world.first().quorum.as_ref().unwrap().voters;
+    assert_eq!((voters.len(), world.state()), (3, ShardState::Serving));
+    assert!(!world.first().has_member(&leader.to_string()), "the replica that was down was replaced");
+    assert!(world.brokers.iter().all(|broker| broker.files.len() == 1));
+
+    world.restart_ctrl();
+    world.supervisor.policy.unconfirmed = false;
+    world.settle();
+    assert_eq!(world.brokers.iter().map(|broker| broker.files.len()).sum::<usize>(), 1);
+}

@@ -52,6 +52,7 @@ fn quorum() -> impl Strategy<Value = Quorum> {
                 takeover,
                 previous_leader,
                 pinned,
+                ..Quorum::default()
             }
         },
     )
