@@ -56,8 +56,13 @@ impl RaftFiles {
                 fs::remove_file(entry.path()).map_err(io_error)?;
             }
         }
-        let files =
-            RaftFiles { log: Log::open(&directory)?, machine: Machine::open(&directory)?, directory, sled };
+        let (mut log, machine) = (Log::open(&directory)?, Machine::open(&directory)?);
+        // An older release could purge entries and crash before it had saved the snapshot that replaces them.
+        if log.contents().purged > machine.applied {
+            return Err(super::damaged(&directory.join("snapshot")));
+        }
+        log.snapshot = Some(machine.saved.subscribe());
+        let files = RaftFiles { log, machine, directory, sled };
         if !has(&files.sled, row::moved_to_raft())? {
             let marker = MemoryStore::default();
             let batch = Batch {

@@ -1,6 +1,7 @@
 //! The Raft log and vote: an append-only file, with a copy in memory for reading.
 //! Invariants: a change is synced before it is acknowledged; only the last line can be torn, and any other bad line is
-//! damage; the file is replaced only by renaming a complete one over it.
+//! damage; the file is replaced only by renaming a complete one over it; entries are purged only once a snapshot on
+//! disk covers them.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use felix_wire::input::write_private;
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{LogId, LogState, RaftLogReader, Vote};
+use openraft::{LogId, LogState, RaftLogReader, StorageIOError, Vote};
+use tokio::sync::watch;
 
 use super::record::{self, FORMAT, Record};
 use super::{Entry, RaftResult, Types, on_disk};
@@ -24,13 +26,15 @@ const FILE_NAME: &str = "log";
 pub struct Log {
     path: PathBuf,
     contents: Arc<Mutex<Contents>>,
+    /// The last entry in the snapshot on disk, once the log is paired with its state machine.
+    pub snapshot: Option<watch::Receiver<Option<LogId<u64>>>>,
 }
 
 #[derive(Default)]
 pub struct Contents {
     pub member: u64,
     vote: Option<Vote<u64>>,
-    purged: Option<LogId<u64>>,
+    pub purged: Option<LogId<u64>>,
     pub entries: BTreeMap<u64, Entry>,
     /// Where the newest line for each index starts in the file.
     offsets: BTreeMap<u64, u64>,
@@ -67,7 +71,7 @@ impl Log {
             }
             offset += line.len();
         }
-        Ok(Log { path, contents: Arc::new(Mutex::new(contents)) })
+        Ok(Log { path, contents: Arc::new(Mutex::new(contents)), snapshot: None })
     }
 
     pub fn contents(&self) -> MutexGuard<'_, Contents> {
@@ -170,6 +174,12 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, up_to: LogId<u64>) -> RaftResult<()> {
+        // openraft purges for a snapshot from the leader while the state machine is still saving it.
+        if let Some(snapshot) = &mut self.snapshot {
+            let saved = snapshot.wait_for(|saved| *saved >= Some(up_to)).await.map(drop);
+            saved
+                .map_err(|_| StorageIOError::write(&io::Error::other("cannot save the leader's snapshot")))?;
+        }
         let log = self.clone();
         // Raft sends no heartbeats meanwhile, so the remaining lines are copied rather than encoded again.
         on_disk(move || {

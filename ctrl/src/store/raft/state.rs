@@ -12,6 +12,7 @@ use felix_wire::control::Instance;
 use felix_wire::input::write_private;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, StoredMembership};
+use tokio::sync::watch;
 
 use super::record::{self, SnapshotHeader};
 use super::{Entry, RaftResult, SnapshotMeta, Types, on_disk};
@@ -27,6 +28,8 @@ pub struct Machine {
     pub state: Arc<State>,
     pub applied: Option<LogId<u64>>,
     members: Members,
+    /// The last entry in the file. It closes when a failure stops the machine.
+    pub saved: watch::Sender<Option<LogId<u64>>>,
 }
 
 /// What the rest of the process reads.
@@ -35,14 +38,15 @@ pub struct State {
     /// Bytes applied since the last snapshot began.
     pub unsaved_bytes: AtomicUsize,
     path: PathBuf,
-    /// The last entry in the file. Locked while it is written.
-    saved: Mutex<Option<LogId<u64>>>,
+    /// Locked while the file is written.
+    saving: Mutex<()>,
 }
 
 pub struct Builder {
     state: Arc<State>,
     meta: SnapshotMeta,
     image: Image,
+    saved: watch::Sender<Option<LogId<u64>>>,
 }
 
 pub fn meta(last_log_id: Option<LogId<u64>>, last_membership: Members) -> SnapshotMeta {
@@ -81,9 +85,13 @@ impl Machine {
             StoreError::Damaged(_) => super::damaged(&path),
             other => other,
         })?;
-        let state =
-            State { rows, unsaved_bytes: AtomicUsize::new(0), path, saved: Mutex::new(meta.last_log_id) };
-        Ok(Machine { state: Arc::new(state), applied: meta.last_log_id, members: meta.last_membership })
+        let state = State { rows, unsaved_bytes: AtomicUsize::new(0), path, saving: Mutex::new(()) };
+        Ok(Machine {
+            state: Arc::new(state),
+            applied: meta.last_log_id,
+            members: meta.last_membership,
+            saved: watch::Sender::new(meta.last_log_id),
+        })
     }
 }
 
@@ -94,11 +102,16 @@ impl State {
         dump::apply_commit(&self.rows, line).map_err(io::Error::other)
     }
 
-    fn save(&self, meta: &SnapshotMeta, dump: &[u8]) -> io::Result<()> {
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
-        if *saved <= meta.last_log_id {
+    fn save(
+        &self,
+        meta: &SnapshotMeta,
+        dump: &[u8],
+        saved: &watch::Sender<Option<LogId<u64>>>,
+    ) -> io::Result<()> {
+        let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        if *saved.borrow() <= meta.last_log_id {
             write(&self.path, meta, dump)?;
-            *saved = meta.last_log_id;
+            saved.send_replace(meta.last_log_id);
         }
         Ok(())
     }
@@ -137,6 +150,7 @@ impl RaftStateMachine<Types> for Machine {
             state: Arc::clone(&self.state),
             meta: meta(self.applied, self.members.clone()),
             image: self.state.rows.image().clone(),
+            saved: self.saved.clone(),
         }
     }
 
@@ -146,10 +160,10 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, dump: Box<Cursor<Vec<u8>>>) -> RaftResult<()> {
         (self.applied, self.members) = (meta.last_log_id, meta.last_membership.clone());
-        let (state, meta) = (Arc::clone(&self.state), meta.clone());
+        let (state, meta, saved) = (Arc::clone(&self.state), meta.clone(), self.saved.clone());
         on_disk(move || {
             let image = dump::decode(dump.get_ref()).map_err(io::Error::other)?;
-            state.save(&meta, dump.get_ref())?;
+            state.save(&meta, dump.get_ref(), &saved)?;
             *state.rows.image_mut() = image;
             Ok(())
         })
@@ -167,9 +181,10 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> RaftResult<Snapshot<Types>> {
         let (state, meta, image) =
             (Arc::clone(&self.state), self.meta.clone(), std::mem::take(&mut self.image));
+        let saved = self.saved.clone();
         on_disk(move || {
             let dump = dump::encode(image.version, image.rows.iter());
-            state.save(&meta, &dump)?;
+            state.save(&meta, &dump, &saved)?;
             Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(dump)) })
         })
         .await

@@ -1,6 +1,6 @@
 use std::fs;
 
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
 use openraft::{StoredMembership, Vote};
 use tempfile::TempDir;
@@ -74,6 +74,28 @@ async fn a_purged_log_reopens_with_its_vote_and_remaining_entries() {
             log = reopened;
         }
     }
+}
+
+#[tokio::test]
+async fn the_log_is_purged_only_once_the_leaders_snapshot_is_on_disk() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || RaftFiles::open(SledStore::open(directory.path()).unwrap(), None);
+    let (mut log, mut machine, lock) = open().unwrap().into_parts();
+    let on_disk = || Log::open(&lock.path().join("raft")).unwrap().contents().last();
+    let (mut purging, last) = (log.clone(), log_id(1, 7, 9));
+    let mut purge = std::pin::pin!(purging.purge(last));
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut purge).await.is_err());
+    assert_eq!(on_disk(), None);
+    let rows = Box::new(Cursor::new(dump::encode(0, Image::default().rows.iter())));
+    machine.install_snapshot(&state::meta(Some(last), StoredMembership::default()), rows).await.unwrap();
+    purge.await.unwrap();
+    assert_eq!(on_disk(), Some(last));
+
+    drop(machine);
+    assert!(log.purge(log_id(1, 7, 12)).await.is_err(), "a failed state machine must not hang Raft");
+    Log::open(&lock.path().join("raft")).unwrap().purge(log_id(1, 7, 12)).await.unwrap();
+    let error = RaftFiles::open(lock, None).err().unwrap().to_string();
+    assert!(error.contains("felix cluster member replace"), "{error}");
 }
 
 #[test]
