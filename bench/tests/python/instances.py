@@ -60,8 +60,8 @@ class Postgres(contextlib.AbstractContextManager):
         self._process.wait()
 
     def enable_tls(self):
-        """Returns the file of the CA that signed the server's certificate."""
-        write_authority_and_leaf(self._home)
+        """Returns the file of the CA that signed the server's certificate, which names 127.0.0.1 but not localhost."""
+        write_authority_and_leaf(self._home, hosts=())
         for source, name in [("leaf.pem", "server.crt"), ("leaf.key", "server.key")]:
             path = (self._home / source).rename(self._home / "data" / name)
             path.chmod(0o600)

@@ -307,20 +307,67 @@ def test_instances_stop_when_the_database_goes_back_and_serve_after_recover(clus
     assert active.process.wait(WAIT_S) == 1 and "felix-ctrl recover" in active.log.read_text()
     for instance in cluster.instances:
         instance.kill()
+    assert active.spawn().process.wait(20) == 1, "a restart must not serve the older catalog"
     offline(cluster, f"--postgres-url={cluster.store}", "recover")
     active.start()
     assert "kept" in cluster.names()
 
 
 def test_the_certificate_of_postgres_is_verified(tmp_path, postgres):
-    ca_file, url = postgres.enable_tls(), postgres.new_database()
+    url = postgres.new_database()
+
+    def flag(query, host="127.0.0.1"):
+        return f"--postgres-url={url.replace('?sslmode=disable', query).replace('127.0.0.1', host)}"
+
     with Instances(tmp_path, url) as cluster:
-        flag = f"--postgres-url={url.replace('sslmode=disable', 'sslmode=require')}"
-        assert "postgres_ca" in refusal(cluster.instance(flag))
-        assert "postgres_ca" in refusal(cluster.instance(flag, f"--postgres-ca={cluster.files / 'ca.pem'}"))
-        cluster.add(flag, f"--postgres-ca={ca_file}")
+        other_ca = f"--postgres-ca={cluster.files / 'ca.pem'}"
+        assert "does not support TLS" in refusal(cluster.instance(flag(""), other_ca))
+        ca_file = postgres.enable_tls()
+        ca = f"--postgres-ca={ca_file}"
+        for mode in ["require", "verify-ca", "verify-full"]:
+            assert "postgres_ca" in refusal(cluster.instance(flag(f"?sslmode={mode}")))
+            assert "postgres_ca" in refusal(cluster.instance(flag(f"?sslmode={mode}"), other_ca))
+        assert "verify-ca" in refusal(cluster.instance(flag("?sslmode=verify-full", "localhost"), ca))
+        cluster.add(flag("?sslmode=require"), ca)
+        cluster.add(flag(f"?sslrootcert={ca_file}&sslmode=verify-full"))
+        cluster.add(flag("?sslmode=verify-ca", "localhost"), ca)
         cluster.renew_token()
         cluster.create("encrypted")
+        cluster.settle()
+
+
+def test_a_frozen_postgres_host_does_not_hide_the_next(tmp_path, postgres):
+    url = postgres.new_database()
+    with Instances(tmp_path, url) as cluster, socket.create_server(("127.0.0.1", 0)) as frozen:
+        both = url.replace("@", f"@127.0.0.1:{frozen.getsockname()[1]},")
+        cluster.add(f"--postgres-url={both}")
+        cluster.renew_token()
+        cluster.create("reached")
+
+
+def test_timeouts_leave_no_backends_while_the_synchronous_standby_is_down(tmp_path, postgres):
+    admin, url = postgres.url("postgres"), postgres.new_database()
+
+    def require_standby(name):
+        postgres.sql(admin, f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        postgres.sql(admin, "SELECT pg_reload_conf()")
+
+    def backends():
+        found = set(postgres.sql(admin, "SELECT pid FROM pg_stat_activity WHERE application_name = 'felix-ctrl'").split())
+        seen.update(found)
+        return found
+
+    with Instances(tmp_path, url) as cluster:
+        cluster.start(2)
+        seen = set()
+        require_standby("gone")
+        try:
+            until("the instances have reconnected several times", lambda: backends() and len(seen) >= 9, WAIT_S)
+            # Two connections for each instance, and one that is being cancelled.
+            assert len(backends()) <= 6
+        finally:
+            require_standby("")
+        cluster.create("afterwards")
 
 
 def test_a_backup_moves_a_running_cluster_through_every_store(tmp_path, postgres):

@@ -1,8 +1,10 @@
 //! Rows in PostgreSQL, shared by stateless instances. The holder of a lease is active, and reads from an image in memory.
 //! Invariants: safety rests on the epoch and the commit number, not on a clock; every request is a single unnamed
-//! statement, so a paused instance holds no lock and transaction poolers work.
+//! statement, so a paused instance holds no lock and transaction poolers work; after a rollback
+//! that any instance has noticed, none can take the lease until a recovery.
 
 mod connection;
+mod target;
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI64};
@@ -15,13 +17,15 @@ use tokio::sync::watch;
 use tokio_postgres::types::Type;
 
 use self::connection::Connection;
-pub use self::connection::PostgresSettings;
+pub use self::target::PostgresSettings;
 use super::memory::{Image, MemoryStore};
 use super::{Batch, CommitError, FORMAT, Key, Role, Row, Store, StoreError, Want};
 use crate::ca::Authority;
 use crate::{clock, row};
 
 const LEASE_POLL: Duration = Duration::from_millis(500);
+/// After failures the interval doubles up to this.
+const LEASE_POLL_MAX: Duration = Duration::from_secs(2);
 const QUICK: Duration = Duration::from_secs(2);
 /// For a commit, a page of rows or a whole catalog.
 const SLOW: Duration = Duration::from_secs(30);
@@ -40,22 +44,28 @@ const SCHEMA: &str = "
         expires_at timestamptz NOT NULL DEFAULT '-infinity');
     INSERT INTO felix_head SELECT WHERE NOT EXISTS (SELECT FROM felix_head) ON CONFLICT DO NOTHING";
 
-/// Renews or takes the lease if `$4`, and returns the head.
+/// Renews or takes the lease if `$4`, and returns the head. A backend that waits for a lock does not notice that its client
+/// has gone, so the statement limits that wait itself; poolers do not keep a session's settings.
 const LEASE: &str = "
-    WITH seen AS (
-        INSERT INTO felix_instances VALUES ($3, $2, $1, clock_timestamp()) ON CONFLICT (url)
+    WITH bounded AS (
+        SELECT set_config('lock_timeout', '2s', true)
+    ), seen AS (
+        INSERT INTO felix_instances SELECT $3, $2, $1, clock_timestamp() FROM bounded ON CONFLICT (url)
         DO UPDATE SET peer_url = $2, id = $1, seen_at = clock_timestamp()
     ), taken AS (
         UPDATE felix_head
         SET epoch = epoch + (holder <> $1)::int, holder = $1, peer_url = $2, expires_at = clock_timestamp() + '3 s'
-        WHERE $4 AND (holder = $1 OR expires_at < clock_timestamp()) RETURNING *
+        WHERE $4 AND (holder = $1 OR expires_at < clock_timestamp()) AND EXISTS (SELECT FROM bounded)
+        RETURNING *
     )
     SELECT * FROM taken UNION ALL SELECT * FROM felix_head WHERE NOT EXISTS (SELECT FROM taken)";
 
 /// Writes rows as commit `$3`, if the epoch is `$1` and the last commit is `$2`.
 const COMMIT: &str = "
-    WITH head AS (
-        UPDATE felix_head SET commit_seq = $3 WHERE epoch = $1 AND commit_seq = $2 RETURNING commit_seq
+    WITH bounded AS (
+        SELECT set_config('lock_timeout', '30s', true)
+    ), head AS (
+        UPDATE felix_head SET commit_seq = $3 FROM bounded WHERE epoch = $1 AND commit_seq = $2 RETURNING commit_seq
     ), deleted AS (
         DELETE FROM felix_rows WHERE key = ANY ($4) AND EXISTS (SELECT FROM head)
     ), written AS (
@@ -63,6 +73,14 @@ const COMMIT: &str = "
         ON CONFLICT (key) DO UPDATE SET version = excluded.version, value = excluded.value
     )
     SELECT commit_seq FROM head";
+
+/// Starts the holder of a lease that records a rollback.
+const ROLLED_BACK: &str = "the database went back";
+/// Deposes the active instance, and gives the lease to `$1` forever. That also stops the instances of older releases.
+const BLOCK: &str =
+    "UPDATE felix_head SET epoch = epoch + 1, holder = $1, peer_url = '', expires_at = 'infinity'";
+const UNBLOCK: &str =
+    "UPDATE felix_head SET holder = '', expires_at = '-infinity' WHERE expires_at = 'infinity'";
 
 /// One instance's access to the database.
 pub struct PostgresStore {
@@ -108,7 +126,7 @@ impl PostgresStore {
     pub fn start(self: &Arc<Self>, instance: Instance) {
         let store = Arc::clone(self);
         self.runtime.spawn(async move {
-            let mut failing = false;
+            let (mut failing, mut pause) = (false, LEASE_POLL);
             loop {
                 let role = store.poll_lease(&instance).await;
                 if let Err(error) = &role
@@ -116,12 +134,13 @@ impl PostgresStore {
                 {
                     tracing::warn!(%error, "cannot reach PostgreSQL");
                 }
+                pause = if failing && role.is_err() { (2 * pause).min(LEASE_POLL_MAX) } else { LEASE_POLL };
                 failing = role.is_err();
                 // After a failure the role stands, since each request confirms it anyway.
                 if let Ok(role) = role {
                     store.role.send_if_modified(|old| std::mem::replace(old, role.clone()) != role);
                 }
-                tokio::time::sleep(LEASE_POLL).await;
+                tokio::time::sleep(pause).await;
             }
         });
     }
@@ -138,9 +157,13 @@ impl PostgresStore {
         let head = self.control.one(LEASE, &params, QUICK).await?;
         let commit = self.note_commit(head.get("commit_seq"));
         Ok(match head.get::<_, &str>("holder") {
-            _ if commit < highest => Role::Failed(format!(
-                "the database went back from commit {highest} to {commit}; stop all instances and run `felix-ctrl recover`"
-            )),
+            holder if holder.starts_with(ROLLED_BACK) => needs_recovery(holder),
+            _ if commit < highest => {
+                // Only this process knows, so it must not exit before the database does.
+                let holder = format!("{ROLLED_BACK} from commit {highest} to {commit}");
+                self.control.query(BLOCK, &[(&holder, Type::TEXT)], QUICK).await?;
+                needs_recovery(&holder)
+            }
             "" => Role::Unknown,
             holder if holder != self.id => Role::Standby(head.get("peer_url")),
             _ if self.resigned.load(SeqCst) => Role::Unknown,
@@ -224,7 +247,8 @@ impl PostgresStore {
             ));
         }
         let number = clock::wall_micros().cast_signed().max(head.commit + 1);
-        self.commit(head, number, &source.replacing(&old)).await
+        self.commit(head, number, &source.replacing(&old)).await?;
+        self.data.query(UNBLOCK, &[], SLOW).await.map(drop)
     }
 
     pub(super) async fn resign(&self) -> bool {
@@ -270,6 +294,10 @@ impl PostgresStore {
             .await
             .map(drop)
     }
+}
+
+fn needs_recovery(why: &str) -> Role {
+    Role::Failed(format!("{why}; stop all instances and run `felix-ctrl recover`"))
 }
 
 fn deposed() -> StoreError {

@@ -1,41 +1,32 @@
-//! One connection to PostgreSQL, which is reopened after any failure. Invariants: every request has a deadline; a server
-//! that could lose an acknowledged commit is refused; errors never contain the URL, which may hold a password.
+//! One connection to PostgreSQL, which is reopened after any failure. Invariants: every request has a deadline, after
+//! which its statement is cancelled; a server that could lose an acknowledged commit is refused; errors never contain the
+//! URL, which may hold a password.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
-use rustls_platform_verifier::BuilderVerifierExt;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
-use tokio::task::AbortHandle;
-use tokio_postgres::config::{SslMode, TargetSessionAttrs};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+use tokio_postgres::config::Host;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use super::target::{PostgresSettings, Target};
 use crate::store::StoreError;
 
-/// For each host of the URL.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one server gets for its whole handshake before the next is tried too.
+const HEAD_START: Duration = Duration::from_secs(2);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a cancelled statement gets to end before it is cancelled again.
+const CANCEL_WAIT: Duration = Duration::from_millis(500);
 
 type Params<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 
-/// How to reach the database.
-#[derive(Clone)]
-pub struct PostgresSettings {
-    pub url: String,
-    /// Replaces the system's CAs.
-    pub ca_file: Option<PathBuf>,
-}
-
 pub(super) struct Connection {
-    config: Config,
-    tls: MakeRustlsConnect,
+    target: Target,
     runtime: Handle,
     open: Mutex<Option<Arc<Open>>>,
 }
@@ -43,6 +34,17 @@ pub(super) struct Connection {
 struct Open {
     client: Client,
     driver: AbortHandle,
+}
+
+impl Open {
+    /// Ends the statements that still run. Closing the connection would not: a backend that waits for a standby or a lock
+    /// keeps its slot until that wait is over.
+    async fn cancel(&self, tls: MakeRustlsConnect) {
+        let mut idle = std::pin::pin!(self.client.batch_execute(""));
+        while timeout(CANCEL_WAIT, &mut idle).await.is_err() {
+            _ = self.client.cancel_token().cancel_query(tls.clone()).await;
+        }
+    }
 }
 
 impl Drop for Open {
@@ -53,20 +55,8 @@ impl Drop for Open {
 
 impl Connection {
     pub(super) fn new(settings: &PostgresSettings) -> Result<Connection, StoreError> {
-        let invalid = "postgres_url: expected postgres://USER:PASSWORD@HOST/DATABASE, with sslmode disable, prefer or require";
-        let mut config: Config = settings.url.parse().map_err(|_| StoreError::Open(invalid.to_owned()))?;
-        config
-            .application_name("felix-ctrl")
-            .connect_timeout(CONNECT_TIMEOUT)
-            .target_session_attrs(TargetSessionAttrs::ReadWrite);
-        let tls = tls(settings, config.get_ssl_mode())
-            .map_err(|why| StoreError::Open(format!("postgres_ca: {why}")))?;
-        Ok(Connection {
-            config,
-            tls: MakeRustlsConnect::new(tls),
-            runtime: Handle::current(),
-            open: Mutex::new(None),
-        })
+        let target = Target::new(settings).map_err(StoreError::Open)?;
+        Ok(Connection { target, runtime: Handle::current(), open: Mutex::new(None) })
     }
 
     pub(super) async fn query(
@@ -76,7 +66,7 @@ impl Connection {
         deadline: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         let open = self.open().await?;
-        let outcome = tokio::time::timeout(deadline, open.client.query_typed(statement, params)).await;
+        let outcome = timeout(deadline, open.client.query_typed(statement, params)).await;
         self.settle(&open, outcome.ok()).await
     }
 
@@ -93,11 +83,7 @@ impl Connection {
     /// Runs several statements as one transaction.
     pub(super) async fn script(&self, statements: &str) -> Result<(), StoreError> {
         let open = self.open().await?;
-        self.settle(
-            &open,
-            tokio::time::timeout(OPEN_TIMEOUT, open.client.batch_execute(statements)).await.ok(),
-        )
-        .await
+        self.settle(&open, timeout(OPEN_TIMEOUT, open.client.batch_execute(statements)).await.ok()).await
     }
 
     /// `None` is a timeout.
@@ -111,7 +97,10 @@ impl Connection {
             Some(Err(error)) => crate::root_cause(&error),
             None => "timed out".to_owned(),
         };
-        self.open.lock().await.take_if(|current| Arc::ptr_eq(current, open));
+        if let Some(failed) = self.open.lock().await.take_if(|current| Arc::ptr_eq(current, open)) {
+            let tls = self.target.tls.clone();
+            self.runtime.spawn(timeout(OPEN_TIMEOUT, async move { failed.cancel(tls).await }));
+        }
         Err(unavailable(&why))
     }
 
@@ -123,22 +112,15 @@ impl Connection {
                 None => self.connect().await.map(|new| Arc::clone(open.insert(Arc::new(new)))),
             }
         };
-        tokio::time::timeout(OPEN_TIMEOUT, connect)
-            .await
-            .unwrap_or_else(|_| Err(unavailable("timed out connecting")))
+        timeout(OPEN_TIMEOUT, connect).await.unwrap_or_else(|_| Err(unavailable("timed out connecting")))
     }
 
     async fn connect(&self) -> Result<Open, StoreError> {
-        let failed = |error: tokio_postgres::Error| match crate::root_cause(&error) {
-            why if why.contains("certificate") => {
-                unavailable(&format!("{why}; set postgres_ca, or add sslmode=disable to the URL"))
-            }
-            why => unavailable(&why),
-        };
-        let (client, driver) = self.config.connect(self.tls.clone()).await.map_err(failed)?;
-        let open = Open { client, driver: self.runtime.spawn(driver).abort_handle() };
+        let attempt =
+            |server: &Config| connect_host(server.clone(), self.target.tls.clone(), self.runtime.clone());
+        let open = first_of(self.target.servers.iter().map(attempt).collect()).await?;
         let durable = "SELECT current_setting('synchronous_commit') <> 'off'";
-        match open.client.query_typed_one(durable, &[]).await.map_err(failed)?.get(0) {
+        match open.client.query_typed_one(durable, &[]).await.map_err(refused)?.get(0) {
             true => Ok(open),
             false => Err(unavailable(
                 "synchronous_commit is off, so acknowledged changes could be lost; turn it on for this role",
@@ -147,20 +129,62 @@ impl Connection {
     }
 }
 
-fn tls(settings: &PostgresSettings, mode: SslMode) -> Result<ClientConfig, Box<dyn std::error::Error>> {
-    let builder = ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
-        .with_safe_default_protocol_versions()?;
-    let mut roots = RootCertStore::empty();
-    match &settings.ca_file {
-        Some(path) => {
-            let pem =
-                felix_wire::input::read_pem(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            CertificateDer::pem_slice_iter(&pem).flatten().try_for_each(|root| roots.add(root))?;
+/// Tries each address of one host.
+async fn connect_host(server: Config, tls: MakeRustlsConnect, runtime: Handle) -> Result<Open, StoreError> {
+    let mut addresses = Vec::new();
+    if let ([Host::Tcp(name)], []) = (server.get_hosts(), server.get_hostaddrs()) {
+        let found = tokio::net::lookup_host((name.as_str(), 0)).await;
+        for address in found.map_err(|error| unavailable(&error.to_string()))? {
+            let mut resolved = server.clone();
+            resolved.hostaddr(address.ip());
+            addresses.push(resolved);
         }
-        None if mode == SslMode::Disable => {}
-        None => return Ok(builder.with_platform_verifier()?.with_no_client_auth()),
+    } else {
+        addresses.push(server);
     }
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    let attempt = |server: Config| {
+        let (tls, runtime) = (tls.clone(), runtime.clone());
+        async move {
+            let (client, driver) = server.connect(tls).await.map_err(refused)?;
+            Ok(Open { client, driver: runtime.spawn(driver).abort_handle() })
+        }
+    };
+    first_of(addresses.into_iter().map(attempt).collect()).await
+}
+
+/// Starts the attempts in order, and returns the first that succeeds. A frozen server still accepts connections, so the
+/// next attempt starts when the previous one has failed or is slow.
+async fn first_of<F>(attempts: Vec<F>) -> Result<Open, StoreError>
+where
+    F: Future<Output = Result<Open, StoreError>> + Send + 'static,
+{
+    let (mut waiting, mut running, mut failure) =
+        (attempts.into_iter(), JoinSet::new(), unavailable("no host"));
+    loop {
+        if let Some(attempt) = waiting.next() {
+            running.spawn(attempt);
+        }
+        match timeout(HEAD_START, running.join_next()).await {
+            Ok(Some(Ok(Ok(open)))) => return Ok(open),
+            Ok(Some(Ok(Err(error)))) => failure = error,
+            Ok(None) => return Err(failure),
+            Ok(Some(Err(_))) | Err(_) => {}
+        }
+    }
+}
+
+fn refused(error: tokio_postgres::Error) -> StoreError {
+    let why = crate::root_cause(&error);
+    let advice = if why.contains("not valid for name") || why.contains("NotValidForName") {
+        "; use a host name that the certificate has, or sslmode=verify-ca with postgres_ca"
+    } else if why.contains("certificate") {
+        "; set postgres_ca to the CA that signed the server's certificate"
+    } else if why.contains("does not support TLS") {
+        "; postgres_ca and sslmode require it, so turn on `ssl` in the server"
+    } else {
+        ""
+    };
+    unavailable(&format!("{why}{advice}"))
 }
 
 fn unavailable(why: &str) -> StoreError {
