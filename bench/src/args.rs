@@ -128,17 +128,16 @@ pub enum CounterArg {
 
 /// Single requests instead of publishes.
 #[derive(Debug, Clone, clap::Args)]
-#[group(multiple = false)]
 pub struct RequestArgs {
     /// Read or write keys of a cache (--stream names it) instead of publishing; values have --size bytes.
-    #[arg(long, value_enum, value_name = "WHAT")]
+    #[arg(long, value_enum, value_name = "WHAT", group = "workload")]
     cache: Option<CacheArg>,
     /// Add to a cache's counters (--stream names the cache) instead of publishing.
-    #[arg(long, value_enum, value_name = "WHAT")]
+    #[arg(long, value_enum, value_name = "WHAT", group = "workload")]
     counter: Option<CounterArg>,
     /// Poll and acknowledge records instead of publishing; needs a running broker with a durable stream of --size
     /// records.
-    #[arg(long)]
+    #[arg(long, group = "workload")]
     group: bool,
     /// Number of keys to cycle through; a get workload writes them first.
     #[arg(long, value_name = "COUNT", default_value_t = KEYS, value_parser = keys)]
@@ -318,6 +317,13 @@ mod tests {
     #[test]
     fn every_argument_has_help() {
         assert_eq!(felix_wire::input::command::lint(&Args::command()), [""; 0]);
+    }
+
+    #[test]
+    fn keys_go_with_a_workload_and_workloads_exclude_each_other() {
+        let parses = |flags: &str| Args::read(format!("felix-bench load {flags}").split(' ')).is_ok();
+        assert!(parses("--cache get --keys 1000") && parses("--counter add --keys 1000"));
+        assert!(!parses("--cache get --counter add") && !parses("--counter add --group"));
     }
 
     #[test]
