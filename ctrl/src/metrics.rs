@@ -67,6 +67,7 @@ pub struct Metrics {
     pub placement_lease_held: Gauge,
     pub placement_writes_fenced: Counter,
     pub ready_state: Gauge,
+    pub certificate_unusable: Gauge,
     group_lag: Family<GroupLabels, Gauge>,
     group_dead_letters: Family<GroupLabels, Gauge>,
     groups_unlisted: Gauge,
@@ -95,6 +96,7 @@ impl Metrics {
             placement_lease_held: Gauge::default(),
             placement_writes_fenced: Counter::default(),
             ready_state: Gauge::default(),
+            certificate_unusable: Gauge::default(),
             group_lag: Family::default(),
             group_dead_letters: Family::default(),
             groups_unlisted: Gauge::default(),
@@ -139,9 +141,16 @@ impl Metrics {
         registry.register("placement_lease_held", help, m.placement_lease_held.clone());
         let help = "Placement writes refused because another instance took over";
         registry.register("placement_writes_fenced", help, m.placement_writes_fenced.clone());
-        registry.register("ready_state", "1 when ready", m.ready_state.clone());
+        m.register_process(&mut registry);
         m.register_load(&mut registry);
         Metrics { registry, ..m }
+    }
+
+    /// The gauges that a standby sets too.
+    fn register_process(&self, registry: &mut Registry) {
+        registry.register("ready_state", "1 when ready", self.ready_state.clone());
+        let help = "1 while a certificate's files cannot be used, and the previous certificate is served";
+        registry.register("certificate_unusable", help, self.certificate_unusable.clone());
     }
 
     fn register_load(&self, registry: &mut Registry) {

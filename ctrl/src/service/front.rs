@@ -151,7 +151,10 @@ impl Front {
         let response = match door {
             Door::Api => active.public.clone().oneshot(request).await,
             Door::Bootstrap => active.bootstrap.clone().oneshot(request).await,
-            Door::Operations => active.operations.clone().oneshot(request).await,
+            Door::Operations => {
+                active.plane.metrics.certificate_unusable.set((*self.tls.unusable.borrow()).into());
+                active.operations.clone().oneshot(request).await
+            }
             Door::Peers => {
                 // Dropping the set cancels the request.
                 let mut task = JoinSet::new();
@@ -171,6 +174,7 @@ impl Front {
             "/metrics" => {
                 let idle = Metrics::new();
                 idle.ready_state.set(ready.into());
+                idle.certificate_unusable.set((*self.tls.unusable.borrow()).into());
                 Ok(([(CONTENT_TYPE, metrics::MEDIA_TYPE)], idle.render()).into_response())
             }
             _ => Err(ApiError::of_status(StatusCode::NOT_FOUND)),

@@ -38,6 +38,8 @@ pub struct Tls {
     peers: ServerWatch,
     /// For other instances.
     pub http: watch::Receiver<Option<reqwest::Client>>,
+    /// Whether `tls_cert` and `tls_key` were replaced with files that cannot be used.
+    pub unusable: watch::Receiver<bool>,
 }
 
 impl Tls {
@@ -59,6 +61,7 @@ pub struct Certificates {
     /// The certificate and key, if the operator provides them.
     files: Option<[PathBuf; 2]>,
     files_seen: Vec<Vec<u8>>,
+    unusable: watch::Sender<bool>,
     names: Vec<String>,
     ca_version: u64,
     renew_at: u64,
@@ -72,6 +75,7 @@ impl Certificates {
             http: watch::Sender::default(),
             files: config.tls_cert.clone().zip(config.tls_key.clone()).map(Into::into),
             files_seen: Vec::new(),
+            unusable: watch::Sender::default(),
             names: config.certificate_names(),
             ca_version: 0,
             renew_at: 0,
@@ -81,6 +85,7 @@ impl Certificates {
             api: config.serves_tls().then(|| own.api.subscribe()),
             peers: own.peers.subscribe(),
             http: own.http.subscribe(),
+            unusable: own.unusable.subscribe(),
         };
         Ok((own, tls))
     }
@@ -95,11 +100,17 @@ impl Certificates {
             return Ok(());
         }
         let [chain, private] = found;
-        let config = server(&chain?, &private?, WebPkiClientVerifier::no_client_auth());
+        self.unusable.send_replace(true);
+        let (chain, is_replacement) = (chain?, self.api.borrow().is_some());
+        let config = match is_replacement && has_expired(&chain) {
+            true => Err("the certificate has expired".into()),
+            false => server(&chain, &private?, WebPkiClientVerifier::no_client_auth()),
+        };
         let config = config.map_err(|error| {
             format!("cannot use tls_cert {} with tls_key {}: {error}", cert.display(), key.display())
         })?;
         self.api.send_replace(Some(config));
+        self.unusable.send_replace(false);
         Ok(())
     }
 
@@ -160,6 +171,13 @@ fn server(chain: &[u8], key: &[u8], clients: Arc<dyn ClientCertVerifier>) -> Out
     let builder = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()?;
     Ok(Arc::new(builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?))
+}
+
+fn has_expired(chain: &[u8]) -> bool {
+    let Ok(leaf) = CertificateDer::from_pem_slice(chain) else { return false };
+    let now = clock::wall().as_secs().cast_signed();
+    x509_parser::parse_x509_certificate(&leaf)
+        .is_ok_and(|(_, leaf)| leaf.validity().not_after.timestamp() < now)
 }
 
 /// Who a certificate belongs to. The handshake has verified it, and with it the name of its issuer.

@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: Replace it, or see in the broker's log why renewal fails.
+      - alert: FelixCertificateUnusable
+        expr: felix_certificate_unusable > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its new certificate, and still serves the previous one"
+          description: Its log names the file and the fault. Fix the file before the process restarts.
   - name: felix-storage
     rules:
       - alert: FelixWritesRefused

@@ -166,6 +166,9 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         if let Some(certificate) = &self.certificate {
             self.status.certificate_expires_at.store(certificate.files.expires_at(), Relaxed);
         }
+        let unusable = self.certificate.as_ref().is_some_and(|own| own.files.is_unusable())
+            || self.peer_certificate.as_ref().is_some_and(|own| own.unusable);
+        self.status.certificate_unusable.store(unusable, Relaxed);
     }
 
     async fn next_event(&mut self, now: Tick) -> Event {

@@ -125,6 +125,9 @@ impl Collector for StatusCollector {
             let help = "Time until the TLS certificate expires; negative once it has.";
             single(&mut encoder, "broker_certificate_expires_in_seconds", help, &ConstGauge::new(left))?;
         }
+        let unusable = ConstGauge::new(i64::from(status.certificate_unusable.load(Relaxed)));
+        let help = "1 while a certificate's files cannot be used, and the previous certificate is served.";
+        single(&mut encoder, "certificate_unusable", help, &unusable)?;
         let counters = [
             ("broker_heartbeats", "Heartbeats acknowledged by the control plane.", load(&status.heartbeats)),
             (

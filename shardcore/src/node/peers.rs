@@ -30,6 +30,8 @@ pub struct PeerCertificate {
     pub watch: FileWatch,
     files: Files,
     in_use: PeerIdentity,
+    /// The last reload failed.
+    pub unusable: bool,
 }
 
 struct Files {
@@ -62,7 +64,7 @@ impl PeerSetup {
                 .into_iter()
                 .map(|socket| PeerListener { socket, tls: tls.clone() })
                 .collect(),
-            certificate: Some(PeerCertificate { watch, files, in_use }),
+            certificate: Some(PeerCertificate { watch, files, in_use, unusable: false }),
         })
     }
 
@@ -99,8 +101,9 @@ impl PeerCertificate {
         let warn = |error: &String| {
             tracing::warn!(error, "cannot use the peer certificate files; keeping the loaded ones")
         };
-        let identity = self.files.read().inspect_err(warn).ok()?;
-        let tls = self.files.check(&identity).inspect_err(warn).ok()?;
+        let checked = self.files.read().and_then(|identity| Ok((self.files.check(&identity)?, identity)));
+        self.unusable = checked.is_err();
+        let (tls, identity) = checked.inspect_err(warn).ok()?;
         (identity.chain != self.in_use.chain || identity.roots != self.in_use.roots).then(|| {
             tracing::info!("peer certificate replaced; open links stay");
             self.in_use = identity;

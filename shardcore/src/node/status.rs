@@ -41,6 +41,8 @@ pub struct NodeStatus {
     pub unix_s: AtomicU64,
     /// Seconds since 1970; 0 for a generated certificate.
     pub certificate_expires_at: AtomicU64,
+    /// A certificate's files were replaced with ones that cannot be used.
+    pub certificate_unusable: AtomicBool,
     /// Nodes with a client address.
     pub nodes: AtomicU64,
     /// Version of the newest routes.

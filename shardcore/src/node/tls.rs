@@ -74,6 +74,9 @@ pub struct CertificateFiles {
     client_ca: Option<PathBuf>,
     /// Content of the last reading, usable or not.
     seen: Option<Pems>,
+    /// Whether that content was unusable, and whether the last reading failed.
+    rejected: bool,
+    unreadable: bool,
     expires_at: u64,
 }
 
@@ -99,6 +102,8 @@ impl CertificateFiles {
             key: key.to_owned(),
             client_ca: client_ca.map(Path::to_owned),
             seen: None,
+            rejected: false,
+            unreadable: false,
             expires_at: 0,
         };
         let pems = files.read()?;
@@ -112,16 +117,22 @@ impl CertificateFiles {
     /// # Errors
     /// As `load`; a pair reported as bad is not reported again until it changes. What is in use stays in use.
     pub fn reload(&mut self) -> Result<Option<Arc<ServerConfig>>, TlsError> {
-        let pems = self.read()?;
+        let pems = self.read();
+        self.unreadable = pems.is_err();
+        let pems = pems?;
         if self.seen.as_ref() == Some(&pems) {
             return Ok(None);
         }
         let config = self.configure(&pems);
         // A certificate that is installed early is retried until it becomes valid.
-        if !matches!(config, Err(TlsError::Leaf { error: LeafError::NotYetValid(_), .. })) {
-            self.seen = Some(pems);
-        }
+        let is_early = matches!(config, Err(TlsError::Leaf { error: LeafError::NotYetValid(_), .. }));
+        (self.seen, self.rejected) = (Some(pems).filter(|_| !is_early), config.is_err());
         config.map(Some)
+    }
+
+    /// Whether the files are not the ones in use, so that a restart would fail.
+    pub fn is_unusable(&self) -> bool {
+        self.rejected || self.unreadable
     }
 
     /// When the certificate in use expires, in seconds since 1970.
