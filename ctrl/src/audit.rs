@@ -1,14 +1,23 @@
 //! The record of who changed what. Invariants: an entry is written in the batch of its change, and holds no secret.
 
 use felix_wire::control::AuditEntry;
+use serde::{Deserialize, Serialize};
 
 use crate::ledger::Tx;
 use crate::limits::AUDIT_ENTRIES_MAX;
 use crate::row;
-use crate::store::StoreError;
+use crate::store::{StoreError, Want, past};
 
 /// Rows that an entry names; it counts the rest.
 const ROWS_MAX: usize = 8;
+
+/// Separates a tenant from the earlier tenants of the same name.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct TenantDeletion {
+    pub at_millis: u64,
+    /// The number of its audit entry.
+    pub seq: u64,
+}
 
 /// Completes and appends `entry` if the transaction has written anything, or the entry already names an object.
 pub fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntry>, StoreError> {
@@ -31,9 +40,31 @@ pub fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntr
     }
     let seq: u64 = tx.get(&row::next_audit_entry())?.unwrap_or(0);
     tx.put(row::audit_entry(seq), &entry);
+    note_deletion(tx, seq, &entry);
     if let Some(evicted) = seq.checked_sub(AUDIT_ENTRIES_MAX) {
         tx.delete(row::audit_entry(evicted));
     }
     tx.put(row::next_audit_entry(), &(seq + 1));
     Ok(Some(entry))
+}
+
+/// Records the deletions of tenants that an older release wrote only to the audit log.
+pub fn find_deletions(tx: &mut Tx<'_>) -> Result<(), StoreError> {
+    let from = row::audit_entry(tx.get(&row::audit_searched())?.unwrap_or(0));
+    let entries =
+        tx.range::<AuditEntry>(Want { from, until: past(&row::audit_entries()), limit: usize::MAX })?;
+    let seq_of = |key: &[u8]| key.last_chunk().copied().map_or(0, u64::from_be_bytes);
+    entries.iter().for_each(|(key, entry)| note_deletion(tx, seq_of(key), entry));
+    if let Some((last, _)) = entries.last() {
+        tx.put(row::audit_searched(), &(seq_of(last) + 1));
+    }
+    Ok(())
+}
+
+fn note_deletion(tx: &mut Tx<'_>, seq: u64, entry: &AuditEntry) {
+    if let Some(tenant) = &entry.tenant_id
+        && entry.action.strip_prefix("DELETE /v1/tenants/").is_some_and(|rest| !rest.contains('/'))
+    {
+        tx.put(row::tenant_deletion(tenant), &TenantDeletion { at_millis: entry.at_millis, seq });
+    }
 }

@@ -46,11 +46,15 @@ pub async fn lagging(ledger: &Ledger, confirmed: &Confirmed) -> Result<Vec<Strin
 }
 
 fn of_tenant(tx: &mut Tx<'_>, tenant: &str, keys: SigningKeys) -> Result<TenantAuth, StoreError> {
-    let revoked = tx.list::<u64>(&row::revocations(tenant))?;
+    let times = |prefix: Vec<u8>| {
+        let rows = tx.list::<u64>(&prefix)?.into_iter();
+        Ok::<_, StoreError>(rows.map(|(key, at)| (row::last_part(&key), at)).collect())
+    };
     Ok(TenantAuth {
         jwks: keys.jwks(),
         retired: keys.retired,
-        revoked: revoked.into_iter().map(|(key, at)| (row::last_part(&key), at)).collect(),
+        revoked: times(row::revocations(tenant))?,
+        revoked_sources: times(row::source_revocations(tenant))?,
         quota: tx.get(&row::quota(tenant))?.unwrap_or_default(),
     })
 }

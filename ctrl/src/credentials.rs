@@ -1,14 +1,19 @@
 //! Refresh tokens, service keys and revocations. Scope: decisions over rows; time is an argument, in seconds since 1970.
 //! Invariants: only hashes of secrets are stored; a refresh token works once, apart from a retry after a lost response, and
-//! any other use ends its chain; a revoked principal has no credential left.
+//! any other use ends its chain; a revoked principal has no credential left; a token does not outlive the service key,
+//! identity provider or policy that it was issued for.
 //! Not here: signing (`tokens`), what a principal may do (`rbac`).
 
-use felix_wire::control::{Audience, Permission, ServiceKey};
+use std::collections::BTreeSet;
+
+use felix_wire::control::{Audience, Claims, Permission, ServiceKey, expand_implied};
 use serde::{Deserialize, Serialize};
 
 use crate::ledger::Tx;
+use crate::limits::TOKEN_TTL_MAX;
 use crate::rbac::scope::Filter;
 use crate::store::{Key, StoreError, Want};
+use crate::tokens::SigningKeys;
 use crate::vault::{fingerprint, new_secret};
 use crate::{events, rbac, row};
 
@@ -16,6 +21,10 @@ use crate::{events, rbac, row};
 const RETRY_WINDOW_S: u64 = 10;
 /// Refresh chains of one principal. A new one replaces the oldest.
 const CHAINS_MAX: usize = 256;
+/// Starts the `src` claim of a service key's tokens.
+pub const KEY_SOURCE: &str = "key:";
+/// A deleted key's revocation also covers the tokens issued while the deletion commits.
+const COMMIT_MARGIN_S: u64 = 60;
 
 /// A stored refresh chain or service key. Its id starts with a hash of the principal, so that those sort together.
 #[derive(Clone, Serialize, Deserialize)]
@@ -101,6 +110,30 @@ impl Credential {
         self.expires_at.is_some_and(|end| end <= now)
     }
 
+    /// The `src` claim of its tokens. A user's chains share one, because their ids are secret.
+    pub fn source_name(&self) -> String {
+        match self.source {
+            Source::Key { .. } => format!("{KEY_SOURCE}{}", self.id),
+            Source::Exchange(_) => format!("user:{:.32}", fingerprint(&self.principal)),
+        }
+    }
+
+    /// Deletes it and voids its tokens.
+    pub fn delete(&self, tx: &mut Tx<'_>, tenant: &str, now: u64) -> Result<(), StoreError> {
+        tx.delete(row::credential(tenant, &self.id));
+        let margin = if matches!(self.source, Source::Key { .. }) { COMMIT_MARGIN_S } else { 0 };
+        self.void_tokens(tx, tenant, now + margin)
+    }
+
+    fn void_tokens(&self, tx: &mut Tx<'_>, tenant: &str, now: u64) -> Result<(), StoreError> {
+        let key = row::source_revocation(tenant, &self.source_name());
+        // Only the committed time counts, or each of a user's chains would push it further ahead.
+        let earlier = tx.range::<u64>(Want::one(key.clone()))?.pop().map_or(0, |(_, at)| at + 1);
+        let at = issue_time(tx, tenant, &self.principal, now.max(earlier))?;
+        tx.put(key, &at);
+        Ok(())
+    }
+
     /// Whether `token` has the current secret.
     pub fn matches(&self, token: &str) -> bool {
         self.hash == fingerprint(split(token).1)
@@ -161,15 +194,79 @@ impl Credential {
 
 /// Voids a principal's tokens and deletes its credentials. Returns how many there were.
 pub fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Result<usize, StoreError> {
-    let at = issue_time(tx, tenant, principal, now)?;
-    tx.put(row::revocation(tenant, principal), &at);
     let all = of_principal(tx, tenant, principal)?;
+    let mut at = issue_time(tx, tenant, principal, now)?;
+    // A revoked source moves the `iat` of its next tokens ahead too.
+    for (_, own) in &all {
+        let revoked = tx.get::<u64>(&row::source_revocation(tenant, &own.source_name()))?;
+        at = revoked.map_or(at, |revoked| at.max(revoked + 1));
+    }
+    tx.put(row::revocation(tenant, principal), &at);
     all.iter().for_each(|(key, _)| tx.delete(key.clone()));
     Ok(all.len())
 }
 
-/// The `iat` of a new token. It is after any revocation, even one in the same second.
-pub fn issue_time(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Result<u64, StoreError> {
+/// Deletes the refresh tokens that came from an identity provider, and voids their tokens.
+pub fn revoke_issuer(tx: &mut Tx<'_>, tenant: &str, issuer: &str, now: u64) -> Result<(), StoreError> {
+    for (_, own) in tx.list::<Credential>(&row::credentials(tenant))? {
+        if matches!(&own.source, Source::Exchange(chain) if chain.issuer == issuer) {
+            own.delete(tx, tenant, now)?;
+        }
+    }
+    Ok(())
+}
+
+/// Voids the tokens of the users who got any of `lost` through `holders`. A refresh applies the remaining policies.
+pub fn revoke_permissions(
+    tx: &mut Tx<'_>,
+    tenant: &str,
+    holders: &BTreeSet<String>,
+    lost: &[Permission],
+    now: u64,
+) -> Result<(), StoreError> {
+    let lost = expand_implied(lost);
+    for (_, own) in tx.list::<Credential>(&row::credentials(tenant))? {
+        if let Source::Exchange(chain) = &own.source
+            && chain.subjects.iter().any(|subject| holders.contains(subject))
+            && !chain.filter.apply(&lost).is_empty()
+        {
+            own.void_tokens(tx, tenant, now)?;
+        }
+    }
+    Ok(())
+}
+
+/// A token that was valid when its request arrived.
+pub struct Presented {
+    pub key_id: String,
+    pub claims: Claims,
+}
+
+impl Presented {
+    /// Does not check the signature.
+    pub fn read(token: &str) -> Option<Presented> {
+        let token = jsonwebtoken::dangerous::insecure_decode::<Claims>(token).ok()?;
+        Some(Presented { key_id: token.header.kid?, claims: token.claims })
+    }
+
+    /// Whether its signing key is gone, or its subject, gateway or source has been revoked.
+    pub fn is_void(&self, tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+        let keys = tx.get::<SigningKeys>(&row::signing_keys(&self.claims.tid))?;
+        let has_key = keys.is_some_and(|keys| keys.verifying().any(|(id, _)| id == self.key_id));
+        Ok(!has_key || revoked_until(tx, &self.claims)? >= Some(self.claims.iat))
+    }
+}
+
+/// The latest revocation of a token's subject, gateway or sources.
+pub fn revoked_until(tx: &mut Tx<'_>, claims: &Claims) -> Result<Option<u64>, StoreError> {
+    let principals = claims.act.iter().map(|act| &act.sub).chain([&claims.sub]);
+    let sources = claims.src.iter().map(|source| row::source_revocation(&claims.tid, source));
+    let mut keys = principals.map(|name| row::revocation(&claims.tid, name)).chain(sources);
+    keys.try_fold(None, |latest, key| Ok(tx.get::<u64>(&key)?.max(latest)))
+}
+
+/// The latest `iat` that a principal's tokens can have: `now`, or the second after its last revocation.
+fn issue_time(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Result<u64, StoreError> {
     Ok(tx.get::<u64>(&row::revocation(tenant, principal))?.map_or(now, |at| now.max(at + 1)))
 }
 
@@ -183,16 +280,21 @@ pub fn is_revoked(
     Ok(tx.get::<u64>(&row::revocation(tenant, principal))?.is_some_and(|at| issued_at <= at))
 }
 
-/// Deletes expired credentials, and revocations that no token of at most `token_lifetime_s` predates.
-pub fn expire(tx: &mut Tx<'_>, token_lifetime_s: u64, now: u64) -> Result<(), StoreError> {
+/// Deletes expired credentials, and revocations that no valid token predates. A refresh issues tokens for `token_ttl_s`.
+pub fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreError> {
     for (key, _) in
         tx.list::<Credential>(&row::all_credentials())?.into_iter().filter(|(_, own)| own.is_expired(now))
     {
         tx.delete(key);
     }
-    let is_over = |at: u64| at.saturating_add(token_lifetime_s).saturating_add(3_600) < now;
-    for (key, _) in tx.list::<u64>(&row::all_revocations())?.into_iter().filter(|(_, at)| is_over(*at)) {
-        tx.delete(key);
+    // Only a refresh issues tokens with a source. The day allows for a setting that was lowered since.
+    for (prefix, kept_s) in
+        [(row::all_revocations(), TOKEN_TTL_MAX.as_secs()), (row::all_source_revocations(), 86_400)]
+    {
+        let is_over = |at: u64| at.saturating_add(token_ttl_s.max(kept_s)).saturating_add(3_600) < now;
+        for (key, _) in tx.list::<u64>(&prefix)?.into_iter().filter(|(_, at)| is_over(*at)) {
+            tx.delete(key);
+        }
     }
     Ok(())
 }

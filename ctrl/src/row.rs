@@ -211,6 +211,29 @@ pub fn revocation(tenant: &str, principal: &str) -> Key {
     key(&["revocation", tenant, principal])
 }
 
+pub fn all_source_revocations() -> Key {
+    prefix(&["source-revocation"])
+}
+
+pub fn source_revocations(tenant: &str) -> Key {
+    prefix(&["source-revocation", tenant])
+}
+
+/// Voids the tokens with this entry in their `src` claim.
+pub fn source_revocation(tenant: &str, source: &str) -> Key {
+    key(&["source-revocation", tenant, source])
+}
+
+/// The last deletion of a tenant with this name.
+pub fn tenant_deletion(tenant: &str) -> Key {
+    key(&["tenant-deletion", tenant])
+}
+
+/// The first audit entry that has not been searched for deleted tenants.
+pub fn audit_searched() -> Key {
+    counter("audit-searched")
+}
+
 pub fn quota(tenant: &str) -> Key {
     key(&["quota", tenant])
 }
@@ -266,8 +289,14 @@ pub fn moved_to_raft() -> Key {
 
 /// Whether the auth feed depends on this row.
 pub fn is_auth(key: &[u8]) -> bool {
-    let families =
-        [&b"signing-keys\0"[..], b"revocation\0", b"quota\0", b"cluster\0ca", b"cluster\0instances"];
+    let families = [
+        &b"signing-keys\0"[..],
+        b"revocation\0",
+        b"source-revocation\0",
+        b"quota\0",
+        b"cluster\0ca",
+        b"cluster\0instances",
+    ];
     families.iter().any(|family| key.starts_with(family))
 }
 
@@ -291,6 +320,7 @@ pub fn describe(key: &[u8]) -> Option<String> {
         "change" | "counter" | "event" | "credential" | "invitation" | "once-durable" | "rules-imported"
     ) || family.starts_with("tombstone")
         || family.starts_with("node-")
+        || family == "source-revocation"
         || matches!(rest, "next-tombstone-slot" | "retired-processes") && family == "cluster";
     (!hidden).then(|| format!("{family} {}{shard}", rest.replace('\0', "/")))
 }

@@ -14,7 +14,7 @@ use crate::ledger::{Ledger, Tx, WriteError};
 use crate::plane::Settings;
 use crate::store::{MemoryStore, StoreError};
 use crate::tokens::{SigningError, SigningKeys};
-use crate::{clock, join, rbac, row};
+use crate::{audit, clock, join, rbac, row};
 
 /// Long enough to finish setting up the first machine.
 const FIRST_INVITATION_S: u64 = 24 * 3_600;
@@ -37,6 +37,7 @@ pub fn update(tx: &mut Tx<'_>, settings: &Settings) -> Result<(), WriteError> {
             tx.put(key, &keys);
         }
     }
+    audit::find_deletions(tx)?;
     let changed = match tx.get::<Authority>(&row::authority())? {
         Some(mut authority) => {
             authority.seal(&settings.vault).map_err(|error| unusable(error.into()))?.then_some(authority)

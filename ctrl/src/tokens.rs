@@ -188,7 +188,8 @@ impl SigningKeys {
         Jwks { keys }
     }
 
-    fn verifying(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// The id and public key of every key that verifies.
+    pub(crate) fn verifying(&self) -> impl Iterator<Item = (&str, &str)> {
         let current = (self.current.kid.as_str(), self.current.public.as_str());
         let others = self.verify_only.iter().map(|key| (key.kid.as_str(), key.public.as_str()));
         let staged = self.staged.iter().map(|StagedKey { key, .. }| (key.kid.as_str(), key.public.as_str()));

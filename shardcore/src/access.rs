@@ -66,6 +66,7 @@ pub struct Issue {
     key_id: String,
     /// The gateway that presents a delegated token.
     actor: Option<Arc<str>>,
+    sources: Vec<String>,
 }
 
 impl Principal {
@@ -84,13 +85,33 @@ impl Principal {
         }
     }
 
-    /// Whether its subject or gateway was revoked, or its signing key retired, after the token was issued.
+    /// Whether the token's signing key is gone, or its subject, gateway or source was revoked after it was issued.
     pub fn is_revoked(&self, keys: &Keys) -> bool {
-        let Some(tenant) = keys.auth.tenants.get(&*self.tenant) else { return false };
-        let is_void = |name: &Arc<str>| tenant.revoked.get(&**name).is_some_and(|at| self.issue.at_s <= *at);
-        tenant.retired.contains(&self.issue.key_id)
-            || is_void(&self.subject)
-            || self.issue.actor.iter().any(is_void)
+        let Issue { at_s, key_id, actor, sources } = &self.issue;
+        let covers = |revoked_at: Option<&u64>| revoked_at.is_some_and(|at| at_s <= at);
+        self.has_lost_key(keys)
+            || keys.auth.tenants.get(&*self.tenant).is_some_and(|tenant| {
+                tenant.retired.contains(key_id)
+                    || actor.iter().chain([&self.subject]).any(|name| covers(tenant.revoked.get(&**name)))
+                    || sources.iter().any(|source| covers(tenant.revoked_sources.get(source)))
+            })
+    }
+
+    /// A deleted tenant's keys go with it, and a new tenant of the same name has different ones.
+    fn has_lost_key(&self, keys: &Keys) -> bool {
+        let key_id = self.issue.key_id.as_str();
+        // Anonymous clients have no key. Without the auth feed, a missing key set may only be reloading.
+        if self.token.is_empty() || keys.auth.version == 0 {
+            return false;
+        }
+        // A fetched key set follows the feed, but may know of a new tenant first.
+        match keys.tenants.get(&self.tenant).filter(|known| known.fetched_at.is_some()) {
+            Some(known) => known.keys.iter().all(|(id, _)| **id != *key_id),
+            None => {
+                let tenant = keys.auth.tenants.get(&*self.tenant);
+                tenant.is_none_or(|tenant| tenant.jwks.keys.iter().all(|key| key.kid != key_id))
+            }
+        }
     }
 }
 
@@ -398,6 +419,11 @@ fn check_claims(
         grants,
         expires_s: claims.exp,
         token: token.into(),
-        issue: Issue { at_s: claims.iat, key_id, actor: claims.act.map(|act| act.sub.into()) },
+        issue: Issue {
+            at_s: claims.iat,
+            key_id,
+            actor: claims.act.map(|act| act.sub.into()),
+            sources: claims.src,
+        },
     })
 }

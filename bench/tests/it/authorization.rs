@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::DEADLINE;
 use crate::support::plane::call;
-use crate::support::raw::{auth, frame};
+use crate::support::raw::{Line, auth, frame};
 use crate::support::world::{NAMESPACE, TENANT, World};
+use crate::support::{DEADLINE, within};
 
 /// Requests that any valid token may send. `subscriptions_list` returns only the rows that the token may see.
 const UNRESTRICTED: [&str; 3] = ["topology", "producer_init", "subscriptions_list"];
@@ -56,6 +56,62 @@ async fn outcome(world: &World, credential: Option<(&str, &str)>, name: &str) ->
     }
     client.conn.close(0_u32.into(), b"");
     response["code"].as_str().or(response["type"].as_str()).unwrap().to_owned()
+}
+
+fn administer(world: &World, method: &str, path: &str, body: Option<&Value>) -> Value {
+    let url = format!("{}/v1/tenants/{path}", world.plane.url);
+    let (status, response) = call(method, &url, Some(&world.plane.operator_token), body);
+    assert!(status < 300, "{method} {path}: {status} {response}");
+    response
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_connection_is_served_nothing_once_its_key_principal_or_tenant_is_gone() {
+    let world = World::start(&[]);
+    let (keys, signing) = (format!("{TENANT}/service-keys"), format!("{TENANT}/signing-keys"));
+    let post = |path: &str, body: Value| administer(&world, "POST", path, Some(&body));
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    for gone in ["service key", "principal", "signing key", "tenant"] {
+        let permissions = [format!("tenant.manage:tenant:{TENANT}")];
+        let key = post(&keys, json!({"principal": gone, "permissions": permissions}));
+        let issued = post(&format!("{TENANT}/token/refresh"), json!({"refresh_token": key["key"]}));
+        let (client, token) = (world.client().await, text(&issued["felix_token"]));
+        let mut lines = Vec::new();
+        for name in RESTRICTED.split(' ') {
+            lines.push((name, client.authed(TENANT, &token).await));
+        }
+        match gone {
+            "service key" => _ = administer(&world, "DELETE", &format!("{keys}/{}", text(&key["id"])), None),
+            "principal" => {
+                _ = post(&format!("{TENANT}/refresh-tokens/revoke"), json!({"principal_id": gone}))
+            }
+            "signing key" => {
+                let ids = post(&signing, json!({}));
+                post(&format!("{signing}/{}/activate", text(&ids["staged"][0])), json!({}));
+                administer(&world, "DELETE", &format!("{signing}/{}", text(&ids["current"])), None);
+            }
+            _ => {
+                administer(&world, "DELETE", TENANT, None);
+                world.plane.tenant(TENANT, NAMESPACE);
+            }
+        }
+        let (deadline, mut probe) = (Instant::now() + DEADLINE, lines.swap_remove(0));
+        while is_served(&mut probe.1, probe.0).await {
+            assert!(Instant::now() < deadline, "the connection outlives its {gone}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        for (name, line) in &mut lines {
+            assert!(!is_served(line, name).await, "{name} outlives its {gone}");
+        }
+        client.closed().await;
+    }
+}
+
+/// Whether a request on an open stream gets past authentication.
+async fn is_served(line: &mut Line, name: &str) -> bool {
+    line.send(&request(name)).await;
+    let response = within("a response", line.frames.next()).await;
+    response.is_some_and(|frame| !String::from_utf8_lossy(&frame.payload).contains("unauthenticated"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -139,12 +139,39 @@ def test_a_refresh_whose_response_was_lost_can_be_retried(d, idp):
 def test_a_refresh_applies_the_current_policies(d, idp):
     saved, rule = d.file(""), [f"group:{idp.issuer}#temps", "cache:main/default/*", "cache.read"]
     d.run("rbac", "policy", "add", *rule)
-    assert len(claims(d.out(*EXCHANGE, f"--save={saved}", stdin=idp.sign_in("ida+readers+temps")))["perms"]) == 2
+    old = d.out(*EXCHANGE, f"--save={saved}", stdin=idp.sign_in("ida+readers+temps"))
+    assert len(claims(old)["perms"]) == 2
+    bystander, read = d.out(*EXCHANGE, stdin=idp.sign_in("ivo+readers")), ["sub", d.stream(), "--until-end"]
     d.run("rbac", "policy", "rm", *rule)
+    until("the token with the permission is void", lambda: not d.works(*read, f"--token={old}"))
+    d.run(*read, f"--token={bystander}")
     spent = saved.read_text()
     assert claims(d.out("token", "refresh", f"--credential-file={saved}"))["perms"] == [SUBSCRIBE]
     assert saved.read_text() != spent
+    d.run(*read, f"--credential-file={saved}")
     assert d.refresh(saved.read_text(), audience="felix-controlplane")[0] == 400
+
+
+def test_removing_a_role_or_a_provider_ends_its_users_access(d, idp):
+    def token(user):
+        return d.json(*EXCHANGE, "--audience=controlplane", stdin=idp.sign_in(user))
+
+    def status(issued):
+        return d.http("GET", "/v1/nodes", token=issued["felix_token"])[0]
+
+    assignment = [f"group:{idp.issuer}#guests", "role:viewer"]
+    d.run("rbac", "policy", "add", "role:viewer", "cluster:*", "node.view")
+    d.run("rbac", "grouping", "add", *assignment)
+    issued = token("max+guests")
+    assert status(issued) == 200
+    d.run("rbac", "grouping", "rm", *assignment)
+    d.run("rbac", "grouping", "add", *assignment)
+    assert status(issued) == 401
+    issued = token("max+guests")
+    assert status(issued) == 200
+    d.run("idp", "rm", idp.issuer, "--yes")
+    d.run("idp", "add", idp.issuer, "--audience=felix", "--groups-claim=groups")
+    assert (status(issued), d.refresh(issued["refresh_token"])[0], status(token("max+guests"))) == (401, 403, 200)
 
 
 def test_a_revoked_user_must_sign_in_again(d, idp):
@@ -167,6 +194,10 @@ def test_only_the_named_gateway_can_delegate_and_only_once(d, idp):
     for caller, token in [(rival, user), (gateway, delegated), (gateway, d.out(*EXCHANGE, stdin=id_token))]:
         d.refused("may_act", "token", "delegate", caller, stdin=token)
     d.refused("token.delegate", "token", "delegate", d.key("gateway", SUBSCRIBE), stdin=user)
+    second = d.json("key", "create", "gateway", *granting("token.delegate:tenant:main"))
+    by_second = d.out("token", "delegate", f"--credential-file={d.file(second['key'])}", stdin=user)
+    d.run("key", "rm", second["id"], "--yes")
+    until("the key's token is void", lambda: not d.works("sub", stream, "--until-end", f"--token={by_second}"))
     d.cuts_off(stream, f"--token={delegated}", "token", "revoke", "gateway")
 
 

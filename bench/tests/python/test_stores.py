@@ -353,7 +353,7 @@ def test_timeouts_leave_no_backends_while_the_synchronous_standby_is_down(tmp_pa
         postgres.sql(admin, "SELECT pg_reload_conf()")
 
     def backends():
-        found = set(postgres.sql(admin, "SELECT pid FROM pg_stat_activity WHERE application_name = 'felix-ctrl'").split())
+        found = postgres.sql(admin, "SELECT pid FROM pg_stat_activity WHERE application_name = 'felix-ctrl'").split()
         seen.update(found)
         return found
 

@@ -13,7 +13,7 @@ use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, 
 
 use super::author::{Author, Origin, Peer};
 use super::error::ApiError;
-use crate::credentials::{self, Credential, Source};
+use crate::credentials::{Credential, Presented, Source};
 use crate::join::{self, Enrolled};
 use crate::metrics::ReasonLabel;
 use crate::plane::Plane;
@@ -185,20 +185,35 @@ fn authenticate(plane: &Plane, parts: &Parts, tenant: Option<String>) -> Result<
     let token = bearer(&parts.headers).ok_or_else(|| refuse(plane, "missing"))?;
     let tenant =
         tenant.map_or_else(|| tokens::unverified_tenant(token), Ok).map_err(|e| refuse(plane, e.as_str()))?;
-    let claims = verify(plane, token, &tenant, Audience::ControlPlane)?;
-    Ok(Caller::new(parts, Some(tenant), claims.sub, &claims.perms))
+    let token = present(plane, token, &tenant, Audience::ControlPlane)?;
+    let caller = Caller::new(parts, Some(tenant), token.claims.sub.clone(), &token.claims.perms);
+    Ok(Caller { author: caller.author.presenting(token), ..caller })
+}
+
+/// Refuses the response to a request whose token was revoked while it waited.
+pub fn check_again(plane: &Plane, token: &str) -> Result<(), ApiError> {
+    Presented::read(token).map_or(Ok(()), |token| check_not_void(plane, &token))
 }
 
 /// Checks a Felix token, and that it has not been revoked.
 pub fn verify(plane: &Plane, token: &str, tenant: &str, audience: Audience) -> Result<Claims, ApiError> {
+    present(plane, token, tenant, audience).map(|token| token.claims)
+}
+
+fn present(plane: &Plane, token: &str, tenant: &str, audience: Audience) -> Result<Presented, ApiError> {
     let keys: Option<SigningKeys> = plane.ledger.get(row::signing_keys(tenant))?;
     let verified = keys
         .ok_or(TokenError::UnknownKey)
         .and_then(|keys| keys.verify(token, tenant, audience, clock::wall().as_secs()));
-    let (claims, _) = verified.map_err(|e| refuse(plane, e.as_str()))?;
-    match plane.ledger.view(|tx| credentials::is_revoked(tx, tenant, &claims.sub, claims.iat))? {
+    let token = verified.and_then(|_| Presented::read(token).ok_or(TokenError::Malformed));
+    let token = token.map_err(|e| refuse(plane, e.as_str()))?;
+    check_not_void(plane, &token).map(|()| token)
+}
+
+fn check_not_void(plane: &Plane, token: &Presented) -> Result<(), ApiError> {
+    match plane.ledger.view(|tx| token.is_void(tx))? {
         true => Err(refuse(plane, TokenError::Revoked.as_str())),
-        false => Ok(claims),
+        false => Ok(()),
     }
 }
 

@@ -1,17 +1,20 @@
 //! Who sent a request, and writing on their behalf: with an audit entry, and within the tenant's quota.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use felix_wire::control::AuditEntry;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
 use super::request::RequestId;
+use crate::credentials::Presented;
 use crate::ledger::Tx;
 use crate::plane::Plane;
-use crate::store::Key;
+use crate::store::{Key, StoreError};
 use crate::{audit, clock, quota, row};
 
 /// The longest path in an audit entry.
@@ -37,9 +40,13 @@ pub enum Peer {
     },
 }
 
-/// The audit entry of a request, without its object.
+/// Whoever sent a request.
 #[derive(Clone)]
-pub struct Author(AuditEntry);
+pub struct Author {
+    /// Without its object.
+    entry: AuditEntry,
+    token: Option<Arc<Presented>>,
+}
 
 impl Author {
     pub fn new(parts: &Parts, actor: String) -> Author {
@@ -47,34 +54,57 @@ impl Author {
         let in_tenant =
             path.strip_prefix("/v1/tenants/").or(path.strip_prefix("/internal/bootstrap/tenants/"));
         let address = parts.extensions.get::<Origin>().and_then(|origin| origin.address);
-        Author(AuditEntry {
+        let entry = AuditEntry {
             actor,
             action: format!("{} {path:.PATH_CHARS_MAX$}", parts.method),
             tenant_id: in_tenant.and_then(|rest| rest.split('/').next()).map(percent_decode),
             address: address.map(|address| address.to_string()).unwrap_or_default(),
             request_id: parts.extensions.get::<RequestId>().map(|id| id.0.clone()).unwrap_or_default(),
             ..AuditEntry::default()
-        })
+        };
+        Author { entry, token: None }
+    }
+
+    /// Writes only while this token has not been revoked. A request's body can arrive long after its token.
+    pub fn presenting(self, token: Presented) -> Author {
+        Author { token: Some(Arc::new(token)), ..self }
+    }
+
+    /// The `src` claim of its token.
+    pub fn sources(&self) -> &[String] {
+        self.token.as_ref().map_or(&[], |token| &token.claims.src)
+    }
+
+    /// Refuses if its token has been revoked since the request arrived.
+    pub fn check(&self, tx: &mut Tx<'_>) -> Result<(), ApiError> {
+        match &self.token {
+            Some(token) if token.is_void(tx)? => Err(ApiError::unauthorized()),
+            _ => Ok(()),
+        }
+    }
+
+    fn with(&self, entry: AuditEntry) -> Author {
+        Author { entry, token: self.token.clone() }
     }
 
     /// Names the actor, once the request has proved who it is.
     pub fn acting_as(&self, actor: String) -> Author {
-        Author(AuditEntry { actor, ..self.0.clone() })
+        self.with(AuditEntry { actor, ..self.entry.clone() })
     }
 
     /// Names the tenant, on a route whose path does not.
     pub fn in_tenant(&self, tenant: &str) -> Author {
-        Author(AuditEntry { tenant_id: Some(tenant.to_owned()), ..self.0.clone() })
+        self.with(AuditEntry { tenant_id: Some(tenant.to_owned()), ..self.entry.clone() })
     }
 
     /// Describes a change that its rows would not.
     pub fn about(&self, object: String) -> Author {
-        Author(AuditEntry { object, ..self.0.clone() })
+        self.with(AuditEntry { object, ..self.entry.clone() })
     }
 
     /// Logs a request that was denied.
     pub fn log_denial(&self, reason: &str) {
-        let AuditEntry { actor, action, address, request_id, .. } = &self.0;
+        let AuditEntry { actor, action, address, request_id, .. } = &self.entry;
         tracing::info!(target: "audit", actor, action, address, request_id, reason, "denied");
     }
 
@@ -84,18 +114,19 @@ impl Author {
         plane: &Plane,
         decide: impl Fn(&mut Tx<'_>) -> Result<T, E> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let entry = AuditEntry { at_millis: clock::wall_millis(), ..self.0.clone() };
+        let author = self.with(AuditEntry { at_millis: clock::wall_millis(), ..self.entry.clone() });
         let written = plane.ledger.write(move |tx| {
+            author.check(tx)?;
             let decided = decide(tx).map_err(Into::into)?;
             let counted = [row::streams(), row::caches()];
-            if let Some(tenant) = &entry.tenant_id
+            if let Some(tenant) = &author.entry.tenant_id
                 && tx.written().any(|(key, value)| {
                     value.is_some() && counted.iter().any(|family| key.starts_with(family))
                 })
             {
                 quota::check(tx, tenant)?;
             }
-            Ok::<_, ApiError>((decided, audit::record(tx, entry.clone())?))
+            Ok::<_, ApiError>((decided, audit::record(tx, author.entry.clone())?))
         });
         let (decided, entry) = written.await?;
         if let Some(AuditEntry { actor, action, object, address, request_id, .. }) = entry {
@@ -109,13 +140,19 @@ impl Author {
         self.write(plane, |_| Ok::<_, ApiError>(())).await
     }
 
-    /// Deletes one row. `what` names it in the error if it does not exist.
-    pub async fn delete(&self, plane: &Plane, key: Key, what: &'static str) -> Result<StatusCode, ApiError> {
+    /// Deletes one row, and revokes what it granted. `what` names it in the error if it does not exist.
+    pub async fn delete<T: DeserializeOwned>(
+        &self,
+        plane: &Plane,
+        key: Key,
+        what: &'static str,
+        revoke: impl Fn(&mut Tx<'_>, T, u64) -> Result<(), StoreError> + Send + 'static,
+    ) -> Result<StatusCode, ApiError> {
         let delete = move |tx: &mut Tx<'_>| {
-            let deleted = tx.exists(&key)?.then(|| tx.delete(key.clone()));
-            deleted
-                .map(|()| StatusCode::NO_CONTENT)
-                .ok_or_else(|| ApiError::not_found(format!("{what} does not exist")))
+            let row = tx.get(&key)?.ok_or_else(|| ApiError::not_found(format!("{what} does not exist")))?;
+            tx.delete(key.clone());
+            revoke(tx, row, clock::wall().as_secs())?;
+            Ok::<_, ApiError>(StatusCode::NO_CONTENT)
         };
         self.write(plane, delete).await
     }

@@ -14,6 +14,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
+use crate::audit::TenantDeletion;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::plane::Plane;
 use crate::{clock, health, row};
@@ -108,13 +109,16 @@ async fn events(
     Ok(Json(params.page()?.read(&plane.ledger, &row::events(), |_| true)?))
 }
 
-/// An operator sees every entry, and a tenant's administrator sees those of the tenant.
+/// An operator sees every entry, and a tenant's administrator sees those since the tenant was created.
 async fn audit(
     State(plane): State<Arc<Plane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<AuditEntry>>, ApiError> {
-    caller.require_tenant(&plane, caller.tenant.as_deref().unwrap_or_default())?;
+    let tenant = caller.tenant.as_deref().unwrap_or_default();
+    caller.require_tenant(&plane, tenant)?;
+    let deletion = plane.ledger.get::<TenantDeletion>(row::tenant_deletion(tenant))?;
+    let hidden = deletion.filter(|_| !caller.is_operator()).map(|last| last.seq.to_be_bytes().to_vec());
     let visible = |entry: &AuditEntry| caller.is_operator() || entry.tenant_id == caller.tenant;
-    Ok(Json(params.page()?.read(&plane.ledger, &row::audit_entries(), visible)?))
+    Ok(Json(params.page()?.after(hidden).read(&plane.ledger, &row::audit_entries(), visible)?))
 }

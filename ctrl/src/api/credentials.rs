@@ -19,7 +19,7 @@ use super::page::Params;
 use super::request::Document;
 use super::{join, mint};
 use crate::ca::{Leaf, Purpose};
-use crate::credentials::{self, Credential, Source};
+use crate::credentials::{self, Credential, KEY_SOURCE, Source};
 use crate::ledger::Tx;
 use crate::limits::RULES_MAX;
 use crate::plane::Plane;
@@ -73,6 +73,8 @@ async fn create_key(
     let source = Source::Key { permissions: permissions.iter().map(ToString::to_string).collect() };
     let created = author.write(&plane, move |tx| {
         check_room(tx, &tenant, &row::credentials(&tenant), "credentials")?;
+        // Here, so that a deletion is never refused.
+        check_room(tx, &tenant, &row::source_revocation(&tenant, KEY_SOURCE), "keys deleted in one day")?;
         let now = clock::wall().as_secs();
         Ok::<_, ApiError>(Credential::create(
             tx,
@@ -110,7 +112,9 @@ async fn delete_key(
 ) -> Result<StatusCode, ApiError> {
     caller.require_trust(&plane, &tenant)?;
     let author = caller.author.about(format!("-service key {id:.64}"));
-    author.delete(&plane, row::credential(&tenant, &id), "a service key with this id").await
+    let key = row::credential(&tenant, &id);
+    let revoke = move |tx: &mut Tx<'_>, own: Credential, now| own.delete(tx, &tenant, now);
+    author.delete(&plane, key, "a service key with this id", revoke).await
 }
 
 async fn revoke(

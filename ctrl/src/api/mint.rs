@@ -23,6 +23,7 @@ pub struct Mint<'a> {
     pub expires_in: u64,
     pub act: Option<&'a str>,
     pub may_act: Option<&'a str>,
+    pub sources: Vec<String>,
 }
 
 impl Mint<'_> {
@@ -30,25 +31,24 @@ impl Mint<'_> {
         let keys: Option<SigningKeys> = tx.get(&row::signing_keys(tenant))?;
         let keys = keys.ok_or_else(|| ApiError::not_found("the tenant does not exist"))?;
         let now = clock::wall().as_secs();
-        let iat = self
-            .act
-            .iter()
-            .chain([&self.subject])
-            .try_fold(now, |at, name| credentials::issue_time(tx, tenant, name, at))?;
         let claim = |sub: &str| ActClaim { sub: sub.to_owned() };
-        let token = keys.opened(&plane.settings.vault)?.sign(&Claims {
+        let mut claims = Claims {
             iss: TOKEN_ISSUER.to_owned(),
             aud: self.audience.as_str().to_owned(),
             sub: self.subject.to_owned(),
             tid: tenant.to_owned(),
-            iat,
+            iat: now,
             exp: now.saturating_add(self.expires_in),
             nbf: None,
             perms: self.permissions.iter().map(ToString::to_string).collect(),
             jti: Some(hex::encode(rand::random::<[u8; 16]>())),
             act: self.act.map(claim),
             may_act: self.may_act.map(claim),
-        })?;
+            src: self.sources.clone(),
+        };
+        // After any revocation, even one in the same second.
+        claims.iat = credentials::revoked_until(tx, &claims)?.map_or(now, |at| now.max(at + 1));
+        let token = keys.opened(&plane.settings.vault)?.sign(&claims)?;
         if self.permissions.len() > TOKEN_PERMISSIONS_MAX || token.len() > TOKEN_BYTES_MAX {
             return Err(ApiError::invalid(
                 "permissions: a token holds at most 256, in 64 KiB; request fewer",
@@ -80,6 +80,7 @@ pub fn requested(
         expires_in,
         act: None,
         may_act: None,
+        sources: Vec::new(),
     };
     Ok(DevTokenAnswer {
         felix_token: mint.sign(plane, tx, tenant)?,

@@ -75,6 +75,11 @@ pub struct PageAsk {
 }
 
 impl PageAsk {
+    /// Skips the entries up to `key`, which is given without the listing's prefix.
+    pub fn after(self, key: Option<Vec<u8>>) -> PageAsk {
+        PageAsk { after: self.after.max(key), ..self }
+    }
+
     /// The page of rows under `prefix` that `keep` takes, filled after filtering: only the last page is short.
     pub fn read<T: DeserializeOwned>(
         &self,

@@ -20,6 +20,8 @@ use super::mint;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
+use crate::credentials::revoke_permissions;
+use crate::ledger::Tx;
 use crate::plane::Plane;
 use crate::rbac::{self, scope};
 use crate::row;
@@ -103,7 +105,14 @@ async fn remove_policy(
     Document(rule): Document<PolicyRule>,
 ) -> Result<StatusCode, ApiError> {
     check_policy(&caller, &tenant, &rule)?;
-    caller.author.delete(&plane, row::policy(&tenant, &rule), "the policy").await
+    let key = row::policy(&tenant, &rule);
+    let revoke = move |tx: &mut Tx<'_>, rule: PolicyRule, now| {
+        let assigned = tx.list::<GroupingRule>(&row::groupings(&tenant))?.into_iter().map(|(_, own)| own);
+        let users = assigned.filter(|own| own.role == rule.subject).map(|own| own.user);
+        let holders = users.chain([rule.subject.clone()]).collect();
+        revoke_permissions(tx, &tenant, &holders, rbac::permission_of(&rule).ok().as_slice(), now)
+    };
+    caller.author.delete(&plane, key, "the policy", revoke).await
 }
 
 fn check_policy(caller: &Caller, tenant: &str, rule: &PolicyRule) -> Result<(), ApiError> {
@@ -143,7 +152,12 @@ async fn remove_grouping(
     Document(rule): Document<GroupingRule>,
 ) -> Result<StatusCode, ApiError> {
     check_grouping(&plane, &caller, &tenant, &rule)?;
-    caller.author.delete(&plane, row::grouping(&tenant, &rule), "the role assignment").await
+    let key = row::grouping(&tenant, &rule);
+    let revoke = move |tx: &mut Tx<'_>, rule: GroupingRule, now| {
+        let lost = rbac::policies_of(tx, &tenant, &rule.role)?;
+        revoke_permissions(tx, &tenant, &[rule.user].into(), &lost, now)
+    };
+    caller.author.delete(&plane, key, "the role assignment", revoke).await
 }
 
 /// A role without policies could get any later, so assigning it needs the whole tenant.

@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Bytes;
@@ -15,7 +16,9 @@ use felix_wire::input::excerpt;
 use felix_wire::trace::{self, Span};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Track;
+use tokio::time::Instant;
 
+use super::auth;
 use super::error::ApiError;
 use super::warnings::{self, Warnings};
 use crate::limits::REQUEST_TIMEOUT;
@@ -23,6 +26,8 @@ use crate::metrics::StatusLabel;
 use crate::plane::Plane;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// After a read that took longer, such as a long poll, the token is checked again.
+const LONG_READ: Duration = Duration::from_secs(1);
 /// Deepest nesting of a body.
 const NESTING_MAX: usize = 32;
 /// Longest request id taken over from a caller.
@@ -42,12 +47,18 @@ pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next:
         route: Some(request.extensions().get::<MatchedPath>().map_or("", MatchedPath::as_str)),
         parent: request.headers().get(trace::HEADER).and_then(|value| value.to_str().ok()),
     });
-    let inflight = Inflight::begin(&plane);
+    let token = auth::bearer(request.headers()).filter(|_| request.method().is_safe()).map(str::to_owned);
+    let (inflight, began) = (Inflight::begin(&plane), Instant::now());
     let mut response = match tokio::time::timeout(REQUEST_TIMEOUT, warnings::report(request, next)).await {
         Ok(response) => response,
         Err(_) => ApiError::timed_out().into_response(),
     };
     drop(inflight);
+    if let Some(token) = token.filter(|_| response.status().is_success() && began.elapsed() > LONG_READ)
+        && let Err(error) = auth::check_again(&plane, &token)
+    {
+        response = error.into_response();
+    }
     let status = response.status();
     span.finish(Some(status.as_u16()));
     if status.is_client_error() || status.is_server_error() {

@@ -42,6 +42,10 @@ pub async fn delete(
     Path(tenant): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     caller.require(Action::TenantManage, Object::Cluster)?;
-    caller.author.write(&plane, move |tx| catalog::delete_tenant(tx, &tenant)).await?;
+    let deleted = caller.author.write(&plane, move |tx| {
+        tx.delete_under(&row::source_revocations(&tenant))?;
+        catalog::delete_tenant(tx, &tenant)
+    });
+    deleted.await?;
     Ok(StatusCode::NO_CONTENT)
 }

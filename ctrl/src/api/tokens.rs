@@ -154,6 +154,7 @@ fn issue(
         expires_in,
         act: None,
         may_act,
+        sources: vec![credential.source_name()],
     };
     let felix_token = mint.sign(plane, tx, tenant)?;
     Ok(IssuedToken {
@@ -194,10 +195,19 @@ async fn delegate(
     }
     let expires_in = user.exp.saturating_sub(clock::wall().as_secs()).min(plane.settings.token_ttl.as_secs());
     let (audience, act) = (Audience::Broker, Some(caller.subject.as_str()));
-    let mint =
-        Mint { subject: &user.sub, permissions: &permissions, audience, expires_in, act, may_act: None };
+    let sources = [&user.src[..], caller.author.sources()].concat();
+    let mint = Mint {
+        subject: &user.sub,
+        permissions: &permissions,
+        audience,
+        expires_in,
+        act,
+        may_act: None,
+        sources,
+    };
     let access_token = plane.ledger.view(|tx| mint.sign(&plane, tx, &tenant))?;
     verify()?;
+    plane.ledger.view(|tx| caller.author.check(tx))?;
     tracing::info!(target: "audit", tenant, gateway = caller.subject, user = user.sub, "delegated");
     let (issued_token_type, token_type) = (ACCESS_TOKEN_TYPE.to_owned(), "Bearer".to_owned());
     Ok(Json(DelegatedToken { access_token, issued_token_type, token_type, expires_in }))

@@ -16,7 +16,7 @@ use crate::ledger::Tx;
 use crate::limits::{ISSUERS_MAX, SIGNING_KEYS_MAX};
 use crate::plane::Plane;
 use crate::tokens::{SigningKeys, StagedKey};
-use crate::{auth_feed, clock, idp, row};
+use crate::{auth_feed, clock, credentials, idp, row};
 
 /// A broker without the auth feed has fetched a staged key after this long.
 const KEY_CACHE_S: u64 = 3_600;
@@ -108,7 +108,10 @@ async fn delete_issuer(
     Path((tenant, issuer)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
     caller.require(Action::TenantManage, Object::Cluster)?;
-    caller.author.delete(&plane, row::issuer(&tenant, &issuer), "the issuer").await
+    let key = row::issuer(&tenant, &issuer);
+    let revoke =
+        move |tx: &mut Tx<'_>, _: IdpIssuer, now| credentials::revoke_issuer(tx, &tenant, &issuer, now);
+    caller.author.delete(&plane, key, "the issuer", revoke).await
 }
 
 async fn key_set(

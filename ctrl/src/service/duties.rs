@@ -11,7 +11,6 @@ use super::ServiceError;
 use super::front::{Active, Front, Serving};
 use super::tls::Certificates;
 use crate::ledger::WriteError;
-use crate::limits::TOKEN_TTL_MAX;
 use crate::plane::{Plane, Settings};
 use crate::store::{Confirmer, Group, Role, StoreError};
 use crate::{clock, credentials, join, reconcile, row};
@@ -130,13 +129,12 @@ pub async fn announce_instances(plane: &Plane, mut instances: Vec<Instance>) {
 }
 
 async fn delete_expired(plane: Arc<Plane>) {
-    let (mut drain, token_lifetime_s) =
-        (plane.drain_signal(), plane.settings.token_ttl.max(TOKEN_TTL_MAX).as_secs());
+    let (mut drain, token_ttl_s) = (plane.drain_signal(), plane.settings.token_ttl.as_secs());
     while tokio::time::timeout(EXPIRY_CHECK, drain.wait_for(|draining| *draining)).await.is_err() {
         plane.token_requests.retain_recent();
         let now = clock::wall().as_secs();
         let written = plane.ledger.write(move |tx| {
-            Ok(credentials::expire(tx, token_lifetime_s, now).and_then(|()| join::expire(tx, now))?)
+            Ok(credentials::expire(tx, token_ttl_s, now).and_then(|()| join::expire(tx, now))?)
         });
         note(&plane, written.await);
     }

@@ -17,6 +17,7 @@ fn claims() -> Claims {
         jti: None,
         act: None,
         may_act: None,
+        src: Vec::new(),
     }
 }
 

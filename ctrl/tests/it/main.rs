@@ -12,5 +12,6 @@ mod process;
 mod program;
 mod replication;
 mod resources;
+mod revocation;
 mod rights;
 mod tiers;

@@ -77,6 +77,7 @@ impl Credentials {
             jti: None,
             act: None,
             may_act: None,
+            src: Vec::new(),
         };
         let header = Header { kid: Some("k1".to_owned()), ..Header::new(Algorithm::EdDSA) };
         jsonwebtoken::encode(&header, &claims, &self.signer).expect("a token")

@@ -207,11 +207,13 @@ impl Clients {
         Services { env, access, keys, tenants, producer_ids, scratch }
     }
 
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
     /// Replaces the verification keys. Call `retry_auth` next.
     pub fn set_keys(&mut self, keys: Arc<Keys>) {
-        if !Arc::ptr_eq(&keys.auth, &self.keys.auth) {
-            self.sessions.values_mut().for_each(|session| session.apply_revocations(&keys));
-        }
+        self.sessions.values_mut().for_each(|session| session.apply_revocations(&keys));
         self.keys = keys;
         self.access.forget_all();
     }

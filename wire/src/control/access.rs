@@ -200,6 +200,9 @@ pub struct TenantAuth {
     /// For each revoked principal, the time up to which its tokens are void, in seconds since 1970.
     #[serde(skip_serializing_if = "is_default")]
     pub revoked: BTreeMap<String, u64>,
+    /// The same for each revoked entry of the `src` claim.
+    #[serde(skip_serializing_if = "is_default")]
+    pub revoked_sources: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub quota: Quota,
 }

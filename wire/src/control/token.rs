@@ -49,6 +49,9 @@ pub struct Claims {
     /// The gateway that may delegate this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may_act: Option<ActClaim>,
+    /// The service keys and sign-ins that the token was issued for. Revoking any of them voids it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub src: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

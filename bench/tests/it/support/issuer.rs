@@ -63,6 +63,7 @@ pub fn claims(subject: &str) -> Claims {
         jti: None,
         act: None,
         may_act: None,
+        src: Vec::new(),
     }
 }
 

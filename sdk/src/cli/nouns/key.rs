@@ -28,7 +28,7 @@ pub enum Verb {
     },
     /// List the keys, without their secrets
     Ls(#[command(flatten)] OutputArgs),
-    /// Delete a key; its tokens work until they expire, unless you also run `felix token revoke`
+    /// Delete a key and void the tokens that were issued for it
     Rm {
         /// Key id, as shown by `felix key ls`
         id: String,

@@ -6,6 +6,9 @@ use felix_wire::control::{Tenant, TenantCreate};
 use super::{Api, Context, Outcome, OutputArgs, confirm, remark, show_created};
 use crate::cli::named::absent;
 
+const BACKUPS_REMAIN: &str = "any backups of its streams remain in the object stores; only a cluster administrator can \
+    list, restore or delete them, after creating the tenant again";
+
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
     /// List tenants
@@ -29,7 +32,7 @@ pub enum Verb {
     },
     /// Show or change a tenant's quota
     Quota(super::quota::QuotaArgs),
-    /// Delete a tenant with everything in it
+    /// Delete a tenant with everything in it, except the backups of its streams
     Rm {
         /// Tenant id
         tenant_id: String,
@@ -70,10 +73,14 @@ impl Verb {
             }
             Verb::Quota(args) => args.run(context, &api),
             Verb::Rm { tenant_id, yes } => {
-                confirm(&format!("delete the tenant `{tenant_id}` and everything in it"), yes)?;
+                confirm(
+                    &format!("delete the tenant `{tenant_id}` and everything in it except backups"),
+                    yes,
+                )?;
                 let gone = api.delete(&["v1", "tenants", &tenant_id]);
                 gone.map_err(|failure| failure.if_not_found(absent("tenant", &tenant_id)))?;
                 remark("deleted");
+                remark(BACKUPS_REMAIN);
                 Ok(())
             }
         }

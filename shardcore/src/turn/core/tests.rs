@@ -76,6 +76,7 @@ pub(super) fn granted(place: Place) -> Granted<Place> {
         jti: None,
         act: None,
         may_act: None,
+        src: Vec::new(),
     };
     let grants = Grants::from_claims(&claims).unwrap();
     let principal = Principal {

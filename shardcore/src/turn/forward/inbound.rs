@@ -4,6 +4,8 @@
 //! later generation, so it cannot circle.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -73,6 +75,8 @@ struct Bound {
     binding: Binding,
     /// Set once the token has been verified.
     principal: OnceLock<Arc<Principal>>,
+    /// The version of the last keys under which the token was not revoked.
+    checked: AtomicU64,
 }
 
 struct Arrival {
@@ -195,7 +199,8 @@ impl Link {
         if number != self.bindings.len() || self.binding_bytes > BINDING_BYTES_MAX {
             return Err(Malformed::Value("binding"));
         }
-        self.bindings.push(Arc::new(Bound { from: self.node.clone(), binding, principal: OnceLock::new() }));
+        let (from, principal, checked) = (self.node.clone(), OnceLock::new(), AtomicU64::new(0));
+        self.bindings.push(Arc::new(Bound { from, binding, principal, checked }));
         Ok(())
     }
 }
@@ -217,7 +222,7 @@ impl Arrival {
     }
 
     fn authorize(&mut self, clients: &mut Clients, env: &Env) -> Result<Granted<()>, Denied> {
-        let Bound { binding: Binding { token, name, .. }, principal, .. } = &*self.bound;
+        let Bound { binding: Binding { token, name, .. }, principal, checked, .. } = &*self.bound;
         let unauthenticated = || Denied::Finally(Refusal::unauthenticated());
         let principal = match principal.get() {
             Some(principal) => principal,
@@ -235,6 +240,14 @@ impl Arrival {
         };
         if principal.expires_s.saturating_add(env.limits.token_leeway.as_secs()) <= env.unix_ms / 1_000 {
             return Err(unauthenticated());
+        }
+        // The sender may be cut off from the control plane, and not know of a revocation.
+        let keys = clients.keys();
+        if checked.load(Relaxed) != keys.version {
+            if principal.is_revoked(keys) {
+                return Err(unauthenticated());
+            }
+            checked.store(keys.version, Relaxed);
         }
         let name = (&*name.tenant, &*name.namespace, &*name.stream);
         let granted = match &self.forward.work {

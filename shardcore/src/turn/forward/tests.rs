@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_wire::client::Records;
+use felix_wire::control::{AuthSnapshot, TenantAuth};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 use felix_wire::peer::{Field, Malformed};
@@ -16,7 +17,7 @@ use crate::peer::tests::{env, node, parts};
 use crate::peer::{Peers, TestCa};
 use crate::shard::request::{KeysRequest, Request};
 use crate::sim::credentials::{Credentials, NAMESPACE, TENANT};
-use crate::snapshot::{Routes, StreamName};
+use crate::snapshot::{Keys, Routes, StreamName};
 use crate::turn::clients::Clients;
 use crate::turn::core::tests::conn_key;
 
@@ -64,6 +65,24 @@ fn forward(binding: usize, work: Work) -> ToOwner {
 
 fn publish(records: usize) -> Work {
     Work::Publish { acked: true, records: Records::from_payloads(vec!["x"; records]) }
+}
+
+#[test]
+fn a_token_that_a_link_has_used_stops_working_when_its_principal_is_revoked_or_its_tenant_deleted() {
+    let revoked = TenantAuth { revoked: [("s".to_owned(), 60)].into(), ..TenantAuth::default() };
+    for tenant in [Some(revoked), None] {
+        let mut owner = Owner::new("cache.read");
+        assert_eq!(owner.take(forward(0, publish(1))), Ok(Some(ErrorCode::Forbidden)));
+        let mut keys = Keys { version: 2, ..Keys::default() };
+        if tenant.is_some() {
+            keys.tenants = owner.clients.keys().tenants.clone();
+        }
+        let tenants = tenant.map(|own| (TENANT.to_owned(), own)).into_iter().collect();
+        keys.auth = Arc::new(AuthSnapshot { version: 1, tenants, ..AuthSnapshot::default() });
+        owner.clients.set_keys(Arc::new(keys));
+        let read = Work::Request(Request::CacheGet { key: "k".into() });
+        assert_eq!(owner.take(forward(0, read)), Ok(Some(ErrorCode::Unauthenticated)));
+    }
 }
 
 #[test]

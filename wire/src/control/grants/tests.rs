@@ -19,6 +19,7 @@ fn claims(perms: &[&str]) -> Claims {
         jti: None,
         act: None,
         may_act: None,
+        src: Vec::new(),
     }
 }
 

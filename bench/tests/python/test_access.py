@@ -1,0 +1,189 @@
+"""Access ends with its grant: on open QUIC and Kafka connections, through forwarding, and on the REST API."""
+
+import contextlib
+import itertools
+import re
+import socket
+import struct
+import urllib.request
+
+import felix
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
+from certificates import write_authority_and_leaf
+from secured import Secured, granting
+from test_kafka import call, frame
+from waiting import DEADLINE_S, Job, until
+
+_NUMBERS = itertools.count()
+KEYS = [f"key-{number}" for number in range(8)]
+
+
+@pytest.fixture(scope="module")
+def d(make_folder):
+    with Secured(make_folder("access")) as d:
+        d.ctrl()
+        kafka = ["--kafka-listen=127.0.0.1:0", "--kafka-tls=false", "--commit-slot-bytes=1MiB"]
+        d.first = d.broker(*kafka).ready
+        d.broker(*kafka, name="broker-2")
+        yield d
+
+
+class Tenant:
+    """A tenant whose stream `s` and cache `c` have a shard on each broker, so that some requests are forwarded."""
+
+    def __init__(self, d, name=None):
+        self.d, self.name = d, name or f"tenant-{next(_NUMBERS)}"
+        self.flags = [f"--tenant={self.name}"]
+        d.run("tenant", "create", self.name)
+        self.flags.append(d.key("boss", *self.everything(), flags=self.flags))
+        self.run("namespace", "create", "default")
+        self.fill()
+
+    def everything(self):
+        return [f"{action}:tenant:{self.name}" for action in ["tenant.manage", "rbac.view", "rbac.policy.manage"]]
+
+    def run(self, *arguments, **more):
+        return self.d.out(*arguments, *self.flags, **more)
+
+    def fill(self):
+        self.run("stream", "create", "s", "--durable", "--shards=2", "--replication-factor=1")
+        self.run("cache", "create", "c", "--shards=2", "--replication-factor=1")
+
+    def kafka_login(self, token):
+        host, port = self.d.first["kafka_addr"].split(":")
+        connection = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
+        plain = f"\0{self.name}/default\0{token}".encode()
+        assert call(connection, frame(17, 1, b"\0\5PLAIN"))[:2] == b"\0\0"
+        assert call(connection, frame(36, 0, struct.pack(">i", len(plain)) + plain))[:2] == b"\0\0"
+        return connection
+
+
+class User:
+    """The tokens of one service key, and everything that it keeps open with them."""
+
+    def __init__(self, tenant, principal):
+        self.tenant, self.at = tenant, (tenant.name, "default")
+        d = tenant.d
+        self.key = d.json("key", "create", principal, *granting(*tenant.everything()), *tenant.flags)
+        self.token, self.api_token = self.refresh("felix-broker"), self.refresh("felix-controlplane")
+        self.client = felix.Client(
+            d.first["broker_addr"], tenant_id=tenant.name, token=self.token, ca_file=str(d.files / "ca.pem")
+        )
+        self.kafka = tenant.kafka_login(self.token)
+        until("every request works", lambda: all(self.working().values()))
+
+    def refresh(self, audience):
+        body = {"refresh_token": self.key["key"], "audience": audience}
+        return self.tenant.d.http("POST", f"/v1/tenants/{self.tenant.name}/token/refresh", body)[1]["felix_token"]
+
+    def working(self):
+        def works(request):
+            with contextlib.suppress(felix.FelixError):
+                request()
+                return True
+            return False
+
+        requests = {f"put {key}": lambda key=key: self.client.cache_put(*self.at, "c", key, b"v") for key in KEYS}
+        requests["publish"] = lambda: self.client.publish(*self.at, "s", b"old")
+        requests["poll"] = lambda: self.client.group_poll(*self.at, "s", 0, "g", wait=0)
+        status, _ = self.tenant.d.http("GET", f"/v1/tenants/{self.tenant.name}/namespaces", token=self.api_token)
+        kafka = call(self.kafka, frame(3, 1, struct.pack(">i", -1)))
+        native = {name: works(request) for name, request in requests.items()}
+        return native | {"REST": status == 200, "Kafka": bool(kafka)}
+
+    def read_on(self):
+        """Jobs that each return what a subscription or watch received before it ended."""
+
+        def drain(reader, field):
+            received = []
+            with contextlib.suppress(felix.FelixError):
+                received.extend(getattr(item, field, None) for item in reader)
+            return received
+
+        subscription = self.client.subscribe(*self.at, "s")
+        watch = self.client.watch_cache(*self.at, "c", felix.CacheWatchFilter.key(KEYS[0]))
+        return [Job(lambda: drain(subscription, "payload")), Job(lambda: drain(watch, "value"))]
+
+
+def recreate_tenant(tenant, _):
+    assert "backups" in tenant.d.run("tenant", "rm", tenant.name, "--yes").stderr
+    return Tenant(tenant.d, tenant.name)
+
+
+def delete_key(tenant, user):
+    tenant.run("key", "rm", user.key["id"], "--yes")
+    return tenant
+
+
+@pytest.mark.parametrize("end", [recreate_tenant, delete_key])
+def test_every_listener_ends_the_old_access(d, end):
+    tenant = Tenant(d)
+    user = User(tenant, "app")
+    readers = user.read_on()
+    # Another key of the same principal, or that principal in the new tenant.
+    other = User(end(tenant, user), "app")
+    until("the Kafka connection is closed", lambda: call(user.kafka, frame(18, 0)) is None)
+    other.client.publish(*other.at, "s", b"secret")
+    other.client.cache_put(*other.at, "c", KEYS[0], b"secret")
+    assert [name for name, works in user.working().items() if works] == []
+    assert all(b"secret" not in reader.result(3 * DEADLINE_S) for reader in readers)
+    assert all(other.working().values())
+
+
+def test_readers_of_a_deleted_namespace_do_not_reach_its_successor(d):
+    tenant = Tenant(d)
+    user = User(tenant, "app")
+    readers = user.read_on()
+    tenant.run("namespace", "rm", "default", "--yes")
+    tenant.run("namespace", "create", "default")
+    tenant.fill()
+    tenant.run("pub", "s", stdin="secret\n")
+    tenant.run("cache", "put", "c", KEYS[0], "secret")
+    assert all(b"secret" not in reader.result() for reader in readers)
+
+
+def test_a_new_tenant_sees_nothing_of_its_namesake(d):
+    def with_consumer(tenant, act):
+        token = tenant.run("token", "create", *granting(f"stream.subscribe:stream:{tenant.name}/*/*"))
+        login = {"sasl.mechanism": "PLAIN", "sasl.username": f"{tenant.name}/default", "sasl.password": token}
+        server = {"bootstrap.servers": d.first["kafka_addr"], "security.protocol": "SASL_PLAINTEXT"}
+        with contextlib.closing(Consumer(server | login | {"group.id": "kept"})) as consumer:
+            consumer.list_topics("s", DEADLINE_S)
+            act(consumer)
+            return consumer.committed([TopicPartition("s", 0)], DEADLINE_S)[0].offset
+
+    def traces(tenant):
+        policies, audit = tenant.run("rbac", "policy", "ls"), tenant.run("cluster", "audit")
+        return ["role:old" in policies, "role:old" in audit, "77" in d.out("tenant", "quota", tenant.name)]
+
+    old = Tenant(d)
+    old.run("rbac", "policy", "add", "role:old", f"stream:{old.name}/default/*", "stream.publish")
+    d.run("tenant", "quota", old.name, "--streams=77")
+    assert with_consumer(old, lambda own: own.commit(offsets=[TopicPartition("s", 0, 0)], asynchronous=False)) == 0
+    assert traces(old) == [True] * 3
+    new = recreate_tenant(old, None)
+    assert traces(new) == [False] * 3 and with_consumer(new, lambda _: None) < 0
+    assert "cache" in new.run("cluster", "audit") and "role:old" in d.out("cluster", "audit")
+
+
+def test_an_unusable_replacement_certificate_shows_in_the_metrics(tmp_path):
+    def gauges(server):
+        with urllib.request.urlopen(server.ready["metrics_url"].rstrip("/") + "/metrics", timeout=DEADLINE_S) as page:
+            return re.findall("^felix_certificate_unusable (.*)$", page.read().decode(), re.M)
+
+    files = tmp_path / "tls"
+    files.mkdir()
+    write_authority_and_leaf(files)
+    flags = [f"--tls-cert={files}/leaf.pem", f"--tls-key={files}/leaf.key"]
+    with Secured(tmp_path) as d:
+        servers = [d.ctrl(*flags), d.broker(*flags, "--commit-slot-bytes=1MiB")]
+        for replace, expected in [
+            (lambda: None, "0"),
+            (lambda: (files / "leaf.pem").write_text("garbage"), "1"),
+            (lambda: write_authority_and_leaf(files), "0"),
+            (lambda: write_authority_and_leaf(files, valid_minutes=-1), "1"),
+        ]:
+            replace()
+            until(f"both report {expected}", lambda own=expected: [gauges(server) for server in servers] == [[own]] * 2)
