@@ -120,7 +120,7 @@ pub struct FollowerReport {
     pub node: NodeId,
     /// The replica that answered the fence, whether it is a voter or not.
     pub replica: Option<ReplicaId>,
-    /// It is intact, and receives each batch as the leader appends it.
+    /// It is intact, receives each batch as the leader appends it, and keeps storing them.
     pub in_sync: bool,
     /// Committed offsets that it has not acknowledged, in both logs. `None` while it is not attached.
     pub lag: Option<u64>,

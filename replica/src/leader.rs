@@ -139,7 +139,7 @@ impl Leader {
                 peer.vote = Some(vote);
             }
             (body, Stage::Promoting(promotion)) => promotion.receive(index, body, storage)?,
-            (Body::Ack(ack), Stage::Leading { .. }) => peer.ack = ack,
+            (Body::Ack(ack), Stage::Leading { .. }) => peer.take_ack(ack),
             (Body::Lagging { log }, _) => peer.live[log] = false,
             (Body::Fetch { log, terms }, Stage::Leading { .. }) => {
                 peer.live[log] = false;
@@ -249,8 +249,8 @@ impl Leader {
     }
 
     pub fn next_timeout(&self) -> Option<Tick> {
-        let fences = self.peers.iter().filter(|peer| peer.vote.is_none()).map(|peer| peer.fence_at);
-        fences
+        let peers = self.peers.iter().filter_map(Peer::next_timeout);
+        peers
             .chain(self.deadlines.into_iter().flatten().filter(|_| self.serving))
             .chain(self.status_at)
             .chain(self.stalled_at)
@@ -328,6 +328,7 @@ impl Leader {
             round: self.status.round,
             logs: std::array::from_fn(|log| storage.ack(log)),
         };
+        self.peers.iter_mut().for_each(|peer| peer.check_progress(&own, now));
         for (log, inherited) in inherited.into_iter().enumerate() {
             self.advance_log(log, inherited, &own, storage);
         }

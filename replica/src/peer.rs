@@ -12,6 +12,17 @@ use crate::{Ack, Assignment, Body, LOGS, Member, ReplicaId, Session, Status, Vot
 const FENCE_RETRY: Duration = Duration::from_secs(1);
 /// A new member drops fences until it has read its assignment, which takes a moment. The pause doubles with each retry.
 const FENCE_RETRY_FIRST: Duration = Duration::from_millis(20);
+/// How long a follower that lacks batches may store nothing, and still be in sync.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether a follower stores what the leader has stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    Current,
+    /// It is stalled unless it stores more by then.
+    Behind(Tick),
+    Stalled,
+}
 
 #[derive(Debug)]
 pub struct Peer {
@@ -27,6 +38,7 @@ pub struct Peer {
     /// It has been sent the whole log, so new batches go straight to it.
     pub live: [bool; LOGS],
     pub ack: Ack,
+    progress: [Progress; LOGS],
 }
 
 impl Peer {
@@ -42,6 +54,7 @@ impl Peer {
             status: None,
             live: [false; LOGS],
             ack: Ack::default(),
+            progress: [Progress::Current; LOGS],
         }
     }
 
@@ -66,9 +79,39 @@ impl Peer {
         self.vote_in(0).or_else(|| self.vote_in(1))
     }
 
-    /// Whether it is intact and receives each batch as the leader appends it.
+    /// Whether it is intact, receives each batch as the leader appends it, and keeps storing them.
     pub fn is_in_sync(&self) -> bool {
-        self.ack.intact && self.live == [true; LOGS]
+        self.ack.intact && self.live == [true; LOGS] && !self.progress.contains(&Progress::Stalled)
+    }
+
+    pub fn take_ack(&mut self, ack: Ack) {
+        for log in 0..LOGS {
+            if ack.logs[log].stored > self.ack.logs[log].stored {
+                self.progress[log] = Progress::Current;
+            }
+        }
+        self.ack = ack;
+    }
+
+    /// Compares what it has stored with the leader's `own` logs.
+    pub fn check_progress(&mut self, own: &Ack, now: Tick) {
+        for (log, progress) in self.progress.iter_mut().enumerate() {
+            *progress = match *progress {
+                _ if self.ack.logs[log].stored >= own.logs[log].stored => Progress::Current,
+                Progress::Current => Progress::Behind(now + STALL_TIMEOUT),
+                Progress::Behind(until) if until <= now => Progress::Stalled,
+                same => same,
+            };
+        }
+    }
+
+    /// When it is fenced again, or stops being in sync.
+    pub fn next_timeout(&self) -> Option<Tick> {
+        let stalls = |progress| if let Progress::Behind(until) = progress { Some(until) } else { None };
+        match self.vote {
+            None => Some(self.fence_at),
+            Some(_) => self.progress.into_iter().filter_map(stalls).min(),
+        }
     }
 
     pub fn send(&self, body: Body, storage: &mut Storage) {

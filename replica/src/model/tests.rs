@@ -82,6 +82,25 @@ fn a_leader_without_a_majority_resigns_and_resumes_when_it_returns() {
 }
 
 #[test]
+fn a_follower_that_stores_nothing_for_five_seconds_is_not_in_sync() {
+    let mut world = serving();
+    let in_sync_after = |world: &mut World, seconds| {
+        world.now += Duration::from_secs(seconds);
+        world.settle().unwrap();
+        Vec::from_iter(world.nodes[0].replica.followers().iter().map(|follower| follower.in_sync))
+    };
+    world.nodes[1].process.disk_stalled = true;
+    assert_eq!(in_sync_after(&mut world, 60), [true, true], "it lacks nothing");
+    world.write(0, 0).unwrap();
+    world.settle().unwrap();
+    assert_eq!(in_sync_after(&mut world, 4), [true, true]);
+    assert_eq!(world.nodes[0].replica.next_timeout(), Some(world.now + Duration::from_secs(1)));
+    assert_eq!(in_sync_after(&mut world, 1), [false, true]);
+    world.heal();
+    assert_eq!(in_sync_after(&mut world, 0), [true, true]);
+}
+
+#[test]
 fn a_wiped_replica_resigns_when_appointed() {
     let mut world = serving();
     world.nodes[1].disk = Disk::new(ReplicaId(9));
