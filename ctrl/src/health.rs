@@ -1,16 +1,17 @@
 //! Turns the state of brokers and shards into findings for an operator. Pure.
 //! Invariants: there is at most one finding per code and subject, however many shards it affects.
 
+mod shards;
+mod storage;
 mod tiers;
 
 pub(crate) use tiers::check_tiers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use felix_wire::control::{
-    Assignment, ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, Lifecycle, Node, OrphanView, PlanItem,
-    ShardRef,
+    Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem,
 };
 
 use crate::features::{Feature, FeatureState};
@@ -18,7 +19,7 @@ use crate::ledger::Tx;
 use crate::load::Loads;
 use crate::row;
 use crate::store::StoreError;
-use crate::supervisor::{Condition, ReplicaState, ShardState, Supervisor};
+use crate::supervisor::Supervisor;
 
 const CRITICAL: &str = "critical";
 const WARNING: &str = "warning";
@@ -53,24 +54,6 @@ struct Kind {
     action: &'static str,
 }
 
-const UNASSIGNED: Kind = Kind {
-    severity: CRITICAL,
-    code: "unassigned",
-    problem: "not assigned to a broker",
-    action: "start a broker in its region, or raise max_shards",
-};
-const LEADER_UNAVAILABLE: Kind = Kind {
-    severity: CRITICAL,
-    code: "leader_unavailable",
-    problem: "unavailable; the only replica is on {nodes}",
-    action: "start {nodes}; if its disk is lost, run `felix placement abandon`",
-};
-const LOG_LOST: Kind = Kind {
-    severity: CRITICAL,
-    code: "log_lost",
-    problem: "unavailable; the only replica was on a volume that {nodes} lacks",
-    action: "restart {nodes} with that volume, or run `felix placement abandon` to restart the shard empty",
-};
 const VOLUME_MISSING: Kind = Kind {
     severity: WARNING,
     code: "volume_missing",
@@ -88,72 +71,6 @@ const PLACEMENT_PAUSED: Kind = Kind {
     code: "placement_paused",
     problem: "drains and balancing are paused",
     action: "run `felix placement resume`",
-};
-const NO_MAJORITY: Kind = Kind {
-    severity: CRITICAL,
-    code: "no_majority",
-    problem: "unavailable; no majority without {nodes}",
-    action: "start {nodes}, or check its peer settings, network and log; if the data is lost, see `felix shard promote`",
-};
-const FROZEN: Kind = Kind {
-    severity: CRITICAL,
-    code: "voters_unverified",
-    problem: "unavailable; the catalog was restored or adopted, and too few brokers have confirmed the voters",
-    action: "start the brokers that hold it; if they are lost, see `felix shard promote`",
-};
-const ELECTING: Kind = Kind {
-    severity: CRITICAL,
-    code: "leader_pending",
-    problem: "waiting for a leader to start serving",
-    action: "if this lasts, start all brokers and check their peer addresses and certificates",
-};
-const REPLICA_DOWN: Kind = Kind {
-    severity: WARNING,
-    code: "under_replicated",
-    problem: "cannot reach the replica on {nodes}",
-    action: "start {nodes}, or check its peer settings, network and log",
-};
-const REPLICA_LAGGING: Kind = Kind {
-    severity: WARNING,
-    code: "replica_lagging",
-    problem: "catching up on {nodes}",
-    action: "if the lag in `felix shard ls` grows, check the disk and network of {nodes}",
-};
-const REPLICA_LOST: Kind = Kind {
-    severity: WARNING,
-    code: "replica_lost",
-    problem: "the replica on {nodes} lost its files and cannot vote",
-    action: "it is rebuilt once the other replicas have a leader; otherwise restart {nodes} on its original volume",
-};
-const REPLICA_REBUILDING: Kind = Kind {
-    severity: WARNING,
-    code: "replica_rebuilding",
-    problem: "copying the shard to {nodes}, which does not vote yet",
-    action: "wait; `felix shard ls` shows the lag",
-};
-const REPLICA_DAMAGED: Kind = Kind {
-    severity: WARNING,
-    code: "replica_damaged",
-    problem: "the replica on {nodes} has damaged records",
-    action: "it is rebuilt once the other replicas are in sync; check the drive of {nodes}",
-};
-const REPLICA_FAILED: Kind = Kind {
-    severity: WARNING,
-    code: "replica_failed",
-    problem: "cannot read or write the logs on {nodes}",
-    action: "fix the error in the broker's log, then restart {nodes}",
-};
-const REPLICA_DIVERGED: Kind = Kind {
-    severity: WARNING,
-    code: "replica_diverged",
-    problem: "the replica on {nodes} conflicts with its leader and has halted",
-    action: "it is rebuilt once the other replicas are in sync",
-};
-const FEWER_REPLICAS: Kind = Kind {
-    severity: INFO,
-    code: "fewer_replicas",
-    problem: "it has fewer replicas than requested",
-    action: "see `felix placement plan`; a shard has at most five replicas, and an in-memory one has one",
 };
 const NODE_DOWN: Kind = Kind {
     severity: WARNING,
@@ -204,12 +121,6 @@ impl Kind {
     }
 }
 
-#[derive(Default)]
-struct Affected<'a> {
-    shards: BTreeSet<u32>,
-    nodes: BTreeSet<&'a str>,
-}
-
 /// Checks every broker and shard.
 pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHealth {
     let nodes = || {
@@ -227,6 +138,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
         }
     }
     findings.extend(check_moves(supervisor, now));
+    findings.extend(storage::check_volumes(supervisor, now));
     let holders: BTreeSet<_> = facts.orphans.iter().map(|orphan| &orphan.node_id).collect();
     findings.extend(holders.into_iter().map(|node| ORPHANED_LOGS.finding(node, "", node)));
     if !facts.replication.is_usable() && nodes().count() > 1 {
@@ -244,7 +156,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
         findings,
     };
     for resource in &facts.resources {
-        check_resource(supervisor, resource, now, &mut health);
+        shards::check(supervisor, resource, now, &mut health);
     }
     conclude(&mut health);
     health
@@ -289,69 +201,4 @@ fn check_moves(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
         }
     }
     findings
-}
-
-fn check_resource(supervisor: &Supervisor, resource: &Definition, now: Duration, health: &mut ClusterHealth) {
-    let (noun, wanted) = match resource {
-        Definition::Stream(stream) => ("stream", stream.replication_factor as usize),
-        // Nobody requested these replicas, so a small cluster does not lack them.
-        Definition::Cache(cache) if cache.namespace == KAFKA_NAMESPACE => {
-            let brokers = supervisor.nodes().filter(|node| node.replicates());
-            ("cache", brokers.take(cache.replication_factor as usize).count())
-        }
-        Definition::Cache(cache) => ("cache", cache.replication_factor as usize),
-    };
-    let mut found = BTreeMap::<Kind, Affected<'_>>::new();
-    for index in 0..resource.shards() {
-        let mut note = |kind, node| {
-            let affected = found.entry(kind).or_default();
-            affected.shards.insert(index);
-            affected.nodes.extend(node);
-        };
-        health.shards += 1;
-        let shard = ShardRef { incarnation: resource.incarnation(), index };
-        let Some(Condition { state, replicas }) = supervisor.condition(shard, now) else {
-            health.unavailable_shards += 1;
-            note(UNASSIGNED, None);
-            continue;
-        };
-        let in_sync = replicas.iter().filter(|replica| replica.state == ReplicaState::InSync).count();
-        health.replicated_shards += usize::from(replicas.len() > 1);
-        health.unavailable_shards += usize::from(state != ShardState::Serving);
-        health.under_replicated_shards += usize::from(wanted > 1 && in_sync < wanted);
-        match state {
-            ShardState::Frozen => note(FROZEN, None),
-            ShardState::Creating | ShardState::Electing => note(ELECTING, None),
-            _ if replicas.len() < wanted => note(FEWER_REPLICAS, None),
-            _ => {}
-        }
-        for replica in &replicas {
-            health.max_lag = health.max_lag.max(replica.lag.unwrap_or(0));
-            if state == ShardState::Unavailable && !replica.state.can_vote() {
-                let sole = if replica.state == ReplicaState::Lost { LOG_LOST } else { LEADER_UNAVAILABLE };
-                note(if replicas.len() > 1 { NO_MAJORITY } else { sole }, Some(replica.node_id));
-            }
-            let kind = match replica.state {
-                ReplicaState::Lost if replicas.len() == 1 => continue,
-                ReplicaState::Lost => REPLICA_LOST,
-                ReplicaState::Degraded | ReplicaState::Damaged => REPLICA_DAMAGED,
-                ReplicaState::Failed => REPLICA_FAILED,
-                ReplicaState::Diverged => REPLICA_DIVERGED,
-                _ if state != ShardState::Serving => continue,
-                ReplicaState::Down => REPLICA_DOWN,
-                ReplicaState::CatchingUp | ReplicaState::Starting => REPLICA_LAGGING,
-                ReplicaState::Rebuilding => REPLICA_REBUILDING,
-                ReplicaState::InSync => continue,
-            };
-            note(kind, Some(replica.node_id));
-        }
-    }
-    for (kind, Affected { shards, nodes }) in found {
-        let subject = format!("{noun}:{}", resource.path().join("/"));
-        let scope = match shards.first() {
-            Some(only) if shards.len() == 1 => format!("shard {only}: "),
-            _ => format!("{} of {} shards: ", shards.len(), resource.shards()),
-        };
-        health.findings.push(kind.finding(&subject, &scope, &Vec::from_iter(nodes).join(", ")));
-    }
 }

@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic};
+use felix_wire::storage::VolumeSample;
 
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Storage, Supervisor};
 
 /// Brokers report every second.
 const REPORT_TTL: Duration = Duration::from_millis(3_500);
@@ -31,6 +32,7 @@ struct Reported {
     seq: u64,
     at: Duration,
     cores: Vec<CoreLoad>,
+    volumes: Vec<VolumeSample>,
     shards: BTreeMap<ShardRef, Measured>,
 }
 
@@ -59,7 +61,7 @@ impl Loads {
         } else if (known.process, known.seq) != (report.process, report.seq - 1) {
             return Some(LoadAck { restart: true });
         }
-        (known.seq, known.at, known.cores) = (report.seq, now, report.cores);
+        (known.seq, known.at, known.cores, known.volumes) = (report.seq, now, report.cores, report.volumes);
         report.removed.iter().for_each(|shard| _ = known.shards.remove(shard));
         for sample in report.shards.into_iter().filter(|sample| supervisor.row(sample.shard).is_some()) {
             let average_percent = known.shards.get(&sample.shard).map_or(0.0, |old| old.average_percent);
@@ -67,6 +69,13 @@ impl Loads {
         }
         known.attribute();
         Some(LoadAck { restart: false })
+    }
+
+    /// What a broker has last reported about its volumes and logs.
+    pub fn storage(&self, node_id: &str) -> Option<Storage> {
+        let Reported { process, at, volumes, shards, .. } = self.brokers.get(node_id)?;
+        let faults = shards.iter().filter_map(|(shard, own)| Some((*shard, own.sample.fault?))).collect();
+        Some(Storage { process: *process, at: *at, volumes: volumes.clone(), faults })
     }
 
     /// The cores of a broker, unless it has stopped reporting.

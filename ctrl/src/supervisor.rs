@@ -14,6 +14,7 @@ mod progress;
 mod promotion;
 mod recovery;
 mod status;
+mod storage;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,7 @@ pub use self::operator::{Order, Refusal};
 pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
 pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
+pub use self::storage::{Fault, Storage};
 
 /// Brokers report every second. After this much silence, a broker is no candidate and its suspicions lapse.
 const REPORT_TTL: Duration = Duration::from_secs(3);
@@ -95,6 +97,7 @@ pub struct Spec {
 struct Broker {
     node: Node,
     contact: Option<Contact>,
+    storage: Option<Storage>,
     /// When it last reported, or became known.
     seen_at: Duration,
 }
@@ -155,9 +158,9 @@ impl Supervisor {
         for node in nodes {
             let old = before.remove(&node.node_id);
             let seen_at = old.as_ref().map_or(now, |old| old.seen_at);
-            let contact =
-                old.filter(|old| old.node.status.process == node.status.process).and_then(|old| old.contact);
-            self.brokers.insert(node.node_id.clone(), Broker { node, contact, seen_at });
+            let same = old.filter(|old| old.node.status.process == node.status.process);
+            let (contact, storage) = same.map_or((None, None), |old| (old.contact, old.storage));
+            self.brokers.insert(node.node_id.clone(), Broker { node, contact, storage, seen_at });
         }
     }
 
@@ -392,6 +395,13 @@ impl Shard {
         2 * voters().filter(|member| counts(member)).count() > voters().count()
     }
 
+    /// Whether a new leader can win its votes: from a majority of intact replicas, or else from every voter. `vote`
+    /// returns whether a member's replica is intact, or `None` if it cannot vote.
+    fn can_elect(&self, vote: impl Fn(&str) -> Option<bool>) -> bool {
+        self.has_majority(|member| vote(member) == Some(true))
+            || self.row.members().all(|member| !self.may_vote(member) || vote(member).is_some())
+    }
+
     /// Whether the member has another replica than the one that votes.
     fn is_lost(&self, node_id: &str, status: &ReplicaStatus) -> bool {
         let listed = self.row.quorum.as_ref().and_then(|quorum| quorum.replica_of(node_id));
@@ -422,6 +432,15 @@ impl Shard {
         if elected(&report) && is_serving(&report.status) {
             (self.attempts, self.tried) = (0, Vec::new());
         }
+        // A restarted broker forgets the damage that its scrub has found, and could be taken for a sound source.
+        let was_damaged = |old: &Reported| {
+            old.node_id == report.node_id
+                && old.status.damaged
+                && old.status.replica == report.status.replica
+                && fault(&old.status).is_none()
+        };
+        let can_rebuild = || self.reports.iter().any(|other| !other.status.damaged);
+        report.status.damaged |= self.reports.iter().any(was_damaged) && can_rebuild();
         let state = |report: &Reported| (report.status.phase, report.status.end, report.status.damaged);
         if let Some(old) = self.reports.extract_if(.., |old| old.node_id == report.node_id).next()
             && state(&old) == state(&report)

@@ -6,9 +6,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use felix_logstore::id::ShardKey;
-use felix_replica::{Assignment, LOGS, Message, ReplicaId};
-use felix_wire::control::{RegionBridges, Stream, Tier};
-use felix_wire::id::{CoreId, Generation, NodeId, Offset};
+use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
+use felix_wire::control::{
+    FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, ShardRef, Stream, Tier,
+};
+use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, Offset};
+use felix_wire::storage::LogTail;
 
 use crate::id::{ShardId, StreamUid};
 
@@ -177,6 +180,8 @@ pub struct ReplicaReport {
     pub phase: Phase,
     pub intact: bool,
     pub ends: [Offset; LOGS],
+    /// The term of each log's last batch.
+    pub last_terms: [Generation; LOGS],
     pub committed: [Offset; LOGS],
     /// Empty unless it leads.
     pub followers: Vec<FollowerReport>,
@@ -188,4 +193,43 @@ pub struct ReplicaReport {
     pub loading: bool,
     /// See [`felix_replica::Replica::reconfigured`].
     pub reconfigured: Option<u64>,
+}
+
+impl ReplicaReport {
+    /// The form in which the control plane gets it.
+    pub fn status(&self, Incarnation(incarnation): Incarnation) -> ReplicaStatus {
+        let follower = |f: &FollowerReport| FollowerStatus {
+            node_id: f.node.to_string(),
+            replica: f.replica.map(|id| RandomId(id.0)),
+            in_sync: f.in_sync,
+            lag: f.lag,
+        };
+        ReplicaStatus {
+            shard: ShardRef { incarnation, index: self.shard.shard.0 },
+            replica: self.replica.map(|id| RandomId(id.0)),
+            term: self.term.0,
+            phase: match self.phase {
+                Phase::Following => ReplicaPhase::Following,
+                Phase::Fencing => ReplicaPhase::Fencing,
+                Phase::Recovering => ReplicaPhase::Recovering,
+                Phase::Serving => ReplicaPhase::Serving,
+                Phase::HandingOver => ReplicaPhase::HandingOver,
+                Phase::Resigned => ReplicaPhase::Resigned,
+                Phase::Halted(Halt::Diverged) => ReplicaPhase::Diverged,
+                Phase::Halted(_) => ReplicaPhase::Failed,
+            },
+            intact: self.intact,
+            end: self.ends.iter().fold(0, |sum, end| end.0.saturating_add(sum)),
+            tails: Some(std::array::from_fn(|log| LogTail {
+                term: self.last_terms[log].0,
+                end: self.ends[log].0,
+            })),
+            followers: self.followers.iter().map(follower).collect(),
+            salt: self.salt,
+            bytes: self.bytes,
+            damaged: self.damaged,
+            loading: self.loading,
+            reconfigured: self.reconfigured,
+        }
+    }
 }

@@ -26,6 +26,7 @@ pub mod peer;
 #[cfg(feature = "quic")]
 pub mod quic;
 pub mod routing;
+pub mod storage;
 #[cfg(feature = "peer")]
 #[doc(hidden)]
 pub mod trace;

@@ -23,6 +23,10 @@ use crate::{assignment, clock, events};
 
 const TOP_DEFAULT: u64 = 100;
 
+/// Bounds on the volumes of one report.
+const VOLUMES_MAX: usize = 1_024;
+const PATH_BYTES_MAX: usize = 4_096;
+
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/load", "Report the load of a broker's cores and shards", report);
     routes.add(
@@ -46,9 +50,19 @@ async fn report(
     if items.max(report.cores.len()) > LOAD_REPORT_ITEMS_MAX {
         return Err(ApiError::invalid("too many cores, shards or groups"));
     }
-    let ack = plane
-        .with_loads(move |loads, supervisor, now| loads.report(supervisor, &node_id, report, now))
+    if report.volumes.len() > VOLUMES_MAX || report.volumes.iter().any(|own| own.path.len() > PATH_BYTES_MAX)
+    {
+        return Err(ApiError::invalid("too many volumes, or a path that is too long"));
+    }
+    let reporter = node_id.clone();
+    let (ack, storage) = plane
+        .with_loads(move |loads, supervisor, now| {
+            (loads.report(supervisor, &reporter, report, now), loads.storage(&reporter))
+        })
         .await?;
+    if let Some(storage) = storage {
+        plane.supervise(|supervisor, _| supervisor.report_storage(&node_id, storage))?;
+    }
     ack.map(Json)
         .ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))
 }

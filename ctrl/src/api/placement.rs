@@ -40,6 +40,11 @@ pub fn routes(routes: &mut Routes) {
         "Promote a replica, accepting data loss",
         promote,
     );
+    routes.add(
+        &format!("POST /v1/placement/discard/{shard}"),
+        "Delete a shard's conflicting replicas",
+        discard,
+    );
 }
 
 async fn list(
@@ -144,6 +149,16 @@ async fn promote(
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::promote).await
+}
+
+async fn discard(
+    State(plane): State<Arc<Plane>>,
+    caller: Caller,
+    path: ShardPath,
+    params: Params,
+) -> Result<Json<MoveAnswer>, ApiError> {
+    caller.require(Action::NodeManage, Object::Cluster)?;
+    carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::discard).await
 }
 
 fn key_of(

@@ -37,13 +37,14 @@ fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
         size_bytes: 10,
         items: 100,
         groups: Vec::new(),
+        fault: None,
     };
     LoadReport {
         process: RandomId(1),
         seq,
         cores: vec![core(0), core(1)],
         shards: (0..).zip(shards).map(sample).collect(),
-        removed: Vec::new(),
+        ..LoadReport::default()
     }
 }
 

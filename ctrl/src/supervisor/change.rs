@@ -42,7 +42,7 @@ impl<'a> Edit<'a> {
     pub fn remove(&mut self, node_id: &str) {
         let Edit { row, quorum, .. } = self;
         row.replicas.retain(|member| member != node_id);
-        quorum.deletions.push(Salted { node_id: node_id.to_owned(), salt: quorum.salt_of(node_id) });
+        quorum.deletions.push(quorum.current(node_id));
         quorum.salts.retain(|salted| salted.node_id != node_id);
         for name in [&mut row.successor, &mut row.joining, &mut quorum.leaving] {
             name.take_if(|name| name == node_id);
@@ -70,6 +70,8 @@ impl<'a> Edit<'a> {
     }
 
     pub fn finish(mut self, cause: Cause, from: &str, to: &str) -> Decision {
+        let followers: Vec<Salted> = self.row.replicas.iter().map(|id| self.quorum.current(id)).collect();
+        self.quorum.forfeited.retain(|replica| followers.contains(replica));
         let old = self.old.quorum.as_ref();
         if old.is_none_or(|old| old.differs_in_membership(&self.quorum)) || cause == Cause::VotersRecovered {
             self.quorum.voters_generation = self.row.generation.max(self.quorum.voters_generation + 1);
@@ -82,7 +84,7 @@ impl<'a> Edit<'a> {
     }
 
     fn rebuild(&mut self, node_id: &str) {
-        let old = Salted { node_id: node_id.to_owned(), salt: self.quorum.salt_of(node_id) };
+        let old = self.quorum.current(node_id);
         // After a rebuild that failed, the original is the one worth keeping.
         match self.quorum.set_aside.iter().any(|kept| kept.node_id == node_id) {
             true => self.quorum.deletions.push(old),

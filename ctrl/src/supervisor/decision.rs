@@ -41,6 +41,10 @@ pub enum Cause {
     VotersChanged,
     Aborted,
     Abandoned,
+    /// A replica holds committed records that its leader lacks.
+    Conflict,
+    /// An operator gave such replicas up.
+    Discarded,
 }
 
 impl Cause {
@@ -67,6 +71,8 @@ impl Cause {
             Cause::VotersChanged => "voters_changed",
             Cause::Aborted => "aborted",
             Cause::Abandoned => "abandoned",
+            Cause::Conflict => "conflict",
+            Cause::Discarded => "discarded",
         }
     }
 
@@ -94,6 +100,12 @@ impl Cause {
             Cause::Aborted => ("move_aborted", format!("{shards} shard(s) no longer move to {to}")),
             Cause::Abandoned => {
                 ("shard_abandoned", format!("{shards} of its shards restarted empty on {to}"))
+            }
+            Cause::Conflict => {
+                ("replica_conflict", format!("holds acknowledged records that {shards} shard(s) have lost"))
+            }
+            Cause::Discarded => {
+                ("conflict_discarded", format!("an operator discarded {shards} conflicting replica(s)"))
             }
             _ => ("leader_changed", format!("{why}: {to} now leads {shards} of its shards")),
         })

@@ -1,18 +1,48 @@
 //! Decides which orders to delete a replica reach the brokers.
-//! Invariants: none does while a restored catalog is unconfirmed.
+//! Invariants: none does while a restored catalog is unconfirmed; a replica that conflicts with its leader may hold the
+//! last copy of acknowledged records, and is deleted only after an operator has accepted that loss.
 
-use felix_wire::control::{Quorum, Salted};
+use felix_wire::control::{Quorum, ReplicaPhase, Salted};
 
 use super::change::Edit;
 use super::{Cause, Decision, Shard, Supervisor};
 
+impl Shard {
+    /// The members that have diverged, although the row does not know and no operator has given them up.
+    fn new_conflicts(&self) -> impl Iterator<Item = Salted> {
+        let diverged = self.reports.iter().filter(|report| report.status.phase == ReplicaPhase::Diverged);
+        diverged.filter_map(|report| {
+            let quorum = self.row.quorum.as_ref()?;
+            let replica = quorum.current(&report.node_id);
+            (!quorum.conflicts.contains(&replica) && !quorum.forfeited.contains(&replica)).then_some(replica)
+        })
+    }
+}
+
 impl Supervisor {
-    /// Withholds a decision's deletion orders if the catalog is unconfirmed. Every decision passes through here.
+    /// Takes the deletion orders that must wait for an operator out of a decision. Every decision passes through here.
     pub(super) fn guard(&self, mut decision: Decision) -> Decision {
-        if let Some(quorum) = decision.row.quorum.as_mut().filter(|_| self.policy.unconfirmed) {
+        let shard = self.shards.get(&decision.row.shard_ref());
+        let Some(quorum) = decision.row.quorum.as_mut() else { return decision };
+        // The report that shows a conflict is gone once the replica has been replaced.
+        for replica in shard.into_iter().flat_map(Shard::new_conflicts) {
+            if !quorum.conflicts.contains(&replica) {
+                quorum.conflicts.push(replica);
+            }
+        }
+        quorum.deletions.retain(|order| !quorum.conflicts.contains(order));
+        if self.policy.unconfirmed {
             quorum.withheld.append(&mut quorum.deletions);
         }
         decision
+    }
+
+    /// Writes a new conflict into the row, where it outlasts the replica's rebuild and any restart.
+    pub(super) fn record_conflict(shard: &Shard) -> Option<Decision> {
+        let replica = shard.new_conflicts().next()?;
+        let mut edit = Edit::new(&shard.row);
+        edit.quorum.conflicts.push(replica.clone());
+        Some(edit.finish(Cause::Conflict, &replica.node_id, ""))
     }
 
     /// Drops the deletion orders that were carried out, or whose broker was removed, and issues those that were withheld.

@@ -1,12 +1,12 @@
 //! Turns an operator's order into a row to write, or a refusal, and describes moves and drains. Pure.
-//! Invariants: a refused order changes nothing; only `promote` and `abandon` give up data, and only of a shard that cannot
-//! recover by itself.
+//! Invariants: a refused order changes nothing; `promote` and `abandon` give up data only of a shard that cannot recover by
+//! itself, and `discard` only data that the shard has already lost.
 
 use std::time::Duration;
 
 use felix_wire::control::{
     Assignment, DrainStatus, Lifecycle, MoveAnswer, MoveReason, MoveView, PlanItem, Quorum, ReplicaPhase,
-    ShardRef, Takeover, Voter,
+    ReplicaStatus, ShardRef, Takeover, Voter,
 };
 
 use super::change::{Change, Edit, is_moving, restart_on};
@@ -29,6 +29,13 @@ pub struct Refusal {
 pub struct Order {
     pub decision: Decision,
     pub answer: MoveAnswer,
+}
+
+/// A member whose replica is running.
+#[derive(Clone, Copy)]
+struct Survivor<'a> {
+    node_id: &'a String,
+    status: &'a ReplicaStatus,
 }
 
 fn refuse<T>(code: &'static str, message: impl Into<String>) -> Result<T, Refusal> {
@@ -142,7 +149,7 @@ impl Supervisor {
         Ok(self.order("cancel", row, edit.finish(Cause::Aborted, &row.leader, &to)))
     }
 
-    /// Makes the best surviving replica the only voter of a shard that has lost its majority.
+    /// Restarts a shard that has lost its majority from the best logs of its surviving replicas.
     pub fn promote(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
         let (shard, _) = self.stranded(shard, now)?;
         let row = &shard.row;
@@ -155,26 +162,55 @@ impl Supervisor {
         if quorum.frozen {
             return self.promote_frozen(shard, now);
         }
-        let survivors = row
-            .members()
-            .filter(|id| self.may_lead(shard, id))
-            .filter_map(|id| Some((self.working(shard, id, now)?, id)));
-        let Some((status, survivor)) = survivors.max_by_key(|(status, id)| {
-            (!status.damaged, status.end, self.usable(shard, id, now).is_some(), *id)
-        }) else {
+        let Some(chosen) = self.best_survivors(shard, now) else {
             return refuse(
                 "unplaceable",
                 "no replica of the shard is usable; start its brokers, or run `felix placement abandon`",
             );
         };
-        let lost: Vec<&str> = row.members().filter(|id| *id != survivor).map(String::as_str).collect();
-        let mut loss = format!("any records that only {} stored", lost.join(" and "));
-        if status.end == 0 {
-            loss = format!("every record, because the replica on {survivor} is empty");
-        }
-        let decision =
-            self.force(Edit::new(row), Voter { node_id: survivor.clone(), replica: status.replica }, row);
+        let kept =
+            |id: &String| chosen.iter().any(|own| own.node_id == id) || self.usable(shard, id, now).is_some();
+        let lost: Vec<&str> = row.members().filter(|id| !kept(id)).map(String::as_str).collect();
+        let loss = match chosen.iter().all(|own| own.status.end == 0) {
+            true => format!("every record, because the replica on {} is empty", chosen[0].node_id),
+            false => format!("any records that only {} stored", lost.join(" and ")),
+        };
+        let voter = |own: &Survivor<'_>| Voter { node_id: own.node_id.clone(), replica: own.status.replica };
+        let decision = self.force(Edit::new(row), chosen.iter().map(voter).collect(), row);
         Ok(self.order("promote", row, decision).losing(loss))
+    }
+
+    /// Whether `promote` would find a replica to keep.
+    pub fn has_survivor(&self, shard: ShardRef, now: Duration) -> bool {
+        self.shards.get(&shard).is_some_and(|shard| self.best_survivors(shard, now).is_some())
+    }
+
+    /// Deletes the replicas that were kept because they conflict with the shard's leader.
+    pub fn discard(&self, shard: ShardRef, _: Duration) -> Result<Order, Refusal> {
+        let row = &self.known(shard)?.0.row;
+        let mut edit = Edit::new(row);
+        let conflicts = std::mem::take(&mut edit.quorum.conflicts);
+        let Some(first) = conflicts.first().map(|replica| replica.node_id.clone()) else {
+            return refuse("no_conflict", "the shard has no conflicting replica to discard");
+        };
+        if edit.quorum.frozen || self.policy.unconfirmed {
+            return refuse(
+                "unconfirmed",
+                "the catalog was restored and is not confirmed; see `felix cluster health`",
+            );
+        }
+        let holders: Vec<&str> = conflicts.iter().map(|replica| replica.node_id.as_str()).collect();
+        let loss =
+            format!("the acknowledged records that only the old files on {} hold", holders.join(" and "));
+        for replica in conflicts {
+            // One that is not replaced yet goes when its rebuild ends.
+            if row.has_member(&replica.node_id) && edit.quorum.current(&replica.node_id) == replica {
+                edit.quorum.forfeited.push(replica);
+            } else if !edit.quorum.set_aside.contains(&replica) {
+                edit.quorum.deletions.push(replica);
+            }
+        }
+        Ok(self.order("discard", row, edit.finish(Cause::Discarded, &first, "")).losing(loss))
     }
 
     /// Restarts a shard that has no usable replica, empty, on another broker.
@@ -206,10 +242,12 @@ impl Supervisor {
         let decision = if row.quorum.is_some() {
             row.members().for_each(|member| edit.remove(member));
             edit.add(&to);
-            let Quorum { salts, deletions, voters_generation, .. } = edit.quorum;
+            let Quorum { salts, deletions, withheld, conflicts, voters_generation, .. } = edit.quorum;
             edit.quorum = Quorum {
                 salts,
                 deletions,
+                withheld,
+                conflicts,
                 voters_generation,
                 takeover: Takeover::Lossy,
                 ..Quorum::default()
@@ -324,13 +362,37 @@ impl Supervisor {
         })
     }
 
-    /// Replaces the voters by one. The other members become learners.
-    pub(super) fn force(&self, mut edit: Edit<'_>, survivor: Voter, old: &Assignment) -> Decision {
-        let leader = survivor.node_id.clone();
+    /// The replica that should lead, and a second one if it may have a better log. Both of two voters must vote, so the
+    /// leader then fetches each log from whichever has the better one.
+    fn best_survivors<'a>(&'a self, shard: &'a Shard, now: Duration) -> Option<Vec<Survivor<'a>>> {
+        let survivor = |node_id| Some(Survivor { node_id, status: self.working(shard, node_id, now)? });
+        let all: Vec<Survivor<'_>> = shard.row.members().filter_map(survivor).collect();
+        let comparable = all.iter().all(|own| own.status.tails.is_some());
+        let tails = |own: &Survivor<'_>| own.status.tails.filter(|_| comparable);
+        let rank = |own: &Survivor<'a>| {
+            (tails(own), own.status.end, self.usable(shard, own.node_id, now).is_some(), own.node_id)
+        };
+        let candidates = all.iter().filter(|own| self.may_lead(shard, own.node_id));
+        let leader = *candidates.max_by_key(|own| (!own.status.damaged, rank(own)))?;
+        let best_of = |log: usize| {
+            let tail = |own: &Survivor<'_>| tails(own).map(|tails| tails[log]);
+            let others = all.iter().filter(|own| own.node_id != leader.node_id && own.status.end > 0);
+            let best = others.max_by_key(|own| (tail(own), rank(own)))?;
+            (!comparable || tail(best) > tail(&leader)).then_some(*best)
+        };
+        Some([leader].into_iter().chain(best_of(0).or_else(|| best_of(1))).collect())
+    }
+
+    /// Replaces the voters, of which the first leads. The other members become learners, and their records are given up.
+    fn force(&self, mut edit: Edit<'_>, mut voters: Vec<Voter>, old: &Assignment) -> Decision {
+        let leader = voters[0].node_id.clone();
+        voters.sort_by(|a, b| a.node_id.cmp(&b.node_id));
         (edit.quorum.irreversible, edit.quorum.leaving) = (false, None);
         (edit.row.successor, edit.row.joining, edit.row.move_reason) = (None, None, None);
         edit.appoint(&leader, self.process(&leader).unwrap_or_default());
-        (edit.quorum.voters, edit.quorum.takeover) = (vec![survivor], Takeover::Lossy);
+        (edit.quorum.voters, edit.quorum.takeover) = (voters, Takeover::Lossy);
+        let learners = edit.row.replicas.iter().filter(|member| !edit.quorum.has_voter(member));
+        edit.quorum.forfeited = learners.map(|member| edit.quorum.current(member)).collect();
         edit.finish(Cause::Forced, &old.leader, &leader)
     }
 
@@ -349,7 +411,7 @@ impl Supervisor {
         edit.quorum.voters_generation =
             shard.newest_membership().map_or(0, |newest| newest.voters_generation);
         let voter = Voter { node_id: survivor.clone(), replica: stored.replica_of(survivor) };
-        let decision = self.force(edit, voter, &shard.row);
+        let decision = self.force(edit, vec![voter], &shard.row);
         Ok(self.order("promote", &shard.row, decision).losing(format!("any records that {survivor} lacks")))
     }
 

@@ -203,9 +203,16 @@ impl<'a, 'h> Planner<'a, 'h> {
         self.supervisor.unconvertible(shard, self.spec, self.now).map(Blocked::Stuck)
     }
 
-    /// Starts a damaged follower over, if the others form a majority.
+    /// Starts a damaged follower over, if the others form a majority. With a sound leader to copy from, damaged voters count
+    /// towards that majority, so they are rebuilt one at a time.
     fn rebuild(&self, serving: Serving<'_>) -> Option<Change> {
         let Serving { shard, quorum, .. } = serving;
+        let is_spare = |node_id: &String| {
+            super::is_majority(&quorum.voters, |voter| {
+                let counts = !serving.leader.damaged && serving.acknowledges(&voter.node_id);
+                voter.node_id != *node_id && (counts || serving.is_current(&voter.node_id))
+            })
+        };
         let report = shard.reports.iter().find(|report| {
             let again = quorum.set_aside.iter().any(|kept| kept.node_id == report.node_id);
             (report.status.damaged || report.status.phase == ReplicaPhase::Diverged)
@@ -213,9 +220,9 @@ impl<'a, 'h> Planner<'a, 'h> {
                 && self.supervisor.replica(shard, &report.node_id).is_some()
                 && eviction(shard, &report.node_id, self.spec, self.hosts).is_none()
                 && !(again && self.now < report.since + REBUILD_PAUSE)
+                && is_spare(&report.node_id)
         })?;
-        super::is_majority(&quorum.voters, |voter| serving.is_current(&voter.node_id))
-            .then(|| Change { rebuild: Some(report.node_id.clone()), ..Change::default() })
+        Some(Change { rebuild: Some(report.node_id.clone()), ..Change::default() })
     }
 
     /// Replaces an evicted member, or adds or removes members to reach the replication factor.

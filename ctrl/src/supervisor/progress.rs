@@ -38,12 +38,22 @@ impl<'a> Serving<'a> {
 
     /// The id of a member's replica, if that is sound and receives every batch.
     pub fn in_sync(self, node_id: &str) -> Option<RandomId> {
+        self.follows(node_id).filter(|status| !status.damaged)?.replica
+    }
+
+    /// Whether the member votes and receives every batch, even if older records are damaged.
+    pub fn acknowledges(self, node_id: &str) -> bool {
+        self.follows(node_id).is_some_and(|status| status.replica == self.quorum.replica_of(node_id))
+    }
+
+    fn follows(self, node_id: &str) -> Option<&'a ReplicaStatus> {
         let Serving { supervisor, shard, now, .. } = self;
-        let id = supervisor.working(shard, node_id, now).filter(|status| !status.damaged)?.replica?;
+        let status = supervisor.working(shard, node_id, now)?;
+        let id = status.replica?;
         let follows =
             self.leader.followers.iter().any(|f| f.node_id == node_id && f.in_sync && f.replica == Some(id));
         (node_id == shard.row.leader || follows && !supervisor.suspects(&shard.row.leader, node_id, now))
-            .then_some(id)
+            .then_some(status)
     }
 
     /// Whether the member votes, and is in sync.
@@ -105,7 +115,10 @@ impl<'a> Serving<'a> {
             let mut edit = self.edit();
             (edit.quorum.voters, edit.quorum.irreversible) =
                 (std::mem::take(&mut edit.quorum.next_voters), false);
-            newcomers().for_each(|voter| edit.delete_set_aside(&voter.node_id));
+            for Voter { node_id, .. } in newcomers() {
+                edit.delete_set_aside(node_id);
+                edit.quorum.forfeited.retain(|replica| replica.node_id != *node_id);
+            }
             let removed = quorum.voters.iter().find(|voter| !edit.quorum.has_voter(&voter.node_id));
             removed.iter().for_each(|voter| edit.remove(&voter.node_id));
             let added: Vec<&str> = newcomers().map(|voter| voter.node_id.as_str()).collect();

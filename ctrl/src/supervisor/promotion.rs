@@ -33,15 +33,17 @@ impl Supervisor {
                 decisions.extend(if frozen { self.thaw(shard, now) } else { self.freeze_if_outdated(shard) });
                 continue;
             };
-            let urgent =
-                self.freeze_if_outdated(shard).or_else(|| self.keep_sole_survivor(shard, quorum, now));
+            let urgent = self
+                .freeze_if_outdated(shard)
+                .or_else(|| Supervisor::record_conflict(shard))
+                .or_else(|| self.keep_sole_survivor(shard, quorum, now));
             decisions.extend(urgent.or_else(|| {
                 match self.cause(shard, quorum, now) {
                     None => self
                         .serving(shard, now)?
                         .next_step(&mut loads)
                         .or_else(|| self.update_deletions(shard, quorum)),
-                    Some(_) if !shard.has_majority(|member| self.usable(shard, member, now).is_some()) => {
+                    Some(_) if !shard.can_elect(|member| Some(self.usable(shard, member, now)?.intact)) => {
                         blocked.push(shard.row.shard_ref());
                         None
                     }
@@ -101,7 +103,10 @@ impl Supervisor {
         // A leader with `leader` consistency acknowledges alone. Only an operator may give that up while it could return.
         let lossy =
             quorum.takeover != Takeover::Normal && (survivor.node_id != row.leader || shard.attempts > 0);
+        // The two voters of a forced promotion differ until the leader has fetched the better logs.
+        let merging = quorum.takeover == Takeover::Lossy && shard.attempts > 0;
         if quorum.irreversible
+            || merging
             || lossy
                 && self.replica(shard, &lost.node_id).is_none_or(|own| !shard.is_lost(&lost.node_id, own))
                 && lost.node_id == row.leader

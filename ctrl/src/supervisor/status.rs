@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_wire::control::{NodeLoad, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
+use felix_wire::storage::StorageFault;
 
-use super::{Shard, Supervisor, fault, is_serving};
+use super::{Fault, Shard, Supervisor, fault, is_serving};
 
 /// Whether a shard accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +16,9 @@ pub enum ShardState {
     Creating,
     /// It has a majority, but no serving leader yet.
     Electing,
-    /// It lacks a majority, or its only broker.
+    /// Its leader, or too many of its followers, cannot write.
+    ReadOnly,
+    /// It lacks a majority, or its only broker or log.
     Unavailable,
     Frozen,
 }
@@ -30,6 +33,10 @@ pub enum ReplicaState {
     Down,
     /// The broker no longer has the files that the voter list names, and its new replica has no leader to copy from.
     Lost,
+    /// It may have lost writes in a power cut, so its vote counts only together with all others, and some are missing.
+    NotIntact,
+    /// It votes, but its disk or its logs have this fault.
+    Impaired(StorageFault),
     /// It is being copied, and does not vote yet.
     Rebuilding,
     /// It has damaged records, but still votes.
@@ -53,6 +60,8 @@ pub struct ReplicaCondition<'a> {
     pub node_id: &'a str,
     pub state: ReplicaState,
     pub lag: Option<u64>,
+    /// Absent while its broker is down.
+    pub fault: Option<Fault<'a>>,
 }
 
 impl Supervisor {
@@ -66,9 +75,11 @@ impl Supervisor {
         loads
     }
 
-    /// Whether a broker is running. Only brokers with a peer listener send reports; the others are up until they expire.
+    /// Whether a broker is running. One that has neither a peer listener nor load reports is up until it expires.
     pub fn is_up(&self, node_id: &str, now: Duration) -> bool {
-        let Some(broker) = self.brokers.get(node_id) else { return false };
+        let Some(broker) = self.brokers.get(node_id).filter(|_| !self.is_silent(node_id, now)) else {
+            return false;
+        };
         if !broker.node.status.process.is_some_and(|process| process.peer_listener) {
             return broker.node.is_serving();
         }
@@ -79,31 +90,58 @@ impl Supervisor {
     pub fn condition(&self, shard: ShardRef, now: Duration) -> Option<Condition<'_>> {
         let shard = self.shards.get(&shard)?;
         let node_id = &shard.row.leader;
-        let Some(quorum) = &shard.row.quorum else {
-            let (state, replica) = match self.is_up(node_id, now) {
-                true if self.has_lost_log(shard) => (ShardState::Unavailable, ReplicaState::Lost),
-                true => (ShardState::Serving, ReplicaState::InSync),
-                false => (ShardState::Unavailable, ReplicaState::Down),
-            };
-            return Some(Condition {
-                state,
-                replicas: vec![ReplicaCondition { node_id, state: replica, lag: None }],
-            });
-        };
+        let Some(quorum) = &shard.row.quorum else { return Some(self.unreplicated_condition(shard, now)) };
         let leader = self
             .usable(shard, node_id, now)
             .filter(|_| !quorum.frozen && self.leader_fault(shard, quorum, now).is_none());
-        let replicas: Vec<_> =
+        let mut replicas: Vec<_> =
             shard.row.members().map(|member| self.replica_condition(shard, member, leader, now)).collect();
-        let votes = |node_id: &str| replicas.iter().any(|own| own.node_id == node_id && own.state.can_vote());
+        let voter =
+            |node_id: &str| replicas.iter().find(|own| own.node_id == node_id && own.state.can_vote());
+        let intact = |node_id: &str| self.replica(shard, node_id).is_none_or(|status| status.intact);
+        let writes =
+            |node_id: &str| voter(node_id).is_some_and(|own| !own.fault.is_some_and(Fault::blocks_writes));
+        let has_majority = shard.has_majority(|member| voter(member).is_some());
+        let is_short = has_majority
+            && leader.is_none()
+            && !shard.can_elect(|member| voter(member).map(|_| intact(member)));
         let state = match leader {
             _ if quorum.frozen => ShardState::Frozen,
-            _ if !shard.has_majority(votes) => ShardState::Unavailable,
+            _ if !has_majority || is_short => ShardState::Unavailable,
             _ if quorum.voters.is_empty() => ShardState::Creating,
-            Some(leader) if is_serving(leader) => ShardState::Serving,
+            Some(leader) if is_serving(leader) && voter(node_id).is_some() => {
+                if writes(node_id) && shard.has_majority(writes) {
+                    ShardState::Serving
+                } else {
+                    ShardState::ReadOnly
+                }
+            }
             _ => ShardState::Electing,
         };
+        for own in replicas.iter_mut().filter(|own| is_short && own.state.can_vote() && !intact(own.node_id))
+        {
+            own.state = ReplicaState::NotIntact;
+        }
         Some(Condition { state, replicas })
+    }
+
+    fn unreplicated_condition<'a>(&'a self, shard: &'a Shard, now: Duration) -> Condition<'a> {
+        let (node_id, up) = (&shard.row.leader, self.is_up(&shard.row.leader, now));
+        let fault =
+            self.storage_fault(shard.row.shard_ref(), node_id).filter(|_| up && !self.has_lost_log(shard));
+        let (state, replica) = match fault {
+            _ if !up => (ShardState::Unavailable, ReplicaState::Down),
+            _ if self.has_lost_log(shard) => (ShardState::Unavailable, ReplicaState::Lost),
+            Some(fault) if fault.blocks_reads() => {
+                (ShardState::Unavailable, ReplicaState::Impaired(fault.kind))
+            }
+            Some(fault) if fault.blocks_writes() => {
+                (ShardState::ReadOnly, ReplicaState::Impaired(fault.kind))
+            }
+            Some(fault) => (ShardState::Serving, ReplicaState::Impaired(fault.kind)),
+            None => (ShardState::Serving, ReplicaState::InSync),
+        };
+        Condition { state, replicas: vec![ReplicaCondition { node_id, state: replica, lag: None, fault }] }
     }
 
     /// Whether the only log of an unreplicated shard was on a volume that its broker lacks.
@@ -114,7 +152,7 @@ impl Supervisor {
     }
 
     fn replica_condition<'a>(
-        &self,
+        &'a self,
         shard: &Shard,
         node_id: &'a str,
         leader: Option<&ReplicaStatus>,
@@ -129,6 +167,8 @@ impl Supervisor {
         // A follower that lacks nothing counts at once; the leader's flag may follow a second later.
         let intact = self.replica(shard, node_id).is_some_and(|status| status.intact);
         let current = follower.is_some_and(|follower| follower.in_sync || intact && follower.lag == Some(0));
+        let storage = self.storage_fault(shard.row.shard_ref(), node_id).filter(|_| !down);
+        let impaired = storage.map(|fault| ReplicaState::Impaired(fault.kind));
         let state = match self.replica(shard, node_id) {
             _ if down => ReplicaState::Down,
             None => ReplicaState::Starting,
@@ -136,12 +176,12 @@ impl Supervisor {
                 () if shard.is_lost(node_id, status) && leader.is_none() => ReplicaState::Lost,
                 () if shard.is_lost(node_id, status) || !shard.may_vote(node_id) => ReplicaState::Rebuilding,
                 () if status.damaged => ReplicaState::Degraded,
-                () if leads || current => ReplicaState::InSync,
-                () => ReplicaState::CatchingUp,
+                () if leads || current => impaired.unwrap_or(ReplicaState::InSync),
+                () => impaired.unwrap_or(ReplicaState::CatchingUp),
             }),
         };
         let lag = if leads { Some(0) } else { follower.and_then(|follower| follower.lag) };
-        ReplicaCondition { node_id, state, lag }
+        ReplicaCondition { node_id, state, lag, fault: storage }
     }
 }
 
@@ -150,7 +190,11 @@ impl ReplicaState {
     pub fn can_vote(self) -> bool {
         matches!(
             self,
-            ReplicaState::InSync | ReplicaState::CatchingUp | ReplicaState::Starting | ReplicaState::Degraded
+            ReplicaState::InSync
+                | ReplicaState::CatchingUp
+                | ReplicaState::Starting
+                | ReplicaState::Degraded
+                | ReplicaState::Impaired(_)
         )
     }
 }
@@ -161,6 +205,7 @@ impl From<Condition<'_>> for ShardStatus {
             ShardState::Serving => "serving",
             ShardState::Creating => "creating",
             ShardState::Electing => "electing",
+            ShardState::ReadOnly => "read_only",
             ShardState::Unavailable => "unavailable",
             ShardState::Frozen => "frozen",
         };
@@ -178,10 +223,15 @@ impl From<ReplicaCondition<'_>> for ReplicaView {
             ReplicaState::CatchingUp => "catching_up",
             ReplicaState::Starting => "starting",
             ReplicaState::Down => "down",
-            ReplicaState::Lost => "lost",
+            ReplicaState::Lost | ReplicaState::Impaired(StorageFault::Missing) => "lost",
+            ReplicaState::NotIntact => "not_intact",
+            ReplicaState::Impaired(StorageFault::Full) => "disk_full",
+            ReplicaState::Impaired(StorageFault::Stalled) => "disk_stalled",
             ReplicaState::Rebuilding => "rebuilding",
-            ReplicaState::Degraded | ReplicaState::Damaged => "damaged",
-            ReplicaState::Failed => "failed",
+            ReplicaState::Degraded
+            | ReplicaState::Damaged
+            | ReplicaState::Impaired(StorageFault::Refused | StorageFault::Damaged) => "damaged",
+            ReplicaState::Failed | ReplicaState::Impaired(_) => "failed",
             ReplicaState::Diverged => "diverged",
         };
         ReplicaView { node_id: replica.node_id.to_owned(), state: state.to_owned(), lag: replica.lag }

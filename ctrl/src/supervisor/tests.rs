@@ -1,8 +1,10 @@
 mod moves;
+mod repairs;
 
 use std::collections::BTreeSet;
 
 use felix_wire::control::{FollowerStatus, Lifecycle};
+use felix_wire::storage::LogTail;
 use proptest::prelude::*;
 use serde_json::{from_value, json};
 
@@ -23,6 +25,11 @@ struct Model {
     halted: bool,
     in_sync: bool,
     end: u64,
+    tails: Option<[LogTail; 2]>,
+    intact: bool,
+    /// The salts of its replicas that are damaged, and that have diverged.
+    damaged: Option<u64>,
+    diverged: Option<u64>,
     /// Running brokers that it cannot reach.
     cut_from: Vec<usize>,
     /// What it reports when it is appointed.
@@ -47,6 +54,10 @@ impl Model {
             halted: false,
             in_sync: true,
             end: 0,
+            tails: None,
+            intact: true,
+            damaged: None,
+            diverged: None,
             cut_from: Vec::new(),
             as_leader: ReplicaPhase::Serving,
             zone: None,
@@ -110,17 +121,19 @@ impl World {
             replica: id(&name),
             term: quorum.term,
             phase: match row.leader == name {
+                _ if broker.diverged == Some(quorum.salt_of(&name)) => ReplicaPhase::Diverged,
                 _ if broker.halted => ReplicaPhase::Failed,
                 true if hands_over && broker.as_leader == ReplicaPhase::Serving => ReplicaPhase::HandingOver,
                 true => broker.as_leader,
                 false => ReplicaPhase::Following,
             },
-            intact: true,
+            intact: broker.intact,
+            tails: broker.tails,
             end: broker.end,
             followers: row.members().filter(|member| **member != name).map(follower).collect(),
             salt: quorum.salt_of(&name),
             bytes: 0,
-            damaged: false,
+            damaged: broker.damaged == Some(quorum.salt_of(&name)),
             loading: false,
             reconfigured: Some(quorum.voters_generation),
         }

@@ -164,6 +164,7 @@ fn cluster_routes() -> Vec<Route> {
         route("POST", "/v1/placement/pause", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/resume", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/promote/t/n/s/0", None, MANAGE, NO_MANAGE),
+        route("POST", "/v1/placement/discard/t/n/s/0", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/placement/abandon/t/n/s/0", None, MANAGE, NO_MANAGE),
         route("POST", "/v1/nodes/b/replicas", Some(report), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/orphans", Some(json!({"items": []})), NODE, NO_NODE),

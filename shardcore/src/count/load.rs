@@ -6,6 +6,7 @@ use std::time::Duration;
 use felix_logstore::engine::Histogram;
 use felix_wire::client::Records;
 use felix_wire::control::{CoreLoad, ShardSample, Traffic};
+use felix_wire::storage::VolumeSample;
 
 use crate::id::ShardId;
 
@@ -83,6 +84,8 @@ pub fn merge(total: &mut Histogram, other: &Histogram) {
 pub struct CoreSample {
     pub load: CoreLoad,
     pub shards: Vec<ShardWork>,
+    /// Without their paths and sizes, which the admin thread adds.
+    pub volumes: Vec<VolumeSample>,
     /// Since the start.
     pub timings: Timings,
 }

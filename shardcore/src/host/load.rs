@@ -6,6 +6,7 @@ use std::time::Duration;
 use felix_logstore::engine::Histogram;
 use felix_wire::control::{CoreLoad, GroupSample, LOAD_GROUPS_MAX, ShardRef, ShardSample, Traffic};
 
+use super::faults::Faults;
 use super::{Host, Hosts, Machine};
 use crate::count::load::{CoreSample, ShardWork, Stage, Timings, merge};
 use crate::env::Env;
@@ -39,21 +40,28 @@ impl Hosts {
 
     /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
+        let volumes = self.measure_volumes(env.now);
+        let faults = Faults { shared: &self.shared, reads: &self.read_faults, volumes: &volumes };
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
         let mut total = Traffic::default();
-        for host in self.all.values_mut().filter(|host| !matches!(host.machine, Machine::Closed)) {
+        for host in self.all.values_mut() {
+            let fault = faults.of_host(host);
+            if matches!(host.machine, Machine::Closed) && (host.replicated || fault.is_none()) {
+                continue;
+            }
             let mut served = std::mem::take(&mut host.work);
             host.stream().into_iter().for_each(|shard| served += std::mem::take(&mut shard.appended));
             total += served;
             let sample =
                 host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
-            shards.push(ShardWork { id: host.id, served, sample });
+            shards.push(ShardWork { id: host.id, served, sample: ShardSample { fault, ..sample } });
         }
         for (_, replica) in &mut self.replicas.all {
             let work = per_second(std::mem::take(&mut replica.tracked.work), elapsed);
             if !replica.serving && env.routes.cluster.replicas.contains_key(&replica.id) {
                 let sample = new_sample(replica.id, &replica.stream, work, env);
-                let sample = ShardSample { size_bytes: replica.tracked.log_bytes, ..sample };
+                let fault = faults.of_logs(&replica.route.logs);
+                let sample = ShardSample { size_bytes: replica.tracked.log_bytes, fault, ..sample };
                 shards.push(ShardWork { id: replica.id, served: Traffic::default(), sample });
             }
         }
@@ -65,7 +73,7 @@ impl Hosts {
             fsync_p99_us,
             ..CoreLoad::default()
         };
-        CoreSample { load, shards, timings: self.shared.timings.clone() }
+        CoreSample { load, shards, volumes, timings: self.shared.timings.clone() }
     }
 
     /// Copies the engines' histograms, and returns the 99th percentile of the syncs since the last call.
@@ -103,21 +111,13 @@ impl Host {
         let logs = self.logs.iter().filter_map(|key| store?.log(store?.find(*key)?));
         let size_bytes =
             if self.logs.is_empty() { memory_bytes as u64 } else { logs.map(|log| log.disk_bytes()).sum() };
-        ShardSample { leader: true, size_bytes, ..sample }
+        ShardSample { leader: !matches!(self.machine, Machine::Closed), size_bytes, ..sample }
     }
 }
 
 fn new_sample(id: ShardId, route: &StreamRoute, per_second: Traffic, env: &Env) -> ShardSample {
     let shard = ShardRef { incarnation: route.incarnation.0, index: id.shard.0 };
-    ShardSample {
-        shard,
-        core: env.core.0,
-        leader: false,
-        per_second,
-        size_bytes: 0,
-        items: 0,
-        groups: Vec::new(),
-    }
+    ShardSample { per_second, ..ShardSample::idle(shard, env.core.0) }
 }
 
 fn group_samples(GroupPage { groups, start, tail, .. }: GroupPage) -> impl Iterator<Item = GroupSample> {

@@ -6,6 +6,7 @@
 mod commit;
 mod compaction;
 mod confirm;
+mod faults;
 mod figures;
 #[cfg(any(test, feature = "sim"))]
 mod inspect;
@@ -98,6 +99,7 @@ pub struct Hosts {
     next_idle_sweep: Tick,
     /// The last read error that was logged.
     read_error: Option<LoggedError>,
+    read_faults: faults::ReadFaults,
     admin: VecDeque<FromCore>,
     /// Shards that are moving between cores. The routes open none of them.
     frozen: BTreeSet<ShardId>,

@@ -243,6 +243,9 @@ impl LocalReplica {
             phase: self.phase()?,
             intact: protocol.is_some_and(|protocol| protocol.durable().intact),
             ends: protocol.map(Replica::ends).unwrap_or_default(),
+            last_terms: std::array::from_fn(|log| {
+                protocol.map_or(Generation(0), |protocol| protocol.history(log).last().term)
+            }),
             committed: std::array::from_fn(|log| {
                 protocol.map_or(Offset(0), |protocol| protocol.committed(log))
             }),

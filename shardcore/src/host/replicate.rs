@@ -336,7 +336,7 @@ impl Hosts {
             Output::Halted(Halt::Diverged) => {
                 tracing::error!(
                     shard = replica.name(),
-                    "a replica will be rebuilt, because a peer's log contradicts its committed records"
+                    "a replica has stopped, because a peer's log contradicts its committed records; see `felix cluster health`"
                 );
             }
             // These show in the replica's phase.

@@ -285,6 +285,7 @@ impl Agent {
             }
         }
         if self.phase != Phase::Joined {
+            self.load.use_logs(logs);
             self.phase = Phase::Registering;
             return;
         }

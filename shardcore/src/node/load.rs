@@ -5,17 +5,22 @@
 //! have metrics of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
-    CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, Traffic,
+    CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
 };
+use felix_wire::id::ShardIndex;
+use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
+use super::storage::{LogBook, capacity};
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
 use crate::id::{Resource, ShardId};
-use crate::snapshot::{Routes, StreamName};
+use crate::snapshot::{Owner, Routes, StreamName};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,6 +62,9 @@ pub struct LoadReporter {
     moving: BTreeSet<ShardId>,
     measure_at: Tick,
     cores: Vec<CoreLoad>,
+    volumes: Vec<VolumeSample>,
+    /// The volume of each log that recovery refused.
+    refused: BTreeMap<ShardKey, u16>,
     shards: BTreeMap<ShardRef, ShardWork>,
     /// The shards that have changed or gone since they were last sent.
     unsent: BTreeSet<ShardRef>,
@@ -68,6 +76,16 @@ pub struct LoadReporter {
 impl LoadReporter {
     pub fn new(process: u64, labels_max: usize) -> LoadReporter {
         LoadReporter { process: RandomId(process), labels_max, ..LoadReporter::default() }
+    }
+
+    /// Takes the volumes, once recovery has ended.
+    pub fn use_logs(&mut self, logs: &LogBook) {
+        let volume = |root: &PathBuf| VolumeSample {
+            path: root.display().to_string(),
+            total_bytes: capacity(root),
+            ..VolumeSample::default()
+        };
+        (self.volumes, self.refused) = (logs.roots().iter().map(volume).collect(), logs.unopened().clone());
     }
 
     /// When the cores are measured next.
@@ -99,8 +117,9 @@ impl LoadReporter {
         self.keep_moving_shards(&mut samples);
         self.add_up(&samples, routes);
         self.cores = samples.iter().map(|sample| sample.load.clone()).collect();
-        let shards =
-            samples.into_iter().flat_map(|sample| sample.shards).map(|work| (work.sample.shard, work));
+        self.update_volumes(&samples);
+        let measured = samples.into_iter().flat_map(|sample| sample.shards);
+        let shards = measured.chain(self.without_logs(routes)).map(|work| (work.sample.shard, work));
         let before = std::mem::replace(&mut self.shards, shards.collect());
         let changed = self
             .shards
@@ -126,6 +145,7 @@ impl LoadReporter {
             process: self.process,
             seq: self.seq,
             cores: self.cores.clone(),
+            volumes: self.volumes.clone(),
             ..LoadReport::default()
         };
         let mut items = 0;
@@ -151,6 +171,37 @@ impl LoadReporter {
             Some(LoadAck { restart: true }) => (0, self.seq > 0),
             None => (0, false),
         };
+    }
+
+    /// Each core has its own view of a volume, and the worst one counts.
+    fn update_volumes(&mut self, samples: &[CoreSample]) {
+        for (index, volume) in self.volumes.iter_mut().enumerate() {
+            let views = || samples.iter().filter_map(|sample| sample.volumes.get(index));
+            volume.free_bytes = views().filter_map(|view| view.free_bytes).min();
+            volume.low_bytes = views().map(|view| view.low_bytes).max().unwrap_or(0);
+            volume.fault = views().filter_map(|view| view.fault).min();
+        }
+    }
+
+    /// The shards that no core serves, because their logs cannot be opened.
+    fn without_logs(&self, routes: &Routes) -> Vec<ShardWork> {
+        let mut shards = Vec::new();
+        for route in routes.iter() {
+            let owners = (0..).map(ShardIndex).zip(&route.owners);
+            for (shard, _) in owners.filter(|(_, owner)| matches!(owner, Owner::NoLog { .. })) {
+                let volume = route.log_keys(shard).find_map(|key| self.refused.get(&key).copied());
+                let kind = if volume.is_some() { StorageFault::Refused } else { StorageFault::Missing };
+                let idle =
+                    ShardSample::idle(ShardRef { incarnation: route.incarnation.0, index: shard.0 }, 0);
+                let sample = ShardSample { fault: Some(ShardFault { kind, volume }), ..idle };
+                shards.push(ShardWork {
+                    id: ShardId { stream: route.uid, shard },
+                    served: Traffic::default(),
+                    sample,
+                });
+            }
+        }
+        shards
     }
 
     /// No core measures a shard that has left one core and not yet arrived at the next.
@@ -195,9 +246,6 @@ impl LoadReporter {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::ShardSample;
-    use felix_wire::id::ShardIndex;
-
     use super::*;
     use crate::id::StreamUid;
 
@@ -210,22 +258,18 @@ mod tests {
         reporter.note_moving(moving.then_some(ID).into_iter());
         for core in 0..2 {
             let per_second = Traffic::default();
-            let sample = ShardSample {
-                shard: SHARD,
-                core,
-                leader: true,
-                per_second,
-                size_bytes: 9,
-                items: 1,
-                groups: Vec::new(),
-            };
+            let sample = ShardSample { leader: true, ..ShardSample::idle(SHARD, core) };
             let shards = Vec::from_iter((holder == Some(core)).then_some(ShardWork {
                 id: ID,
                 served: per_second,
                 sample,
             }));
             let load = CoreLoad { core, shards: shards.len() as u32, ..CoreLoad::default() };
-            reporter.take(CoreSample { load, shards, timings: Timings::default() }, 2, &Routes::default());
+            reporter.take(
+                CoreSample { load, shards, volumes: Vec::new(), timings: Timings::default() },
+                2,
+                &Routes::default(),
+            );
         }
         let report = reporter.next().unwrap();
         reporter.answered(Some(LoadAck { restart: false }));

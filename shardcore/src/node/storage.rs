@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
@@ -99,6 +99,11 @@ impl LogBook {
     /// Logs that recovery refused.
     pub fn refused(&self) -> usize {
         self.refused.len()
+    }
+
+    /// The volume of each log that recovery could not open.
+    pub fn unopened(&self) -> &BTreeMap<ShardKey, u16> {
+        &self.unopened
     }
 
     /// Counts the logs that no core has, or that `is_orphan` selects.
@@ -330,6 +335,11 @@ pub fn variants<'a, I: Iterator<Item = &'a ShardKey>>(
 ) -> Vec<ShardKey> {
     let first = unsalted(key);
     range(first..=salted(first, u64::MAX)).filter(|other| unsalted(**other) == first).copied().collect()
+}
+
+/// The size of a volume's file system, or 0 if that is unknown.
+pub fn capacity(root: &Path) -> u64 {
+    rustix::fs::statvfs(root).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize))
 }
 
 /// The kernel's boot id: another one means that what was not synced is gone.

@@ -19,7 +19,7 @@ pub struct ShardView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ShardStatus {
-    /// `serving`, `creating`, `electing`, `unavailable` or `frozen`.
+    /// `serving`, `creating`, `electing`, `read_only`, `unavailable` or `frozen`.
     pub state: String,
     /// Leader first.
     pub replicas: Vec<ReplicaView>,
@@ -30,7 +30,8 @@ pub struct ShardStatus {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReplicaView {
     pub node_id: String,
-    /// `in_sync`, `catching_up`, `starting`, `rebuilding`, `down`, `lost`, `damaged`, `failed` or `diverged`.
+    /// `in_sync`, `catching_up`, `starting`, `rebuilding`, `down`, `lost`, `not_intact`, `damaged`, `failed`, `diverged`,
+    /// `disk_full` or `disk_stalled`.
     pub state: String,
     /// Committed offsets that it lacks, if known.
     pub lag: Option<u64>,

@@ -5,6 +5,7 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use super::{AssignmentKey, RandomId, ResourceKind, ShardRef, is_default};
+use crate::storage::{ShardFault, VolumeSample};
 
 /// The most shards and groups together in one [`LoadReport`].
 pub const LOAD_REPORT_ITEMS_MAX: usize = 8_192;
@@ -69,6 +70,16 @@ pub struct ShardSample {
     pub items: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub groups: Vec<GroupSample>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fault: Option<ShardFault>,
+}
+
+impl ShardSample {
+    /// An empty shard that serves nobody.
+    pub fn idle(shard: ShardRef, core: u16) -> ShardSample {
+        let (per_second, groups) = Default::default();
+        ShardSample { shard, core, leader: false, per_second, size_bytes: 0, items: 0, groups, fault: None }
+    }
 }
 
 /// A consumer group on one shard.
@@ -92,6 +103,8 @@ pub struct LoadReport {
     /// The shards that have changed.
     pub shards: Vec<ShardSample>,
     pub removed: Vec<ShardRef>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volumes: Vec<VolumeSample>,
 }
 
 /// Response to a [`LoadReport`].

@@ -40,6 +40,12 @@ pub struct Quorum {
     /// Orders to delete replicas that wait until an operator has confirmed a restored catalog.
     #[serde(default, skip_serializing_if = "is_default")]
     pub withheld: Vec<Salted>,
+    /// Replicas that hold committed records which the shard has lost. Only an operator deletes them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub conflicts: Vec<Salted>,
+    /// Members whose records an operator has given up, so that a conflict with them is expected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub forfeited: Vec<Salted>,
     /// Set if the shard began unreplicated. Batches of lower generations count as term 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub first_term: Option<u64>,
@@ -102,9 +108,16 @@ impl Quorum {
         self.salts.iter().find(|salted| salted.node_id == node_id).map_or(0, |salted| salted.salt)
     }
 
+    /// The replica that a member has now.
+    pub fn current(&self, node_id: &str) -> Salted {
+        Salted { node_id: node_id.to_owned(), salt: self.salt_of(node_id) }
+    }
+
     /// Every replica that it names by its salt.
     pub fn salted(&self) -> impl Iterator<Item = &Salted> {
-        [&self.salts, &self.set_aside, &self.deletions, &self.withheld].into_iter().flatten()
+        [&self.salts, &self.set_aside, &self.deletions, &self.withheld, &self.conflicts, &self.forfeited]
+            .into_iter()
+            .flatten()
     }
 
     /// Whether the two differ in anything that a restored catalog must recover from the brokers.
@@ -112,6 +125,7 @@ impl Quorum {
         self.voters != other.voters
             || self.next_voters != other.next_voters
             || self.salts != other.salts
+            || self.conflicts != other.conflicts
             || (self.leased, self.takeover) != (other.leased, other.takeover)
     }
 }

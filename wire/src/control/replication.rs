@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Quorum, is_default};
+use crate::storage::LogTail;
 
 /// The fleet feature of brokers that understand [`Quorum`].
 pub const REPLICATION_FEATURE: &str = "replication";
@@ -106,6 +107,9 @@ pub struct ReplicaStatus {
     pub intact: bool,
     /// The sum of its logs' end offsets.
     pub end: u64,
+    /// Where each of its logs ends. Older brokers leave it out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tails: Option<[LogTail; 2]>,
     /// Empty unless it leads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub followers: Vec<FollowerStatus>,

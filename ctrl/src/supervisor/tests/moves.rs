@@ -5,7 +5,7 @@ use felix_wire::control::MoveReason;
 use super::*;
 use crate::placement::{self, NodeFacts, ShardFacts, Standing};
 
-const FIRST: ShardRef = ShardRef { incarnation: 0, index: 0 };
+pub(super) const FIRST: ShardRef = ShardRef { incarnation: 0, index: 0 };
 
 impl World {
     /// Places one stream per entry of `streams`, and waits until it serves.
@@ -55,12 +55,12 @@ impl World {
         world
     }
 
-    fn uniform(brokers: u64, shards: u32) -> World {
+    pub(super) fn uniform(brokers: u64, shards: u32) -> World {
         World::placed((1..=brokers).map(Model::new).collect(), &[(shards, SPEC)])
     }
 
     /// Runs until nothing has changed for longer than any timeout but `restore_after`. Checks what must then hold.
-    fn settle(&mut self) -> Vec<Cause> {
+    pub(super) fn settle(&mut self) -> Vec<Cause> {
         let (mut causes, mut quiet, limit) = (Vec::new(), 0, self.now + Duration::from_secs(3_600));
         while quiet < 15 {
             self.now += Duration::from_secs(1);
@@ -102,7 +102,7 @@ impl World {
         self.supervisor.rows().map(zones).collect()
     }
 
-    fn first(&self) -> &Assignment {
+    pub(super) fn first(&self) -> &Assignment {
         &self.supervisor.shards[&FIRST].row
     }
 
@@ -110,7 +110,7 @@ impl World {
         (0..).map(|n| n.to_string()).find(|id| !self.first().has_member(id)).unwrap()
     }
 
-    fn order(
+    pub(super) fn order(
         &mut self,
         order: impl FnOnce(&Supervisor, Duration) -> Result<Order, Refusal>,
     ) -> Result<(), &'static str> {

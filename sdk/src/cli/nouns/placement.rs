@@ -1,11 +1,14 @@
 //! `felix placement`, `felix shard move` and `felix shard promote`: an operator's control over where shards live.
 
 use clap::{Args, Subcommand};
-use felix_wire::control::{AssignmentKey, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind};
+use felix_wire::control::{
+    AssignmentKey, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind, ShardView,
+};
 use serde_json::Value;
 use ureq::http::Method;
 
 use super::{Api, Context, Format, Outcome, OutputArgs, confirm, joined, remark};
+use crate::cli::failure::{Failure, Kind};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -69,6 +72,33 @@ pub struct MoveArgs {
     output: OutputArgs,
 }
 
+#[derive(Clone, Debug, Args)]
+pub struct PromoteArgs {
+    /// Stream, or cache with --cache
+    #[arg(required_unless_present = "all")]
+    name: Option<String>,
+    /// Shard number, counted from 0
+    #[arg(required_unless_present = "all")]
+    shard: Option<u32>,
+    /// NAME is a cache
+    #[arg(long)]
+    cache: bool,
+    /// Every shard that has lost its majority, in every tenant and namespace
+    #[arg(long, conflicts_with_all = ["name", "shard", "cache"])]
+    all: bool,
+    /// Show what would happen and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Accept that acknowledged records may be lost
+    #[arg(long, required_unless_present = "dry_run")]
+    accept_loss: bool,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
 #[derive(Clone, Debug, Subcommand)]
 enum MoveVerb {
     /// Undo a move that has not handed the shard over yet
@@ -113,7 +143,8 @@ impl MoveArgs {
 
     pub(super) fn run(self, context: &Context, api: &Api) -> Outcome {
         if let Some(MoveVerb::Cancel(shard)) = self.cancel {
-            let answer = shard.order(context, api, &Method::DELETE, &["v1", "shard-moves"], shard.dry_run)?;
+            let answer =
+                order(api, &Method::DELETE, &["v1", "shard-moves"], &shard.key(context)?, shard.dry_run)?;
             return show(context.format, &answer);
         }
         let key = key_of(context, self.name.unwrap_or_default(), self.shard.unwrap_or_default(), self.cache)?;
@@ -127,6 +158,50 @@ impl MoveArgs {
             remark("the move has started; follow it with `felix placement plan`");
         }
         show(context.format, &answer)
+    }
+}
+
+impl PromoteArgs {
+    pub(super) fn run(self, context: &Context, api: &Api) -> Outcome {
+        let Some((name, shard)) = self.name.clone().zip(self.shard) else {
+            return self.run_all(context, api);
+        };
+        let shard = ShardArgs { name, shard, cache: self.cache, dry_run: self.dry_run, output: self.output };
+        shard.accept_loss(context, api, "promote", self.yes)
+    }
+
+    fn run_all(&self, context: &Context, api: &Api) -> Outcome {
+        let is_stranded = |view: &ShardView| {
+            let state = view.status.as_ref().map(|status| status.state.as_str());
+            view.assignment.quorum.is_some() && matches!(state, Some("unavailable" | "frozen"))
+        };
+        let shards = api.list::<ShardView>(&["v1", "shard-assignments"], "")?;
+        let keys: Vec<_> = shards.into_iter().filter(is_stranded).map(|view| view.assignment.key).collect();
+        let mut failure = None;
+        // A shard that cannot be promoted must not keep the others down.
+        let mut promote = |key: &AssignmentKey, dry_run| {
+            let answer = order(api, &Method::POST, &["v1", "placement", "promote"], key, dry_run);
+            let skip = |error| {
+                remark(&format!("{key} was skipped: {error}"));
+                failure = Some(error);
+            };
+            answer.map_err(skip).ok()
+        };
+        let mut answers: Vec<_> = keys.iter().filter_map(|key| promote(key, true)).collect();
+        for MoveAnswer { assignment, loss, .. } in &answers {
+            remark(&format!("warning: {} loses {}", assignment.key, loss.as_deref().unwrap_or("nothing")));
+        }
+        if self.dry_run {
+            remark("dry run: nothing was changed");
+        } else if !answers.is_empty() {
+            confirm(&format!("promote {} shard(s) and lose those records", answers.len()), self.yes)?;
+            answers = answers.iter().filter_map(|preview| promote(&preview.assignment.key, false)).collect();
+        }
+        context.format.rows(&answers, &["SHARD", "FROM", "TO"], |answer| {
+            vec![answer.assignment.key.to_string(), answer.from.clone(), answer.assignment.leader.clone()]
+        })?;
+        let none = || keys.is_empty().then(|| Failure::new(Kind::Refused, "no shard has lost its majority"));
+        failure.or_else(none).map_or(Ok(()), Err)
     }
 }
 
@@ -145,25 +220,25 @@ impl ShardArgs {
         key_of(context, self.name.clone(), self.shard, self.cache)
     }
 
-    /// Runs `promote` or `abandon`.
+    /// Runs `promote`, `abandon` or `discard`.
     pub(super) fn accept_loss(&self, context: &Context, api: &Api, verb: &str, yes: bool) -> Outcome {
-        let request = |dry_run| self.order(context, api, &Method::POST, &["v1", "placement", verb], dry_run);
+        let key = self.key(context)?;
+        let request = |dry_run| order(api, &Method::POST, &["v1", "placement", verb], &key, dry_run);
         show(context.format, &confirmed(request, verb, self.dry_run, yes)?)
     }
+}
 
-    fn order(
-        &self,
-        context: &Context,
-        api: &Api,
-        method: &Method,
-        route: &[&str],
-        dry_run: bool,
-    ) -> Outcome<MoveAnswer> {
-        let index = self.shard.to_string();
-        let shard = [context.settings.tenant()?, context.settings.namespace(), &self.name, &index];
-        let kind = if self.cache { "cache" } else { "stream" };
-        api.write(method, &[route, &shard].concat(), &format!("kind={kind}&dry_run={dry_run}"))
-    }
+fn order(
+    api: &Api,
+    method: &Method,
+    route: &[&str],
+    key: &AssignmentKey,
+    dry_run: bool,
+) -> Outcome<MoveAnswer> {
+    let index = key.shard.to_string();
+    let shard = [key.tenant_id.as_str(), &key.namespace, &key.stream, &index];
+    let kind = if key.kind == ResourceKind::Cache { "cache" } else { "stream" };
+    api.write(method, &[route, &shard].concat(), &format!("kind={kind}&dry_run={dry_run}"))
 }
 
 /// Sends an order, after a dry run and a confirmation if it loses data.

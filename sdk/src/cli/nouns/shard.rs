@@ -6,7 +6,7 @@ use felix_wire::control::{Assignment, ResourceKind, ShardView};
 use serde::Serialize;
 
 use super::cores::{BalanceArgs, percent, pin, shard_loads};
-use super::placement::{MoveArgs, ShardArgs};
+use super::placement::{MoveArgs, PromoteArgs, ShardArgs};
 use super::{Api, Context, Failure, Kind, Outcome, OutputArgs, joined};
 use crate::cli::api::encode;
 use crate::cli::connect::connect;
@@ -59,10 +59,12 @@ pub enum Verb {
     /// Pin busy shards to idle cores, by measured load
     Balance(BalanceArgs),
     /// Restart a shard that has lost its majority from its best surviving replica
-    Promote {
+    Promote(PromoteArgs),
+    /// Delete the replica that was kept because it holds acknowledged records that the shard has lost
+    Discard {
         #[command(flatten)]
         shard: ShardArgs,
-        /// Accept that acknowledged records may be lost
+        /// Accept that the last copy of those records is deleted
         #[arg(long, required_unless_present = "dry_run")]
         accept_loss: bool,
         /// Skip the confirmation prompt
@@ -77,7 +79,8 @@ impl Verb {
             Verb::Ls { output, .. } | Verb::Info { output, .. } => *output,
             Verb::Inspect(args) => args.output,
             Verb::Move(args) => args.output(),
-            Verb::Promote { shard, .. } | Verb::Pin { shard, .. } | Verb::Unpin(shard) => shard.output,
+            Verb::Promote(args) => args.output,
+            Verb::Discard { shard, .. } | Verb::Pin { shard, .. } | Verb::Unpin(shard) => shard.output,
             Verb::Balance(args) => args.output,
         }
     }
@@ -100,7 +103,8 @@ impl Verb {
             Verb::Pin { shard, core } => pin(&shard, Some(core), context, &api),
             Verb::Unpin(shard) => pin(&shard, None, context, &api),
             Verb::Balance(args) => args.run(context, &api),
-            Verb::Promote { shard, yes, .. } => shard.accept_loss(context, &api, "promote", yes),
+            Verb::Promote(args) => args.run(context, &api),
+            Verb::Discard { shard, yes, .. } => shard.accept_loss(context, &api, "discard", yes),
             Verb::Ls { name, leader, all, cores, .. } => {
                 let query = leader.map(|leader| format!("leader={}", encode(&leader))).unwrap_or_default();
                 let mut shown = Vec::new();

@@ -194,4 +194,27 @@ mod tests {
         assert!(all.is_outdated(&restored) && !all.is_outdated(&row));
         assert_eq!(all.obey(&node, [&restored].into_iter(), &mut logs, &mut NoOrders)[0].stored, stored);
     }
+
+    #[test]
+    fn a_replica_is_deleted_only_on_its_own_order_in_a_current_row() {
+        let deleted = |change: fn(&mut Quorum)| {
+            let own = |salt| serde_json::json!({"node_id": "a", "salt": salt});
+            let quorum = serde_json::json!({"term": 1, "leader_process": "1", "voters": [], "voters_generation": 5,
+                "deletions": [own(1), {"node_id": "b", "salt": 2}], "set_aside": [own(3)], "withheld": [own(4)],
+                "conflicts": [own(5)]});
+            let row = serde_json::json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "leader": "a",
+                "generation": 9, "state": "active", "quorum": quorum});
+            let (mut row, node) = (serde_json::from_value::<Assignment>(row).unwrap(), "a".parse().unwrap());
+            let mut all = Memberships::default();
+            all.update(&node, [&row].into_iter(), &[0].into());
+            all.durable = all.generations();
+            row.quorum.iter_mut().for_each(change);
+            let reports =
+                all.obey(&node, [&row].into_iter(), &mut LogBook::new(Vec::new(), [0; 16]), &mut NoOrders);
+            Vec::from_iter(reports.into_iter().flat_map(|report| report.deleted))
+        };
+        assert_eq!(deleted(|_| {}), [1]);
+        assert_eq!(deleted(|quorum| quorum.frozen = true), [0; 0]);
+        assert_eq!(deleted(|outdated| outdated.voters_generation = 4), [0; 0]);
+    }
 }

@@ -7,16 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use felix_replica::Halt;
 use felix_runtime::Tick;
-use felix_wire::control::{
-    BrokerReport, FollowerStatus, Membership, REPORT_REPLICAS_MAX, RandomId, ReplicaPhase, ReplicaStatus,
-    ReportAck, ShardRef, Suspect,
-};
+use felix_wire::control::{BrokerReport, Membership, REPORT_REPLICAS_MAX, RandomId, ReportAck, Suspect};
 use felix_wire::id::{CoreId, NodeId};
 
 use super::routes::VACANT;
-use crate::cluster::{FollowerReport, PeerHealth, PeerReport, Phase, ReplicaReport};
+use crate::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use crate::id::ShardId;
 use crate::node::status::ReplicaGauges;
 use crate::snapshot::Routes;
@@ -198,7 +194,10 @@ impl Reporter {
 
     fn report(&mut self, shards: &[ShardId]) -> BrokerReport {
         self.seq += 1;
-        let replicas = shards.iter().filter_map(|shard| self.status(self.replicas.get(shard)?)).collect();
+        let status = |shard: &ShardId| {
+            Some(self.replicas.get(shard)?.status(self.routes.route(shard.stream)?.incarnation))
+        };
+        let replicas = shards.iter().filter_map(status).collect();
         // If they do not fit one report, each report starts further on.
         let skipped = self.seq as usize % self.memberships.len().div_ceil(REPORT_REPLICAS_MAX).max(1)
             * REPORT_REPLICAS_MAX;
@@ -224,38 +223,5 @@ impl Reporter {
                 .then(|| Suspect { node_id: node.to_string(), process: RandomId(process) })
         };
         self.peers.iter().filter_map(suspect).collect()
-    }
-
-    fn status(&self, report: &ReplicaReport) -> Option<ReplicaStatus> {
-        let incarnation = self.routes.route(report.shard.stream)?.incarnation.0;
-        let follower = |f: &FollowerReport| FollowerStatus {
-            node_id: f.node.to_string(),
-            replica: f.replica.map(|id| RandomId(id.0)),
-            in_sync: f.in_sync,
-            lag: f.lag,
-        };
-        Some(ReplicaStatus {
-            shard: ShardRef { incarnation, index: report.shard.shard.0 },
-            replica: report.replica.map(|id| RandomId(id.0)),
-            term: report.term.0,
-            phase: match report.phase {
-                Phase::Following => ReplicaPhase::Following,
-                Phase::Fencing => ReplicaPhase::Fencing,
-                Phase::Recovering => ReplicaPhase::Recovering,
-                Phase::Serving => ReplicaPhase::Serving,
-                Phase::HandingOver => ReplicaPhase::HandingOver,
-                Phase::Resigned => ReplicaPhase::Resigned,
-                Phase::Halted(Halt::Diverged) => ReplicaPhase::Diverged,
-                Phase::Halted(_) => ReplicaPhase::Failed,
-            },
-            intact: report.intact,
-            end: report.ends.iter().fold(0, |sum, end| end.0.saturating_add(sum)),
-            followers: report.followers.iter().map(follower).collect(),
-            salt: report.salt,
-            bytes: report.bytes,
-            damaged: report.damaged,
-            loading: report.loading,
-            reconfigured: report.reconfigured,
-        })
     }
 }

@@ -106,6 +106,7 @@ fn roles_are_reported_at_once_progress_each_second_and_everything_after_a_restar
             phase,
             intact: true,
             ends: [Offset(ms); 2],
+            last_terms: [Generation(5); 2],
             committed: [Offset(0); 2],
             followers: Vec::new(),
             salt: 0,

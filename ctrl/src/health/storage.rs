@@ -1,0 +1,122 @@
+//! Findings about brokers' volumes, and about the logs on them.
+
+use std::time::Duration;
+
+use felix_wire::control::Finding;
+use felix_wire::storage::{StorageFault, VolumeSample};
+
+use super::{CRITICAL, Kind, WARNING};
+use crate::supervisor::Supervisor;
+
+const MISSING: Kind = Kind {
+    severity: CRITICAL,
+    code: "log_missing",
+    problem: "unavailable; {nodes} runs without the storage that holds the only replica",
+    action: "restart {nodes} with that volume, or restart the shard empty with `felix placement abandon {shard}`",
+};
+const REFUSED: Kind = Kind {
+    severity: CRITICAL,
+    code: "log_refused",
+    problem: "unavailable; the log on {places} is too damaged to be served",
+    action: "stop {nodes}, run `felix-broker repair log {volume}` to keep what is readable, and start it",
+};
+const STOPPED: Kind = Kind {
+    severity: CRITICAL,
+    code: "log_read_only",
+    problem: "writes are refused, because a write or sync failed on {places}",
+    action: "check the drive, then restart {nodes}",
+};
+const STALLED: Kind = Kind {
+    severity: CRITICAL,
+    code: "disk_stalled",
+    problem: "cannot write to {places}, because the disk does not respond",
+    action: "check the drive and the kernel log of {nodes}; stopping that broker moves its replicated shards",
+};
+const FULL: Kind = Kind {
+    severity: CRITICAL,
+    code: "disk_full",
+    problem: "cannot write to {places}, because the volume is full",
+    action: "free twice disk_low on {places}: enlarge the volume, lower a retention limit or delete a stream",
+};
+const UNWRITABLE: Kind = Kind {
+    severity: CRITICAL,
+    code: "disk_unwritable",
+    problem: "cannot create files on {places}, so writes fail",
+    action: "see the log of {nodes}; check that the volume is mounted and writable, and the limit on open files",
+};
+const DAMAGED: Kind = Kind {
+    severity: CRITICAL,
+    code: "log_damaged",
+    problem: "some records or consumer groups on {places} are damaged, and there is no other replica",
+    action: "check the drive; stop {nodes}, run `felix-broker repair log {volume}` to keep what is readable, and start it",
+};
+const UNREADABLE: Kind = Kind {
+    severity: WARNING,
+    code: "log_unreadable",
+    problem: "reads from {places} fail",
+    action: "check the drive and the log of {nodes}",
+};
+const OTHER: Kind = Kind {
+    severity: WARNING,
+    code: "storage_fault",
+    problem: "{places} has a fault that this control plane does not know",
+    action: "see the log of {nodes}",
+};
+const LOW: Kind = Kind {
+    severity: WARNING,
+    code: "disk_low",
+    problem: "{places} will soon be full and refuse writes",
+    action: "enlarge the volume, lower a retention limit or delete a stream",
+};
+
+pub(super) fn kind_of(fault: StorageFault) -> Kind {
+    match fault {
+        StorageFault::Missing => MISSING,
+        StorageFault::Refused => REFUSED,
+        StorageFault::Stopped => STOPPED,
+        StorageFault::Stalled => STALLED,
+        StorageFault::Full => FULL,
+        StorageFault::Unwritable => UNWRITABLE,
+        StorageFault::Damaged => DAMAGED,
+        StorageFault::Unreadable => UNREADABLE,
+        StorageFault::Other => OTHER,
+    }
+}
+
+/// Names a broker and one of its volumes.
+pub(super) fn place(node_id: &str, volume: Option<&str>) -> String {
+    volume.map_or_else(|| node_id.to_owned(), |volume| format!("{node_id}:{volume}"))
+}
+
+/// Finds the volumes that refuse writes or soon will, whether or not they hold a shard.
+pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for node in supervisor.nodes().map(|node| &node.node_id).filter(|node| supervisor.is_up(node, now)) {
+        let volumes = supervisor.volumes(node);
+        let kind = |volume: &VolumeSample| volume.fault.map(kind_of).or(is_low(volume).then_some(LOW));
+        for found in [STALLED, FULL, UNWRITABLE, OTHER, LOW] {
+            let describe = |volume: &VolumeSample| {
+                let free = volume.free_bytes.map(|bytes| format!(" ({} MiB free)", bytes >> 20));
+                place(node, Some(&volume.path)) + &free.unwrap_or_default()
+            };
+            let places: Vec<_> =
+                volumes.iter().filter(|own| kind(own) == Some(found)).map(describe).collect();
+            if !places.is_empty() {
+                let finding = found.finding(node, "", node);
+                let problem = finding.problem.replace("{places}", &places.join(", "));
+                findings.push(Finding {
+                    problem,
+                    action: finding.action.replace("{places}", node),
+                    ..finding
+                });
+            }
+        }
+    }
+    findings
+}
+
+/// The warning starts at a tenth of the volume, but between two and ten times `disk_low`.
+fn is_low(&VolumeSample { free_bytes, total_bytes, low_bytes, .. }: &VolumeSample) -> bool {
+    let threshold = (total_bytes / 10).clamp(low_bytes.saturating_mul(2), low_bytes.saturating_mul(10));
+    free_bytes.is_some_and(|free| free < threshold)
+}

@@ -1,0 +1,118 @@
+//! Finds what is wrong with a core's volumes and logs, for the control plane's health check. Scope: part of [`Hosts`].
+//! Invariants: it runs once per measurement, and adds nothing to a request that succeeds.
+//! Not here: logs that never reach a core (`node::load`), replicas that have halted (`replica`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use felix_logstore::engine::Engine;
+use felix_logstore::id::ShardKey;
+use felix_runtime::clock::Tick;
+use felix_wire::id::Offset;
+use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
+
+use super::{Host, Hosts, Machine, Shared};
+use crate::shard::mail::PageLoss;
+use crate::store::{LogAt, NotWritten, Store};
+
+/// How long a failed read is reported. Longer than the longest pause between a replay's retries.
+const UNREADABLE_FOR: Duration = Duration::from_secs(15);
+
+/// The logs whose reads have failed.
+#[derive(Default)]
+pub(super) struct ReadFaults {
+    /// The end of the last damaged range.
+    damaged: BTreeMap<ShardKey, Offset>,
+    /// When a read last failed for another reason.
+    unreadable: BTreeMap<ShardKey, Tick>,
+}
+
+/// What one measurement knows about storage.
+pub(super) struct Faults<'a> {
+    pub shared: &'a Shared,
+    pub reads: &'a ReadFaults,
+    pub volumes: &'a [VolumeSample],
+}
+
+impl Hosts {
+    /// Remembers a failed read.
+    pub(super) fn read_failed(&mut self, at: LogAt, loss: PageLoss, now: Tick) {
+        let Some(key) = self.store().and_then(|store| Some(store.log(at)?.key())) else { return };
+        match loss {
+            // A replica reports its own damage.
+            PageLoss::Damaged { next, .. } if !self.replicas.by_log.contains_key(&at) => {
+                let end = self.read_faults.damaged.entry(key).or_default();
+                *end = next.max(*end);
+            }
+            PageLoss::Unreadable => _ = self.read_faults.unreadable.insert(key, now),
+            _ => {}
+        }
+    }
+
+    /// Measures the volumes, and forgets failed reads that are old or whose records are gone.
+    pub(super) fn measure_volumes(&mut self, now: Tick) -> Vec<VolumeSample> {
+        let Some(store) = &self.shared.store else { return Vec::new() };
+        let start = |key: ShardKey| Some(store.log(store.find(key)?)?.start());
+        self.read_faults.damaged.retain(|key, end| start(*key).is_some_and(|start| start < *end));
+        self.read_faults.unreadable.retain(|_, at| now < *at + UNREADABLE_FOR);
+        let sample = |(engine, volume): (&Engine, u16)| VolumeSample {
+            free_bytes: (engine.counts().space_asked > 0).then(|| engine.counts().free_bytes),
+            low_bytes: store.settings().space_low_bytes,
+            fault: volume_fault(store, engine, volume),
+            ..VolumeSample::default()
+        };
+        store.engines().zip(0..).map(sample).collect()
+    }
+}
+
+fn volume_fault(store: &Store, engine: &Engine, volume: u16) -> Option<StorageFault> {
+    match store.why_no_space(volume) {
+        _ if engine.gauges().unanswered > 0 => Some(StorageFault::Stalled),
+        _ if engine.is_writable() => None,
+        NotWritten::NoSpace => Some(StorageFault::Full),
+        _ => Some(StorageFault::Unwritable),
+    }
+}
+
+impl Faults<'_> {
+    /// The worst fault of these logs and their volumes.
+    pub fn of_logs(&self, keys: &[ShardKey]) -> Option<ShardFault> {
+        let fault = |key: &ShardKey| Some(ShardFault { kind: self.of_log(*key)?, volume: self.volume(*key) });
+        keys.iter().filter_map(fault).min_by_key(|fault| fault.kind)
+    }
+
+    /// The worst fault of a shard that this core leads.
+    pub fn of_host(&self, host: &Host) -> Option<ShardFault> {
+        // A stream whose other log was refused has no host, so this can only be the log of its groups.
+        let refused = |key| self.shared.store.as_ref().is_some_and(|store| store.refused.contains_key(key));
+        let broken = match &host.machine {
+            _ if host.replicated => None,
+            Machine::Cache(cache) => cache.broken().map(|_| StorageFault::Refused),
+            Machine::Stream { groups: Some(groups), .. } => groups.broken().map(|_| StorageFault::Damaged),
+            _ => host.logs.iter().any(refused).then_some(StorageFault::Damaged),
+        };
+        let volume = || host.logs.first().and_then(|key| self.volume(*key));
+        let broken = broken.map(|kind| ShardFault { kind, volume: volume() });
+        broken.into_iter().chain(self.of_logs(&host.logs)).min_by_key(|fault| fault.kind)
+    }
+
+    fn of_log(&self, key: ShardKey) -> Option<StorageFault> {
+        let store = self.shared.store.as_ref()?;
+        let log = store.find(key).and_then(|at| store.log(at));
+        let of_volume = self.volume(key).and_then(|volume| self.volumes.get(usize::from(volume))?.fault);
+        Some(match of_volume {
+            _ if log.is_some_and(|log| !log.is_replicated() && log.stopped().is_some()) => {
+                StorageFault::Stopped
+            }
+            Some(fault) => fault,
+            _ if self.reads.damaged.contains_key(&key) => StorageFault::Damaged,
+            _ if self.reads.unreadable.contains_key(&key) => StorageFault::Unreadable,
+            _ => return None,
+        })
+    }
+
+    fn volume(&self, key: ShardKey) -> Option<u16> {
+        let open = self.shared.store.as_ref()?.find(key).map(|at| at.volume);
+        open.or_else(|| Some(self.shared.granted.get(&key)?.volume))
+    }
+}
