@@ -5,11 +5,13 @@
 
 pub mod relay;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_wire::control::{
-    Node, RegionBridges, StoreInfo, StoreView, Stream, StreamKey, StreamView, TierReport,
+    Node, RegionBridges, StoreFailure, StoreInfo, StoreView, Stream, StreamKey, StreamView, TIER_REVISION,
+    TierReport,
 };
 
 use crate::features::Feature;
@@ -70,6 +72,15 @@ impl Tiers {
         self.brokers.iter().filter(|(_, reported)| has(reported)).map(|(node_id, _)| node_id).collect()
     }
 
+    /// The running brokers that have stores, but are of an older release.
+    pub fn outdated(&self, now: Duration) -> Vec<&str> {
+        let is_old = |report: &TierReport| !report.stores.is_empty() && report.revision < TIER_REVISION;
+        self.current(now)
+            .filter(|(_, own)| is_old(&own.report))
+            .map(|(node_id, _)| node_id.as_str())
+            .collect()
+    }
+
     /// The stores by name. A store appears once for each definition if brokers disagree.
     pub fn stores(&self, now: Duration) -> Vec<StoreView> {
         let mut found = BTreeMap::<_, Vec<String>>::new();
@@ -87,7 +98,7 @@ impl Tiers {
         found.into_iter().map(view).collect()
     }
 
-    /// Adds the progress of a stream's restore, and its problem.
+    /// Adds the progress of a stream's restore, and its problem as a tenant may see it.
     pub fn describe(&self, view: &mut StreamView, now: Duration) {
         let incarnation = view.stream.incarnation;
         let reports = || self.current(now).map(|(_, reported)| &reported.report);
@@ -97,8 +108,28 @@ impl Tiers {
             view.restored_bytes = Some(own.map(|progress| progress.copied_bytes).max().unwrap_or(0));
         }
         let own = reports().flat_map(|report| &report.problems).filter(|own| own.incarnation == incarnation);
-        view.tier_problem =
-            own.map(|problem| &problem.error).min_by_key(|error| error.is_retryable()).cloned();
+        let worst = own.map(|problem| &problem.error).min_by_key(|error| error.is_retryable());
+        view.tier_problem = worst
+            .map(|error| StoreFailure { kind: error.kind, message: self.without_locations(&error.message) });
+    }
+
+    /// A broker's message for a caller who may not know where the stores are. The store's own error goes too, since it may
+    /// name a host or a path.
+    pub fn without_locations(&self, message: &str) -> String {
+        let mut stores: Vec<&StoreInfo> = self.brokers.values().flat_map(|own| &own.report.stores).collect();
+        // One location may begin with another.
+        stores.sort_by_key(|store| Reverse(store.location.len()));
+        stores.iter().fold(message.to_owned(), |message, StoreInfo { name, location, .. }| {
+            match message.split_once(&format!("store `{name}` at {location}: ")) {
+                Some((context, _)) => {
+                    format!("{context}store `{name}` is unavailable; ask an operator, who can see the cause")
+                }
+                None => message
+                    .replace(&format!(" {location}/"), " ")
+                    .trim_start_matches(&format!("{location}/"))
+                    .to_owned(),
+            }
+        })
     }
 }
 

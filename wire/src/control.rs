@@ -85,10 +85,11 @@ pub use replication::{
 };
 pub use retention::StreamView;
 pub use tier::{
-    BACKUP_FORMAT, Backup, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard, CopyProgress,
-    DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RestoreProgress, RestoreSource, StoreAction, StoreFailure,
-    StoreFailureKind, StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX,
-    TIERING_FEATURE, Tier, TierOrders, TierProblem, TierRef, TierReport, TierTotals,
+    BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
+    CopyProgress, DEFAULT_STORE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreProgress,
+    RestoreSource, StoreAction, StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome, StoreTask,
+    StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierOrders,
+    TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
 };
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,

@@ -141,7 +141,7 @@ impl From<StoreFailure> for ApiError {
     fn from(StoreFailure { kind, message }: StoreFailure) -> ApiError {
         match kind {
             StoreFailureKind::NotFound => ApiError::not_found(message),
-            StoreFailureKind::Damaged | StoreFailureKind::Lost => {
+            StoreFailureKind::Damaged | StoreFailureKind::Lost | StoreFailureKind::LogDamaged => {
                 ApiError::new(StatusCode::CONFLICT, "damaged", message)
             }
             StoreFailureKind::Conflict => ApiError::conflict(message),

@@ -58,8 +58,7 @@ pub async fn create(
         let object = Object::Cache { tenant: t, namespace: ns, cache: &item.cache };
         caller.require(Action::CacheManage, object)?;
     }
-    let tiers: Vec<_> = body.streams.iter().filter_map(|item| item.tier.as_ref()).collect();
-    let stores = Stores::for_tiers(&plane, &caller, t, &tiers).await?;
+    let stores = Stores::for_tiers(&plane, &caller, [t, ns], &body.streams).await?;
     let outcomes =
         caller.author.write(&plane, move |tx| create_all(tx, &stores, &tenant, &namespace, &body)).await?;
     outcomes.streams.iter().try_for_each(|o| warnings.check_replicas(&plane, &o.resource))?;

@@ -1,6 +1,8 @@
-//! `.../streams/{stream}/backups`: the steps of a stream's backup, which brokers carry out.
-//! Invariants: every name is valid before it reaches a broker, which builds object paths from them.
+//! `.../streams/{stream}/backups`: the steps of a stream's backup, which brokers carry out, and abandoning its history.
+//! Invariants: every name is valid before it reaches a broker, which builds object paths from them; only callers with
+//! `node.view` learn where a store is.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use axum::Json;
@@ -9,7 +11,7 @@ use axum::http::StatusCode;
 use felix_wire::control::{
     Action, Assignment, AssignmentKey, BACKUP_FORMAT, Backup, BackupRequest, CopyProgress, DEFAULT_STORE,
     NameKind, OFFLOAD_BACKUP_PREFIX, Object, Page, ResourceKind, StoreAction, StoreOutcome, Stream,
-    StreamKey, check_name,
+    StreamKey, VerifyProgress, check_name,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -17,8 +19,8 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
-use super::tiers::Stores;
-use crate::catalog::CatalogError;
+use super::tiers::{Stores, require_current_brokers};
+use crate::catalog::{self, CatalogError};
 use crate::limits::BACKUP_BYTES_MAX;
 use crate::plane::Plane;
 use crate::{clock, row};
@@ -32,7 +34,19 @@ pub fn routes(routes: &mut Routes) {
         copy,
     );
     routes.add(&format!("PUT {all}/{{backup}}?store"), "Complete a backup", finish);
-    routes.add(&format!("DELETE {all}/{{backup}}?store"), "Delete a backup", delete);
+    routes.add(&format!("DELETE {all}/{{backup}}?store&made_by"), "Delete a backup", delete);
+    let shard = format!("{all}/{{backup}}/shards/{{shard}}");
+    routes.add(&format!("GET {shard}?store&from&until"), "Verify a shard's next records in a backup", verify);
+    routes.add(
+        &format!("POST {shard}/repair?store&from&until"),
+        "Verify a shard's next records in a backup, and copy the damaged ones again",
+        repair,
+    );
+    routes.add(
+        "POST /v1/tenants/{tenant_id}/namespaces/{namespace}/streams/{stream}/history/abandon?store",
+        "Give up a stream's offloaded history, and start a new one from its local records",
+        abandon,
+    );
 }
 
 /// A stream name that the caller manages, and a store that a broker has.
@@ -41,18 +55,25 @@ struct Target {
     stream: Option<Stream>,
     store: String,
     stores: Stores,
+    sees_locations: bool,
 }
 
 impl Target {
     /// Without `store` in the query, it is the stream's tier or else the default store.
-    async fn read(plane: &Plane, key: StreamKey, params: &Params) -> Result<Target, ApiError> {
+    async fn read(
+        plane: &Plane,
+        caller: &Caller,
+        key: StreamKey,
+        params: &Params,
+    ) -> Result<Target, ApiError> {
         let stream: Option<Stream> =
             plane.ledger.get(row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
         let own = stream.as_ref().and_then(|stream| stream.stores().next());
         let store = params.get("store").or(own).unwrap_or(DEFAULT_STORE).to_owned();
         let stores = Stores::read(plane, &[&store]).await?;
         stores.require(&store)?;
-        Ok(Target { key, stream, store, stores })
+        let sees_locations = caller.allows(Action::NodeView, Object::Cluster);
+        Ok(Target { key, stream, store, stores, sees_locations })
     }
 
     /// The stream, if its records can be copied to the store.
@@ -66,6 +87,18 @@ impl Target {
         }
         self.stores.require_region(stream, &self.store)?;
         Ok(stream)
+    }
+
+    /// The broker that leads a shard of [`Target::source`].
+    fn leader(&self, plane: &Plane, shard: u32) -> Result<String, ApiError> {
+        let shards = self.source()?.shards;
+        if shard >= shards {
+            return Err(ApiError::not_found(format!("the stream has shards 0 to {}", shards - 1)));
+        }
+        let StreamKey { tenant_id, namespace, stream } = self.key.clone();
+        let key = AssignmentKey { tenant_id, namespace, kind: ResourceKind::Stream, stream, shard };
+        let assignment: Option<Assignment> = plane.ledger.get(row::assignment(&key))?;
+        Ok(assignment.ok_or_else(|| ApiError::not_ready("the shard has no leader yet"))?.leader)
     }
 
     /// Checks that no stream still needs the backup.
@@ -97,10 +130,23 @@ impl Target {
         action: StoreAction,
     ) -> Result<StoreOutcome, ApiError> {
         let mut drain = plane.drain_signal();
-        tokio::select! {
-            outcome = plane.relay.run(node_id, &self.store, self.key.clone(), action) => Ok(outcome?),
-            _ = drain.wait_for(|draining| *draining) => Err(ApiError::not_ready("draining")),
+        let mut outcome = tokio::select! {
+            outcome = plane.relay.run(node_id, &self.store, self.key.clone(), action) => outcome,
+            _ = drain.wait_for(|draining| *draining) => return Err(ApiError::not_ready("draining")),
+        };
+        let messages: Vec<&mut String> = match &mut outcome {
+            _ if self.sees_locations => Vec::new(),
+            Err(failure) => vec![&mut failure.message],
+            Ok(StoreOutcome::Listed(all)) => {
+                all.iter_mut().flat_map(|own| &mut own.problem).map(|own| &mut own.message).collect()
+            }
+            Ok(StoreOutcome::Verified(step)) => step.damage.iter_mut().map(|own| &mut own.problem).collect(),
+            Ok(_) => Vec::new(),
+        };
+        for message in messages {
+            *message = plane.tiers().without_locations(message);
         }
+        Ok(outcome?)
     }
 
     /// Runs a step that changes the store, and adds it to the audit log.
@@ -128,7 +174,7 @@ async fn list(
     params: Params,
 ) -> Result<Json<Page<Backup>>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
-    match Target::read(&plane, key, &params).await?.run(&plane, None, StoreAction::List).await? {
+    match Target::read(&plane, &caller, key, &params).await?.run(&plane, None, StoreAction::List).await? {
         StoreOutcome::Listed(items) => Ok(Json(Page { items, next_cursor: None })),
         _ => Err(wrong_result()),
     }
@@ -142,15 +188,8 @@ async fn copy(
 ) -> Result<Json<CopyProgress>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let until = params.number("until")?;
-    let target = Target::read(&plane, key.clone(), &params).await?;
-    let &Stream { shards, incarnation, .. } = target.source()?;
-    if shard >= shards {
-        return Err(ApiError::not_found(format!("the stream has shards 0 to {}", shards - 1)));
-    }
-    let StreamKey { tenant_id, namespace, stream } = key;
-    let key = AssignmentKey { tenant_id, namespace, kind: ResourceKind::Stream, stream, shard };
-    let assignment: Option<Assignment> = plane.ledger.get(row::assignment(&key))?;
-    let leader = assignment.ok_or_else(|| ApiError::not_ready("the shard has no leader yet"))?.leader;
+    let target = Target::read(&plane, &caller, key, &params).await?;
+    let (leader, incarnation) = (target.leader(&plane, shard)?, target.source()?.incarnation);
     match target.run(&plane, Some(leader), StoreAction::Copy { backup, incarnation, shard, until }).await? {
         StoreOutcome::Copied(progress) => Ok(Json(progress)),
         _ => Err(wrong_result()),
@@ -166,7 +205,7 @@ async fn finish(
 ) -> Result<Json<Backup>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&name))?;
     let BackupRequest { shards, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
-    let target = Target::read(&plane, key, &params).await?;
+    let target = Target::read(&plane, &caller, key, &params).await?;
     let stream = target.source()?.clone();
     if shards.len() != stream.shards as usize || shards.iter().any(|shard| shard.start > shard.end) {
         return Err(ApiError::invalid("shards must have the copied range of each shard"));
@@ -175,8 +214,18 @@ async fn finish(
         return Err(ApiError::invalid("groups names a shard that the stream does not have"));
     }
     let (what, created_at_millis) = (format!("+backup {name}"), clock::wall_millis());
-    let backup =
-        Backup { format: BACKUP_FORMAT, name, created_at_millis, stream, shards, groups, kafka_groups };
+    let backup = Backup {
+        format: BACKUP_FORMAT,
+        name,
+        created_at_millis,
+        stream,
+        shards,
+        groups,
+        kafka_groups,
+        cluster: Some(plane.ledger.cluster_id().to_owned()),
+        foreign: false,
+        problem: None,
+    };
     target.change(&plane, &caller, StoreAction::Finish { backup: Box::new(backup.clone()) }, what).await?;
     Ok(Json(backup))
 }
@@ -189,10 +238,72 @@ async fn delete(
 ) -> Result<StatusCode, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let what = format!("-backup {backup}");
-    let target = Target::read(&plane, key, &params).await?;
+    let made_by = params.get("made_by").map(str::to_owned);
+    let target = Target::read(&plane, &caller, key, &params).await?;
     target.require_no_restore(&plane, &backup)?;
-    target.change(&plane, &caller, StoreAction::Delete { backup }, what).await?;
+    target.change(&plane, &caller, StoreAction::Delete { backup, made_by }, what).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+async fn verify(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
+    params: Params,
+) -> Result<Json<VerifyProgress>, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], None)?;
+    check_name(NameKind::Backup, &backup).map_err(CatalogError::from)?;
+    let Range { start: from, end: until } = offsets(&params)?;
+    let target = Target::read(&plane, &caller, key, &params).await?;
+    require_current_brokers(&plane)?;
+    match target.run(&plane, None, StoreAction::Verify { backup, shard, from, until }).await? {
+        StoreOutcome::Verified(progress) => Ok(Json(progress)),
+        _ => Err(wrong_result()),
+    }
+}
+
+async fn repair(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
+    params: Params,
+) -> Result<Json<VerifyProgress>, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
+    let Range { start: from, end: until } = offsets(&params)?;
+    let target = Target::read(&plane, &caller, key, &params).await?;
+    let (leader, incarnation) = (target.leader(&plane, shard)?, target.source()?.incarnation);
+    require_current_brokers(&plane)?;
+    match target
+        .run(&plane, Some(leader), StoreAction::Repair { backup, incarnation, shard, from, until })
+        .await?
+    {
+        StoreOutcome::Verified(progress) => Ok(Json(progress)),
+        _ => Err(wrong_result()),
+    }
+}
+
+fn offsets(params: &Params) -> Result<Range<u64>, ApiError> {
+    let until = params.number("until")?;
+    let until = until.ok_or_else(|| ApiError::invalid("until must be the shard's end in the backup"))?;
+    Ok(params.number("from")?.unwrap_or(0)..until)
+}
+
+async fn abandon(
+    State(plane): State<Arc<Plane>>,
+    TenantCaller(caller): TenantCaller,
+    Path((tenant, namespace, stream)): Path<(String, String, String)>,
+    params: Params,
+) -> Result<Json<Stream>, ApiError> {
+    let key = authorize(&caller, [tenant, namespace, stream], None)?;
+    let store = params.get("store").map(str::to_owned);
+    let stores = Stores::read(&plane, store.as_deref().as_slice()).await?;
+    require_current_brokers(&plane)?;
+    let written = caller.author.write(&plane, move |tx| {
+        let stream = catalog::abandon_history(tx, &key, store.as_deref(), clock::wall_millis())?;
+        stores.admit(tx, &stream)?;
+        Ok::<_, ApiError>(stream)
+    });
+    Ok(Json(written.await?))
 }
 
 fn authorize(caller: &Caller, path: [String; 3], backup: Option<&str>) -> Result<StreamKey, ApiError> {

@@ -48,7 +48,8 @@ pub async fn create(
     Document(body): Document<StreamCreate>,
 ) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
-    let stores = Stores::for_tiers(&plane, &caller, &tenant, body.tier.as_ref().as_slice()).await?;
+    let stores =
+        Stores::for_tiers(&plane, &caller, [&tenant, &namespace], std::slice::from_ref(&body)).await?;
     let creation =
         caller.author.write(&plane, move |tx| create_in(tx, &stores, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;

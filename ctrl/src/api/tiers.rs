@@ -8,7 +8,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
     Action, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult, StoreView, Stream,
-    StreamKey, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders, TierRef, TierReport, check_name,
+    StreamCreate, StreamKey, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders, TierRef, TierReport,
+    check_name,
 };
 use serde::Serialize;
 
@@ -69,18 +70,24 @@ impl Stores {
         }
     }
 
-    /// [`Stores::read`] for the tiers in a request, after checking that the caller may read their backups.
+    /// [`Stores::read`] for the tiers of new streams, after checking that the caller may read their backups.
     pub async fn for_tiers(
         plane: &Plane,
         caller: &Caller,
-        tenant: &str,
-        tiers: &[&Tier],
+        [tenant, namespace]: [&str; 2],
+        streams: &[StreamCreate],
     ) -> Result<Stores, ApiError> {
-        for source in tiers.iter().filter_map(|tier| tier.restore.as_ref()) {
+        for stream in streams {
+            let Some(source) = stream.tier.as_ref().and_then(|tier| tier.restore.as_ref()) else { continue };
             let object = Object::Stream { tenant, namespace: &source.namespace, stream: &source.stream };
             caller.require(Action::StreamManage, object)?;
+            // Under another name, other permissions guard the records.
+            if source.namespace != namespace || source.stream != stream.stream {
+                caller.require(Action::StreamSubscribe, object)?;
+            }
         }
-        Stores::read(plane, &tiers.iter().flat_map(|tier| tier.stores()).collect::<Vec<_>>()).await
+        let wanted = streams.iter().flat_map(|stream| &stream.tier).flat_map(Tier::stores);
+        Stores::read(plane, &wanted.collect::<Vec<_>>()).await
     }
 
     /// Checks that a running broker has the store.
@@ -120,6 +127,14 @@ impl Stores {
         stream.stores().try_for_each(|store| self.require(store))?;
         let admitted = tiers::admit(tx, stream, &self.known, &self.bridges)?;
         admitted.map_err(|why| ApiError::against_policy("store_not_allowed", why))
+    }
+}
+
+/// For requests that brokers of an older release would ignore.
+pub fn require_current_brokers(plane: &Plane) -> Result<(), ApiError> {
+    match plane.tiers().outdated(clock::since_boot()).join(", ") {
+        old if old.is_empty() => Ok(()),
+        old => Err(ApiError::conflict(format!("upgrade these brokers first: {old}"))),
     }
 }
 

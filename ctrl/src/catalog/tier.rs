@@ -1,10 +1,11 @@
 //! A stream's tier in the catalog, and the orders to delete its directory in the store.
-//! Invariants: a tier is never removed; its store is fixed once it has an id or a restore; the deletion of a tiered
-//! stream leaves an order until a broker has carried it out.
+//! Invariants: a tier is never removed; its store is fixed while it has an id or a restore; the deletion of a tiered
+//! stream leaves an order until a broker has carried it out, and an abandoned history leaves none.
 //! Not here: which stores exist (`tiers`).
 
 use felix_wire::control::{
-    CatalogOp, DEFAULT_STORE, NameKind, RestoreSource, Stream, Tier, TierRef, check_name,
+    CatalogOp, DEFAULT_STORE, NameKind, RESTORE_GAPS_MAX, RestoreSource, Stream, StreamKey, Tier, TierRef,
+    check_name,
 };
 
 use super::CatalogError;
@@ -21,10 +22,10 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
         return Ok(None);
     };
     let tier = stream.tier.get_or_insert_with(default_tier);
-    if tier.store != *store || tier.id.is_some() {
+    if tier.store != *store || tier.id.is_some() || tier.next_id.as_ref().is_some_and(|next| next != id) {
         return Ok(None);
     }
-    tier.id = Some(id.clone());
+    (tier.id, tier.next_id) = (Some(id.clone()), None);
     Ok(Some(stream))
 }
 
@@ -34,28 +35,68 @@ pub fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogE
     announce(tx, CatalogOp::Updated, stream)
 }
 
+/// Gives a stream a new directory, in `store` or else in the same store. The old directory stays as it is.
+pub fn abandon_history(
+    tx: &mut Tx<'_>,
+    key: &StreamKey,
+    store: Option<&str>,
+    now_millis: u64,
+) -> Result<Stream, CatalogError> {
+    let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
+    let mut stream = found.ok_or(CatalogError::NotFound("the stream"))?;
+    let refusal = |why: &str| Err(CatalogError::Conflict(format!("`{}` {why}", key.stream)));
+    let tier = match &mut stream.tier {
+        None => return refusal("has no tier, and so no history to abandon"),
+        Some(tier) if tier.restore.is_some() && tier.id.is_none() => {
+            return refusal("is still being restored; abort that with `felix stream rm`");
+        }
+        Some(tier) if tier.read_only => {
+            return refusal(
+                "has a read-only history, because the catalog was restored; see `felix cluster health`",
+            );
+        }
+        Some(tier) => tier,
+    };
+    if tier.id.take().is_some() {
+        // The time keeps it apart from the directories of a cluster that was restored from the same catalog.
+        let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
+        tier.next_id = Some(format!("{cluster_id}.{now_millis}-{}", stream.incarnation));
+    }
+    (tier.store, tier.restore) = (store.unwrap_or(&tier.store).to_owned(), None);
+    check(&stream)?;
+    attach_directory(tx, &stream)?;
+    Ok(stream)
+}
+
 /// Whether `id` can name the directory of this incarnation.
 pub fn is_directory_id(id: &str, incarnation: u64) -> bool {
     check_name(NameKind::Stream, id).is_ok() && id.ends_with(&format!("-{incarnation}"))
 }
 
 pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
-    let Some(Tier { store, retention, id, restore, .. }) = &stream.tier else { return Ok(()) };
+    let Some(Tier { store, retention, id, next_id, restore, .. }) = &stream.tier else { return Ok(()) };
     if !stream.durable {
         return Err(CatalogError::Invalid("a stream with a tier must be durable"));
     }
-    if id.as_ref().is_some_and(|id| !is_directory_id(id, stream.incarnation)) {
+    if id.iter().chain(next_id).any(|id| !is_directory_id(id, stream.incarnation)) {
         return Err(CatalogError::Invalid("tier.id does not belong to this stream"));
     }
     check_name(NameKind::Store, store)?;
     check_retention(*retention)?;
-    let Some(RestoreSource { store, namespace, stream: source, backup, ends }) = restore else {
+    let Some(RestoreSource { store, namespace, stream: source, backup, ends, gaps }) = restore else {
         return Ok(());
     };
     check_name(NameKind::Store, store)?;
     check_name(NameKind::Namespace, namespace)?;
     check_name(NameKind::Stream, source)?;
     check_name(NameKind::Backup, backup)?;
+    if gaps.len() > RESTORE_GAPS_MAX
+        || gaps.iter().any(|gap| gap.shard >= stream.shards || gap.start >= gap.end)
+    {
+        return Err(CatalogError::Invalid(
+            "tier.restore.gaps must be at most 1024 non-empty ranges of the stream's shards",
+        ));
+    }
     match ends.len() == stream.shards as usize {
         true => Ok(()),
         false => Err(CatalogError::Invalid("tier.restore.ends must have one offset for each shard")),
@@ -64,7 +105,7 @@ pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
 
 /// A tier without the fields that only the control plane sets.
 pub(super) fn requested(tier: &Tier) -> Tier {
-    Tier { id: None, read_only: false, ..tier.clone() }
+    Tier { id: None, next_id: None, read_only: false, ..tier.clone() }
 }
 
 /// Whether a repeated creation asks for the tier that the stream has, apart from what the control plane added.
@@ -78,24 +119,31 @@ pub(super) fn is_same(wanted: Option<&Tier>, found: Option<&Tier>) -> bool {
 pub(super) fn patched(stream: &Stream, patch: Option<&Tier>) -> Result<Option<Tier>, CatalogError> {
     let Some(patch) = patch else { return Ok(stream.tier.clone()) };
     let found = stream.tier.clone().unwrap_or_default();
-    if patch.restore.is_some() && patch.restore != found.restore {
+    let restore = match (found.restore.clone(), &patch.restore) {
+        (Some(source), Some(wanted)) if stream.is_restoring() => {
+            Some(RestoreSource { gaps: wanted.gaps.clone(), ..source })
+        }
+        (source, _) => source,
+    };
+    if patch.restore.is_some() && patch.restore != restore {
         return Err(CatalogError::Invalid("tier.restore can only be set when a stream is created"));
     }
     if patch.store != found.store && (found.id.is_some() || found.restore.is_some()) {
         return Err(CatalogError::Conflict(format!(
-            "`{}` keeps its history in the store `{}`, which cannot change; back it up and restore it with another tier",
+            "`{}` keeps its history in the store `{}`, which cannot change; back it up and restore it with another tier, or \
+             keep only its local records with `felix stream abandon-history --tier`",
             stream.stream, found.store
         )));
     }
-    Ok(Some(Tier { store: patch.store.clone(), retention: patch.retention, ..found }))
+    Ok(Some(Tier { store: patch.store.clone(), retention: patch.retention, restore, ..found }))
 }
 
 pub(super) fn order_deletion(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), StoreError> {
-    let Some(Tier { store, id, .. }) = stream.tier.clone() else { return Ok(()) };
+    let Some(tier) = &stream.tier else { return Ok(()) };
     let (key, incarnation) = (stream.key(), stream.incarnation);
     let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
     // An aborted restore has objects but no id yet.
-    let id = id.unwrap_or_else(|| format!("{cluster_id}-{incarnation}"));
+    let (store, id) = (tier.store.clone(), tier.directory_id(&cluster_id, incarnation));
     tx.put(row::tier_deletion(&store, &id), &TierRef { key, incarnation, store, id });
     Ok(())
 }

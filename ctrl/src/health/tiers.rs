@@ -11,23 +11,46 @@ use crate::tiers::{Reported, Tiers};
 
 const LAG_SECONDS_MAX: u64 = 300;
 
+// In an action, `{stream}` stands for the arguments that select the stream.
 const DAMAGED: Kind = Kind {
     severity: CRITICAL,
     code: "tier_damaged",
     problem: "",
-    action: "put the object back from a copy of the store, or restore the stream from a backup",
+    action: "put the object back from a copy of the store, trim past its offsets, or keep only the local records with \
+             `felix stream abandon-history {stream}`",
+};
+const BACKUP_DAMAGED: Kind = Kind {
+    action: "the stream's restore waits; repair its backup with `felix stream backup --repair`, repeat the restore with \
+             `--accept-gaps`, or abort it with `felix stream rm {stream}`",
+    ..DAMAGED
+};
+const LOST: Kind = Kind {
+    severity: CRITICAL,
+    code: "tier_lost",
+    problem: "",
+    action: "put the stream's directory back from a copy of the store, or keep only the local records with \
+             `felix stream abandon-history {stream}`",
 };
 const CONFLICT: Kind = Kind {
     severity: CRITICAL,
     code: "tier_conflict",
     problem: "",
-    action: "check that no other cluster writes to the stream's directory; see the log of {nodes}",
+    action: "run `felix stream abandon-history {stream}` to start a new history from the local records; the old one can \
+             still be restored under another name",
+};
+const LOG_DAMAGED: Kind = Kind {
+    severity: CRITICAL,
+    code: "offload_blocked",
+    problem: "",
+    action: "stop {nodes}, run `felix-broker repair log DIR` on its log directory (`log` in data_dir by default), and \
+             start it again; a replicated shard recovers by itself",
 };
 const UNAVAILABLE: Kind = Kind {
     severity: WARNING,
     code: "store_unavailable",
     problem: "",
-    action: "restore access to the store on {nodes}; local records are kept until they are uploaded",
+    action: "restore access to the store on {nodes}; local records are kept until they are uploaded. If the store is \
+             gone for good, run `felix stream abandon-history {stream} --tier OTHER`",
 };
 const REFUSED: Kind = Kind {
     severity: WARNING,
@@ -67,7 +90,9 @@ pub fn check_tiers(
         Definition::Cache(_) => None,
     });
     let mut used = BTreeMap::<&str, BTreeSet<Option<&str>>>::new();
+    let mut restoring = BTreeSet::new();
     for stream in streams {
+        restoring.extend(stream.is_restoring().then_some(stream.incarnation));
         if let Some(tier) = &stream.tier {
             used.entry(&tier.store).or_default().insert(stream.region.as_deref());
         }
@@ -89,6 +114,18 @@ pub fn check_tiers(
             health.findings.push(STORE_DIFFERS.finding(&subject, "", ""));
         }
     }
+    let totals = check_streams(tiers, &restoring, now, health);
+    health.tier = (!used.is_empty()).then_some(totals);
+    super::conclude(health);
+}
+
+/// Adds what the brokers report about streams, and returns their totals. `restoring` has incarnations.
+fn check_streams(
+    tiers: &Tiers,
+    restoring: &BTreeSet<u64>,
+    now: Duration,
+    health: &mut ClusterHealth,
+) -> TierTotals {
     let (mut totals, mut problems) = (TierTotals::default(), BTreeMap::new());
     for (node_id, Reported { report, refused, .. }) in tiers.current(now) {
         totals.add(report.totals);
@@ -99,7 +136,11 @@ pub fn check_tiers(
         // A stream that the catalog lacks has a problem too if its history cannot be deleted.
         for problem in &report.problems {
             let kind = match problem.error.kind {
-                StoreFailureKind::NotFound | StoreFailureKind::Damaged | StoreFailureKind::Lost => DAMAGED,
+                StoreFailureKind::NotFound | StoreFailureKind::Damaged => {
+                    if restoring.contains(&problem.incarnation) { BACKUP_DAMAGED } else { DAMAGED }
+                }
+                StoreFailureKind::Lost => LOST,
+                StoreFailureKind::LogDamaged => LOG_DAMAGED,
                 StoreFailureKind::Conflict => CONFLICT,
                 StoreFailureKind::Unavailable => UNAVAILABLE,
             };
@@ -108,12 +149,10 @@ pub fn check_tiers(
         problems.extend(refused.iter().map(|(key, why)| ((key, REFUSED), (why, node_id))));
     }
     for ((StreamKey { tenant_id, namespace, stream }, kind), (message, node_id)) in problems {
-        health.findings.push(kind.finding(
-            &format!("stream:{tenant_id}/{namespace}/{stream}"),
-            message,
-            node_id,
-        ));
+        let mut finding = kind.finding(&format!("stream:{tenant_id}/{namespace}/{stream}"), message, node_id);
+        let arguments = format!("{stream} --tenant {tenant_id} --namespace {namespace}");
+        finding.action = finding.action.replace("{stream}", &arguments);
+        health.findings.push(finding);
     }
-    health.tier = (!used.is_empty()).then_some(totals);
-    super::conclude(health);
+    totals
 }

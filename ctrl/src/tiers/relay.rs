@@ -1,6 +1,6 @@
 //! Passes backup steps to the brokers that poll for them. Scope: one per active instance.
-//! Invariants: a task is sent once, only while its request waits, and only that broker can complete it; a backup is never
-//! written and deleted at once.
+//! Invariants: a task is sent once, only while its request waits, and only that broker can complete it; copying, repairing
+//! and deleting one backup exclude each other.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -44,23 +44,25 @@ struct Change {
     store: String,
     key: StreamKey,
     backup: String,
-    deletes: bool,
+    /// Tasks that do the same may run at once.
+    doing: &'static str,
 }
 
 impl Change {
     fn of(StoreTask { store, key, action, .. }: &StoreTask) -> Option<Change> {
-        let (backup, deletes) = match action {
-            StoreAction::List => return None,
-            StoreAction::Copy { backup, .. } => (backup, false),
-            StoreAction::Finish { backup } => (&backup.name, false),
-            StoreAction::Delete { backup } => (backup, true),
+        let (backup, doing) = match action {
+            StoreAction::List | StoreAction::Verify { .. } => return None,
+            StoreAction::Copy { backup, .. } => (backup, "writing"),
+            StoreAction::Finish { backup } => (&backup.name, "writing"),
+            StoreAction::Repair { backup, .. } => (backup, "repairing"),
+            StoreAction::Delete { backup, .. } => (backup, "deleting"),
         };
-        Some(Change { store: store.clone(), key: key.clone(), backup: backup.clone(), deletes })
+        Some(Change { store: store.clone(), key: key.clone(), backup: backup.clone(), doing })
     }
 
     fn conflicts_with(&self, other: &Change) -> bool {
         (&self.store, &self.key, &self.backup) == (&other.store, &other.key, &other.backup)
-            && self.deletes != other.deletes
+            && self.doing != other.doing
     }
 }
 
@@ -102,7 +104,7 @@ impl Relay {
         let (change, unsent) = (Change::of(&task), Some(task));
         let pending =
             Pending { tenant, change, node_id, unsent, seen_at: Instant::now(), taken_at: None, reply };
-        self.push(id, pending).map_err(|why| unavailable(why.to_owned()))?;
+        self.push(id, pending).map_err(unavailable)?;
         let _ticket = Ticket(self, id);
         let deadline = Instant::now() + STORE_TASK_TIMEOUT;
         let silent_at = || self.tasks().get(&id).map_or(deadline, |pending| pending.seen_at + POLL_TIMEOUT);
@@ -163,20 +165,18 @@ impl Relay {
         }
     }
 
-    fn push(&self, id: u64, pending: Pending) -> Result<(), &'static str> {
+    fn push(&self, id: u64, pending: Pending) -> Result<(), String> {
         let mut tasks = self.tasks();
         tasks.retain(|_, other| !other.reply.is_closed() || other.may_be_changing());
         let of_tenant = tasks.values().filter(|other| other.tenant == pending.tenant).count();
         if tasks.len() >= STORE_TASKS_MAX || of_tenant >= STORE_TASKS_PER_TENANT_MAX {
-            return Err("too many backup requests are in flight; retry later");
+            return Err("too many backup requests are in flight; retry later".to_owned());
         }
         let mut changes = tasks.values().filter_map(|other| other.change.as_ref());
-        match pending.change.as_ref().and_then(|own| changes.find(|other| other.conflicts_with(own))) {
-            Some(Change { deletes: true, .. }) => {
-                return Err("a broker is still deleting this backup; retry later");
-            }
-            Some(_) => return Err("a broker is still writing this backup; retry later"),
-            None => {}
+        if let Some(other) =
+            pending.change.as_ref().and_then(|own| changes.find(|other| other.conflicts_with(own)))
+        {
+            return Err(format!("a broker is still {} this backup; retry later", other.doing));
         }
         tasks.insert(id, pending);
         self.queued.send_replace(());
@@ -222,7 +222,7 @@ mod tests {
         let (relay, (stores, key)) = (Relay::default(), target());
         let copy =
             |name: &str| StoreAction::Copy { backup: name.into(), incarnation: 1, shard: 0, until: None };
-        let delete = || StoreAction::Delete { backup: "x".into() };
+        let delete = || StoreAction::Delete { backup: "x".into(), made_by: None };
         // Ends the request as soon as the broker has taken its task.
         let interrupted = async |action| {
             tokio::select! {
@@ -232,6 +232,8 @@ mod tests {
         };
         let id = interrupted(copy("x")).await.unwrap();
         assert!(interrupted(delete()).await.unwrap_err().contains("still writing"));
+        let repair = StoreAction::Repair { backup: "x".into(), incarnation: 1, shard: 0, from: 0, until: 1 };
+        assert!(interrupted(repair).await.unwrap_err().contains("still writing"));
         relay.complete("b", StoreTaskResult { id, outcome: StoreOutcome::Done });
         interrupted(delete()).await.unwrap();
         assert!(interrupted(copy("x")).await.unwrap_err().contains("still deleting"));

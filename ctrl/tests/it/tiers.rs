@@ -44,7 +44,7 @@ impl World {
     async fn poll(&self, node_id: &str, extra: Value) -> Value {
         let stores = json!([{"name": "default", "region": "eu", "location": "/d"},
             {"name": "far", "region": "us", "location": "s3://f"}]);
-        let report = merged(json!({"stores": stores}), &extra);
+        let report = merged(json!({"stores": stores, "revision": 1}), &extra);
         let answer = self.post(&format!("/v1/nodes/{node_id}/tiers"), report).await;
         assert_eq!(answer.status, 200, "{}", answer.json());
         answer.json()
@@ -271,4 +271,75 @@ async fn an_adopted_stream_keeps_its_tier() {
     let id = format!("stream:t/n/s@{}", current["incarnation"]);
     assert_eq!(world.post("/v1/cluster/orphans/adopt", json!({"id": id})).await.status, 200);
     assert_eq!(world.get(S).await.json()["tier"], current["tier"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_under_another_name_needs_permission_to_read_its_source() {
+    let world = World::with_stores().await;
+    let body = |name, namespace| {
+        let source =
+            json!({"store": "far", "namespace": namespace, "stream": "s", "backup": "b", "ends": [7]});
+        tiered(name, &json!({"store": "far", "restore": source}))
+    };
+    let manage = "stream.manage:stream:t/*/*";
+    let manager = world.token("t", &[manage, "stream.subscribe:stream:t/n/copy"]).await;
+    let reader = world.token("t", &[manage, "stream.subscribe:stream:t/n/s"]).await;
+    for (token, route, body, status) in [
+        (&manager, "streams", body("copy", "n"), 403),
+        (&manager, "resources", json!({"streams": [body("copy", "n")]}), 403),
+        (&reader, "streams", body("s", "other"), 403),
+        (&manager, "streams", body("s", "n"), 201),
+        (&reader, "streams", body("copy", "n"), 201),
+    ] {
+        let path = format!("/v1/tenants/t/namespaces/n/{route}");
+        assert_eq!(world.send("POST", &path, Some(token), Some(body.clone())).await.status, status, "{body}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn problems_and_failed_backup_steps_tell_tenants_no_location() {
+    let world = World::with_stores().await;
+    let directory =
+        world.directory(&world.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");
+    let (tenant, path) = (world.token("t", &["tenant.manage:tenant:t"]).await, format!("{S}/backups"));
+    for (reported, shown) in [
+        ("shard 0: store `far` at s3://f: no route to s3.internal", "shard 0: store `far` is unavailable"),
+        ("shard 0: s3://f/streams/x is missing", "shard 0: streams/x is missing"),
+        ("s3://f/backups/x is corrupt", "backups/x is corrupt"),
+    ] {
+        let error = json!({"kind": "unavailable", "message": reported});
+        world.poll("a", json!({"problems": [merged(directory.clone(), &json!({"error": error}))]})).await;
+        assert!(world.get("/v1/cluster/health").await.json().to_string().contains(reported));
+        let view = world.send("GET", S, Some(&tenant), None).await.json();
+        let (listed, ()) = tokio::join!(world.send("GET", &path, Some(&tenant), None), async {
+            let id = world.poll("a", json!({})).await["tasks"][0]["id"].clone();
+            world.post("/v1/nodes/a/tiers/results", json!({"id": id, "outcome": {"failed": error}})).await;
+        });
+        for text in [view["tier_problem"]["message"].as_str().unwrap(), &message(&listed)] {
+            assert!(text.starts_with(shown) && !text.contains("s3"), "{text}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abandoned_history_is_replaced_once_and_never_deleted() {
+    let world = World::with_stores().await;
+    let body = tiered("s", &json!({"store": "far", "read_only": true, "next_id": "c-1"}));
+    let created = world.create_stream(body).await.json();
+    assert!(created["tier"]["read_only"].is_null() && created["tier"]["next_id"].is_null());
+    world.poll("a", json!({"prepared": [world.directory(&created, "far")], "revision": 0})).await;
+    let abandon = async |store| world.post(&format!("{S}/history/abandon?store={store}"), json!({})).await;
+    assert_eq!(message(&abandon("far").await), "upgrade these brokers first: a");
+    world.poll("a", json!({})).await;
+    assert_eq!(abandon("unknown").await.status, 412);
+    let id = abandon("default").await.json()["tier"]["next_id"].clone();
+    assert_eq!(abandon("default").await.json()["tier"]["next_id"], id);
+
+    let stale = world.directory(&created, "default");
+    let new = merged(stale.clone(), &json!({"id": id}));
+    world.poll("a", json!({"prepared": [stale, new]})).await;
+    let tier = &world.get(S).await.json()["tier"];
+    assert_eq!((&tier["id"], &tier["next_id"]), (&id, &Value::Null));
+    assert_eq!(world.delete(S).await.status, 204);
+    assert_eq!(world.poll("a", json!({})).await["delete"], json!([new]));
 }

@@ -10,7 +10,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
 
-use super::tier::{ShardPage, ToTier};
+use super::tier::ToTier;
 use super::{Host, Hosts, Machine, Shared};
 use crate::count::counters::Counter;
 use crate::env::Env;
@@ -196,7 +196,7 @@ impl Hosts {
 
     pub(super) fn deliver_page(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
         if let PageReader::Tier { token } = page.reader {
-            let page = Some(ShardPage::Batches(read.map(<[Batch]>::to_vec).map_err(|loss| *loss)));
+            let page = Some(self.page_for_tier(page.shard, read));
             return self.shared.to_tier.push_back(ToTier::Page { token, page });
         }
         if matches!(page.reader, PageReader::Scrub) {

@@ -8,9 +8,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use felix_logstore::engine::Snapshot;
+use felix_logstore::names;
 use felix_logstore::record::Batch;
 use felix_replica::Replica;
 use felix_runtime::clock::Tick;
+use felix_runtime::file::{DiskPath, VolumeId};
 use felix_wire::id::Offset;
 
 use super::commit::{committed_by, committed_in};
@@ -77,6 +79,11 @@ pub enum ShardPage {
     /// The committed offsets, in response to an empty range.
     Offsets(Range<Offset>),
     Batches(Result<Vec<Batch>, PageLoss>),
+    /// The first batch is damaged on this broker's disk.
+    Damaged {
+        offsets: Range<Offset>,
+        segment: DiskPath,
+    },
 }
 
 /// From the tier thread to a core.
@@ -337,6 +344,25 @@ impl Hosts {
         host.tiered.as_mut()?.loading = None;
         store.set_summary(at, summary?);
         Some(at)
+    }
+
+    /// What a read for the tier thread has returned.
+    pub(super) fn page_for_tier(&mut self, id: ShardId, read: Result<&[Batch], &PageLoss>) -> ShardPage {
+        if let Err(&PageLoss::Damaged { from, next }) = read
+            && let Some(segment) = self.segment_at(id, from)
+        {
+            return ShardPage::Damaged { offsets: from..next, segment };
+        }
+        ShardPage::Batches(read.map(<[Batch]>::to_vec).map_err(|loss| *loss))
+    }
+
+    fn segment_at(&mut self, id: ShardId, offset: Offset) -> Option<DiskPath> {
+        let at = self.all.get_mut(&id)?.stream()?.log()?;
+        let log = self.store()?.log(at).filter(|log| log.start() <= offset)?;
+        let sealed = log.sealed().map(|sealed| (sealed.base, sealed.seq));
+        let segments = sealed.chain(log.open().map(|open| (open.base, open.seq)));
+        let (_, seq) = segments.rev().find(|(base, _)| *base <= offset)?;
+        Some(names::segment(VolumeId(at.volume), log.key(), seq))
     }
 
     fn read_for_tier(&mut self, token: u64, id: ShardId, offsets: Range<Offset>) -> Option<()> {

@@ -3,10 +3,11 @@
 //! it or when none can list it any more. Each version is created conditionally, so a deposed leader cannot overwrite its
 //! successor's; what it appends is committed, and therefore the same as on every replica. An archive never adopts another
 //! writer's manifest: its user opens a new archive, and checks that against the shard.
-//! Not here: reading (`archive::read`), deleting (`archive::clean`), what to append and when (`offload`, `backup`).
+//! Not here: reading (`archive::read`), deleting (`archive::clean`), damage (`archive::repair`), what to append and when (`offload`, `backup`).
 
 mod clean;
 mod read;
+mod repair;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ use super::cache::Cache;
 use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
 use crate::store::history::Filter;
+pub use repair::{Salvaged, gap};
 
 /// An object is complete at this size. It is read whole, so it is also the unit of the cache.
 pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
@@ -57,15 +59,9 @@ pub struct Archive {
 impl Archive {
     /// Writes version 0 of the manifest, unless it exists.
     pub async fn create(bucket: &Bucket, dir: &Path, source: &str) -> Result<()> {
-        if bucket.list(&dir.clone().join("manifest"), "").await?.is_empty() {
-            let (path, first) = (manifest_path(dir, 0), to_document(&Manifest::new(source)));
-            bucket.put(&path, first.clone(), PutMode::Create).await?;
-            if bucket.put(&path, first, PutMode::Create).await? {
-                bucket.delete(vec![path]).await?;
-                return Err(
-                    bucket.unavailable("it ignores conditional writes (If-None-Match), which Felix needs")
-                );
-            }
+        bucket.check_writes().await?;
+        if versions(bucket, dir).await?.is_empty() {
+            bucket.put(&manifest_path(dir, 0), to_document(&Manifest::new(source)), PutMode::Create).await?;
         }
         Ok(())
     }
@@ -120,6 +116,7 @@ impl Archive {
 
     /// Copies batches from the end of the archive towards `until` for a few seconds, and commits them.
     pub async fn append(&self, source: &impl Source, until: u64) -> Result<()> {
+        self.bucket.check_writes().await?;
         let base = self.manifest();
         let was_tidy = self.tidy.replace(false);
         let (mut uploads, mut extents) = (JoinSet::new(), Vec::new());
@@ -127,12 +124,7 @@ impl Archive {
         let deadline = Instant::now() + APPEND_FOR;
         while end < until && failure.is_none() && (end == base.end || Instant::now() < deadline) {
             let permit = Arc::clone(&self.bucket.uploads).acquire_owned().await;
-            let mut object = Packed {
-                extent: Extent::at(end),
-                bytes: Vec::new(),
-                last: None,
-                records_end: next.records_end,
-            };
+            let mut object = Packed::at(end, next.records_end);
             // What was read before a failure is still worth committing.
             failure = object.fill(source, until).await.err();
             let Packed { mut extent, bytes, .. } = object;
@@ -222,6 +214,7 @@ impl Archive {
 
     /// Stores a changed copy of a manifest as the next version.
     async fn commit(&self, mut next: Manifest) -> Result<()> {
+        self.bucket.check_writes().await?;
         let base = self.manifest();
         if self.collected.get() == base.version {
             next.garbage.retain(|extent| !base.garbage.contains(extent));
@@ -268,7 +261,7 @@ impl Archive {
 /// No batches if they are gone or damaged.
 fn if_readable(page: Result<Vec<Batch>>) -> Result<Vec<Batch>> {
     match page {
-        Err(Error::TooOld(_) | Error::Damaged { .. }) => Ok(Vec::new()),
+        Err(Error::TooOld(_) | Error::Damaged { .. } | Error::LogDamaged { .. }) => Ok(Vec::new()),
         page => page,
     }
 }
@@ -282,6 +275,10 @@ struct Packed {
 }
 
 impl Packed {
+    fn at(base: u64, records_end: u64) -> Packed {
+        Packed { extent: Extent::at(base), bytes: Vec::new(), last: None, records_end }
+    }
+
     async fn fill(&mut self, source: &impl Source, until: u64) -> Result<()> {
         self.bytes.reserve(OBJECT_BYTES + OBJECT_BYTES / 8);
         while self.extent.end < until && self.bytes.len() < OBJECT_BYTES {

@@ -48,6 +48,10 @@ pub struct Bucket {
     pub uploads: Arc<Semaphore>,
     pub downloads: Semaphore,
     operations: Semaphore,
+    /// Set once the store has passed [`Bucket::check_writes`].
+    checked: OnceCell<()>,
+    /// One for each process, so a store that cannot delete collects few.
+    probe: Path,
     /// When the store last responded or was idle.
     silent_since: Cell<Instant>,
     pub written_bytes: Cell<u64>,
@@ -68,6 +72,8 @@ impl Bucket {
             uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
             downloads: Semaphore::new(DOWNLOADS_MAX),
             operations: Semaphore::new(OPERATIONS_MAX),
+            checked: OnceCell::new(),
+            probe: Path::from(format!("felix-probe-{:016x}", rand::random::<u64>())),
             silent_since: Cell::new(Instant::now()),
             written_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
@@ -114,6 +120,28 @@ impl Bucket {
             .await?;
         self.written_bytes.update(|sum| sum + len);
         Ok(written)
+    }
+
+    /// Checks that the store can fence writers and delete, on a scratch object. Every call checks until one has passed.
+    pub async fn check_writes(&self) -> Result<()> {
+        let check = async || {
+            let create = async || self.put(&self.probe, "probe\n".into(), PutMode::Create).await;
+            create().await?;
+            let overwrote = create().await?;
+            let deleted = self.delete(vec![self.probe.clone()]).await;
+            if overwrote {
+                return Err(
+                    self.unavailable("it ignores conditional writes (If-None-Match), which Felix needs")
+                );
+            }
+            let advice = "Felix must be able to delete objects; if the server lacks bulk deletes, set `bulk_delete = false`";
+            deleted.map_err(|error| Error::Unavailable(format!("{error}. {advice}")))?;
+            match self.get(&self.probe).await? {
+                Some(_) => Err(self.unavailable(format!("a deleted object is still there. {advice}"))),
+                None => Ok(()),
+            }
+        };
+        self.checked.get_or_try_init(check).await.copied()
     }
 
     /// Writes an object and reads it back, because some stores ignore checksum headers.

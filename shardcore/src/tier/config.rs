@@ -10,7 +10,7 @@ use std::time::Duration;
 use felix_wire::control::{DEFAULT_STORE, NameKind, StoreInfo, check_name};
 use felix_wire::input::settings::from_toml;
 use felix_wire::input::{excerpt, read_pem, read_text};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use reqwest::Url;
@@ -34,6 +34,7 @@ struct Entry {
     access_key_id: Option<String>,
     secret_access_key: Option<String>,
     credentials: Option<Credentials>,
+    bulk_delete: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -115,6 +116,7 @@ impl Entry {
         let s3_settings = [&self.endpoint, &self.s3_region, &self.access_key_id, &self.secret_access_key];
         let for_s3 = s3_settings.iter().any(|value| value.is_some())
             || self.credentials.is_some()
+            || self.bulk_delete.is_some()
             || self.ca_file.is_some();
         let (location, backend) = match (&self.directory, &self.url) {
             (Some(_), None) if for_s3 => return Err("a directory takes no S3 settings".into()),
@@ -182,6 +184,9 @@ impl Entry {
         if let Some(region) = &self.s3_region {
             check_name(NameKind::Stream, region).map_err(|_| "`s3_region` must look like eu-west-1")?;
             builder = builder.with_region(region);
+        }
+        if let Some(bulk) = self.bulk_delete {
+            builder = builder.with_config(AmazonS3ConfigKey::DisableBulkDelete, (!bulk).to_string());
         }
         let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
         let client = builder.with_bucket_name(bucket).with_retry(retry).build();

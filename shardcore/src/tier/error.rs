@@ -27,6 +27,13 @@ pub enum Error {
     Corrupt(String),
     #[error("offsets {} to {} cannot be read: {why}", offsets.start, offsets.end)]
     Damaged { offsets: Range<u64>, why: String },
+    #[error(
+        "offsets {} to {} cannot be read, because the broker's segment {segment} is damaged; `felix-broker repair log` turns \
+         them into a gap",
+        offsets.start,
+        offsets.end
+    )]
+    LogDamaged { offsets: Range<u64>, segment: String },
     #[error("retention or a trim removed the records below offset {0} before they were copied")]
     TooOld(u64),
     /// Another writer committed first. The archive must be opened again.
@@ -52,7 +59,7 @@ impl From<PageLoss> for Error {
             PageLoss::TooOld(start) => Error::TooOld(start.0),
             PageLoss::Damaged { from, next } => Error::Damaged {
                 offsets: from.0..next.0,
-                why: "the shard's log or its offloaded history is damaged; see `felix cluster health`".into(),
+                why: "the shard's offloaded history is damaged; see `felix cluster health`".into(),
             },
             PageLoss::Unreadable => Error::Unavailable("the broker cannot read the shard's log".into()),
             PageLoss::Offline => {
@@ -67,6 +74,7 @@ impl From<Error> for StoreFailure {
         let kind = match error {
             Error::Unavailable(_) | Error::Overtaken => StoreFailureKind::Unavailable,
             Error::NotFound(_) => StoreFailureKind::NotFound,
+            Error::LogDamaged { .. } => StoreFailureKind::LogDamaged,
             Error::Lost(_) => StoreFailureKind::Lost,
             Error::Conflict(_) | Error::TooOld(_) => StoreFailureKind::Conflict,
             Error::Corrupt(_) | Error::Damaged { .. } => StoreFailureKind::Damaged,

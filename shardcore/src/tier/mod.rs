@@ -135,6 +135,10 @@ impl Tier {
     async fn read_shard(&self, core: CoreId, shard: ShardId, offsets: Range<u64>) -> Result<Vec<Batch>> {
         match self.request(core, shard, offsets).await {
             Some(ShardPage::Batches(batches)) => Ok(batches?),
+            Some(ShardPage::Damaged { offsets, segment }) => Err(Error::LogDamaged {
+                offsets: offsets.start.0..offsets.end.0,
+                segment: segment.to_string(),
+            }),
             _ => Err(not_served()),
         }
     }

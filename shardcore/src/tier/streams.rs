@@ -1,8 +1,9 @@
 //! Prepares, restores and deletes the directories of whole streams. Scope: functions, on the tier thread.
 //! Invariants: a stream is reported as prepared only when every shard has a manifest, and a restored one only when every
-//! object was checked on both sides. Each step can be repeated after a crash.
+//! object was checked on both sides, apart from the gaps that the order accepts. Each step can be repeated after a crash.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use felix_wire::control::{RestoreSource, Stream, StreamKey, TierRef};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 
-use super::archive::{Archive, OBJECT_BYTES, missing_manifest};
+use super::archive::{Archive, OBJECT_BYTES, Salvaged, gap, missing_manifest};
 use super::bucket::{Bucket, to_document};
 use super::error::{Error, Result};
 use super::{Backoff, Tier, key_of, layout};
@@ -99,20 +100,24 @@ impl Setup {
     }
 
     async fn restore(&self, from: &RestoreSource, shard: u32, target: &Archive, tier: &Tier) -> Result<()> {
-        let RestoreSource { store, namespace, stream, backup, ends } = from.clone();
+        let RestoreSource { store, namespace, stream, backup, ends, gaps } = from.clone();
         let key = StreamKey { tenant_id: self.route.stream.tenant_id.clone(), namespace, stream };
         let dir = layout::shard(&layout::restore_source(&key, &backup)?, shard);
-        let source = Archive::open(&tier.checked_bucket(&store).await?, &tier.cache, dir).await?;
-        let found = source
-            .zip(ends.get(shard as usize).copied())
-            .filter(|(source, end)| source.manifest().end >= *end);
-        let (source, end) = found.ok_or_else(|| {
-            Error::NotFound(format!("store `{store}` lacks shard {shard} of backup `{backup}`"))
-        })?;
+        let end = ends.get(shard as usize).copied().unwrap_or_default();
+        let found = Salvaged::open(&tier.checked_bucket(&store).await?, &tier.cache, dir, end).await?;
+        let absent = || Error::NotFound(format!("store `{store}` lacks shard {shard} of backup `{backup}`"));
+        let source = found.ok_or_else(absent)?.archive;
         if target.manifest().version == 0 {
             target.trim(source.manifest().start.min(end)).await?;
         }
-        let read = async |offsets| source.read(offsets, OBJECT_BYTES / 16, Filter::All).await;
+        let read = async |offsets: Range<u64>| {
+            let page = source.read(offsets.clone(), OBJECT_BYTES / 16, Filter::All).await;
+            let Err(Error::Damaged { offsets: lost, .. }) = &page else { return page };
+            let lost = offsets.start..lost.end.min(offsets.end);
+            let accepted =
+                gaps.iter().any(|gap| gap.shard == shard && gap.start <= lost.start && lost.end <= gap.end);
+            if accepted { Ok(vec![gap(lost)]) } else { page }
+        };
         let mut counted = 0;
         loop {
             let summary = target.manifest().summary();
@@ -122,6 +127,7 @@ impl Setup {
                 return Ok(());
             }
             target.append(&read, end).await?;
+            self.failure.take();
         }
     }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_wire::control::{
-    RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TierProblem, TierRef, TierReport, TierTotals,
+    RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TIER_REVISION, TierProblem, TierRef, TierReport,
+    TierTotals,
 };
 use felix_wire::id::CoreId;
 use tokio::sync::{Notify, watch};
@@ -209,6 +210,8 @@ impl Supervisor {
         let deleted =
             self.deletions.iter().filter(|(_, own)| own.task.is_finished()).map(|(order, _)| order.clone());
         let report = TierReport {
+            // An empty report is not sent.
+            revision: if self.tier.buckets.is_empty() { 0 } else { TIER_REVISION },
             stores: buckets().map(|bucket| bucket.info.clone()).collect(),
             store_ids: self.tier.found_ids.borrow().clone(),
             prepared: unready()

@@ -14,6 +14,10 @@ pub const DEFAULT_STORE: &str = "default";
 pub const OFFLOAD_BACKUP_PREFIX: &str = "offload-";
 /// The version of [`Backup`].
 pub const BACKUP_FORMAT: u32 = 1;
+/// [`TierReport::revision`] of this release.
+pub const TIER_REVISION: u32 = 1;
+/// The most [`RestoreSource::gaps`], which the catalog keeps with the stream.
+pub const RESTORE_GAPS_MAX: usize = 1_024;
 /// Items of each list in a [`TierReport`] or [`TierOrders`].
 pub const TIER_ITEMS_MAX: usize = 256;
 
@@ -29,6 +33,9 @@ pub struct Tier {
     /// from then on the store cannot change. Requests cannot set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
+    /// The `id` of the directory that brokers are preparing, after the stream has abandoned its history. Requests cannot set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_id: Option<String>,
     /// The backup that a new stream starts from. The stream is not served until it has an `id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreSource>,
@@ -38,6 +45,11 @@ pub struct Tier {
 }
 
 impl Tier {
+    /// The `id` that it has or will get.
+    pub fn directory_id(&self, cluster_id: &str, incarnation: u64) -> String {
+        self.id.clone().or(self.next_id.clone()).unwrap_or_else(|| format!("{cluster_id}-{incarnation}"))
+    }
+
     /// Its own store, then the store that it is restored from.
     pub fn stores(&self) -> impl Iterator<Item = &str> {
         std::iter::once(self.store.as_str()).chain(self.restore.as_ref().map(|source| source.store.as_str()))
@@ -54,6 +66,18 @@ pub struct RestoreSource {
     pub backup: String,
     /// Where to stop in each shard, because the backup may grow meanwhile.
     pub ends: Vec<u64>,
+    /// The restore leaves out damaged records within these offsets. They can change until it has finished.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<RestoreGap>,
+}
+
+/// Offsets of one shard, from `start` up to but not including `end`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RestoreGap {
+    pub shard: u32,
+    pub start: u64,
+    pub end: u64,
 }
 
 /// The descriptor of a complete backup, as the store and the REST API have it.
@@ -69,6 +93,15 @@ pub struct Backup {
     pub groups: Vec<BackupGroup>,
     #[serde(default)]
     pub kafka_groups: Vec<BackupKafkaGroup>,
+    /// The id of the cluster that made it, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// In a listing: another cluster made it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub foreign: bool,
+    /// In a listing: why its descriptor cannot be read. It then has no shards, and only its names are meaningful.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<StoreFailure>,
 }
 
 /// Body of `PUT .../streams/{stream}/backups/{backup}`.
@@ -157,6 +190,8 @@ pub struct TierRef {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct TierReport {
+    /// From 1 on, the broker can verify and repair backups, and follows a tier's `read_only` and `next_id`.
+    pub revision: u32,
     pub stores: Vec<StoreInfo>,
     /// The ids that the broker has found in stores, by name. The cluster keeps the first one reported.
     pub store_ids: BTreeMap<String, String>,
@@ -240,6 +275,8 @@ pub enum StoreFailureKind {
     Conflict,
     /// The store is the right one, but the stream's manifest is gone.
     Lost,
+    /// The broker's own log has a damaged batch, which cannot be copied.
+    LogDamaged,
     /// The store is unreachable or rejects the credentials, or the shard has moved. A retry may succeed.
     #[serde(other)]
     Unavailable,
@@ -280,8 +317,16 @@ pub enum StoreAction {
     Copy { backup: String, incarnation: u64, shard: u32, until: Option<u64> },
     /// Checks that the store has every shard up to its end, and writes the descriptor.
     Finish { backup: Box<Backup> },
-    /// Deletes a backup, complete or not.
-    Delete { backup: String },
+    /// Deletes a backup, complete or not, if this cluster or the cluster `made_by` made it.
+    Delete {
+        backup: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        made_by: Option<String>,
+    },
+    /// Reads a backup or an offloaded history for a few seconds, and checks it.
+    Verify { backup: String, shard: u32, from: u64, until: u64 },
+    /// For the shard's leader: verifies a backup, and copies the damaged records again.
+    Repair { backup: String, incarnation: u64, shard: u32, from: u64, until: u64 },
 }
 
 /// Body of `POST /v1/nodes/{node_id}/tiers/results`.
@@ -299,6 +344,7 @@ pub struct StoreTaskResult {
 pub enum StoreOutcome {
     Listed(Vec<Backup>),
     Copied(CopyProgress),
+    Verified(VerifyProgress),
     Done,
     Failed(StoreFailure),
 }
@@ -309,4 +355,22 @@ pub enum StoreOutcome {
 pub struct CopyProgress {
     pub held: BackupShard,
     pub until: u64,
+}
+
+/// How far the verification of a shard has come. It is complete when `next` reaches the requested end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VerifyProgress {
+    pub next: u64,
+    pub damage: Vec<BackupDamage>,
+}
+
+/// Offsets that a backup cannot return. The range is empty if the damage cost no records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackupDamage {
+    pub start: u64,
+    pub end: u64,
+    pub problem: String,
+    pub repaired: bool,
 }

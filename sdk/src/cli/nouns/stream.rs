@@ -1,10 +1,12 @@
 //! `felix stream`: the streams of the namespace in use.
 
+mod abandon;
 mod backup;
 pub(super) mod positions;
 mod restore;
 mod stats;
 mod trim;
+mod verify;
 
 use std::ops::Range;
 
@@ -55,7 +57,7 @@ pub enum Verb {
     Trim(trim::TrimArgs),
     /// Remove all records but keep the stream, its offsets and its groups
     Purge(trim::PurgeArgs),
-    /// Copy a stream and its group positions to an object store, or delete such a backup
+    /// Copy a stream and its group positions to an object store; or verify, repair or delete such a backup
     ///
     /// The stream stays in use. Running the command again resumes it, and adds only the newer records. Each shard is
     /// consistent by itself.
@@ -67,6 +69,11 @@ pub enum Verb {
     /// It never overwrites a stream. The brokers continue if the command is interrupted; run it again to set the group
     /// positions.
     Restore(restore::RestoreArgs),
+    /// Give up a stream's offloaded history and keep its local records
+    ///
+    /// Use it when the history is lost, or another cluster has written to it. The stream then starts at its oldest local
+    /// record, and offloads to a new directory. Nothing in the old directory is deleted.
+    AbandonHistory(abandon::AbandonArgs),
     /// Delete a stream and its records, including those in its tier. Backups stay
     Rm {
         /// Stream name
@@ -267,6 +274,7 @@ impl Verb {
             Verb::Backup(args) => args.target.output,
             Verb::Backups(args) => args.output,
             Verb::Restore(args) => args.output,
+            Verb::AbandonHistory(args) => args.output,
             Verb::Rm { .. } => OutputArgs::default(),
         }
     }
@@ -320,6 +328,7 @@ impl Verb {
             Verb::Backup(args) => args.run(context, &api),
             Verb::Backups(args) => args.run(context, &api),
             Verb::Restore(args) => args.run(context, &api),
+            Verb::AbandonHistory(args) => args.run(context, &api),
             Verb::Stats(_) | Verb::Trim(_) | Verb::Purge(_) => unreachable!("these need no control plane"),
             Verb::Rm { stream, yes } => {
                 confirm(&format!("delete the stream `{stream}` and its records"), yes)?;

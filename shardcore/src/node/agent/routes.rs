@@ -200,7 +200,7 @@ impl RouteMaker {
         let tier = stream.tier.clone().or_else(default).filter(|_| stream.durable)?;
         let uid = self.lives.get(&Spec::of_stream(stream).key)?.uid;
         let held = self.last.cluster.tiers.get(&uid).filter(|held| held.stream == *stream).cloned();
-        let id = tier.id.clone().unwrap_or_else(|| format!("{}-{}", self.cluster_id, stream.incarnation));
+        let id = tier.directory_id(&self.cluster_id, stream.incarnation);
         Some((uid, held.unwrap_or_else(|| Arc::new(TierRoute { stream: stream.clone(), tier, id }))))
     }
 

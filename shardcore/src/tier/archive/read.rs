@@ -182,7 +182,7 @@ impl Archive {
     }
 }
 
-fn decode(extent: &Extent, bytes: &Bytes) -> Option<Object> {
+pub(super) fn decode(extent: &Extent, bytes: &Bytes) -> Option<Object> {
     (crc32c::crc32c(bytes) == extent.crc32c).then_some(())?;
     if extent.level > 0 {
         let entries: Vec<Extent> = from_document(bytes)?;

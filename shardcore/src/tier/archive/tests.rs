@@ -276,6 +276,41 @@ fn an_archive_that_ends_without_a_record_is_compared_too() {
     });
 }
 
+#[test]
+fn a_repair_replaces_any_object_index_or_newest_manifest() {
+    run(async {
+        let world = World::new(140, |n| n).await;
+        world.open().await.append(&world.source(), 390).await.unwrap();
+        world.uploaded().await;
+        let (cache, dir) = (|| Rc::new(Cache::new(1 << 20)), Path::from("0"));
+        let open = async || Salvaged::open(&world.bucket, &cache(), dir.clone(), 420).await.unwrap().unwrap();
+        let count = world.objects().await.len();
+        assert!(world.open().await.manifest().extents[0].level > 1);
+        for turn in 0..=count {
+            let path = match turn.checked_sub(1) {
+                Some(_) => {
+                    let names = world.objects().await;
+                    Path::from("0/data").join(&**names.iter().nth(turn % names.len()).unwrap())
+                }
+                None => manifest_path(&dir, world.open().await.manifest().version),
+            };
+            world.bucket.put(&path, "bad".into(), PutMode::Overwrite).await.unwrap();
+            let found = open().await.verify(0..420).await.unwrap();
+            let [damage] = &found.damage[..] else { panic!("{found:?}") };
+            assert!(found.next == 420 && !damage.repaired && damage.problem.contains(path.as_ref()));
+
+            let expired = async |_| Err(Error::TooOld(420));
+            let hopeless = open().await.repair(0..420, &expired).await.unwrap();
+            assert_eq!(hopeless.damage[0].repaired, turn == 0, "a manifest needs no records");
+            let repaired = open().await.repair(0..420, &world.source()).await.unwrap();
+            assert!(repaired.next == 420 && repaired.damage.iter().all(|damage| damage.repaired));
+            world.open().await.clean().await.unwrap();
+            world.assert_readable().await;
+            assert!(turn == 0 || world.bucket.get(&path).await.unwrap().is_none());
+        }
+    });
+}
+
 fn commit(log: &mut TestLog, key: &[u8]) -> Offset {
     let record = CommitRecord { event: b"event", changes: vec![StateChange::Put { key, value: b"value" }] };
     log.append_as(BatchKind::Commit, &[record.encode(1 << 20).unwrap().to_vec()], 1, None)

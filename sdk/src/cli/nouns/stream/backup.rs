@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_wire::control::{
-    Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, NameKind, OFFLOAD_BACKUP_PREFIX, Stream,
-    check_name,
+    Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, NameKind, OFFLOAD_BACKUP_PREFIX,
+    StoreFailure, StoreFailureKind, Stream, check_name,
 };
 use felix_wire::input;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use super::positions;
+use super::{positions, verify};
 use crate::cli::api::{Api, encode};
 use crate::cli::date;
 use crate::cli::failure::{Failure, Kind, Outcome};
@@ -51,11 +51,20 @@ pub struct BackupArgs {
     #[arg(long, default_value = DEFAULT_NAME, value_parser = backup_name)]
     name: String,
     /// Leave out the positions of consumer groups
-    #[arg(long, conflicts_with = "delete")]
+    #[arg(long, conflicts_with = "instead")]
     no_groups: bool,
+    /// Read the whole backup or offloaded history instead, and report damage. The stream need not exist
+    #[arg(long, group = "instead")]
+    verify: bool,
+    /// Verify the backup, and copy its damaged records from the stream again
+    #[arg(long, group = "instead")]
+    repair: bool,
     /// Delete the backup instead, even if it is incomplete
-    #[arg(long)]
+    #[arg(long, group = "instead")]
     delete: bool,
+    /// The id of the other cluster whose backup --delete removes, from `felix stream backups`
+    #[arg(long, value_name = "CLUSTER", requires = "delete")]
+    made_by: Option<String>,
     /// Skip the confirmation prompt of --delete
     #[arg(long, requires = "delete")]
     yes: bool,
@@ -72,17 +81,13 @@ pub struct Patience {
 
 /// The backups of one stream name in one store.
 pub struct Backups<'a> {
-    api: &'a Api,
+    pub api: &'a Api,
     path: [&'a str; 7],
     pub store: String,
 }
 
 fn backup_name(text: &str) -> Result<String, String> {
-    check_name(NameKind::Backup, text).map_err(|error| error.to_string())?;
-    match text.starts_with(OFFLOAD_BACKUP_PREFIX) {
-        true => Err(format!("names that start with `{OFFLOAD_BACKUP_PREFIX}` belong to offloaded histories")),
-        false => Ok(text.to_owned()),
-    }
+    check_name(NameKind::Backup, text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
 impl Patience {
@@ -133,6 +138,14 @@ impl<'a> Backups<'a> {
         Ok(backups)
     }
 
+    /// The complete backup or the offloaded history of this name.
+    fn named(&self, name: &str) -> Outcome<Backup> {
+        let absent =
+            format!("the store `{}` has no complete backup `{name}` of `{}`", self.store, self.path[6]);
+        let found = self.list()?.into_iter().find(|backup| backup.name == name);
+        readable(found.ok_or_else(|| Failure::new(Kind::NotFound, absent))?)
+    }
+
     /// What `-o json` prints about a backup.
     pub fn summary(&self, backup: &Backup) -> Value {
         let mut groups: Vec<&str> = backup.groups.iter().map(|position| position.group.as_str()).collect();
@@ -142,15 +155,16 @@ impl<'a> Backups<'a> {
         json!({
             "stream": backup.stream.stream, "store": self.store, "name": backup.name,
             "created_at_millis": backup.created_at_millis, "bytes": total_bytes(backup), "shards": backup.shards,
-            "groups": groups, "kafka_groups": kafka_groups,
+            "groups": groups, "kafka_groups": kafka_groups, "cluster": backup.cluster, "foreign": backup.foreign,
+            "problem": backup.problem,
         })
     }
 
-    fn path_of<'b>(&'b self, rest: &[&'b str]) -> Vec<&'b str> {
+    pub fn path_of<'b>(&'b self, rest: &[&'b str]) -> Vec<&'b str> {
         [&self.path[..], &["backups"], rest].concat()
     }
 
-    fn query(&self) -> String {
+    pub fn query(&self) -> String {
         format!("store={}", encode(&self.store))
     }
 }
@@ -160,6 +174,30 @@ pub fn find(api: &Api, path: &[&str]) -> Outcome<Option<Stream>> {
     match api.get(path) {
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),
         found => found.map(Some),
+    }
+}
+
+/// An entry of a listing, unless it has a problem.
+pub fn readable(backup: Backup) -> Outcome<Backup> {
+    let Some(StoreFailure { kind, message }) = &backup.problem else { return Ok(backup) };
+    let name = &backup.name;
+    let advice = match *kind == StoreFailureKind::Damaged && !name.starts_with(OFFLOAD_BACKUP_PREFIX) {
+        true => {
+            format!(", or write it again with `felix stream backup {} --name {name}`", backup.stream.stream)
+        }
+        false => String::new(),
+    };
+    Err(Failure::new(kind_of(*kind), format!("cannot read `{name}`: {message}{advice}")))
+}
+
+pub fn kind_of(problem: StoreFailureKind) -> Kind {
+    match problem {
+        StoreFailureKind::NotFound => Kind::NotFound,
+        StoreFailureKind::Unavailable => Kind::Unreachable,
+        StoreFailureKind::Damaged
+        | StoreFailureKind::Conflict
+        | StoreFailureKind::Lost
+        | StoreFailureKind::LogDamaged => Kind::Conflict,
     }
 }
 
@@ -189,7 +227,13 @@ impl ListArgs {
         if items.is_empty() {
             remark(&format!("the store `{}` has no backup of `{}`", backups.store, self.stream));
         }
-        context.format.rows(&items, &["NAME", "CREATED", "SHARDS", "SIZE", "GROUPS"], |backup| {
+        for failure in items.iter().filter_map(|backup| readable(backup.clone()).err()) {
+            remark(&format!("warning: {failure}"));
+        }
+        context.format.rows(&items, &["NAME", "CREATED", "SHARDS", "SIZE", "GROUPS", "CLUSTER"], |backup| {
+            if backup.problem.is_some() {
+                return [&backup.name, "-", "-", "unreadable", "-", "-"].map(str::to_owned).to_vec();
+            }
             vec![
                 backup.name.clone(),
                 match backup.created_at_millis {
@@ -199,6 +243,10 @@ impl ListArgs {
                 backup.shards.len().to_string(),
                 HumanBytes(total_bytes(backup)).to_string(),
                 group_count(&backups.summary(backup)).to_string(),
+                match &backup.cluster {
+                    Some(id) => format!("{id}({})", if backup.foreign { "other" } else { "this" }),
+                    None => "-".to_owned(),
+                },
             ]
         })
     }
@@ -214,11 +262,23 @@ impl BackupArgs {
     /// The error of the control plane, the brokers or the store. What was copied stays for the next run.
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
         let (stream, name) = (&self.target.stream, &self.name);
+        if name.starts_with(OFFLOAD_BACKUP_PREFIX) && !self.verify {
+            let message =
+                format!("names that start with `{OFFLOAD_BACKUP_PREFIX}` belong to offloaded histories");
+            return Err(Failure::usage(message));
+        }
         let backups = self.target.backups(context, api)?;
         let (path, store) = (backups.path_of(&[name]), &backups.store);
+        if self.verify || self.repair {
+            let backup = self.patience.retry(&ProgressBar::hidden(), || backups.named(name))?;
+            let found = verify::scan(&backups, &backup, self.repair, self.patience)?;
+            return verify::report(context.format, &backups, &backup, &found, self.repair);
+        }
         if self.delete {
             confirm(&format!("delete the backup `{name}` of `{stream}` in the store `{store}`"), self.yes)?;
-            let delete = || api.delete_with(&path, &backups.query());
+            let made_by =
+                self.made_by.as_ref().map(|id| format!("&made_by={}", encode(id))).unwrap_or_default();
+            let delete = || api.delete_with(&path, &(backups.query() + &made_by));
             self.patience.retry(&ProgressBar::hidden(), delete)?;
             remark("deleted");
             return Ok(());

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_wire::control::{
-    BACKUP_FORMAT, Backup, KeyRouting, OFFLOAD_BACKUP_PREFIX, RestoreSource, StoreFailureKind, Stream,
-    StreamCreate, StreamView, Tier,
+    BACKUP_FORMAT, Backup, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap, RestoreSource,
+    Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch, StreamView, Tier,
 };
+use felix_wire::input;
 use indicatif::{HumanBytes, ProgressBar};
 use serde_json::json;
 
-use super::backup::{Backups, DEFAULT_NAME, Patience, find, progress_bar, total_bytes};
-use super::{ConsistencyArg, positions};
+use super::backup::{Backups, DEFAULT_NAME, Patience, find, kind_of, progress_bar, readable, total_bytes};
+use super::{ConsistencyArg, positions, verify};
 use crate::cli::api::Api;
 use crate::cli::failure::{Failure, Kind, Outcome};
 use crate::cli::named::absent;
@@ -24,6 +25,8 @@ use crate::cli::output::print_line;
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// How long a restore may show neither progress nor a problem.
 const STALL_MAX: Duration = Duration::from_secs(600);
+/// How long brokers may still report damage that has been repaired or accepted.
+const STALE_PROBLEM_MAX: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Debug, Args)]
 pub struct RestoreArgs {
@@ -56,6 +59,12 @@ pub struct RestoreArgs {
     /// Do not restore the positions of consumer groups
     #[arg(long)]
     no_groups: bool,
+    /// Verify the backup first, and leave out the damaged records that this reports
+    #[arg(long)]
+    accept_gaps: bool,
+    /// Apply the backed-up stream's retention to the restored records, which may delete old ones at once
+    #[arg(long)]
+    keep_retention: bool,
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
@@ -74,9 +83,12 @@ impl RestoreArgs {
         let begun = existing.as_ref().map(|stream| self.resumed_source(stream, from)).transpose()?;
         let store = begun.map(|source| &source.store).or(self.store.as_ref());
         let backups = Backups::new(api, [tenant, from, &self.stream], store.map(String::as_str))?;
-        let listed = self.patience.retry(&ProgressBar::hidden(), || backups.list())?;
-        let wanted = begun.map(|source| &source.backup).or(self.name.as_ref());
-        let backup = self.choose(listed, wanted.map(String::as_str), &backups.store)?;
+        let wanted = begun.map(|source| &source.backup).or(self.name.as_ref()).map(String::as_str);
+        let choose = || self.choose(backups.list()?, wanted, &backups.store);
+        let backup = self.patience.retry(&ProgressBar::hidden(), choose)?;
+        if let Some(cluster) = backup.cluster.as_ref().filter(|_| backup.foreign) {
+            remark(&format!("warning: another cluster, {cluster}, made `{}`", backup.name));
+        }
         if backup.name.starts_with(OFFLOAD_BACKUP_PREFIX) {
             remark(
                 "restoring an offloaded history, which ends at its last upload and has no group positions",
@@ -94,29 +106,71 @@ impl RestoreArgs {
             }
             Some(stream) => {
                 remark(&format!("resuming the restore of `{name}`"));
+                if let Some(mut tier) =
+                    stream.tier.clone().filter(|_| self.accept_gaps && stream.is_restoring())
+                {
+                    let gaps = self.gaps(&backups, &backup)?;
+                    tier.restore = tier.restore.map(|source| RestoreSource { gaps, ..source });
+                    api.patch::<Stream>(&path, &StreamPatch { tier: Some(tier), ..StreamPatch::default() })?;
+                }
                 stream
             }
             None => self
-                .create(api, &path[..6], self.body(name, from, &backups.store, &backup))
+                .create(api, &path[..6], self.body(name, from, &backups, &backup)?)
                 .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?,
         };
-        self.wait(api, &path, stream.incarnation, total_bytes(&backup)).map_err(|failure| {
-            if find(api, &path).is_ok_and(|stream| stream.is_none()) {
-                return Failure::new(Kind::NotFound, format!("`{name}` was deleted during the restore"));
-            }
-            let advice = format!("run the command again to resume, or abort with `felix stream rm {name}`");
-            Failure::new(failure.kind, format!("{failure}; {advice}"))
-        })?;
+        let grace = if existing.is_some() { STALE_PROBLEM_MAX } else { Duration::ZERO };
+        let view =
+            self.wait(api, &path, stream.incarnation, total_bytes(&backup), grace).map_err(|failure| {
+                if find(api, &path).is_ok_and(|stream| stream.is_none()) {
+                    return Failure::new(Kind::NotFound, format!("`{name}` was deleted during the restore"));
+                }
+                let advice =
+                    format!("run the command again to resume, or abort with `felix stream rm {name}`");
+                Failure::new(failure.kind, format!("{failure}; {advice}"))
+            })?;
+        self.finish(context, &backups, &backup, &view, &path)
+    }
+
+    /// Sets the positions and the retention of a stream that has its records, and prints the result.
+    fn finish(
+        &self,
+        context: &Context,
+        backups: &Backups<'_>,
+        backup: &Backup,
+        view: &StreamView,
+        path: &[&str],
+    ) -> Outcome {
+        let (stream, name) = (&view.stream, &view.stream.stream);
         wait_until_served(&context.settings, name, stream.shards);
         let restored = match self.no_groups {
             true => positions::Restored::default(),
-            false => positions::restore(&context.settings, api, &backup, &stream)?,
+            false => positions::restore(&context.settings, backups.api, backup, stream)?,
         };
+        let (tier, mut lifted) = (stream.tier.clone().unwrap_or_default(), lifted_retention(backup, view));
+        if let Some(retention) = lifted.take_if(|_| self.keep_retention) {
+            let tier = Some(Tier { store: tier.store, retention, ..Tier::default() });
+            backups.api.patch::<Stream>(path, &StreamPatch { tier, ..StreamPatch::default() })?;
+        }
+        if let Some(flags) = lifted.map(retention_flags) {
+            remark(&format!(
+                "warning: no record of `{name}` expires, not even a new one, because the restore has lifted the retention \
+                 limit; to apply it again, run `felix stream set {name}{flags}`"
+            ));
+        }
+        let gaps = tier.restore.map(|source| source.gaps).unwrap_or_default();
+        for RestoreGap { shard, start, end } in &gaps {
+            remark(&format!(
+                "warning: shard {shard} lacks the damaged records from offset {start} up to {end}"
+            ));
+        }
         if context.format == Format::Json {
-            let mut summary = backups.summary(&backup);
+            let mut summary = backups.summary(backup);
+            let from = self.from_namespace.as_deref().unwrap_or(&stream.namespace);
             (summary["stream"], summary["source"]) = (json!(name), json!(format!("{from}/{}", self.stream)));
             (summary["positions_set"], summary["positions_kept"]) =
                 (json!(restored.set), json!(restored.kept));
+            (summary["gaps"], summary["lifted_retention"]) = (json!(gaps), json!(lifted));
             return Format::Json.one(&summary);
         }
         if restored.kept > 0 {
@@ -127,9 +181,25 @@ impl RestoreArgs {
             backup.name,
             backups.store,
             stream.shards,
-            HumanBytes(total_bytes(&backup)),
+            HumanBytes(total_bytes(backup)),
             restored.set
         ))
+    }
+
+    /// The damaged offsets that the restore may leave out.
+    fn gaps(&self, backups: &Backups<'_>, backup: &Backup) -> Outcome<Vec<RestoreGap>> {
+        if !self.accept_gaps {
+            return Ok(Vec::new());
+        }
+        let gaps = verify::gaps(&verify::scan(backups, backup, false, self.patience)?);
+        if gaps.len() > RESTORE_GAPS_MAX {
+            let message = format!(
+                "the backup has {} gaps, but a restore accepts at most {RESTORE_GAPS_MAX}",
+                gaps.len()
+            );
+            return Err(Failure::new(Kind::Conflict, message));
+        }
+        Ok(gaps)
     }
 
     /// The source of an existing stream, if this command would have created that stream.
@@ -147,15 +217,26 @@ impl RestoreArgs {
     }
 
     fn choose(&self, mut listed: Vec<Backup>, wanted: Option<&str>, store: &str) -> Outcome<Backup> {
+        // A damaged history must not keep the only backup from being the default.
+        listed.retain(|own| {
+            own.problem.is_none() || wanted.is_some() || !own.name.starts_with(OFFLOAD_BACKUP_PREFIX)
+        });
+        let names = Vec::from_iter(listed.iter().map(|backup| backup.name.as_str())).join(", ");
+        let (has, stream) = (format!("the store `{store}` has"), &self.stream);
         let named = listed.iter().position(|backup| backup.name == wanted.unwrap_or(DEFAULT_NAME));
         if let Some(at) = named.or((wanted.is_none() && listed.len() == 1).then_some(0)) {
-            return match listed.swap_remove(at) {
+            let is_restored =
+                |own: &Backup| own.stream.tier.as_ref().is_some_and(|tier| tier.restore.is_some());
+            let has_own = listed.iter().any(|own| own.cluster.is_some() && !own.foreign && !is_restored(own));
+            return match readable(listed.swap_remove(at))? {
+                backup if backup.foreign && has_own && wanted.is_none() => Err(Failure::usage(format!(
+                    "another cluster made `{}`, and this cluster has its own `{stream}`; choose with --name: {names}",
+                    backup.name
+                ))),
                 backup if backup.format <= BACKUP_FORMAT => Ok(backup),
                 _ => Err(Failure::other("a newer release wrote this backup; upgrade felix")),
             };
         }
-        let names = Vec::from_iter(listed.iter().map(|backup| backup.name.as_str())).join(", ");
-        let (has, stream) = (format!("the store `{store}` has"), &self.stream);
         Err(match wanted {
             _ if listed.is_empty() => Failure::new(
                 Kind::NotFound,
@@ -172,18 +253,19 @@ impl RestoreArgs {
     }
 
     /// The new stream, apart from its redundancy.
-    fn body(&self, name: &str, from: &str, store: &str, backup: &Backup) -> StreamCreate {
+    fn body(&self, name: &str, from: &str, backups: &Backups<'_>, backup: &Backup) -> Outcome<StreamCreate> {
         let Stream { kind, shards, retention, consistency, delivery, routing, ref region, .. } =
             backup.stream;
         let restore = RestoreSource {
-            store: store.to_owned(),
+            store: backups.store.clone(),
             namespace: from.to_owned(),
             stream: self.stream.clone(),
             backup: backup.name.clone(),
             ends: backup.shards.iter().map(|shard| shard.end).collect(),
+            gaps: self.gaps(backups, backup)?,
         };
-        let store = self.tier.as_deref().unwrap_or(store).to_owned();
-        StreamCreate {
+        let store = self.tier.as_deref().unwrap_or(&backups.store).to_owned();
+        Ok(StreamCreate {
             stream: name.to_owned(),
             kind,
             shards,
@@ -195,7 +277,7 @@ impl RestoreArgs {
             region: self.region.clone().or(region.clone()),
             routing: routing.or(Some(KeyRouting::Modulo)),
             tier: Some(Tier { store, restore: Some(restore), ..Tier::default() }),
-        }
+        })
     }
 
     fn create(&self, api: &Api, streams: &[&str], body: StreamCreate) -> Outcome<Stream> {
@@ -206,19 +288,34 @@ impl RestoreArgs {
         Ok(Requested { replication_factor, consistency, durable: true }.create(api, create)?.document)
     }
 
-    /// Waits until a broker has copied and verified the records.
-    fn wait(&self, api: &Api, path: &[&str], incarnation: u64, bytes: u64) -> Outcome {
+    /// Waits until a broker has copied and verified the records. It ignores reports of damage for the time of `grace`.
+    fn wait(
+        &self,
+        api: &Api,
+        path: &[&str],
+        incarnation: u64,
+        bytes: u64,
+        grace: Duration,
+    ) -> Outcome<StreamView> {
         let bar = progress_bar(bytes, "{wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
         bar.println(
             "if you interrupt this command, the copy continues; run it again to restore the group positions",
         );
-        let (mut copied, mut advanced_at) = (None, Instant::now());
+        let (mut copied, mut advanced_at, began) = (None, Instant::now(), Instant::now());
         loop {
             let view = self.patience.retry(&bar, || {
                 let view: StreamView = api.get(path)?;
                 match view.tier_problem.clone().filter(|_| view.stream.is_restoring()) {
                     // A restore that advances is past the problem.
                     Some(problem) if problem.is_retryable() && view.restored_bytes > copied => Ok(view),
+                    Some(problem) if !problem.is_retryable() && began.elapsed() < grace => Ok(view),
+                    Some(problem) if problem.kind == StoreFailureKind::Damaged => Err(Failure::new(
+                        Kind::Conflict,
+                        format!(
+                            "{}; repair the backup with `felix stream backup --repair`, or add --accept-gaps",
+                            problem.message
+                        ),
+                    )),
                     Some(problem) => Err(Failure::new(kind_of(problem.kind), problem.message)),
                     None => Ok(view),
                 }
@@ -227,7 +324,7 @@ impl RestoreArgs {
                 return Err(Failure::new(Kind::Conflict, "the stream was deleted and recreated"));
             }
             if !view.stream.is_restoring() {
-                return Ok(());
+                return Ok(view);
             }
             if view.restored_bytes != copied {
                 (copied, advanced_at) = (view.restored_bytes, Instant::now());
@@ -243,10 +340,21 @@ impl RestoreArgs {
     }
 }
 
-fn kind_of(problem: StoreFailureKind) -> Kind {
-    match problem {
-        StoreFailureKind::NotFound => Kind::NotFound,
-        StoreFailureKind::Damaged | StoreFailureKind::Conflict | StoreFailureKind::Lost => Kind::Conflict,
-        StoreFailureKind::Unavailable => Kind::Unreachable,
-    }
+/// The limits that applied to the whole log of the backed-up stream, if the restored one has none.
+fn lifted_retention(backup: &Backup, restored: &StreamView) -> Option<Retention> {
+    let none = Retention::default();
+    let limits = match &backup.stream.tier {
+        Some(tier) => tier.retention,
+        // The restored stream has the same limits, but only for its local records.
+        None => restored.effective_retention.unwrap_or(backup.stream.retention),
+    };
+    let unlimited = restored.stream.tier.as_ref()?.retention.effective(none) == none;
+    Some(limits.effective(none)).filter(|limits| unlimited && *limits != none)
+}
+
+fn retention_flags(limits: Retention) -> String {
+    let age = limits.max_age_seconds.map(|age| format!(" --tier-retention-age {}", input::show_seconds(age)));
+    let size =
+        limits.max_size_bytes.map(|size| format!(" --tier-retention-bytes {}", input::show_size(size)));
+    age.into_iter().chain(size).collect()
 }

@@ -1,0 +1,234 @@
+"""What brokers do when a history, a backup or a log is changed from outside, and the commands that recover from it."""
+
+import json
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from object_stores import Directory, LimitedS3
+from processes import program
+from test_tiering import CONFLICT, running, until_no_problem, until_problem
+from tiered import MIB, RECOVERY_S, Stream, TieredBroker
+from waiting import until
+
+USAGE = 2
+
+
+@pytest.fixture(scope="module")
+def broker(make_folder):
+    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as started:
+        yield started
+
+
+def flip(store, path):
+    body = bytearray(store.get(path))
+    body[len(body) // 2] ^= 1
+    store.put(path, body)
+
+
+def crc32c(data):
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ 0x82F63B78 * (crc & 1)
+    return crc ^ 0xFFFFFFFF
+
+
+def commit_as_another_cluster(stream, manifest):
+    """Makes `manifest` the next version of the stream's history."""
+    (known,) = stream.manifests()
+    line = json.dumps(manifest | {"source": known["source"], "version": known["version"] + 1}).encode()
+    path = f"streams/{stream.broker.user}/{stream.name}/{known['source']}/0/manifest/{known['version'] + 1:020}.json"
+    stream.broker.store.put(f"{path}#", b"%s\n%08x\n" % (line, crc32c(line)))
+    (stream.broker.store.root / f"{path}#").rename(stream.broker.store.root / path)
+
+
+def abandon_as_advised(stream, code):
+    """Runs the command that health names. The stream must keep its local records, and offload again."""
+    command = re.search(r"`felix (stream abandon-history [^`]+)`", until_problem(stream, code))[1]
+    assert stream.broker.run(command, check=False).returncode == USAGE
+    abandoned = stream.broker.json(f"{command} --yes")["abandoned"]
+    until_no_problem(stream)
+    stream.until_uploaded()
+    (records,) = stream.read()
+    assert records == list(enumerate(stream.sent[0]))[records[0][0] :]
+    return records[0][0], abandoned
+
+
+def test_a_history_that_another_cluster_has_extended_replaces_no_record(broker):
+    stream = Stream.create(broker, "forked")
+    stream.offload(3 * MIB)
+    stream.until_evicted()
+    broker.run("stream restore forked --as drill")
+    drill = Stream(broker, "drill", stream.sent)
+    drill.offload(100)
+    directory = (broker.store.root / next(iter(stream.objects()))).parent
+    for path in drill.objects():
+        shutil.copy(broker.store.root / path, directory)
+    commit_as_another_cluster(stream, *drill.manifests())
+    stored, shared = stream.objects(suffix=""), len(stream.sent[0])
+
+    stream.publish(3 * MIB)
+    assert "other records" in until_problem(stream, "tier_conflict")
+    stream.check()
+    broker.restart()
+    stream.check()
+
+    start, abandoned = abandon_as_advised(stream, "tier_conflict")
+    assert 0 < start <= shared and stored.items() < stream.objects(suffix="").items()
+    broker.run(f"stream restore forked --name {abandoned} --as old")
+    Stream(broker, "old", drill.sent).check()
+
+
+def test_a_purge_by_another_cluster_removes_no_local_record(broker):
+    stream = Stream.create(broker, "purged")
+    stream.offload(MIB // 8)
+    (known,) = stream.manifests()
+    commit_as_another_cluster(stream, known | {"start": known["end"], "extents": [], "last": None})
+    stream.publish(100)
+    assert f"--before {known['end']}" in until_problem(stream, "tier_conflict")
+    stream.check()
+    broker.run(f"stream trim purged --before {known['end']} --yes")
+    until_no_problem(stream)
+
+
+def test_a_stream_that_abandons_a_lost_history_offloads_trims_and_backs_up_again(broker):
+    stream = Stream.create(broker, "lost")
+    stream.offload(3 * MIB)
+    stream.until_evicted()
+    uploaded = len(stream.sent[0])
+    shutil.rmtree(broker.store.root / f"streams/{broker.user}/lost")
+    # The stream is idle, and nobody reads it.
+    until_problem(stream, "tier_lost")
+    assert str(broker.store.root) not in broker.json("stream show lost")["tier_problem"]["message"]
+    stream.publish(2 * MIB)
+
+    start, _ = abandon_as_advised(stream, "tier_lost")
+    assert 0 < start < uploaded
+    stream.until_evicted()
+    broker.run(f"stream trim lost --before {uploaded} --yes")
+    broker.run("stream backup lost")
+    broker.run("stream restore lost --as found")
+    assert Stream(broker, "found", [[]]).read() == [list(enumerate(stream.sent[0]))[uploaded:]]
+
+
+def test_a_damaged_backup_is_verified_restored_around_its_gap_and_repaired(broker):
+    stream = Stream.create(broker, "saved", "")
+    for _ in range(3):
+        stream.publish(MIB // 16)
+        broker.run("stream backup saved --store archive")
+    backup, restore = "stream backup saved --store archive", "stream restore saved --store archive"
+    assert broker.json(f"{backup} --verify")["sound"]
+    extent, (records,) = stream.manifests("backups")[0]["extents"][1], stream.check()
+    gap = {"shard": 0, "start": extent["base"], "end": extent["end"]}
+    flip(broker.store, list(stream.objects("backups"))[1])
+
+    verified = broker.run(f"{backup} --verify -o json", check=False)
+    (damage,) = json.loads(verified.stdout)["damage"]
+    assert verified.returncode == CONFLICT and gap.items() < damage.items() and extent["name"] in damage["problem"]
+    failed = broker.run(f"{restore} --as part", check=False)
+    assert failed.returncode == CONFLICT and "--accept-gaps" in failed.stderr
+    assert broker.json(f"{restore} --as part --accept-gaps")["gaps"] == [gap]
+    sound = records[: gap["start"]] + records[gap["end"] :]
+    part = Stream(broker, "part", [[]])
+    assert part.read() == [sound]
+    assert part.consume("workers", len(sound)) == [payload for _, payload in sound]
+
+    flip(broker.store, [path for path in stream.objects("backups", ".json") if "/manifest/" in path][-1])
+    assert [damage["repaired"] for damage in broker.json(f"{backup} --repair")["damage"]] == [True, True]
+    assert broker.json(f"{backup} --verify")["damage"] == []
+    broker.run(backup)
+    stream.until_tidy("backups")
+    broker.run(f"{restore} --as whole")
+    Stream(broker, "whole", stream.sent).check()
+
+
+def test_a_corrupt_descriptor_blocks_no_other_backup(broker):
+    stream = Stream.create(broker, "daily", "")
+    stream.publish(100)
+    for name in ["mon", "tue"]:
+        broker.run(f"stream backup daily --store archive --name {name}")
+    flip(broker.store, f"backups/{broker.user}/daily/mon/backup.json")
+    listed = broker.json("stream backups daily --store archive")
+    assert {backup["name"]: bool(backup["problem"]) for backup in listed} == {"mon": True, "tue": False}
+    broker.run("stream restore daily --store archive --name tue --as tue")
+    failed = broker.run("stream restore daily --store archive --name mon --as mon", check=False)
+    assert failed.returncode == CONFLICT
+    broker.run(re.search(r"`felix (stream backup [^`]+)`", failed.stderr)[1] + " --store archive")
+    broker.run("stream backup daily --store archive --name mon --verify")
+
+
+@pytest.mark.parametrize("flags", ["--retention-age 30d", "--tier archive --tier-retention-age 30d"])
+def test_a_restore_reports_the_retention_that_it_lifts_or_keeps_it(broker, flags):
+    name = f"limited{len(flags)}"
+    Stream.create(broker, name, flags).publish(100)
+    broker.run(f"stream backup {name} --store archive")
+    restore = f"stream restore {name} --store archive --as {name}"
+    broker.run(re.search(r"run `felix (stream set [^`]+)`", broker.run(f"{restore}-set").stderr)[1])
+    assert "lifted" not in broker.run(f"{restore}-kept --keep-retention").stderr
+    for copy in ["set", "kept"]:
+        assert broker.json(f"stream show {name}-{copy}")["tier"]["retention"]["max_age_seconds"] == 30 * 86_400
+
+
+def test_a_cluster_does_not_silently_restore_extend_or_delete_the_backup_of_another(make_folder, broker):
+    first = Stream.create(broker, "shared", "")
+    first.publish(100)
+    maker = broker.json("stream backup shared --store archive").get("cluster")
+    stored = first.objects("backups", "")
+    with running(make_folder, TieredBroker, broker.store) as second:
+        backup = "stream backup shared --store archive"
+        refused = second.run(f"{backup} --delete --yes", check=False)
+        assert refused.returncode == CONFLICT and f"--made-by {maker}" in refused.stderr
+        assert f"{maker}(other)" in second.run("stream backups shared --store archive").stdout
+        assert f"another cluster, {maker}" in second.run("stream restore shared --store archive --as copy").stderr
+
+        Stream.create(second, "shared", "", shards=2).publish(100)
+        refused = second.run(backup, check=False)
+        assert refused.returncode == CONFLICT and maker in refused.stderr
+        assert first.objects("backups", "") == stored
+        second.run(f"{backup} --name own")
+        assert second.run("stream restore shared --store archive --as other", check=False).returncode == USAGE
+        second.run(f"{backup} --delete --made-by {maker} --yes")
+    assert [backup["name"] for backup in broker.json("stream backups shared --store archive")] == ["own"]
+
+
+def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(broker):
+    before = set(broker.folder.glob("data/**/shards/*"))
+    stream = Stream.create(broker, "rotten", "")
+    stream.publish(3 * MIB)
+    broker.stop()
+    logs = set(broker.folder.glob("data/**/shards/*")) - before
+    segment = max((sorted(log.glob("*.seg")) for log in logs), key=len)[0]
+    flip(Directory(segment.parent), segment.name)
+    broker.start()
+    broker.run("stream set rotten --tier archive --retention-bytes 1MiB")
+    finding = until_problem(stream, "offload_blocked")
+    assert f"{segment.parent.name}/{segment.name}" in finding and "felix-broker repair log" in finding
+
+    broker.stop()
+    subprocess.run([program("felix-broker"), "repair", "log", broker.folder / "data/log"], check=True)
+    broker.start()
+    stream.until_uploaded()
+    stream.until_evicted()
+    until_no_problem(stream)
+    broker.run("stream backup rotten")
+    (records,) = stream.read()
+    assert set(records) < set(enumerate(stream.sent[0])) and records[-1][0] == len(stream.sent[0]) - 1
+
+
+def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
+    with LimitedS3() as store, running(make_folder, TieredBroker, store) as broker:
+        stream = Stream.create(broker, "probed")
+        stream.publish(100)
+        for fault in ["ignores conditional writes", "bulk_delete = false"]:
+            until(f"health reports {fault}", lambda fault=fault: fault in str(broker.problem(stream)))
+            assert not stream.objects(suffix="")
+            store.fences = True
+        broker.restart(store.definition | {"bulk_delete": False})
+        stream.until_uploaded()
+        broker.run("stream purge probed --yes")
+        until("the object is deleted", lambda: not stream.objects(), RECOVERY_S)
+        store.shutdown()

@@ -1,0 +1,84 @@
+//! `felix stream abandon-history`.
+
+use std::time::Duration;
+
+use clap::Args;
+use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, Stream, StreamView};
+use indicatif::ProgressBar;
+use serde_json::json;
+use ureq::http::Method;
+
+use super::backup::{Patience, find};
+use crate::cli::api::{Api, encode};
+use crate::cli::failure::{Failure, Kind, Outcome};
+use crate::cli::named::absent_in;
+use crate::cli::nouns::{Context, Format, OutputArgs, confirm, remark};
+use crate::cli::output::print_line;
+
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Debug, Args)]
+pub struct AbandonArgs {
+    /// Stream name
+    stream: String,
+    /// Store for the new history [default: the same]
+    #[arg(long, value_name = "STORE")]
+    tier: Option<String>,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    patience: Patience,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+impl AbandonArgs {
+    /// # Errors
+    /// The error of the control plane, or `Unreachable` if no broker creates the new history in time.
+    pub fn run(self, context: &Context, api: &Api) -> Outcome {
+        let (name, namespace) = (&self.stream, context.settings.namespace());
+        let path = ["v1", "tenants", context.settings.tenant()?, "namespaces", namespace, "streams", name];
+        let held = find(api, &path)?.ok_or_else(|| absent_in(namespace, "stream", name))?.tier;
+        let old = held.ok_or_else(|| Failure::new(Kind::Conflict, format!("`{name}` has no tier")))?;
+        let loss = format!(
+            "remove from every shard of `{name}` the records that only the store `{}` has",
+            old.store
+        );
+        confirm(&loss, self.yes)?;
+        let store = self.tier.as_ref().unwrap_or(&old.store);
+        let abandon = [&path[..], &["history", "abandon"]].concat();
+        api.write::<Stream>(&Method::POST, &abandon, &format!("store={}", encode(store)))?;
+        let id =
+            self.wait(api, &path).map_err(|failure| failure.while_doing("the old history is abandoned"))?;
+        let abandoned = old.id.map(|id| format!("{OFFLOAD_BACKUP_PREFIX}{id}"));
+        if context.format == Format::Json {
+            return Format::Json
+                .one(&json!({"stream": name, "store": store, "id": id, "abandoned": abandoned}));
+        }
+        if let Some(abandoned) = abandoned {
+            remark(&format!(
+                "whatever is left of the old history stays in the store `{}` as `{abandoned}`, even if you delete the stream",
+                old.store
+            ));
+        }
+        print_line(&format!("`{name}` keeps its local records, and has a new history in the store `{store}`"))
+    }
+
+    /// Returns the id of the new directory.
+    fn wait(&self, api: &Api, path: &[&str]) -> Outcome<String> {
+        let began = std::time::Instant::now();
+        loop {
+            let view: StreamView = self.patience.retry(&ProgressBar::hidden(), || api.get(path))?;
+            if let Some(id) = view.stream.tier.and_then(|tier| tier.id) {
+                return Ok(id);
+            }
+            if began.elapsed() >= self.patience.retry_for {
+                let message =
+                    "no broker has created the new one yet; they keep trying, see `felix cluster health`";
+                return Err(Failure::new(Kind::Unreachable, message));
+            }
+            std::thread::sleep(POLL_PAUSE);
+        }
+    }
+}
