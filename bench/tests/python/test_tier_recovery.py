@@ -81,6 +81,8 @@ def test_a_history_that_another_cluster_has_extended_replaces_no_record(broker):
     assert 0 < start <= shared and stored.items() < stream.objects(suffix="").items()
     broker.run(f"stream restore forked --name {abandoned} --as old")
     Stream(broker, "old", drill.sent).check()
+    broker.run("stream rm forked --yes")
+    until("only the new history is deleted", lambda: stream.objects(suffix="") == stored, RECOVERY_S)
 
 
 def test_a_purge_by_another_cluster_removes_no_local_record(broker):
@@ -140,8 +142,11 @@ def test_a_damaged_backup_is_verified_restored_around_its_gap_and_repaired(broke
     flip(broker.store, [path for path in stream.objects("backups", ".json") if "/manifest/" in path][-1])
     assert [damage["repaired"] for damage in broker.json(f"{backup} --repair")["damage"]] == [True, True]
     assert broker.json(f"{backup} --verify")["damage"] == []
+    partial = next(iter(stream.objects("backups"))) + "#1"
+    broker.store.put(partial, b"left by a killed writer")
     broker.run(backup)
     stream.until_tidy("backups")
+    assert broker.store.get(partial) is None
     broker.run(f"{restore} --as whole")
     Stream(broker, "whole", stream.sent).check()
 

@@ -129,6 +129,15 @@ fn backup_routes() -> Vec<Route> {
         route("POST", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None, STREAM, NO_STREAM),
         route("PUT", backup, Some(json!({"shards": []})), STREAM, NO_STREAM),
         route("DELETE", backup, None, STREAM, NO_STREAM),
+        route("GET", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None, STREAM, NO_STREAM),
+        route(
+            "POST",
+            "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0/repair",
+            None,
+            STREAM,
+            NO_STREAM,
+        ),
+        route("POST", "/v1/tenants/t/namespaces/n/streams/s/history/abandon", None, STREAM, NO_STREAM),
         route("POST", "/v1/tenants/t/kafka/groups", None, &["cache.manage:cache:t/*/*"], NO_CACHE),
     ]
 }

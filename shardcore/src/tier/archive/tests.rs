@@ -146,6 +146,7 @@ fn a_deposed_writer_cannot_commit_a_version_that_was_already_deleted() {
         for until in [30, 60, 90, 120] {
             leader.append(&world.source(), until).await.unwrap();
         }
+        assert_eq!(versions(&world.bucket, &leader.dir).await, Ok(vec![4, 5]));
         assert_eq!(deposed.append(&world.source(), 15).await, Err(Error::Overtaken));
         assert_eq!(leader.manifest(), world.assert_readable().await.manifest());
         assert_eq!(deposed.manifest().end, 0, "it does not adopt an unchecked manifest");
