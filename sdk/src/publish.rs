@@ -12,6 +12,7 @@ mod item;
 mod lane;
 mod numbers;
 mod table;
+mod unreported;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -32,7 +33,8 @@ use crate::limits;
 use crate::name::StreamName;
 use crate::record::Record;
 use item::{Item, Payloads};
-use table::{Core, Rejected};
+use table::Core;
+use unreported::Failure;
 
 /// How publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -291,8 +293,9 @@ impl Publisher {
     /// Waits until every queued send has a result or, with [`AckMode::None`], has reached the broker.
     ///
     /// # Errors
-    /// [`PublishError::MayBeLost`] if fire-and-forget frames may have been lost since the last flush, or
-    /// [`PublishError::Closed`] if the runtime is shutting down. Refused sends are reported only by their receipts.
+    /// The error of a send, from any clone, that has failed since the last flush and whose receipt was dropped or has not
+    /// been awaited yet. If there are several, an unknown outcome takes precedence. Receipts still return their own errors.
+    /// With [`AckMode::None`], [`PublishError::MayBeLost`] if frames may have been lost since the last flush.
     pub async fn flush(&self) -> Result<(), PublishError> {
         self.core.flush().await
     }
@@ -366,12 +369,9 @@ impl Publisher {
         key: Option<Bytes>,
         permit: tokio::sync::OwnedSemaphorePermit,
     ) -> Result<Receipt, PublishError> {
-        let answered = self.core.options().acked();
-        let (item, receipt) = Item::new(key, payloads, answered, Instant::now(), Some(permit));
-        match self.core.push(item) {
-            Ok(()) => Ok(receipt),
-            Err(Rejected) => Err(PublishError::Closed),
-        }
+        let unreported = self.core.options().acked().then(|| self.core.unreported.clone());
+        let (item, receipt) = Item::new(key, payloads, unreported, Instant::now(), Some(permit));
+        self.core.push(item).map(|()| receipt)
     }
 }
 
@@ -393,16 +393,17 @@ pub struct Published {
     pub offset: Option<Offset>,
 }
 
-/// A future for the result of one send. Dropping it does not cancel the send. With [`AckMode::None`] it is ready at
-/// once, with shard 0 and no offset, and means only that the send was queued.
+/// A future for the result of one send. Dropping it does not cancel the send, and leaves a failure to
+/// [`Publisher::flush`]. With [`AckMode::None`] it is ready at once, with shard 0 and no offset, and means only
+/// that the send was queued.
 #[must_use = "the outcome of the send is here"]
 #[derive(Debug)]
 pub struct Receipt {
-    wait: Option<oneshot::Receiver<Result<Published, PublishError>>>,
+    wait: Option<oneshot::Receiver<Result<Published, Box<Failure>>>>,
 }
 
 impl Receipt {
-    fn waiting(wait: oneshot::Receiver<Result<Published, PublishError>>) -> Self {
+    fn waiting(wait: oneshot::Receiver<Result<Published, Box<Failure>>>) -> Self {
         Self { wait: Some(wait) }
     }
 
@@ -418,8 +419,10 @@ impl Future for Receipt {
         let Some(wait) = &mut self.wait else {
             return Poll::Ready(Ok(Published { shard: 0, offset: None }));
         };
-        let outcome = ready!(Pin::new(wait).poll(cx));
-        Poll::Ready(outcome.unwrap_or_else(|_| Err(PublishError::unknown("the client was shut down"))))
+        Poll::Ready(match ready!(Pin::new(wait).poll(cx)) {
+            Ok(outcome) => outcome.map_err(|failure| failure.report()),
+            Err(_) => Err(PublishError::Closed),
+        })
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) enum Pushed {
         /// The lane has no task yet.
         start: bool,
     },
-    Closed,
+    Closed(Item),
     Retired(Item),
 }
 
@@ -103,7 +103,7 @@ impl Inbox {
         let mut state = self.lock();
         match state.mode {
             Mode::Retired => return Pushed::Retired(item),
-            _ if state.closed => return Pushed::Closed,
+            _ if state.closed => return Pushed::Closed(item),
             Mode::Held => {
                 state.items.push_back(item);
                 return Pushed::Taken { start: false };

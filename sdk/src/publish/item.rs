@@ -3,6 +3,8 @@
 //! Invariants: settled at most once; an item that is dropped unsettled reads as an unknown outcome; the budget
 //! is given back when the item is gone.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use felix_wire::client::annotated::ENVELOPE_LEN;
 use felix_wire::id::Offset;
@@ -11,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use crate::error::PublishError;
+use crate::publish::unreported::{Failure, Unreported};
 use crate::publish::{Published, Receipt};
 
 /// Bytes of a publish frame besides names, key and records: request id, mode, producer and
@@ -81,23 +84,44 @@ pub(crate) struct Item {
     pub(crate) accepted: Instant,
     /// Times it came back because its route or its stream's identity was outdated.
     pub(crate) returns: u32,
-    done: Option<oneshot::Sender<Result<Published, PublishError>>>,
+    done: Option<Done>,
     _budget: Option<OwnedSemaphorePermit>,
 }
 
+/// Where the outcome of a send goes.
+#[derive(Debug)]
+struct Done {
+    receipt: oneshot::Sender<Result<Published, Box<Failure>>>,
+    unreported: Arc<Unreported>,
+}
+
+impl Done {
+    fn send(self, outcome: Result<Published, PublishError>) {
+        drop(self.receipt.send(outcome.map_err(|error| self.unreported.add(error))));
+    }
+}
+
+impl Drop for Item {
+    fn drop(&mut self) {
+        if let Some(done) = self.done.take() {
+            done.send(Err(PublishError::unknown("the client was shut down")));
+        }
+    }
+}
+
 impl Item {
-    /// An item and the receipt its sender waits on; without `answered` nobody will settle the receipt, and it
+    /// An item and the receipt its sender waits on; without `unreported` nobody will settle the receipt, and it
     /// is ready at once.
     pub(crate) fn new(
         key: Option<Bytes>,
         payloads: Payloads,
-        answered: bool,
+        unreported: Option<Arc<Unreported>>,
         accepted: Instant,
         budget: Option<OwnedSemaphorePermit>,
     ) -> (Self, Receipt) {
-        let (done, receipt) = if answered {
-            let (done, wait) = oneshot::channel();
-            (Some(done), Receipt::waiting(wait))
+        let (done, receipt) = if let Some(unreported) = unreported {
+            let (receipt, wait) = oneshot::channel();
+            (Some(Done { receipt, unreported }), Receipt::waiting(wait))
         } else {
             (None, Receipt::accepted())
         };
@@ -110,11 +134,16 @@ impl Item {
         self.payloads.as_slice().len()
     }
 
-    /// Tells the sender; a receipt nobody waits on is no error.
-    pub(crate) fn settle(self, outcome: Result<Published, PublishError>) {
-        if let Some(done) = self.done {
-            drop(done.send(outcome));
+    /// Completes the receipt.
+    pub(crate) fn settle(mut self, outcome: Result<Published, PublishError>) {
+        if let Some(done) = self.done.take() {
+            done.send(outcome);
         }
+    }
+
+    /// Ends a send that was never accepted, and whose caller gets an error instead of the receipt.
+    pub(crate) fn withdraw(mut self) {
+        self.done = None;
     }
 }
 

@@ -23,11 +23,8 @@ use crate::publish::Options;
 use crate::publish::driver::Driver;
 use crate::publish::inbox::{Inbox, Look, Mode, Pushed};
 use crate::publish::item::Item;
+use crate::publish::unreported::Unreported;
 use crate::topology::{Route, StreamShards, fetch_producer, unknown_name};
-
-/// The publisher is closed.
-#[derive(Debug)]
-pub(crate) struct Rejected;
 
 /// What a publisher's handles and lanes share.
 pub(crate) struct Core {
@@ -39,6 +36,7 @@ pub(crate) struct Core {
     looking: tokio::sync::Mutex<()>,
     closed: AtomicBool,
     lost_frames: AtomicU64,
+    pub(crate) unreported: Arc<Unreported>,
     /// The producer that new lanes begin with.
     producer: tokio::sync::Mutex<Option<ProducerId>>,
     numbered: AtomicBool,
@@ -86,6 +84,7 @@ impl Core {
             looking: tokio::sync::Mutex::default(),
             closed: AtomicBool::new(false),
             lost_frames: AtomicU64::new(0),
+            unreported: Arc::default(),
             producer: tokio::sync::Mutex::default(),
             numbered: AtomicBool::new(false),
             hurrying: AtomicUsize::new(0),
@@ -119,15 +118,15 @@ impl Core {
     }
 
     /// Hands an item to the lane of its key, starting the lane if it is its first.
-    pub(crate) fn push(self: &Arc<Self>, item: Item) -> Result<(), Rejected> {
+    pub(crate) fn push(self: &Arc<Self>, item: Item) -> Result<(), PublishError> {
         let mut item = item;
-        loop {
+        let rejected = loop {
             if self.closed.load(Ordering::Acquire) {
-                return Err(Rejected);
+                break item;
             }
             let table = self.table();
             let shard = table.shard_of(item.key.as_ref());
-            let Some(inbox) = table.lanes.get(shard as usize) else { return Err(Rejected) };
+            let Some(inbox) = table.lanes.get(shard as usize) else { break item };
             match inbox.push(item) {
                 Pushed::Taken { start } => {
                     if start {
@@ -135,11 +134,13 @@ impl Core {
                     }
                     return Ok(());
                 }
-                Pushed::Closed => return Err(Rejected),
+                Pushed::Closed(back) => break back,
                 // The table has been replaced already: the next round finds the new one.
                 Pushed::Retired(back) => item = back,
             }
-        }
+        };
+        rejected.withdraw();
+        Err(PublishError::Closed)
     }
 
     /// Waits until every lane has settled what it was given before.
@@ -156,7 +157,7 @@ impl Core {
             }
         }
         match self.lost_frames.swap(0, Ordering::AcqRel) {
-            0 => Ok(()),
+            0 => self.unreported.take().map_or(Ok(()), Err),
             frames => Err(PublishError::MayBeLost { frames }),
         }
     }

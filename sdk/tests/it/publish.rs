@@ -408,6 +408,52 @@ async fn unacknowledged_records_have_all_arrived_when_a_flush_returns() {
 }
 
 #[tokio::test]
+async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
+    let broker = FakeBroker::start(1).await;
+    let client = broker.connect().await;
+    let publisher = client.publisher("s").open().await.unwrap();
+    let refused = async || {
+        broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Forbidden));
+        publisher.send("refused", None).await.unwrap()
+    };
+    drop(refused().await);
+    assert_eq!(publisher.flush().await.unwrap_err().code(), Some(&ErrorCode::Forbidden));
+    publisher.flush().await.expect("a failure is reported by one flush");
+
+    refused().await.await.unwrap_err();
+    publisher.flush().await.expect("the receipt has reported it");
+
+    let unread = refused().await;
+    assert_eq!(publisher.flush().await.unwrap_err(), unread.await.unwrap_err());
+    publisher.flush().await.unwrap();
+
+    // Dropped only after it has failed.
+    let unread = refused().await;
+    broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
+    publisher.send("stored", None).await.unwrap().await.unwrap();
+    drop(unread);
+    publisher.clone().close().await.unwrap_err();
+    assert_eq!(publisher.send("late", None).await.unwrap_err(), PublishError::Closed);
+    publisher.flush().await.expect("the send itself has reported it");
+}
+
+#[tokio::test]
+async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
+    let mut broker = FakeBroker::start(1).await;
+    let client = broker.connect().await;
+    let publisher = client.publisher("s").open().await.unwrap();
+    broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Forbidden));
+    drop(publisher.send("refused", None).await.unwrap());
+    broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
+    publisher.send("stored", None).await.unwrap().await.unwrap();
+    broker.state.change(|s| s.answers = Answers::Held);
+    drop(publisher.send("unanswered", None).await.unwrap());
+    broker.state.when("the record", |s| (s.record_count() == 2).then_some(())).await;
+    broker.stop().await;
+    assert!(publisher.close().await.unwrap_err().is_outcome_unknown());
+}
+
+#[tokio::test]
 async fn unacknowledged_records_on_a_lost_connection_are_told_by_the_flush() {
     let mut broker = FakeBroker::start(1).await;
     let client = broker.connect().await;

@@ -69,7 +69,8 @@ impl Rig {
     fn offer_keyed(&mut self, record: &str, key: Option<&str>) {
         let payload = Payloads::One(Bytes::copy_from_slice(record.as_bytes()));
         let key = key.map(|key| Bytes::copy_from_slice(key.as_bytes()));
-        let (item, receipt) = Item::new(key, payload, self.lane.rules.acked, self.now, None);
+        let (item, receipt) =
+            Item::new(key, payload, self.lane.rules.acked.then(Default::default), self.now, None);
         self.lane.accept([item]);
         self.receipts.push(receipt);
     }

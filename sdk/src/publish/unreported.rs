@@ -1,0 +1,69 @@
+//! Failed sends that the application has not heard of. Scope: per publisher.
+//! Invariants: a failure stays here until its receipt returns it or a flush does; dropped receipts take no memory.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::error::PublishError;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Unreported(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    count: u64,
+    /// Of the receipts that still exist, in the order of the failures.
+    unread: BTreeMap<u64, PublishError>,
+    /// The worst among those that were dropped.
+    dropped: Option<PublishError>,
+}
+
+/// A failure on its way to a receipt.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    error: PublishError,
+    number: u64,
+    list: Arc<Unreported>,
+}
+
+impl Unreported {
+    pub(crate) fn add(self: Arc<Self>, error: PublishError) -> Box<Failure> {
+        let mut state = self.lock();
+        state.count += 1;
+        let number = state.count;
+        state.unread.insert(number, error.clone());
+        drop(state);
+        Box::new(Failure { error, number, list: self })
+    }
+
+    /// Forgets all failures, and returns the worst.
+    pub(crate) fn take(&self) -> Option<PublishError> {
+        let mut state = self.lock();
+        state.dropped.take().into_iter().chain(std::mem::take(&mut state.unread).into_values()).reduce(worse)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Failure {
+    /// The receipt returns it, so no flush has to.
+    pub(crate) fn report(&self) -> PublishError {
+        self.list.lock().unread.remove(&self.number).unwrap_or_else(|| self.error.clone())
+    }
+}
+
+impl Drop for Failure {
+    fn drop(&mut self) {
+        let mut state = self.list.lock();
+        let unread = state.unread.remove(&self.number);
+        state.dropped = state.dropped.take().into_iter().chain(unread).reduce(worse);
+    }
+}
+
+/// An unknown outcome wins, because any other error would say that nothing was written.
+fn worse(first: PublishError, second: PublishError) -> PublishError {
+    if second.is_outcome_unknown() && !first.is_outcome_unknown() { second } else { first }
+}
