@@ -311,7 +311,9 @@ impl Admin {
             Some(error) if response.status < 500 || error.code == "busy" => {
                 Err(AdminError::Refused { code: error.code, message: error.message })
             }
-            Some(error) if error.code == "store_unavailable" => Err(AdminError::Unreachable(error.message)),
+            Some(error) if error.code == "store_unavailable" || response.found_no_active() => {
+                Err(AdminError::Unreachable(error.message))
+            }
             _ => Err(lost(response.message())),
         }
     }

@@ -1,6 +1,7 @@
 //! Gets tokens from the control plane with a service key or a refresh token.
 //! Invariants: processes that share a refresh token take turns, and its successor is stored before anything else happens;
-//! the latest token is cached next to the credential, so that short commands work while the control plane is down.
+//! nobody waits for a control plane during its turn; the latest token is cached next to the credential, so that short
+//! commands work while the control plane is down.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -14,13 +15,14 @@ use felix_wire::input::{read_text, read_token, write_private};
 use ureq::http::Method;
 
 use crate::client::ClientBuilder;
-use crate::http::{Http, path};
+use crate::http::{Call, Http, Outcome, RETRY_GAP, TAKEOVER_WAIT, path};
 
 /// A refresh whose response was lost can be repeated for ten seconds.
 const ATTEMPTS: u32 = 3;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Without a valid token, a client waits this long for a control plane that is starting.
 const START_WAIT: Duration = Duration::from_secs(5);
-const RETRY_GAP: Duration = Duration::from_millis(200);
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How a client's token errors start. The CLI picks its exit status by them.
 pub(crate) const REFUSED: &str = "the credential was refused";
@@ -48,6 +50,22 @@ pub(crate) enum CredentialError {
     Refused(String),
 }
 
+/// What the files hold.
+struct Stored {
+    secret: String,
+    /// How a cache of this credential's tokens starts.
+    owner: String,
+    token: Option<String>,
+    /// The fraction of the token's life that is left.
+    left: f64,
+}
+
+impl Stored {
+    fn token_with(&self, left: f64) -> Option<String> {
+        self.token.clone().filter(|_| self.left > left)
+    }
+}
+
 impl Credential {
     /// `controlplane_url` may list several instances, separated by commas.
     pub fn new(
@@ -72,74 +90,108 @@ impl Credential {
 
     /// A token other than `spent`. Blocking.
     pub(crate) fn token(&self, audience: Audience, spent: Option<&str>) -> Result<String, CredentialError> {
-        // Without a writable directory there is no lock, and no cache.
-        let lock = File::create(self.sibling("lock")).and_then(|file| file.lock().map(|()| file));
+        let stored = self.read(audience, spent)?;
+        if let Some(token) = stored.token_with(0.5) {
+            return Ok(token);
+        }
+        match self.refresh(audience, spent, stored.left <= 0.0) {
+            Err(error @ CredentialError::Unreachable(_)) => {
+                self.read(audience, spent)?.token_with(0.0).ok_or(error)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn read(&self, audience: Audience, spent: Option<&str>) -> Result<Stored, CredentialError> {
         let secret = read_token(&self.file).map_err(|error| self.unusable(&error))?;
         let Some((id, _)) = secret.split_once('.').filter(|(_, rest)| !rest.contains('.')) else {
             return Err(self.unusable(&"expected a service key from `felix key create`, or a refresh token"));
         };
-        let (cache, owner) = (self.sibling(audience.as_str()), format!("{id} {} ", self.tenant));
-        let cached = read_text(&cache).ok().and_then(|text| Some(text.strip_prefix(&owner)?.to_owned()));
-        let cached = cached.filter(|token| Some(token.as_str()) != spent);
-        let left = cached.as_deref().and_then(life_left).unwrap_or(0.0);
-        if let Some(token) = cached.clone().filter(|_| left > 0.5) {
-            return Ok(token);
-        }
-        let issued =
-            match self.refresh(&secret, audience, if left > 0.0 { Duration::ZERO } else { START_WAIT }) {
-                Err(error @ CredentialError::Unreachable(_)) => {
-                    return cached.filter(|_| left > 0.0).ok_or(error);
-                }
-                issued => issued?,
-            };
-        if issued.refresh_token != secret {
-            write_private(&self.file, issued.refresh_token.as_bytes())
-                .map_err(|error| self.unusable(&error))?;
-        }
-        _ = lock.and_then(|_held| write_private(&cache, (owner + &issued.felix_token).as_bytes()));
-        Ok(issued.felix_token)
+        let owner = format!("{id} {} ", self.tenant);
+        let cached = read_text(self.sibling(audience.as_str())).ok();
+        let token = cached.and_then(|text| Some(text.strip_prefix(&owner)?.to_owned()));
+        let token = token.filter(|token| Some(token.as_str()) != spent);
+        Ok(Stored { left: token.as_deref().and_then(life_left).unwrap_or(0.0), secret, owner, token })
     }
 
+    /// With `waits`, it gives a control plane time to start or to elect an active instance.
     fn refresh(
         &self,
-        secret: &str,
         audience: Audience,
-        wait: Duration,
-    ) -> Result<IssuedToken, CredentialError> {
-        let began = Instant::now();
+        spent: Option<&str>,
+        waits: bool,
+    ) -> Result<String, CredentialError> {
         let http =
             Http::new(&self.controlplane_url, self.ca_file.as_deref()).map_err(CredentialError::Unusable)?;
-        let request = RefreshRequest { refresh_token: secret.to_owned(), audience: Some(audience) };
-        let body = serde_json::to_vec(&request).map_err(|error| self.unusable(&error))?;
-        let (target, mut attempts) =
-            (path(&["v1", "tenants", &self.tenant, "token", "refresh"]), 1..=ATTEMPTS);
+        let (began, mut attempts) = (Instant::now(), 1..=ATTEMPTS);
+        let left = |wait: Duration| if waits { wait.saturating_sub(began.elapsed()) } else { Duration::ZERO };
         loop {
-            let (why, may_pass) = match http.send(&Method::POST, &target, None, Some(&body)) {
+            let failure = match http.find_ready(left(TAKEOVER_WAIT)) {
+                Some(Ok(response)) => return Err(CredentialError::Unreachable(response.message())),
+                Some(failure) => failure,
+                None => match self.take_turn(&http, audience, spent)? {
+                    Ok(token) => return Ok(token),
+                    Err(failure) => failure,
+                },
+            };
+            let (why, pause) = match failure {
                 Ok(response) if response.status >= 500 || response.status == 429 => {
-                    (response.message(), true)
+                    let pause = if response.is_unavailable() { RETRY_GAP } else { BUSY_PAUSE };
+                    (response.message(), Some(pause))
                 }
                 Ok(response) => {
-                    let issued =
-                        serde_json::from_slice(&response.body).ok().filter(|_| response.is_success());
-                    return issued.ok_or_else(|| {
-                        CredentialError::Refused(format!("{}: {}", self.file.display(), response.message()))
-                    });
+                    let why = format!("{}: {}", self.file.display(), response.message());
+                    return Err(CredentialError::Refused(why));
                 }
                 Err(failure)
                     if failure.was_never_sent()
                         && failure.tls_error().is_none()
-                        && began.elapsed() < wait =>
+                        && !left(START_WAIT).is_zero() =>
                 {
                     std::thread::sleep(RETRY_GAP);
                     continue;
                 }
-                Err(failure) => (failure.to_string(), !failure.was_never_sent()),
+                Err(failure) => (failure.to_string(), (!failure.was_never_sent()).then_some(RETRY_GAP)),
             };
-            if !may_pass || attempts.next() == Some(ATTEMPTS) {
-                return Err(CredentialError::Unreachable(why));
+            match pause.filter(|_| attempts.next() != Some(ATTEMPTS)) {
+                Some(pause) => std::thread::sleep(pause),
+                None => return Err(CredentialError::Unreachable(why)),
             }
-            std::thread::sleep(RETRY_GAP);
         }
+    }
+
+    /// Sends one request under the lock, unless another process has got a token meanwhile.
+    fn take_turn(
+        &self,
+        http: &Http,
+        audience: Audience,
+        spent: Option<&str>,
+    ) -> Result<Result<String, Outcome>, CredentialError> {
+        // Without a writable directory there is no lock, and no cache.
+        let lock = File::create(self.sibling("lock")).and_then(|file| file.lock().map(|()| file));
+        let stored = self.read(audience, spent)?;
+        if let Some(token) = stored.token_with(0.5) {
+            return Ok(Ok(token));
+        }
+        let request = RefreshRequest { refresh_token: stored.secret, audience: Some(audience) };
+        let outcome = http.send_once(Call {
+            method: &Method::POST,
+            target: &path(&["v1", "tenants", &self.tenant, "token", "refresh"]),
+            header: None,
+            body: Some(&serde_json::to_vec(&request).map_err(|error| self.unusable(&error))?),
+            failover_timeout: Some(ATTEMPT_TIMEOUT),
+        });
+        let success = outcome.as_ref().ok().filter(|response| response.is_success());
+        let Some(issued) = success.and_then(|ok| serde_json::from_slice::<IssuedToken>(&ok.body).ok()) else {
+            return Ok(Err(outcome));
+        };
+        if issued.refresh_token != request.refresh_token {
+            write_private(&self.file, issued.refresh_token.as_bytes())
+                .map_err(|error| self.unusable(&error))?;
+        }
+        let cache = self.sibling(audience.as_str());
+        _ = lock.and_then(|_held| write_private(&cache, (stored.owner + &issued.felix_token).as_bytes()));
+        Ok(Ok(issued.felix_token))
     }
 
     fn sibling(&self, suffix: &str) -> PathBuf {

@@ -1,12 +1,10 @@
 //! Blocking HTTP requests to a control plane with one or more instances.
-//! Invariants: no redirect is followed and no proxy is used; a write goes to another instance only if it was never sent.
+//! Invariants: no redirect is followed and no proxy is used; a write goes to another instance only if it had no effect.
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use felix_wire::control::percent_encode;
 use felix_wire::input::{excerpt, host_port, read_pem};
@@ -14,12 +12,20 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use ureq::http::{Method, Request};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::{Agent, Timeout};
+use ureq::{Agent, AsSendBody, Timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same if there is another instance to try.
+/// The same if there is another instance to try, and the timeout of a readiness probe.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request waits for an instance to become active: longer than an election or a lease.
+pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_secs(8);
+pub(crate) const RETRY_GAP: Duration = Duration::from_millis(200);
+/// An instance that has served a request so recently is not probed.
+const READY_FOR: Duration = Duration::from_secs(1);
+/// How the message of an instance starts that has neither served nor forwarded a request. Its code, `unavailable`, is also
+/// that of unknown outcomes.
+const NO_ACTIVE: &str = "no instance is active";
 const RESPONSE_BYTES_MAX: u64 = 512 << 20;
 /// Pauses before repeating a request that was answered `busy` or `rate_limited`. Neither has had an effect.
 const BUSY_PAUSES_MS: [u64; 3] = [250, 500, 1_000];
@@ -28,9 +34,30 @@ const BUSY_PAUSES_MS: [u64; 3] = [250, 500, 1_000];
 pub(crate) struct Http {
     agent: Agent,
     urls: Vec<String>,
-    /// The instance that last responded.
-    current: Arc<AtomicUsize>,
+    current: Arc<Mutex<Current>>,
 }
+
+/// The instance in use.
+#[derive(Clone, Copy, Debug, Default)]
+struct Current {
+    index: usize,
+    served_at: Option<Instant>,
+}
+
+/// One request.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    pub method: &'a Method,
+    /// An encoded path and query.
+    pub target: &'a str,
+    pub header: Option<(&'a str, &'a str)>,
+    /// JSON.
+    pub body: Option<&'a [u8]>,
+    /// How long to wait for the response if there is another instance to try.
+    pub failover_timeout: Option<Duration>,
+}
+
+pub(crate) type Outcome = Result<Response, NoResponse>;
 
 pub(crate) struct Response {
     pub status: u16,
@@ -77,7 +104,7 @@ impl Http {
 
     /// The instance in use.
     pub(crate) fn url(&self) -> &str {
-        &self.urls[self.current.load(Relaxed) % self.urls.len()]
+        &self.urls[self.current().index]
     }
 
     /// `target` is an encoded path and query, and `body` is JSON.
@@ -87,20 +114,27 @@ impl Http {
         target: &str,
         header: Option<(&str, &str)>,
         body: Option<&[u8]>,
-    ) -> Result<Response, NoResponse> {
+    ) -> Outcome {
+        let call = Call { method, target, header, body, failover_timeout: None };
         let (mut others, mut pauses) = (self.urls.len() - 1, BUSY_PAUSES_MS.into_iter());
         loop {
-            let url = self.url().to_owned();
-            let outcome =
-                self.send_to(&url, method, target, header, body).map_err(|error| NoResponse { url, error });
+            if self.urls.len() > 1
+                && let Some(failure) = self.find_ready(TAKEOVER_WAIT)
+            {
+                return failure;
+            }
+            let outcome = self.send_once(call);
             let is_busy = |response: &Response| {
                 response.status == 429 || response.error().is_some_and(|error| error.code == "busy")
             };
-            match &outcome {
-                Err(failure) if others > 0 && (failure.was_never_sent() || method == Method::GET) => {
-                    others -= 1;
-                    self.current.fetch_add(1, Relaxed);
+            let moves_on = match &outcome {
+                Ok(response) => {
+                    response.found_no_active() || response.is_unavailable() && method == Method::GET
                 }
+                Err(failure) => failure.was_never_sent() || method == Method::GET,
+            };
+            match &outcome {
+                _ if moves_on && others > 0 => others -= 1,
                 Ok(response)
                     if is_busy(response)
                         && let Some(pause) = pauses.next() =>
@@ -112,24 +146,89 @@ impl Http {
         }
     }
 
-    fn send_to(
+    /// Sends a request to the instance in use. If that fails, the next instance is in use afterwards.
+    pub(crate) fn send_once(&self, call: Call<'_>) -> Outcome {
+        let index = self.current().index;
+        let outcome = self.send_to(index, call, call.failover_timeout.filter(|_| self.urls.len() > 1));
+        *self.current() = match &outcome {
+            Ok(response) if !response.is_unavailable() => Current { index, served_at: Some(Instant::now()) },
+            _ => Current { index: (index + 1) % self.urls.len(), served_at: None },
+        };
+        outcome
+    }
+
+    /// Chooses an instance that can serve requests. One that is cut off would hold a request for seconds, during which a
+    /// write could not be sent elsewhere. Waits up to `wait` for a takeover, and returns the failure if there is no choice.
+    pub(crate) fn find_ready(&self, wait: Duration) -> Option<Outcome> {
+        let (Current { index: first, served_at }, began) = (*self.current(), Instant::now());
+        if served_at.is_some_and(|at| at.elapsed() < READY_FOR) {
+            return None;
+        }
+        let target = "/v1/system/ready";
+        let probe = Call { method: &Method::GET, target, header: None, body: None, failover_timeout: None };
+        loop {
+            let (mut inactive, mut doubtful, mut down) = (None, None, None);
+            for index in (first..self.urls.len()).chain(0..first) {
+                match self.send_to(index, probe, Some(FAILOVER_TIMEOUT)) {
+                    Ok(response) if response.found_no_active() => inactive = Some(response),
+                    Ok(response) if response.status < 500 => {
+                        self.current().index = index;
+                        return None;
+                    }
+                    Err(failure) if failure.was_never_sent() => down = down.or(Some(failure)),
+                    // It may only be slow, or draining.
+                    _ => doubtful = doubtful.or(Some(index)),
+                }
+            }
+            match (inactive, doubtful) {
+                (Some(_), _) if began.elapsed() < wait => std::thread::sleep(RETRY_GAP),
+                (Some(response), _) => return Some(Ok(response)),
+                (None, Some(index)) => {
+                    self.current().index = index;
+                    return None;
+                }
+                (None, None) => return down.map(Err),
+            }
+        }
+    }
+
+    fn current(&self) -> MutexGuard<'_, Current> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn send_to(&self, index: usize, call: Call<'_>, timeout: Option<Duration>) -> Outcome {
+        let url = &self.urls[index];
+        self.exchange(url, call, timeout).map_err(|error| NoResponse { url: url.clone(), error })
+    }
+
+    fn exchange(
         &self,
         url: &str,
-        method: &Method,
-        target: &str,
-        header: Option<(&str, &str)>,
-        body: Option<&[u8]>,
+        call: Call<'_>,
+        timeout: Option<Duration>,
     ) -> Result<Response, ureq::Error> {
-        let request = Request::builder().method(method).uri(format!("{url}{target}"));
-        let request = header.into_iter().fold(request, |request, (name, value)| request.header(name, value));
-        let mut response = match body {
-            Some(body) => self.agent.run(request.header("Content-Type", "application/json").body(body)?)?,
-            None => self.agent.run(request.body(())?)?,
+        let request = Request::builder().method(call.method).uri(format!("{url}{}", call.target));
+        let request =
+            call.header.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let mut response = match call.body {
+            Some(body) => {
+                self.run(request.header("Content-Type", "application/json").body(body)?, timeout)?
+            }
+            None => self.run(request.body(())?, timeout)?,
         };
         let location =
             response.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
         let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
         Ok(Response { status: response.status().as_u16(), location, body })
+    }
+
+    /// `timeout` is for the response alone, so that a failure to connect is recognized as one.
+    fn run(
+        &self,
+        request: Request<impl AsSendBody>,
+        timeout: Option<Duration>,
+    ) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
+        self.agent.run(self.agent.configure_request(request).timeout_recv_response(timeout).build())
     }
 }
 
@@ -141,6 +240,16 @@ impl Response {
     /// The control plane's error, if this is one.
     pub(crate) fn error(&self) -> Option<felix_wire::control::ErrorBody> {
         if self.is_success() { None } else { serde_json::from_slice(&self.body).ok() }
+    }
+
+    /// Whether the instance is cut off from the others or from its store. The request has had no effect.
+    pub(crate) fn found_no_active(&self) -> bool {
+        self.status == 503 && self.error().is_some_and(|error| error.message.starts_with(NO_ACTIVE))
+    }
+
+    /// Whether the instance, or a gateway before it, has failed. Another instance may work.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        (502..=504).contains(&self.status) && self.error().is_none_or(|error| error.code == "unavailable")
     }
 
     /// What an error says.

@@ -1,6 +1,7 @@
 //! Where tokens come from and how long one is kept. Scope: one per client.
 //! Owns: the token in use and the time of its next refresh.
-//! Invariants: one provider call at a time, each with a deadline; a token is kept until two thirds of the
+//! Invariants: one provider call at a time, each with a deadline, and others use an unexpired token meanwhile;
+//! a token is kept until two thirds of the
 //! time to its `exp` have passed; after a failed refresh an unexpired token is used and the provider is
 //! left alone for a while.
 //! Not here: who presents the token (`connection`).
@@ -8,7 +9,7 @@
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -20,6 +21,9 @@ use crate::limits::{IDENTITY_PATIENCE, TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAU
 
 /// The return type of a token provider.
 pub type TokenResult = Result<String, Box<dyn std::error::Error + Send + Sync>>;
+
+/// How the error of a provider that did not respond starts. The CLI picks its exit status by it.
+pub(crate) const TIMED_OUT: &str = "the token provider timed out";
 
 type ProviderFuture = Pin<Box<dyn Future<Output = TokenResult> + Send>>;
 
@@ -52,7 +56,7 @@ impl TokenSource {
             }
             Self::Provider(ask) => match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, ask()).await {
                 Ok(answer) => answer.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("the token provider timed out after {TOKEN_PROVIDER_TIMEOUT:?}")),
+                Err(_) => Err(format!("{TIMED_OUT} after {TOKEN_PROVIDER_TIMEOUT:?}")),
             },
         };
         fetched.map(Arc::from).map_err(|message| Error::Token { message })
@@ -80,12 +84,17 @@ pub(crate) fn one_token(text: &str) -> Result<&str, &'static str> {
 /// The client's token, shared by all its connections.
 pub(crate) struct Tokens {
     source: TokenSource,
-    cell: tokio::sync::Mutex<TokenCell>,
+    cell: Mutex<TokenCell>,
+    fetching: tokio::sync::Mutex<()>,
 }
 
 impl Tokens {
     pub(crate) fn new(source: TokenSource) -> Self {
-        Self { source, cell: tokio::sync::Mutex::new(TokenCell::default()) }
+        Self { source, cell: Mutex::default(), fetching: tokio::sync::Mutex::default() }
+    }
+
+    fn cell(&self) -> MutexGuard<'_, TokenCell> {
+        self.cell.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The token to present now; asks the source when it is due.
@@ -93,18 +102,24 @@ impl Tokens {
     /// # Errors
     /// [`Error::Token`] when the source fails and no unexpired token is held.
     pub(crate) async fn current(&self) -> Result<Arc<str>, Error> {
-        let mut cell = self.cell.lock().await;
-        let fallback = match cell.plan(unix_millis()) {
+        let plan = self.cell().plan(unix_millis());
+        let _turn = match (plan, self.fetching.try_lock()) {
+            (Plan::Use(token), _) | (Plan::Ask { fallback: Some(token) }, Err(_)) => return Ok(token),
+            (_, Ok(turn)) => turn,
+            (_, Err(_)) => self.fetching.lock().await,
+        };
+        let plan = self.cell().plan(unix_millis());
+        let fallback = match plan {
             Plan::Use(token) => return Ok(token),
             Plan::Ask { fallback } => fallback,
         };
         match self.source.fetch().await {
             Ok(token) => {
-                cell.obtained(token.clone(), unix_millis());
+                self.cell().obtained(token.clone(), unix_millis());
                 Ok(token)
             }
             Err(error) => {
-                cell.failed(unix_millis());
+                self.cell().failed(unix_millis());
                 fallback.ok_or(error)
             }
         }
@@ -118,19 +133,19 @@ impl Tokens {
         if matches!(self.source, TokenSource::Fixed(_)) {
             return Ok(None);
         }
-        let mut cell = self.cell.lock().await;
+        let _turn = self.fetching.lock().await;
         // Somebody else may have been refused and asked already.
-        if let Some(held) = cell.held().filter(|held| &***held != refused) {
+        if let Some(held) = self.cell().held().filter(|held| &***held != refused) {
             return Ok(Some(held.clone()));
         }
         let token = self.source.fetch().await?;
-        cell.obtained(token.clone(), unix_millis());
+        self.cell().obtained(token.clone(), unix_millis());
         Ok((&*token != refused).then_some(token))
     }
 
     /// The error to report if the token in use has expired.
-    pub(crate) async fn expired(&self) -> Option<Error> {
-        self.cell.lock().await.held().and_then(|token| expiry_refusal(token)).map(Error::Auth)
+    pub(crate) fn expired(&self) -> Option<Error> {
+        self.cell().held().and_then(|token| expiry_refusal(token)).map(Error::Auth)
     }
 
     /// How long a running subscription or watch waits for a token that the broker accepts.
@@ -142,11 +157,10 @@ impl Tokens {
     }
 
     /// How long until the token should be replaced; `None` while that is not known.
-    pub(crate) async fn time_to_renewal(&self) -> Option<Duration> {
-        let cell = self.cell.lock().await;
+    pub(crate) fn time_to_renewal(&self) -> Option<Duration> {
         match self.source {
             TokenSource::Fixed(_) => None,
-            _ => cell.renewal_in(unix_millis()),
+            _ => self.cell().renewal_in(unix_millis()),
         }
     }
 }

@@ -226,6 +226,9 @@ impl Api {
         if response.is_success() {
             return Ok((response.status, response.body));
         }
+        if response.found_no_active() {
+            return Err(Failure::new(Kind::Unreachable, response.message()));
+        }
         let refusal = refused(method, response.status, response.error(), &response.body);
         Err(match (response.status, &self.credential) {
             (300..=399, _) => {
@@ -278,7 +281,7 @@ fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]
         (503, "unavailable") | (500, _) if *method != Method::GET => Kind::OutcomeUnknown,
         // Without a code the error is a gateway's, which may have forwarded the request.
         (500.., "") | (502 | 504, _) if *method != Method::GET => Kind::OutcomeUnknown,
-        (502..=504, "" | "store_unavailable") => Kind::Unreachable,
+        (502..=504, "" | "unavailable" | "store_unavailable") => Kind::Unreachable,
         _ => Kind::Refused,
     };
     let message = match &error {

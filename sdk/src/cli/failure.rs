@@ -165,6 +165,7 @@ fn kind_of(error: &Error) -> Kind {
     match error {
         Error::Token { message } if message.starts_with(crate::credential::REFUSED) => Kind::Refused,
         Error::Token { message } if message.starts_with(crate::credential::UNREACHABLE) => Kind::Unreachable,
+        Error::Token { message } if message.starts_with(crate::token::TIMED_OUT) => Kind::Unreachable,
         Error::Config { .. } | Error::Token { .. } => Kind::Usage,
         Error::Unreachable { .. } | Error::NoStream { .. } | Error::Lost { .. } | Error::TimedOut { .. } => {
             Kind::Unreachable
@@ -293,6 +294,8 @@ mod tests {
         let unreachable = Error::Unreachable { broker: "b:1".to_owned(), message: "silence".to_owned() };
         assert_eq!(status(Error::Config { message: String::new() }.into()), 2);
         assert_eq!(status(unreachable.clone().into()), 3);
+        let late = Error::Token { message: "the token provider timed out after 30s".to_owned() };
+        assert_eq!(status(PublishError::Unavailable(late).into()), 3);
         assert_eq!(status(PublishError::Unavailable(unreachable).into()), 3);
         assert_eq!(status(Error::Auth(refusal(ErrorCode::Unauthenticated)).into()), 4);
         assert_eq!(status(PublishError::Refused(refusal(ErrorCode::Forbidden)).into()), 4);

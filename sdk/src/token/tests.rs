@@ -80,12 +80,24 @@ async fn a_failed_refresh_uses_the_old_token_while_it_lives() {
     // Already past two thirds when obtained: the next use asks again.
     let (tokens, calls) = provider(vec![Ok(jwt(now_s + 1_000, "a")), Err("down")]);
     let token = tokens.current().await.unwrap();
-    tokens.cell.lock().await.held.as_mut().unwrap().life.as_mut().unwrap().refresh_at_ms = 0;
+    tokens.cell().held.as_mut().unwrap().life.as_mut().unwrap().refresh_at_ms = 0;
     assert_eq!(tokens.current().await.unwrap(), token);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
     // Within the pause after the failure nobody asks.
     assert_eq!(tokens.current().await.unwrap(), token);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_renewal_holds_up_nobody_while_the_token_lives() {
+    let tokens = Tokens::new(TokenSource::Provider(Arc::new(|| Box::pin(std::future::pending()))));
+    let token = jwt(unix_millis() / 1_000 + 1_000, "a");
+    tokens.cell().obtained(token.clone(), 0);
+    tokio::select! {
+        biased;
+        _ = tokens.current() => panic!("the second caller waited for the renewal"),
+        second = tokens.current() => assert_eq!(second.unwrap(), token),
+    }
 }
 
 #[tokio::test(start_paused = true)]

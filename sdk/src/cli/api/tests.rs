@@ -63,6 +63,26 @@ fn every_page_is_read_and_names_are_encoded() {
 }
 
 #[test]
+fn only_requests_without_an_effect_move_to_the_next_instance() {
+    let no_active =
+        json!({ "code": "unavailable", "message": "no instance is active; check the other instances" });
+    let ready = || (200, json!({}));
+    let pair = |first: Vec<(u16, Value)>, second| {
+        let urls = [server(first), server(second)].map(|(api, _)| api.http.url().to_owned());
+        Api::bearer(&urls.join(","), Secret::Text("t".to_owned())).unwrap()
+    };
+    let write = |api: Api| api.post_empty::<u32>(&["v1", "x"]).map_err(|failure| failure.kind);
+    let good = || vec![ready(), (200, json!(7))];
+    // The first instance reports it when probed, or only when it has the request.
+    assert_eq!(write(pair(vec![(503, no_active.clone())], good())), Ok(7));
+    assert_eq!(write(pair(vec![ready(), (503, no_active.clone())], good())), Ok(7));
+    let lost = || vec![ready(), (503, error("unavailable"))];
+    assert_eq!(write(pair(lost(), good())), Err(Kind::OutcomeUnknown));
+    assert_eq!(pair(lost(), good()).get::<u32>(&["v1", "x"]), Ok(7));
+    assert_eq!(write(server(vec![(503, no_active)]).0), Err(Kind::Unreachable));
+}
+
+#[test]
 fn a_busy_control_plane_is_asked_again() {
     let (api, server) = server(vec![(503, error("busy")), (201, json!("made"))]);
     let answer: Answer<String> = api.post(&["v1"], &json!({})).unwrap();
