@@ -107,6 +107,15 @@ impl Client {
     }
 }
 
+/// Which brokers can take a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// The others respond with a redirect.
+    Leader,
+    /// The others forward it to the leader.
+    AnyBroker,
+}
+
 /// What a client's parts share.
 pub(crate) struct Shared {
     pub(crate) identity: Arc<Identity>,
@@ -245,11 +254,12 @@ impl Shared {
     /// the entry broker when the owner is not named, is avoided, or does not answer.
     ///
     /// # Errors
-    /// As [`Shared::entry`], and [`Error::NoStream`].
+    /// As [`Shared::entry`], and [`Error::NoStream`]. With [`Via::Leader`], a refusal while the owner is being dialled.
     pub(crate) async fn link_to(
         self: &Arc<Self>,
         owner: Option<&ShardOwner>,
         what: Use,
+        via: Via,
     ) -> Result<(Arc<Link>, Seat), Error> {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
@@ -260,17 +270,24 @@ impl Shared {
             return broker.link_on(core, what).await;
         };
         if let Some(broker) = self.broker_at(&address).await {
-            let wait = if self.monitor.is_running() { LEADER_DIAL_WAIT } else { Duration::MAX };
-            let Ok(connected) = tokio::time::timeout(wait, broker.link_on(core, what)).await else {
-                self.keep_dialling(broker, core, what);
-                return Err(Error::Refused(unreachable_leader(&address)));
+            let wait = match via {
+                _ if !self.monitor.is_running() => Duration::MAX,
+                // An earlier request has waited for it in vain.
+                Via::AnyBroker if broker.dialling.load(Ordering::Acquire) => Duration::ZERO,
+                _ => LEADER_DIAL_WAIT,
             };
-            match connected {
-                Ok(seated) => return Ok(seated),
-                Err(error @ (Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. })) => {
+            match tokio::time::timeout(wait, broker.link_on(core, what)).await {
+                Ok(Ok(seated)) => return Ok(seated),
+                Ok(Err(error @ (Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. }))) => {
                     return Err(error);
                 }
-                Err(_) => self.avoid(&broker),
+                Ok(Err(_)) => self.avoid(&broker),
+                Err(_) => {
+                    self.keep_dialling(broker, core, what);
+                    if via == Via::Leader {
+                        return Err(Error::Refused(unreachable_leader(&address)));
+                    }
+                }
             }
         }
         let (broker, _) = self.entry_broker().await?;
@@ -416,11 +433,11 @@ async fn keep_identity_fresh(shared: Weak<Shared>) {
         let Some(client) = shared.upgrade().filter(|client| !client.closed.load(Ordering::Acquire)) else {
             return;
         };
-        let due = client.identity.tokens.time_to_renewal().await;
+        let due = client.identity.tokens.time_to_renewal();
         drop(client);
         tokio::time::sleep(due.unwrap_or(RENEWAL_PAUSE_UNKNOWN).max(RENEWAL_PAUSE)).await;
         let Some(client) = shared.upgrade() else { return };
-        let Some(still_due) = client.identity.tokens.time_to_renewal().await else { continue };
+        let Some(still_due) = client.identity.tokens.time_to_renewal() else { continue };
         if !still_due.is_zero() {
             continue;
         }

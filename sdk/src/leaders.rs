@@ -11,7 +11,7 @@ use felix_wire::error_code::{ErrorCode, RetryClass};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::Shared;
+use crate::client::{Shared, Via};
 use crate::connection::{Link, Seat, Use, refusal};
 use crate::error::{Error, Refusal};
 use crate::limits::{
@@ -143,9 +143,10 @@ impl Leaders {
         &self,
         owner: Option<&ShardOwner>,
         what: Use,
+        via: Via,
     ) -> Result<(Arc<Link>, Seat), Error> {
         let Some(owner) = owner.filter(|_| self.is_followed()) else {
-            return self.shared.link_to(owner, what).await;
+            return self.shared.link_to(owner, what, via).await;
         };
         // Only a broker can explain a storage failure.
         if let Some(reason) = owner.unavailable.clone().filter(|reason| reason != "storage") {
@@ -153,14 +154,14 @@ impl Leaders {
             let unavailable = refusal(code, RetryClass::Retry, "the shard is not available", None);
             return Err(Error::Refused(Refusal { reason: Some(reason), ..unavailable }));
         }
-        let (link, seat) = self.shared.link_to(Some(owner), what).await?;
+        let (link, seat) = self.shared.link_to(Some(owner), what, via).await?;
         if owner.core.is_some() || link.granted().cores <= Some(1) {
             return Ok((link, seat));
         }
         drop(seat);
         Box::pin(self.learn_cores(owner, &link)).await;
         let known = self.owner(owner.shard, None).filter(|known| known.node_id == owner.node_id);
-        self.shared.link_to(known.as_ref().or(Some(owner)), what).await
+        self.shared.link_to(known.as_ref().or(Some(owner)), what, via).await
     }
 
     /// The error for a redirect to the leader that is already known, and that the request therefore did not reach.
@@ -169,6 +170,12 @@ impl Leaders {
             .owner(redirect.shard, None)
             .filter(|known| self.is_followed() && known.addr == redirect.addr)?;
         Some(unreachable_leader(&known.dialable()?))
+    }
+
+    /// The error for redirects that went in a circle and ended at `redirect`.
+    pub(crate) fn redirect_failed(&self, redirect: &ShardOwner) -> Error {
+        self.unreachable(redirect)
+            .map_or_else(|| Error::lost("the shard's owner could not be found"), Error::Refused)
     }
 
     /// Completes once the shard has a later leader than `owner`, which may be the same broker again.
@@ -181,7 +188,7 @@ impl Leaders {
         let Some(owner) = owner else { return std::future::pending().await };
         let moved = |view: &View| view.owner(owner.shard).is_some_and(|now| has_changed_core(owner, now));
         drop(self.view.subscribe().wait_for(moved).await);
-        drop(Box::pin(self.link_to(self.owner(owner.shard, None).as_ref(), Use::Lane)).await);
+        drop(Box::pin(self.link_to(self.owner(owner.shard, None).as_ref(), Use::Lane, Via::Leader)).await);
     }
 
     /// Whether the shard is known to be on another core of `owner` now.

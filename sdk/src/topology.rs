@@ -322,8 +322,9 @@ pub(crate) fn unreachable_leader(address: &HostPort) -> Refusal {
         code: Some(ErrorCode::ShardUnavailable),
         retry: RetryClass::Retry,
         message: format!(
-            "cannot reach the shard's leader at {address}; a majority of its replicas or the control plane may be down, \
-             see `felix cluster health`"
+            "cannot reach the shard's leader at {address} from this client. Check the network path (UDP) to that address, \
+             and `felix cluster health` in case the broker is down. Other brokers forward only cache requests and \
+             publishes that are not idempotent"
         ),
         reason: Some("owner_unavailable".to_owned()),
         retry_after: None,

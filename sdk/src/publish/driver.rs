@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
+use crate::client::Via;
 use crate::connection::{AuthedStream, Granted, Link, Use};
 use crate::error::Error;
 use crate::limits::{
@@ -183,7 +184,8 @@ impl Driver {
     }
 
     async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(AuthedStream, Arc<Link>), Error> {
-        let (link, seat) = self.core.leaders.link_to(owner, Use::Lane).await?;
+        let via = if self.lane.is_idempotent() { Via::Leader } else { Via::AnyBroker };
+        let (link, seat) = self.core.leaders.link_to(owner, Use::Lane, via).await?;
         let opened = async {
             let stream = AuthedStream { _seat: Some(seat), ..link.open().await? };
             let granted = &stream.granted;

@@ -15,7 +15,7 @@ use felix_wire::routing::shard_for;
 use tokio::time::Instant;
 
 use crate::backoff::jitter_seed;
-use crate::client::Shared;
+use crate::client::{Shared, Via};
 use crate::connection::Use;
 use crate::debug::debug_fields;
 use crate::error::Error;
@@ -186,7 +186,8 @@ impl Place {
         read: Read<T>,
     ) -> Result<Said<T>, Failed> {
         let (leaders, owner) = (&self.leaders, owner.as_ref());
-        let connected = leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests)).await;
+        let via = if leaders.kind == ShardKind::Cache { Via::AnyBroker } else { Via::Leader };
+        let connected = leaders.unless_deposed(owner, leaders.link_to(owner, Use::Requests, via)).await;
         let (link, _) = connected.map_err(Failed::unsent)?;
         leaders.check_cores(owner, &link);
         link.granted().require(ask.needs, ask.what).map_err(Failed::unsent)?;

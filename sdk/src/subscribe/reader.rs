@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::{Backoff, jitter_seed};
-use crate::client::Shared;
+use crate::client::{Shared, Via};
 use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
 use crate::leaders::Leaders;
@@ -218,7 +218,7 @@ impl Reader {
                     }
                 },
                 // Three hops are over: whoever leads now will say so later.
-                Ok(Reply::Elsewhere(_)) => Error::lost("the shard's owner could not be found"),
+                Ok(Reply::Elsewhere(owner)) => self.leaders.redirect_failed(&owner),
                 Err(error) => error,
             };
             if !patience.covers(&error, started.elapsed()) {
@@ -238,7 +238,7 @@ impl Reader {
         for _hop in 0..=REDIRECT_HOPS_MAX {
             let leader = self.leaders.owner(self.shard, owner);
             let attempt = async {
-                let (link, seat) = self.leaders.link_to(leader.as_ref(), Use::Events).await?;
+                let (link, seat) = self.leaders.link_to(leader.as_ref(), Use::Events, Via::Leader).await?;
                 self.subscribe((&link, seat), leader.clone(), start)
                     .await
                     .inspect_err(|e| self.shared.note(e, &link))
@@ -374,7 +374,7 @@ impl Reader {
                 self.cursor.resume_from(moved.resume_from);
                 // Brokers also end the streams of an expired token with this message.
                 if moved.node_id.is_none()
-                    && let Some(error) = self.shared.identity.tokens.expired().await
+                    && let Some(error) = self.shared.identity.tokens.expired()
                 {
                     return Err(End::Lost(error));
                 }

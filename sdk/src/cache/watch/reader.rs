@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::cursor::{Cursor, Missed, Take, Wanted};
 use super::{Change, Parcel, WatchError, WatchItem, WatchNotice, Watched};
 use crate::backoff::{Backoff, jitter_seed};
+use crate::client::Via;
 use crate::connection::{FrameRecv, Link, Seat, Use, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error};
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
@@ -167,7 +168,7 @@ impl Reader {
                     Missed::Fail => return Err(self.cursor_error(&error)),
                     Missed::Again => continue,
                 },
-                Ok(Reply::Elsewhere(_)) => Error::lost("the shard's owner could not be found"),
+                Ok(Reply::Elsewhere(owner)) => self.place.leaders.redirect_failed(&owner),
                 Err(error) => error,
             };
             if !patience.covers(&error, started.elapsed()) {
@@ -188,7 +189,8 @@ impl Reader {
         for _hop in 0..=REDIRECT_HOPS_MAX {
             let leader = self.place.leaders.owner(self.shard, owner);
             let attempt = async {
-                let (link, seat) = self.place.leaders.link_to(leader.as_ref(), Use::Events).await?;
+                let (link, seat) =
+                    self.place.leaders.link_to(leader.as_ref(), Use::Events, Via::Leader).await?;
                 self.register((&link, seat), leader.clone(), wanted)
                     .await
                     .inspect_err(|e| shared.note(e, &link))
@@ -316,7 +318,7 @@ impl Reader {
                 }
                 // Brokers also end the streams of an expired token with this message.
                 if moved.node_id.is_none()
-                    && let Some(error) = self.place.shared().identity.tokens.expired().await
+                    && let Some(error) = self.place.shared().identity.tokens.expired()
                 {
                     return Err(End::Lost(error));
                 }
