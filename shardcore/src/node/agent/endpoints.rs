@@ -11,6 +11,8 @@ use super::api::{ApiError, describe, unreachable};
 
 /// With several instances: how long to wait for a connection or a response before checking that the instance is alive.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// An active instance that has lost its majority takes two seconds to report that.
+const READY_WAIT: Duration = Duration::from_secs(3);
 const CONNECT: Duration = Duration::from_secs(5);
 
 /// The addresses of the control plane and a client for them.
@@ -61,11 +63,30 @@ impl Route {
     async fn silence(&self) {
         loop {
             tokio::time::sleep(PATIENCE).await;
-            if self.http.get(format!("{}/v1/system/live", self.url())).timeout(PATIENCE).send().await.is_err()
-            {
+            if self.probe(self.url(), "live", PATIENCE).await.is_none() {
                 return;
             }
         }
+    }
+
+    /// Returns once the instance cannot serve requests while another one can. It would hold them until their deadline.
+    async fn isolation(&self) {
+        loop {
+            tokio::time::sleep(PATIENCE).await;
+            if self.probe(self.url(), "ready", READY_WAIT).await != Some(StatusCode::SERVICE_UNAVAILABLE) {
+                continue;
+            }
+            for other in self.urls.iter().filter(|url| **url != self.urls[self.at]) {
+                if self.probe(other.trim_end_matches('/'), "ready", PATIENCE).await == Some(StatusCode::OK) {
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn probe(&self, url: &str, name: &str, timeout: Duration) -> Option<StatusCode> {
+        let response = self.http.get(format!("{url}/v1/system/{name}")).timeout(timeout).send().await;
+        response.ok().map(|response| response.status())
     }
 }
 
@@ -105,6 +126,7 @@ impl Endpoints {
                 sent = build(&route.http, url).send() => Some(sent),
                 _ = routes.wait_for(|current| current.url() != url), if long_poll => None,
                 () = route.silence(), if several && !long_poll => None,
+                () = route.isolation(), if several && !long_poll => None,
             };
             match &outcome {
                 Some(Ok(response)) if response.status() != StatusCode::SERVICE_UNAVAILABLE => {}
@@ -126,5 +148,37 @@ impl Endpoints {
             route.at = (route.at + usize::from(is_current)) % route.urls.len();
             is_current
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::routing::{get, post};
+
+    use super::*;
+
+    /// An instance that is alive. Unless it is `ready`, it holds every call.
+    async fn instance(ready: bool) -> String {
+        let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let call = move || async move { if ready { status } else { std::future::pending().await } };
+        let routes = Router::new()
+            .route("/v1/system/live", get(async || ()))
+            .route("/v1/system/ready", get(move || async move { status }))
+            .route("/call", post(call));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        url
+    }
+
+    #[tokio::test]
+    async fn a_call_leaves_an_instance_without_a_majority() {
+        let urls = vec![instance(false).await, instance(true).await];
+        let endpoints = Endpoints::new(Route::new(urls.clone(), None, None).unwrap());
+        let call =
+            |http: &Client, url: &str| http.post(format!("{url}/call")).timeout(Duration::from_secs(20));
+        assert_eq!(endpoints.send(false, call).await.unwrap().status(), StatusCode::OK);
+        assert_eq!(endpoints.url(), urls[1]);
     }
 }
