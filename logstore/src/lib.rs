@@ -10,6 +10,7 @@ pub mod commit;
 pub mod driver;
 pub mod engine;
 mod field;
+pub mod holes;
 pub mod id;
 pub mod inspect;
 pub mod limits;

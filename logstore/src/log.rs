@@ -21,6 +21,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
 use crate::commit::{Mark, MarkKind, ReplicaState};
+use crate::holes::Holes;
 use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, CEILING_STEP, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use crate::record::Batch;
@@ -104,6 +105,7 @@ pub struct Log {
     ceiling: Offset,
     sealed: VecDeque<Sealed>,
     open: VecDeque<OpenSegment>,
+    holes: Holes,
     pub(crate) sidecars: Sidecars,
     next_seq: SegmentSeq,
     pending: VecDeque<pieces::Pending>,
@@ -137,6 +139,7 @@ pub struct LogState {
     pub policy: Fsync,
     /// In order, without gaps.
     pub segments: Vec<SealedState>,
+    pub holes: Holes,
     pub sidecars: Sidecars,
     /// Higher than the number of any segment there ever was.
     pub next_seq: SegmentSeq,
@@ -158,6 +161,7 @@ impl LogState {
             ceiling: zero,
             policy: Fsync::OnCommit,
             segments: Vec::new(),
+            holes: Holes::default(),
             sidecars: Sidecars::new(),
             next_seq: SegmentSeq(1),
             replica: None,
@@ -190,6 +194,7 @@ impl Log {
                 ceiling: Offset(0),
                 policy,
                 segments: Vec::new(),
+                holes: Holes::default(),
                 sidecars: Sidecars::new(),
                 next_seq: SegmentSeq(1),
                 replica: None,
@@ -227,6 +232,7 @@ impl Log {
             ceiling: state.ceiling.max(state.next),
             sealed,
             open: VecDeque::new(),
+            holes: state.holes,
             sidecars: state.sidecars,
             next_seq: state.next_seq,
             pending: VecDeque::new(),
@@ -269,6 +275,22 @@ impl Log {
     #[must_use]
     pub fn start(&self) -> Offset {
         self.start
+    }
+
+    /// The offsets that are known to have no record, from recovery, appends and reads.
+    #[must_use]
+    pub fn holes(&self) -> &Holes {
+        &self.holes
+    }
+
+    /// Learns the holes among batches that were read from its segments.
+    pub(crate) fn note_holes(&mut self, batches: &[Batch]) {
+        for head in batches.iter().map(Batch::head) {
+            // The log may have been cut while the read was in flight.
+            if head.lineage == self.lineage || head.end() <= self.lineage_base {
+                self.holes.note(head);
+            }
+        }
     }
 
     /// End of what earlier processes wrote; 0 in a log of this one. It stays when the log moves to another core.
@@ -381,7 +403,11 @@ impl Log {
 
     /// The start offset is durable: nothing below it is read again.
     pub fn start_moved(&mut self, start: Offset) {
-        self.start = self.start.max(start);
+        if start > self.start {
+            // The holes among the removed offsets stay until the next move, so that the removed records can be counted.
+            self.holes.keep(self.start..self.claimed);
+            self.start = start;
+        }
     }
 
     /// Everything appended is settled, and no head is being written.

@@ -9,6 +9,7 @@
 mod doubt;
 pub(crate) mod evidence;
 pub(crate) mod finish;
+mod holes;
 mod look;
 mod merge;
 pub(crate) mod picture;

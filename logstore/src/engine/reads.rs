@@ -181,6 +181,9 @@ impl Engine {
                 }
             }
         }
+        if let Some(shard) = self.logs.get_mut(&log) {
+            shard.log.note_holes(&batches);
+        }
         let event = match error {
             Some(error) if batches.is_empty() => {
                 let error = match error {

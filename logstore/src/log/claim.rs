@@ -148,6 +148,7 @@ impl Log {
             // Claimed before the log stopped: it will never settle.
             return batch;
         }
+        self.holes.note(&head);
         self.queue(&claim, Waiting::Whole(batch.clone()), blocks, newest_ms, event_ms);
         batch
     }

@@ -139,6 +139,7 @@ impl Log {
         assert_eq!(last, seq, "the segment of a cut stays until it is made");
         let Mark { start, replica, .. } = self.mark_of_cut(point);
         self.start = start;
+        self.holes.keep(start..point.at);
         self.replication = replica.map(|state| Replication::new(state, point.at));
         self.runs_mut().retain(|run| run.segment <= seq);
         self.cut_runs(point.at);

@@ -68,15 +68,10 @@ impl Log {
         self.file_plan(from, until, at).map_or(ReadPlan::AtEnd, ReadPlan::File)
     }
 
-    /// The settled end, not counting the offsets that recoveries skipped after the last record. Those are in segments of
-    /// their own, which have no record time.
+    /// One past the last settled record, or the start if there is none.
     #[must_use]
     pub fn records_end(&self) -> Offset {
-        if self.open.iter().any(|open| open.newest_ms > 0) {
-            return self.settled.end;
-        }
-        let last = self.sealed.iter().rfind(|sealed| sealed.end.newest_ms > 0);
-        last.map_or(self.start, |sealed| sealed.end.offset.max(self.start))
+        self.holes.records_end(self.settled.end).max(self.start)
     }
 
     fn memory_plan(&self, first_run: usize, from: Offset, until: Offset, bytes_max: usize) -> Vec<Batch> {

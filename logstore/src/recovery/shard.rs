@@ -20,6 +20,7 @@ use super::picture::{Link, Picture, Scanned};
 use super::replay::{Move, write_pieces};
 use super::{Refusal, Refused};
 use crate::commit::ReplicaState;
+use crate::holes::Holes;
 use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 use crate::limits::{BLOCK, EVIDENCE_SEARCH_BYTES};
 use crate::log::{LogState, SealedState};
@@ -79,6 +80,7 @@ pub(super) async fn recover(setting: &Setting, key: ShardKey, known: &Known) -> 
     }
     let (chain, torn) = shard.judge(chain).await?;
     let mut found = shard.found(&chain, torn);
+    found.state.holes = super::holes::collect(setting, &chain).await;
     super::sidecars::collect(setting, &entries, &mut found).await;
     Ok(found)
 }
@@ -290,6 +292,7 @@ impl Shard<'_> {
             ceiling: if policy == Fsync::OnCommit { Offset(0) } else { next },
             policy,
             segments,
+            holes: Holes::default(),
             sidecars: Sidecars::new(),
             next_seq: SegmentSeq(last.unwrap_or(0) + 1),
             replica,

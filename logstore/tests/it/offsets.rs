@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::*;
 use felix_logstore::id::Fsync;
-use felix_logstore::log::Log;
+use felix_logstore::log::{Log, LogConfig};
 use felix_runtime::file::DiskError;
 use felix_runtime::sim::{Fault, OpKind, SimRng};
 use felix_wire::id::Offset;
@@ -28,6 +28,32 @@ fn a_skip_longer_than_one_batch_can_hold_is_kept() {
         let records = world.read_log(world.engine.find(key(1, 1)).expect("recovered")).expect("readable");
         let records: Vec<_> = records.into_iter().filter(|(_, payload)| payload.is_some()).collect();
         assert_eq!(records, [(next, Some(b"after".to_vec()))]);
+    }
+}
+
+#[test]
+fn skipped_offsets_are_known_after_a_restart_without_reading_the_log() {
+    // The segment after the skip is small, or so large that its size does not give the skip away.
+    for (next, payload_bytes) in [(1 << 32, 10), (100_000, 2 << 20)] {
+        let mut world = World::empty(1);
+        let log = world.create(key(1, 1), Fsync::Periodic);
+        world.publish(log, &[b"before".to_vec()]);
+        let mut disk = world.close();
+        let mut recovered = recover(&mut disk, 1);
+        let mut state = recovered.logs.remove(0);
+        state.next = Offset(next);
+        let mut world = World::over(disk, recovered, 1, |_| {});
+        let config = LogConfig {
+            segment_bytes_first: 4 << 20,
+            segment_bytes_max: 4 << 20,
+            ..log_config(Fsync::Periodic)
+        };
+        let log = world.engine.adopt(Log::from_state(state, config)).expect("room for the log");
+        world.publish(log, &[vec![1; payload_bytes]]);
+        let all = Offset(0)..Offset(next + 1);
+        assert_eq!(world.engine.log(log).expect("open").holes().count_records(all.clone()), 2);
+        let holes = recover(&mut world.close(), 1).logs.remove(0).holes;
+        assert_eq!((holes.count_records(all), holes.records_end(Offset(next))), (2, Offset(1)));
     }
 }
 
