@@ -516,13 +516,12 @@ impl Store {
 
     /// Applies retention to the served logs. `limit` gives the offset that it must not pass, or `None` to skip a log.
     pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, limit: impl Fn(&Log) -> Option<Offset>) {
-        for at in self.serving.keys() {
-            let offloaded = self.offloaded_end(*at);
-            let Some(engine) = self.engines.get_mut(usize::from(at.volume)) else { continue };
-            let Some(end) = engine.log(at.log).and_then(&limit) else {
-                continue;
-            };
-            engine.retain_on(timeline, at.log, now_ms, end.min(offloaded));
+        let start_of = |at: &LogAt| {
+            let end = self.log(*at).filter(|log| !log.is_replicated()).and_then(&limit)?;
+            Some((*at, self.retention_start(*at, timeline, now_ms, end)?))
+        };
+        for (at, start) in self.serving.keys().filter_map(start_of).collect::<Vec<_>>() {
+            self.move_start(at, start);
         }
     }
 
@@ -534,12 +533,11 @@ impl Store {
         now_ms: u64,
         limit: Offset,
     ) -> Option<Offset> {
-        self.engines.get(usize::from(at.volume))?.retention_start(
-            timeline,
-            at.log,
-            now_ms,
-            limit.min(self.offloaded_end(at)),
-        )
+        let (engine, log) = (self.engines.get(usize::from(at.volume))?, self.log(at)?);
+        let start = engine.retention_start(timeline, at.log, now_ms, limit.min(self.offloaded_end(at)))?;
+        // Readers of a tiered log see the start of its manifest instead.
+        let start = if self.history(at).is_some() { start } else { log.holes().records_end(start) };
+        (start > log.start()).then_some(start)
     }
 
     /// The next replicated log that has batches for [`replica_disk::ReplicaDisk::take_appended`].

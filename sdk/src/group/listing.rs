@@ -131,7 +131,7 @@ fn groups(answer: &Message<'_>) -> Option<(Option<RequestId>, RowPage)> {
     let row = |group: &GroupView<'_>| {
         let &GroupView { committed, in_flight, owed, dead_letters, .. } = group;
         // A group without a position has finished nothing.
-        let lag = tail.get().saturating_sub(committed.unwrap_or(page.start).get());
+        let lag = group.lag.unwrap_or(tail.get().saturating_sub(committed.unwrap_or(page.start).get()));
         let info = GroupInfo { shard: 0, committed, tail, in_flight, owed, dead_letters };
         Row { name: group.group.to_string(), lag, info }
     };

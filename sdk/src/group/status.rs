@@ -14,7 +14,7 @@ use super::Group;
 use crate::error::Error;
 use crate::request::{Ask, Repeat, RequestError};
 
-/// What a group has lost on one shard.
+/// A group's lag and losses on one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
@@ -22,6 +22,8 @@ pub struct GroupStatus {
     pub shard: u32,
     /// The oldest available offset. A group without a position starts here.
     pub start: Offset,
+    /// Records from the group's position to the tail. Unused offsets do not count. `None` from older brokers.
+    pub lag: Option<u64>,
     /// Records that retention or a trim removed before the group finished them, since the group was created.
     pub lost_records: u64,
     /// Dead letters that retention or a trim removed, since the group was created.
@@ -61,6 +63,7 @@ impl Group {
         Ok(GroupStatus {
             shard,
             start: status.start,
+            lag: status.lag,
             lost_records: status.lost_records,
             lost_dead_letters: status.lost_dead_letters,
             rewound_to: status.rewound_to,

@@ -20,6 +20,9 @@ pub struct ShardStats {
     pub start: Offset,
     /// One past the last record. Some offsets below it may be unused; [`Log::count`] gives the number of records.
     pub tail: Offset,
+    /// The available records, counted without reading the log. It can be too high after a repair, for history that an
+    /// older version offloaded, and with older brokers; [`Log::count`] is exact.
+    pub records: u64,
     /// Bytes stored, including headers and any removed records that share a segment with available ones.
     pub bytes: u64,
     /// The size of the leader's segment files, including preallocated space. `None` for an in-memory stream.
@@ -37,9 +40,15 @@ impl Log {
     /// # Errors
     /// See [`RequestError`]. Older brokers cause [`Error::NotServed`](crate::Error::NotServed).
     pub async fn stats(&self, shard: u32) -> Result<ShardStats, RequestError> {
-        let ShardStatsInfo { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, .. } =
-            self.request_stats(shard, Offset(0)..Offset(0), None).await?;
-        Ok(ShardStats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes })
+        self.stats_from(shard, Offset(0)).await
+    }
+
+    /// Like [`Log::stats`], but counts only the records at or after `from`.
+    pub(crate) async fn stats_from(&self, shard: u32, from: Offset) -> Result<ShardStats, RequestError> {
+        let info = self.request_stats(shard, from..Offset(0), None).await?;
+        let ShardStatsInfo { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, .. } = info;
+        let records = info.remaining_records.unwrap_or(tail.0.saturating_sub(from.max(start).0));
+        Ok(ShardStats { start, tail, records, bytes, disk_bytes, remote_bytes, upload_lag_bytes })
     }
 
     /// Counts the available records in a range of offsets. The broker reads that part of its log, but sends no records.
@@ -86,8 +95,9 @@ impl Log {
         Ok(self.offset_for_time(shard, at).await?.unwrap_or(stats.tail))
     }
 
-    /// Permanently removes a shard's records below `before`, and returns its new start. Offsets do not change. On a durable
-    /// stream it returns once a majority of the replicas has synced the new start. Needs permission to manage the stream.
+    /// Permanently removes a shard's records below `before`, and returns its new start: one past the last removed record,
+    /// which is lower than `before` if unused offsets follow. Offsets do not change. On a durable stream it returns once a
+    /// majority of the replicas has synced the new start. Needs permission to manage the stream.
     ///
     /// # Errors
     /// As [`Log::stats`]. The code is `invalid_request` if `before` is past the end. Repeating a trim is safe.

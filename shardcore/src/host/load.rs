@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use felix_logstore::engine::Histogram;
 use felix_wire::control::{CoreLoad, GroupSample, LOAD_GROUPS_MAX, ShardRef, ShardSample, Traffic};
+use felix_wire::id::Offset;
 
 use super::faults::Faults;
 use super::{Host, Hosts, Machine};
@@ -97,7 +98,7 @@ impl Host {
     fn describe(&self, mut sample: ShardSample, store: Option<&Store>) -> ShardSample {
         let memory_bytes = match &self.machine {
             Machine::Stream { records, groups } => {
-                sample.items = records.records_end().0.saturating_sub(records.start(store).0);
+                sample.items = records.count_from(Offset(0), store);
                 sample.groups =
                     groups.iter().flat_map(|groups| group_samples(groups.list(LOAD_GROUPS_MAX))).collect();
                 records.ring_bytes()
@@ -120,10 +121,10 @@ fn new_sample(id: ShardId, route: &StreamRoute, per_second: Traffic, env: &Env) 
     ShardSample { per_second, ..ShardSample::idle(shard, env.core.0) }
 }
 
-fn group_samples(GroupPage { groups, start, tail, .. }: GroupPage) -> impl Iterator<Item = GroupSample> {
-    groups.into_iter().map(move |(name, info)| GroupSample {
+fn group_samples(GroupPage { groups, .. }: GroupPage) -> impl Iterator<Item = GroupSample> {
+    groups.into_iter().map(|(name, info)| GroupSample {
         group: name.into(),
-        lag: tail.0.saturating_sub(info.committed.unwrap_or(start).max(start).0),
+        lag: info.lag,
         in_flight: info.in_flight,
         dead_letters: info.dead_letters,
     })

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use felix_logstore::engine::Snapshot;
+use felix_logstore::holes::Holes;
 use felix_logstore::names;
 use felix_logstore::record::Batch;
 use felix_replica::Replica;
@@ -94,6 +95,7 @@ pub enum FromTier {
         session: u64,
         shard: ShardId,
         summary: Option<Summary>,
+        holes: Holes,
     },
     Page {
         token: usize,
@@ -293,8 +295,8 @@ impl Hosts {
     /// Takes a message from the tier thread.
     pub fn handle_tier(&mut self, message: FromTier, env: &Env) {
         match message {
-            FromTier::Summary { session, shard, summary } => {
-                if let Some(at) = self.take_summary(shard, session, summary) {
+            FromTier::Summary { session, shard, summary, holes } => {
+                if let Some(at) = self.take_summary(shard, session, summary, holes) {
                     self.log_changed(
                         at,
                         Change::Start(self.store().map_or(Offset(0), |store| store.local_start(at))),
@@ -337,12 +339,18 @@ impl Hosts {
         host.report(route, protocol, &mut self.shared, env);
     }
 
-    fn take_summary(&mut self, id: ShardId, session: u64, summary: Option<Summary>) -> Option<LogAt> {
+    fn take_summary(
+        &mut self,
+        id: ShardId,
+        session: u64,
+        summary: Option<Summary>,
+        holes: Holes,
+    ) -> Option<LogAt> {
         let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
         let at =
             host.stream()?.log().filter(|at| store.history(*at).is_some_and(|own| own.session == session))?;
         host.tiered.as_mut()?.loading = None;
-        store.set_summary(at, summary?);
+        store.set_summary(at, summary?, holes);
         Some(at)
     }
 

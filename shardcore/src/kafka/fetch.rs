@@ -1,7 +1,8 @@
 //! Fetch. Scope: one [`Fetching`] per request.
 //! It first probes every partition for its offsets, then reads those with records, starting with another one each time.
-//! While it has too little, it leaves a long poll at the others.
-//! Invariants: only the first record may exceed the byte limits; an offset is out of range only if a confirmed leader says so.
+//! While it has too little, it leaves a long poll at the others. It does not wait for a slow object store.
+//! Invariants: only the first record, and the first after a read has stalled, may exceed the byte limits; an offset
+//! is out of range only if a confirmed leader says so.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -26,6 +27,8 @@ use crate::shard::request::{Chunk, Fetch, Fetched, Reply, Request, StreamRequest
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long reads may take beyond the wait.
 const READ_WAIT: Duration = Duration::from_secs(10);
+/// How long a read of an object store may hold up the other partitions.
+const REMOTE_WAIT: Duration = Duration::from_millis(50);
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Less room than this is not worth another read.
 const READ_BYTES_MIN: usize = 4 << 10;
@@ -38,11 +41,21 @@ enum State {
     Polling(CallToken),
     /// It has records after `next`.
     Ready,
-    /// With this share of the response's bytes.
-    Reading(usize),
+    Reading(Read),
+    /// Its read is late. The other partitions may use its bytes, and the response may leave without it.
+    Stalled(Read),
     /// It has none.
     Idle,
     Done,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Read {
+    call: CallToken,
+    /// Its share of the response.
+    bytes: usize,
+    /// When a read of an object store stalls, counted from the request's arrival.
+    stalls_after: Option<Duration>,
 }
 
 struct Partition {
@@ -53,7 +66,10 @@ struct Partition {
     next: Offset,
     bytes_max: usize,
     held: Range<Offset>,
+    local_start: Offset,
     records: BatchWriter,
+    /// Its first record may exceed the limits.
+    privileged: bool,
     /// Its requests need a confirmed leader, because one has found the offset out of range.
     confirm: bool,
 }
@@ -64,14 +80,16 @@ struct Fetching {
     partitions: Vec<Partition>,
     /// Where reading starts.
     first: usize,
-    /// The partition that was read first. Its first record may exceed the limits.
-    privileged: Option<usize>,
+    /// The next partition to be read becomes privileged.
+    offers_privilege: bool,
     wait: Duration,
     bytes_min: usize,
     bytes_max: usize,
     /// In the response so far, and promised to reads in flight.
     bytes: usize,
     reserved_bytes: usize,
+    /// Requested by stalled reads.
+    stalled_bytes: usize,
     /// It waits for no further records.
     is_finishing: bool,
 }
@@ -101,7 +119,9 @@ pub(super) fn start(request: FetchRequest, client: &Client, cx: &mut Cx<'_>) -> 
                 next: Offset(wanted.fetch_offset.cast_unsigned()),
                 bytes_max: size(wanted.partition_max_bytes).max(1),
                 held: Offset(0)..Offset(0),
+                local_start: Offset(0),
                 records: BatchWriter::default(),
+                privileged: false,
                 confirm: false,
             };
             partition.ask(partitions.len(), 0, false, cx);
@@ -114,12 +134,13 @@ pub(super) fn start(request: FetchRequest, client: &Client, cx: &mut Cx<'_>) -> 
         first: cx.random() as usize % partitions.len().max(1),
         is_finishing: partitions.iter().any(|partition| partition.place.is_err()),
         partitions,
-        privileged: None,
+        offers_privilege: true,
         wait: millis(request.max_wait_ms).min(WAIT_MAX),
         bytes_min: size(request.min_bytes),
         bytes_max: size(request.max_bytes).max(1),
         bytes: 0,
         reserved_bytes: 0,
+        stalled_bytes: 0,
     })
 }
 
@@ -130,7 +151,7 @@ impl Partition {
     }
 
     /// Adds up to `room` bytes of fetched records. Returns how many records, and whether all of them fitted.
-    fn add(&mut self, fetched: &Fetched, room: usize, privileged: bool) -> (u64, bool) {
+    fn add(&mut self, fetched: &Fetched, room: usize) -> (u64, bool) {
         let (limit, mut count) = (self.records.len() + room, 0);
         self.records.reserve(room.min(fetched.bytes() + FRAMING_BYTES));
         let mut push = |offset: Offset, appended_ms: u64, entry: Entry<'_>| {
@@ -138,7 +159,7 @@ impl Partition {
                 return true;
             }
             let fits = self.records.len() + entry.encoded_len() + FRAMING_BYTES <= limit
-                || privileged && self.records.is_empty();
+                || self.privileged && self.records.is_empty();
             if fits {
                 self.records.push(offset, appended_ms, &entry);
                 count += 1;
@@ -170,19 +191,55 @@ impl Fetching {
                 self.is_finishing |= self.reserved_bytes == 0;
                 return false;
             }
+            let is_remote = partition.next < partition.local_start;
+            let room = if is_remote { room.saturating_sub(self.stalled_bytes) } else { room };
+            if room < READ_BYTES_MIN.min(self.bytes_max) {
+                continue;
+            }
             let connection = cx.current.connection;
             if !cx.shared.buffers.admits(connection) || !cx.shared.calls.budget.admits(connection) {
                 // Responding frees memory.
                 self.is_finishing |= self.bytes > 0;
                 return self.bytes == 0;
             }
-            let bytes = room.min(partition.bytes_max.saturating_sub(partition.records.len()));
-            partition.ask(part, bytes.max(1), false, cx);
-            partition.state = State::Reading(bytes);
+            let bytes = room.min(partition.bytes_max.saturating_sub(partition.records.len())).max(1);
+            let Some(call) = partition.ask(part, bytes, false, cx) else { continue };
+            let stalls_after =
+                is_remote.then(|| cx.core.env.now.saturating_since(cx.current.arrived) + REMOTE_WAIT);
+            partition.state = State::Reading(Read { call, bytes, stalls_after });
+            partition.privileged |= std::mem::take(&mut self.offers_privilege);
             self.reserved_bytes += bytes;
-            self.privileged.get_or_insert(part);
         }
         false
+    }
+
+    /// Stops waiting for the reads that are late, and returns how many have stalled so far.
+    fn check_stalls(&mut self, cx: &mut Cx<'_>) -> usize {
+        for partition in &mut self.partitions {
+            if let State::Reading(read) = partition.state
+                && read.stalls_after.is_some_and(|wait| cx.is_past(wait))
+            {
+                partition.state = State::Stalled(read);
+                self.reserved_bytes -= read.bytes;
+                self.stalled_bytes += read.bytes;
+                self.offers_privilege |= partition.privileged;
+            }
+        }
+        self.partitions.iter().filter(|partition| matches!(partition.state, State::Stalled(_))).count()
+    }
+
+    /// Cancels the long polls, and with `reads` the reads too. Each of them then replies.
+    fn cancel(&mut self, reads: bool, cx: &mut Cx<'_>) {
+        for partition in &mut self.partitions {
+            let call = match partition.state {
+                State::Polling(call) => call,
+                State::Reading(read) | State::Stalled(read) if reads => read.call,
+                _ => continue,
+            };
+            partition.state = State::Idle;
+            let cancel = |place| Action::Send(place, ShardInput::Cancel { token: call.request() });
+            cx.shared.actions.extend(partition.place.map(cancel));
+        }
     }
 
     fn take_records(&mut self, part: usize, fetched: &Fetched, room: usize, cx: &mut Cx<'_>) {
@@ -192,7 +249,7 @@ impl Fetching {
             return partition.state = State::Ready;
         }
         let before = partition.records.len();
-        let (count, complete) = partition.add(fetched, room, self.privileged == Some(part));
+        let (count, complete) = partition.add(fetched, room);
         let bytes = partition.records.len() - before;
         self.bytes += bytes;
         partition.next = fetched.next;
@@ -236,11 +293,20 @@ impl Fetching {
 impl Work for Fetching {
     fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
         let partition = &mut self.partitions[part];
-        let room = if let State::Reading(bytes) = partition.state { Some(bytes) } else { None };
-        self.reserved_bytes -= room.unwrap_or(0);
+        let room = match partition.state {
+            State::Reading(read) => {
+                self.reserved_bytes -= read.bytes;
+                Some(read.bytes)
+            }
+            State::Stalled(read) => {
+                self.stalled_bytes -= read.bytes;
+                Some(read.bytes.min(self.bytes_max.saturating_sub(self.bytes + self.reserved_bytes)))
+            }
+            _ => None,
+        };
         match outcome {
             Outcome::Reply(Reply::Fetched(fetched)) => {
-                partition.held = fetched.held.clone();
+                (partition.held, partition.local_start) = (fetched.held.clone(), fetched.local_start);
                 match room {
                     Some(room) => self.take_records(part, &fetched, room, cx),
                     None if partition.next < partition.held.end => partition.state = State::Ready,
@@ -267,9 +333,12 @@ impl Work for Fetching {
             return None;
         }
         self.is_finishing |= self.bytes >= self.bytes_min || cx.is_late(self.wait);
+        self.check_stalls(cx);
         let waits_for_memory = self.read(cx);
+        // This also sets the timer for the reads that have just begun.
+        let stalled = self.check_stalls(cx);
         if self.is_finishing {
-            self.abandon(cx);
+            self.cancel(false, cx);
         } else if self.reserved_bytes == 0 {
             for (part, partition) in
                 self.partitions.iter_mut().enumerate().filter(|(_, p)| p.state == State::Idle)
@@ -277,17 +346,12 @@ impl Work for Fetching {
                 partition.state = partition.ask(part, 0, true, cx).map_or(State::Done, State::Polling);
             }
         }
-        (cx.current.open_calls == 0 && !waits_for_memory).then(|| self.finish())
+        let ignored = if self.is_finishing { stalled } else { 0 };
+        (cx.current.open_calls == ignored && !waits_for_memory).then(|| self.finish())
     }
 
-    /// Cancels the long polls, each of which then replies.
     fn abandon(&mut self, cx: &mut Cx<'_>) {
-        for partition in &mut self.partitions {
-            if let (State::Polling(call), Ok(place)) = (partition.state, partition.place) {
-                partition.state = State::Idle;
-                cx.shared.actions.push(Action::Send(place, ShardInput::Cancel { token: call.request() }));
-            }
-        }
+        self.cancel(true, cx);
     }
 
     fn held_bytes(&self) -> usize {

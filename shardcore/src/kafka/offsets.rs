@@ -1,6 +1,6 @@
 //! ListOffsets. Scope: one [`Listing`] per request.
-//! Invariants: the earliest offset is that of the first record, and the latest is one past the last record, so offsets without
-//! records at either end never look like lag.
+//! Invariants: the earliest offset is the lowest that a fetch accepts, because clients reset a position below it. The latest is
+//! one past the last record, so a consumer that has read everything shows no lag.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use felix_wire::kafka::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use super::login::{Client, partition};
 use super::request::{Step, Work};
 use super::{Cx, Outcome, errors};
-use crate::route::Place;
 use crate::shard::request::{Reply, Request, StreamRequest};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +25,6 @@ const NEWEST_TIMESTAMP: i64 = -3;
 struct Part {
     topic: usize,
     partition: usize,
-    place: Place,
     timestamp: i64,
 }
 
@@ -54,7 +52,7 @@ pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_
                         at_ms => StreamRequest::EventTimeOf { at_ms: at_ms.cast_unsigned() },
                     };
                     cx.ask(parts.len(), &place, Request::Stream(Box::new(request)));
-                    parts.push(Part { topic: t, partition: p, place, timestamp });
+                    parts.push(Part { topic: t, partition: p, timestamp });
                     ResponseError::RequestTimedOut
                 }
             };
@@ -70,24 +68,20 @@ pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_
 }
 
 impl Work for Listing {
-    fn take(&mut self, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
-        let Part { topic, partition, place, timestamp } = self.parts[part];
+    fn take(&mut self, part: usize, outcome: Outcome, _: &mut Cx<'_>) {
+        let Part { topic, partition, timestamp } = self.parts[part];
         let response = &mut self.response.topics[topic].partitions[partition];
         response.error_code = 0;
         match outcome {
-            Outcome::Reply(Reply::Ends { start, end }) if timestamp == EARLIEST && start < end => {
-                response.offset = start.0.cast_signed();
-                cx.ask(part, &place, Request::Stream(Box::new(StreamRequest::EventTimeOf { at_ms: 0 })));
+            Outcome::Reply(Reply::Ends { start, .. }) if timestamp == EARLIEST => {
+                response.offset = start.0.cast_signed()
             }
             Outcome::Reply(Reply::Ends { start, end }) => response.offset = start.max(end).0.cast_signed(),
             Outcome::Reply(Reply::EventTime(Some((offset, at_ms)))) => {
                 response.offset = offset.0.cast_signed();
-                response.timestamp =
-                    if timestamp == EARLIEST { -1 } else { at_ms.try_into().unwrap_or(i64::MAX) };
+                response.timestamp = at_ms.try_into().unwrap_or(i64::MAX);
             }
             Outcome::Reply(Reply::EventTime(None)) => {}
-            // The start of the log is still a valid offset.
-            _ if response.offset >= 0 => {}
             failure => response.error_code = errors::of_read(&failure).code(),
         }
     }

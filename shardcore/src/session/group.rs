@@ -334,6 +334,7 @@ pub(super) fn group_answer(reply: &Reply, request_id: RequestId) -> Option<Messa
             let groups = page.groups.iter().map(|(name, info)| GroupView {
                 group: name.to_string().into(),
                 committed: info.committed,
+                lag: Some(info.lag),
                 in_flight: info.in_flight,
                 owed: info.owed,
                 dead_letters: info.dead_letters,

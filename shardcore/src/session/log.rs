@@ -292,7 +292,7 @@ fn write_page(
 }
 
 fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
-    let Stats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, records, next: next_offset } =
+    let Stats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes, remaining, records, next } =
         stats;
     Message::ShardStatsInfo(ShardStatsInfo {
         start,
@@ -301,8 +301,9 @@ fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
         disk_bytes,
         remote_bytes,
         upload_lag_bytes,
+        remaining_records: Some(remaining),
         records,
-        next_offset,
+        next_offset: next,
         request_id,
     })
 }

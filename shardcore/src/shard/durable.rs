@@ -83,7 +83,7 @@ impl Shard {
     pub fn adopt(&mut self, projection: Projection) {
         if let (Projection::Producers { producers, records_end }, Some(gap)) = (projection, &mut self.gap) {
             self.numbers.adopt(producers);
-            gap.records_end = records_end;
+            gap.records_end = gap.records_end.min(records_end);
         }
     }
 

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_logstore::holes::Holes;
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::id::{CoreId, LeaseId, Offset};
@@ -47,12 +48,13 @@ struct OpenPoll {
 }
 
 /// Where the records of a shard are, and which there are.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct RecordsAt {
     pub at: LogAt,
     pub start: Offset,
     /// One past the last that can be read.
     pub end: Offset,
+    pub holes: Holes,
 }
 
 /// See the module.
@@ -77,6 +79,7 @@ impl GroupShard {
     /// The groups stored in `log`. Call `read_on` next.
     pub fn open(log: ShardLog, settings: GroupSettings, records: RecordsAt) -> GroupShard {
         let mut groups = GroupsCore::new(settings, records.start, records.end);
+        groups.set_holes(&records.holes);
         if !log.is_replaying() {
             groups.replayed();
         }
@@ -179,6 +182,9 @@ impl GroupShard {
         }
         if let Some(why) = self.refuses(&what, cx) {
             return self.answers.push((requester, Reply::Refused(why)));
+        }
+        if matches!(what, GroupWhat::Status | GroupWhat::List(_)) {
+            self.update_holes(cx);
         }
         let (now, out) = (cx.now, &mut self.outputs);
         let done = |done: Result<(), GroupRefused>| done.map(|()| Reply::Written);
@@ -354,11 +360,18 @@ impl GroupShard {
 
     /// The records begin at `start` now.
     pub fn shard_starts(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
+        self.update_holes(cx);
         if self.log.is_replaying() {
             return self.groups.starts_during_replay(start);
         }
         self.groups.shard_starts(start, cx.now, &mut self.outputs);
         self.flush(cx);
+    }
+
+    fn update_holes(&mut self, cx: &ShardCx<'_>) {
+        if let Some(store) = cx.store.as_deref() {
+            self.groups.set_holes(&store.holes(self.records));
+        }
     }
 
     /// When `handle_deadline` wants to be called.
@@ -379,6 +392,7 @@ impl GroupShard {
     /// Fails requests that have waited too long and retries unsaved changes. The stream's records end at `end`.
     pub fn handle_timeout(&mut self, timeouts: Timeouts, end: Offset, cx: &mut ShardCx<'_>) {
         self.ahead.rest();
+        self.update_holes(cx);
         self.log.handle_timeout(timeouts, cx);
         if self.log.broken().is_none() && !self.log.is_replaying() {
             if !self.unsaved.is_empty() && !self.log.is_full() {

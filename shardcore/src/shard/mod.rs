@@ -185,7 +185,14 @@ impl Shard {
     /// Where its records are and which can be read, when it has a log.
     pub fn records(&self, store: &Store) -> Option<RecordsAt> {
         let log = self.log.as_ref()?;
-        Some(RecordsAt { at: log.at(), start: log.start(store), end: self.records_end() })
+        let holes = store.holes(log.at()).into_owned();
+        Some(RecordsAt { at: log.at(), start: log.start(store), end: self.records_end(), holes })
+    }
+
+    /// The number of available records at or after `from`. It reads nothing.
+    pub fn count_from(&self, from: Offset, store: Option<&Store>) -> u64 {
+        let holes = self.log().zip(store).map(|(at, store)| store.holes(at)).unwrap_or_default();
+        holes.count_records(from.max(self.start(store))..self.records_end())
     }
 
     /// One past the last record: offsets at the end that no record will have are not counted.

@@ -55,6 +55,12 @@ struct Reading {
     what: What,
 }
 
+impl Reading {
+    fn is_awaited(&self) -> bool {
+        !matches!(&self.what, What::Fetch(read) if read.cancelled)
+    }
+}
+
 #[derive(Debug)]
 enum What {
     Page(PageRead),
@@ -242,7 +248,7 @@ impl Shard {
         for (requester, fetch) in requests.polls {
             self.instance.give_back(requester, Request::Stream(Box::new(StreamRequest::Fetch(fetch))), out);
         }
-        for (_, read) in requests.reads {
+        for (_, read) in requests.reads.into_iter().filter(|(_, read)| read.is_awaited()) {
             log.reject(read.requester, Request::Stream(read.request), Failure::Closed(why), out);
         }
     }
@@ -274,7 +280,7 @@ impl Shard {
             }
             Step::Done(reply) => {
                 let reading = self.requests.as_mut().and_then(|requests| requests.reads.try_remove(slot));
-                if let Some(reading) = reading {
+                if let Some(reading) = reading.filter(Reading::is_awaited) {
                     self.instance.reply(reading.requester, reply, cx.out);
                 }
             }

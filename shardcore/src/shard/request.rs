@@ -113,6 +113,8 @@ pub struct Fetch {
 pub struct Fetched {
     /// From the start of the shard to one past its last committed record.
     pub held: Range<Offset>,
+    /// Records below this offset are only in an object store.
+    pub local_start: Offset,
     /// They may begin before the requested offset and end after `next`.
     pub chunks: Vec<Chunk>,
     /// Where the next fetch continues.
@@ -148,6 +150,8 @@ pub struct Stats {
     /// `None` unless the stream is tiered.
     pub remote_bytes: Option<u64>,
     pub upload_lag_bytes: Option<u64>,
+    /// The records from the requested offset to the tail, counted without reading the log.
+    pub remaining: u64,
     pub records: u64,
     /// Where counting continues.
     pub next: Offset,

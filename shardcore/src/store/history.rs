@@ -3,9 +3,11 @@
 //! is never reported as too old on this core's own authority; remote reads use no local read slot.
 //! Not here: talking to the tier thread (`host::tier`), the stores (`tier`).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 use felix_logstore::engine::ReadId;
+use felix_logstore::holes::Holes;
 use felix_logstore::limits::BLOCK;
 use felix_logstore::log::Log;
 use felix_logstore::sidecar::Kind;
@@ -82,6 +84,8 @@ pub enum Query {
 #[derive(Default)]
 pub(super) struct Remote {
     pub histories: BTreeMap<LogAt, History>,
+    /// What the manifests list.
+    holes: BTreeMap<LogAt, Holes>,
     sessions: u64,
     pub reads: Slab<PageFor>,
     pub waiting: VecDeque<(PageFor, u64, Query)>,
@@ -101,6 +105,7 @@ impl Store {
 
     /// The log is not tiered here any more.
     pub fn close_history(&mut self, at: LogAt) -> Option<History> {
+        self.remote.holes.remove(&at);
         self.remote.histories.remove(&at)
     }
 
@@ -111,8 +116,23 @@ impl Store {
     }
 
     /// Takes a newer manifest.
-    pub fn set_summary(&mut self, at: LogAt, summary: Summary) {
-        self.remote.histories.entry(at).and_modify(|history| history.summary = Some(summary));
+    pub fn set_summary(&mut self, at: LogAt, summary: Summary, holes: Holes) {
+        if let Some(history) = self.remote.histories.get_mut(&at) {
+            history.summary = Some(summary);
+            self.remote.holes.insert(at, holes);
+        }
+    }
+
+    /// The offsets of a log and its history that are known to have no record.
+    pub fn holes(&self, at: LogAt) -> Cow<'_, Holes> {
+        let Some(log) = self.log(at) else { return Cow::default() };
+        if self.history(at).is_none() {
+            return Cow::Borrowed(log.holes());
+        }
+        // A restored log skips the offsets of its history, so its own holes count only from its start.
+        let remote =
+            self.remote.holes.get(&at).into_iter().flat_map(|holes| holes.within(Offset(0)..log.start()));
+        Cow::Owned(remote.chain(log.holes().within(log.start()..log.claimed_end())).collect())
     }
 
     /// The first offset on this broker's disk.

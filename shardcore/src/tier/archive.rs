@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::failpoint;
 use object_store::PutMode;
@@ -132,6 +133,7 @@ impl Archive {
                 (end, next.last, next.records_end) = (extent.end, object.last, object.records_end);
                 let (bucket, path) = (Rc::clone(&self.bucket), self.name(&mut extent, &bytes));
                 extents.push(extent);
+                next.add_holes(&object.holes);
                 uploads
                     .spawn_local(async move { (bucket.put_verified(&path, bytes.into()).await, permit).0 });
             }
@@ -171,6 +173,8 @@ impl Archive {
     /// Moves the start to `start`, which may be beyond the end. Call [`Archive::clean`] afterwards.
     pub async fn trim(&self, start: u64) -> Result<()> {
         let mut next = (*self.manifest()).clone();
+        // The holes among the removed offsets stay until the next trim, so that the removed records can be counted.
+        next.holes.retain(|hole| hole.end > next.start);
         while let Some(first) = next.drop_below(start) {
             let object = self.load(first).await;
             if first.level > 0 {
@@ -270,13 +274,20 @@ fn if_readable(page: Result<Vec<Batch>>) -> Result<Vec<Batch>> {
 struct Packed {
     extent: Extent,
     bytes: Vec<u8>,
+    holes: Holes,
     last: Option<u32>,
     records_end: u64,
 }
 
 impl Packed {
     fn at(base: u64, records_end: u64) -> Packed {
-        Packed { extent: Extent::at(base), bytes: Vec::new(), last: None, records_end }
+        Packed {
+            extent: Extent::at(base),
+            bytes: Vec::new(),
+            holes: Holes::default(),
+            last: None,
+            records_end,
+        }
     }
 
     async fn fill(&mut self, source: &impl Source, until: u64) -> Result<()> {
@@ -289,6 +300,7 @@ impl Packed {
                     && (batch.head().base.0..batch.head().end().0).contains(&self.extent.end)
                 {
                     self.extent.add(batch);
+                    self.holes.note(batch.head());
                     self.bytes.extend_from_slice(batch.bytes());
                     self.records_end = if has_records(batch) { self.extent.end } else { self.records_end };
                 }

@@ -3,6 +3,9 @@
 //! the end of the manifest that first listed it.
 //! Not here: storing it (`archive`).
 
+use std::ops::Range;
+
+use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
@@ -12,6 +15,8 @@ use crate::store::history::Summary;
 pub const FORMAT: u32 = 1;
 /// This many extents move into an index, which keeps a manifest small at any length of history.
 pub const INDEX_EXTENTS: usize = if cfg!(test) { 4 } else { 256 };
+/// Beyond this many holes, the shortest are forgotten, oldest first.
+const HOLES_MAX: usize = 1_024;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +30,9 @@ pub struct Manifest {
     pub end: u64,
     /// One past the last record. The offsets from there to `end` have none.
     pub records_end: u64,
+    /// Offsets without records. It lacks those that an older version uploaded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holes: Vec<Range<u64>>,
     /// The [`fingerprint`] of the record before `end`, if there is one.
     pub last: Option<u32>,
     /// Every unlisted object that ends here or earlier has been deleted.
@@ -66,6 +74,25 @@ impl Manifest {
             bytes,
             records,
             doubted: false,
+        }
+    }
+
+    /// The offsets that are known to have no record.
+    pub fn known_holes(&self) -> Holes {
+        let last = self.records_end.max(self.start)..self.end;
+        self.holes.iter().chain([&last]).map(|hole| Offset(hole.start)..Offset(hole.end)).collect()
+    }
+
+    /// Lists the holes of an object that is about to be added.
+    pub fn add_holes(&mut self, holes: &Holes) {
+        for hole in holes.within(Offset(self.start)..Offset(u64::MAX)) {
+            let joined = self.holes.pop_if(|last| last.end == hole.start.0);
+            self.holes.push(joined.map_or(hole.start.0, |last| last.start)..hole.end.0);
+            if self.holes.len() > HOLES_MAX {
+                let shortest =
+                    (0..HOLES_MAX).min_by_key(|at| self.holes[*at].end.saturating_sub(self.holes[*at].start));
+                self.holes.remove(shortest.unwrap_or(0));
+            }
         }
     }
 

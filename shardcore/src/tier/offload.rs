@@ -390,7 +390,9 @@ impl Offload {
     }
 
     async fn send(&self, summary: Option<Summary>, tier: &Tier) {
-        tier.send(self.core, FromTier::Summary { session: self.session, shard: self.shard, summary }).await;
+        let holes = self.archive().map(|archive| archive.manifest().known_holes()).unwrap_or_default();
+        tier.send(self.core, FromTier::Summary { session: self.session, shard: self.shard, summary, holes })
+            .await;
     }
 
     fn name(&self, route: &TierRoute) -> String {

@@ -52,6 +52,9 @@ pub struct ShardStatsInfo {
     /// Local bytes that the object store does not have yet; absent unless the stream is tiered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_lag_bytes: Option<u64>,
+    /// The records from `from` to the tail, counted without reading the log; absent from older brokers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining_records: Option<u64>,
     /// Records counted. One response covers a few megabytes of the log at most.
     pub records: u64,
     /// Where counting continues.

@@ -55,6 +55,9 @@ pub struct GroupView<'a> {
     /// Everything below is finished; absent for a group without a position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed: Option<Offset>,
+    /// Records from the position to the tail; absent from older brokers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
     /// Records claimed now.
     pub in_flight: u64,
     /// Records owed again.

@@ -364,12 +364,13 @@ fn describe(context: &Context, group: &GroupArgs) -> Outcome {
             let (info, status) = (group.describe(shard).await?, statuses.get(&shard));
             // A group without a position has every available record ahead of it.
             let position = info.committed.or(status.map(|status| status.start));
+            let offsets = position.map(|position| info.tail.get().saturating_sub(position.get()));
             let committed = info.committed.map(|offset| offset.get());
             infos.push(Info {
                 shard,
                 committed,
                 tail: info.tail.get(),
-                lag: position.map(|position| info.tail.get().saturating_sub(position.get())),
+                lag: status.and_then(|status| status.lag).or(offsets),
                 in_flight: info.in_flight,
                 owed: info.owed,
                 dead_letters: info.dead_letters,

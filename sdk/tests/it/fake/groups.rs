@@ -165,6 +165,7 @@ fn list(s: &State, m: &GroupList<'_>) -> Message<'static> {
     let view = |(name, shard): (&str, &Shard)| GroupView {
         group: name.to_owned().into(),
         committed: (shard.committed() > 0).then(|| Offset(shard.committed())),
+        lag: None,
         in_flight: shard.held.len() as u64,
         owed: shard.owed.len() as u64,
         dead_letters: shard.dead.len() as u64,

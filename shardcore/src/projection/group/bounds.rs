@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use felix_logstore::holes::Holes;
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::status::ShardStatus;
 use felix_wire::id::Offset;
 
 use super::durable::{Durable, Lost};
 use super::one::Group;
-use super::{GroupOutput, GroupRefused, GroupsCore, check_group_name, note};
+use super::{GroupOutput, GroupRefused, GroupsCore, note};
 
 /// A group was past the end of the log and was moved back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +44,7 @@ impl GroupsCore {
             if let Some(rewind) = group.rewind(self.found_end, self.extent) {
                 self.notices.entry(name.clone()).or_default().rewind = Some(rewind);
             }
-            let lost = group.shard_starts(self.extent.start, self.extent);
+            let lost = group.shard_starts(self.extent.start, self.extent, &self.holes);
             note(&mut self.changed, at, group.has_changes());
             self.note_lost(at, lost);
         }
@@ -51,8 +52,16 @@ impl GroupsCore {
 
     /// Ends the replay with the groups that `other` replayed from the same log.
     pub fn adopt(&mut self, other: GroupsCore) {
-        *self = GroupsCore { extent: self.extent, found_end: self.found_end, ..other };
+        let holes = std::mem::take(&mut self.holes);
+        *self = GroupsCore { extent: self.extent, holes, found_end: self.found_end, ..other };
         self.replayed();
+    }
+
+    /// Takes the offsets of the shard that have no record. They count neither as lag nor as lost.
+    pub fn set_holes(&mut self, holes: &Holes) {
+        if self.holes != *holes {
+            self.holes = holes.clone();
+        }
     }
 
     /// Retention moved the shard's start during replay; [`Self::replayed`] applies it to the groups.
@@ -68,8 +77,10 @@ impl GroupsCore {
         }
         self.extent.raise_start(start.0);
         let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
+        let holes = self.holes.clone();
         for at in all {
-            let lost = self.with(at, now, out, |group, extent, _, _| group.shard_starts(before, extent));
+            let lost =
+                self.with(at, now, out, |group, extent, _, _| group.shard_starts(before, extent, &holes));
             self.note_lost(at, lost);
         }
     }
@@ -97,13 +108,14 @@ impl GroupsCore {
     /// # Errors
     /// `GroupName`.
     pub fn status(&self, group: &str) -> Result<ShardStatus, GroupRefused> {
-        check_group_name(group)?;
+        let lag = Some(self.describe(group)?.lag);
         let group = self.names.get(group).map(|at| &self.groups[*at].1);
         let lost = group.map(|group| group.durable.lost()).unwrap_or_default();
         Ok(ShardStatus {
             start: Offset(self.extent.start),
             visibility_ms: u64::try_from(self.settings.visibility.as_millis()).unwrap_or(u64::MAX),
             attempts_max: self.settings.attempts_max,
+            lag,
             lost_records: lost.records,
             lost_dead_letters: lost.dead_letters,
             rewound_to: group.and_then(|group| group.rewound_to).map(Offset),

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
@@ -124,6 +125,8 @@ pub struct GroupInfo {
     /// Everything below is finished; none for a group without a position.
     pub committed: Option<Offset>,
     pub tail: Offset,
+    /// Records from the position, or from the start, up to the tail.
+    pub lag: u64,
     pub in_flight: u64,
     pub owed: u64,
     pub dead_letters: u64,
@@ -235,6 +238,7 @@ pub struct GroupsCore {
     changed: BTreeSet<usize>,
     polls: BTreeMap<PollId, usize>,
     extent: Extent,
+    holes: Holes,
     found_end: u64,
     claimed_end: Offset,
     compacting: Compacting,
@@ -257,6 +261,7 @@ impl GroupsCore {
             changed: BTreeSet::new(),
             polls: BTreeMap::new(),
             extent: Extent { start: start.0, end: end.max(start).0 },
+            holes: Holes::default(),
             found_end: end.max(start).0,
             claimed_end: Offset(0),
             compacting: Compacting::default(),
@@ -614,7 +619,8 @@ impl GroupsCore {
     pub fn describe(&self, group: &str) -> Result<GroupInfo, GroupRefused> {
         check_group_name(group)?;
         let known = self.names.get(group).and_then(|at| self.groups.get(*at));
-        Ok(known.map_or_else(|| Group::default().info(self.extent), |(_, group)| group.info(self.extent)))
+        let info = |group: &Group| group.info(self.extent, &self.holes);
+        Ok(known.map_or_else(|| info(&Group::default()), |(_, group)| info(group)))
     }
 
     /// Groups with names behind `after` of which `shown` holds, `most` at most. Told as an ack is.
@@ -622,7 +628,7 @@ impl GroupsCore {
         let behind = self.names.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let mut wanted = behind.filter(|(name, _)| shown(name));
         let page = wanted.by_ref().take(most).filter_map(|(_, at)| self.groups.get(*at));
-        let groups = page.map(|(name, group)| (name.clone(), group.info(self.extent))).collect();
+        let groups = page.map(|(name, group)| (name.clone(), group.info(self.extent, &self.holes))).collect();
         let (start, tail) = (Offset(self.extent.start), Offset(self.extent.end));
         GroupPage { groups, start, tail, more: wanted.next().is_some() }
     }

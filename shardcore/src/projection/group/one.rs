@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_logstore::holes::Holes;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{LeaseId, Offset};
@@ -701,11 +702,15 @@ impl Group {
     }
 
     /// The shard's start moved from `before` to `extent.start`. Returns what the group lost.
-    pub fn shard_starts(&mut self, before: u64, extent: Extent) -> Lost {
+    pub fn shard_starts(&mut self, before: u64, extent: Extent, holes: &Holes) -> Lost {
         let start = extent.start;
         if self.durable.position().is_none() {
             // The group has polled but finished nothing.
             self.change(Change::Position { at: before }, extent);
+        }
+        // Offsets without records are finished first, so that they do not count as lost.
+        for hole in holes.within(Offset(self.durable.position().unwrap_or(start))..Offset(start)) {
+            self.finish(hole.start.0, hole.end.0 - hole.start.0, extent);
         }
         let lost = self.durable.lost_below(start);
         let below = self.durable.position().is_some_and(|position| position < start)
@@ -721,11 +726,13 @@ impl Group {
     }
 
     /// Looks at the group.
-    pub fn info(&self, extent: Extent) -> GroupInfo {
+    pub fn info(&self, extent: Extent, holes: &Holes) -> GroupInfo {
         let counts = self.claims.counts();
+        let position = self.durable.position().unwrap_or(0).max(extent.start);
         GroupInfo {
             committed: self.durable.position().map(Offset),
             tail: Offset(extent.end),
+            lag: holes.count_records(Offset(position)..Offset(extent.end)),
             in_flight: counts.in_flight as u64,
             owed: counts.owed as u64,
             dead_letters: self.durable.dead().len(),

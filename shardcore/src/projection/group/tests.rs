@@ -156,8 +156,14 @@ fn records_are_handed_out_in_order_and_the_position_passes_what_is_finished() {
         shard.ack(at).unwrap();
     }
     assert_eq!((shard.ack(1), shard.ack(0)), (Ok(()), Ok(())), "what is finished is finished");
-    let info =
-        GroupInfo { committed: Some(Offset(2)), tail: Offset(5), in_flight: 2, owed: 0, dead_letters: 0 };
+    let info = GroupInfo {
+        committed: Some(Offset(2)),
+        tail: Offset(5),
+        lag: 3,
+        in_flight: 2,
+        owed: 0,
+        dead_letters: 0,
+    };
     assert_eq!(shard.info(), info);
     let mut again = shard.restarted();
     assert_eq!(again.poll(10), [(2, 1), (4, 1)], "what was acked is never handed out again");
@@ -182,7 +188,8 @@ fn an_ack_of_many_finishes_all_of_them_or_none() {
     assert_eq!(shard.dead(), [5], "a dead letter stays one");
     shard.ack_run(2, 6).unwrap();
     shard.ack_run(0, 2).unwrap();
-    let info = GroupInfo { committed: Some(Offset(8)), in_flight: 1, owed: 1, dead_letters: 1, ..before };
+    let info =
+        GroupInfo { committed: Some(Offset(8)), lag: 4, in_flight: 1, owed: 1, dead_letters: 1, ..before };
     assert_eq!(shard.info(), info);
     let mut again = shard.restarted();
     assert_eq!(again.poll(10), [(8, 2), (9, 1), (10, 1), (11, 1)]);

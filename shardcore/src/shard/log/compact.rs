@@ -9,6 +9,7 @@ use felix_logstore::id::Fsync;
 use felix_wire::id::Offset;
 
 use super::ShardLog;
+use crate::id::LogRole;
 use crate::projection::cache::compact::{LogShape, may_have};
 use crate::shard::ShardCx;
 
@@ -56,10 +57,12 @@ impl ShardLog {
         let log = cx.store.as_deref()?.log(self.at)?;
         let start = log.start();
         let (mut bytes, mut sealed_end) = (log.open_bytes(), None);
-        for sealed in log.sealed().filter(|sealed| sealed.end.offset > start) {
+        // A watch that has seen the last record of a segment resumes right after it, even if a hole follows.
+        let end_of = |end| if self.role == LogRole::Cache { log.holes().records_end(end) } else { end };
+        for sealed in log.sealed().filter(|sealed| end_of(sealed.end.offset) > start) {
             bytes += sealed.end.byte;
             if whole || sealed_end.is_none() {
-                sealed_end = Some(sealed.end.offset);
+                sealed_end = Some(end_of(sealed.end.offset));
             }
         }
         Some(LogShape { start, sealed_end, bytes, durable_end: log.durable_end() })

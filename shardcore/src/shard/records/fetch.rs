@@ -1,6 +1,7 @@
 //! Fetches for Kafka clients: committed records from the ring or the log, and long polls. Scope: part of [`Shard`].
 //! Invariants: a long poll ends when a record is committed at or after its offset, when it is cancelled, or when the shard
-//! closes. The shard keeps no deadline for it.
+//! closes. The shard keeps no deadline for it. A cancelled read continues, and the next fetch from its offset takes it
+//! over, so a hanging store has one read per offset however often clients retry.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,7 +25,10 @@ pub(super) struct FetchRead {
     from: Offset,
     until: Offset,
     bytes_max: usize,
-    held: Range<Offset>,
+    /// The reply, still without records.
+    reply: Fetched,
+    /// Its requester has had a reply already.
+    pub(super) cancelled: bool,
 }
 
 impl FetchRead {
@@ -45,7 +49,7 @@ impl FetchRead {
                         ),
                     }
                 }
-                Reply::Fetched(Box::new(Fetched { held: self.held.clone(), chunks, next }))
+                Reply::Fetched(Box::new(Fetched { chunks, next, ..self.reply.clone() }))
             }
             Err(PageLoss::Damaged { from, .. }) if from > self.from && from < self.until => {
                 self.until = from;
@@ -77,12 +81,12 @@ impl Shard {
             return;
         }
         let (from, bytes_max) = (self.after_gap(fetch.from).unwrap_or(fetch.from), fetch.bytes_max);
-        let mut fetched = Fetched { held, chunks: Vec::new(), next: fetch.from };
+        let local_start = self.local_start(cx.store.as_deref());
+        let mut fetched = Fetched { held, local_start, chunks: Vec::new(), next: fetch.from };
         if bytes_max > 0 && fetch.from < fetched.held.end {
             if from < self.ring.start() {
-                let read = FetchRead { from, until: end, bytes_max, held: fetched.held };
-                let (step, request) = (read.step(), Box::new(StreamRequest::Fetch(fetch)));
-                return self.begin_read(Reading { requester, request, what: What::Fetch(read) }, step, cx);
+                let read = FetchRead { from, until: end, bytes_max, reply: fetched, cancelled: false };
+                return self.read_for_fetch(requester, fetch, read, cx);
             }
             let page = self.ring.page(from, bytes_max);
             (fetched.chunks, fetched.next) = (page.slots.into_iter().map(Chunk::Run).collect(), page.next);
@@ -90,10 +94,34 @@ impl Shard {
         self.instance.reply(requester, Reply::Fetched(Box::new(fetched)), cx.out);
     }
 
-    /// Ends a long poll early.
+    fn read_for_fetch(&mut self, requester: Requester, fetch: Fetch, read: FetchRead, cx: &mut ShardCx<'_>) {
+        let request = Box::new(StreamRequest::Fetch(fetch));
+        for (_, reading) in self.requests.iter_mut().flat_map(|requests| &mut requests.reads) {
+            if let What::Fetch(earlier) = &mut reading.what
+                && earlier.cancelled
+                && earlier.from == read.from
+            {
+                (earlier.cancelled, earlier.reply) = (false, read.reply);
+                (reading.requester, reading.request) = (requester, request);
+                return;
+            }
+        }
+        let step = read.step();
+        self.begin_read(Reading { requester, request, what: What::Fetch(read) }, step, cx);
+    }
+
+    /// Replies to a long poll or a read at once.
     pub fn cancel_fetch(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
-        if let Some(fetch) = self.requests.as_mut().and_then(|requests| requests.polls.remove(&requester)) {
-            self.fetch(requester, Fetch { wait: false, ..fetch }, cx);
+        let Some(requests) = self.requests.as_mut() else { return };
+        if let Some(fetch) = requests.polls.remove(&requester) {
+            return self.fetch(requester, Fetch { wait: false, ..fetch }, cx);
+        }
+        for (_, reading) in requests.reads.iter_mut().filter(|(_, reading)| reading.requester == requester) {
+            if let What::Fetch(read) = &mut reading.what
+                && !std::mem::replace(&mut read.cancelled, true)
+            {
+                self.instance.reply(requester, Reply::Fetched(Box::new(read.reply.clone())), cx.out);
+            }
         }
     }
 

@@ -45,6 +45,7 @@ impl Shard {
             disk_bytes: log.map(Log::disk_bytes),
             remote_bytes: remote.map(|remote| remote.bytes),
             upload_lag_bytes: tiered.and_then(|(at, store)| store.upload_lag_bytes(at)),
+            remaining: self.count_from(from, cx.store.as_deref()),
             records: 0,
             next: from,
         };

@@ -1,6 +1,6 @@
 //! Trims that an operator requests. Sans-io. Scope: part of [`Shard`].
 //! Invariants: no record at or after the requested offset is removed; the reply leaves only when the new start is durable,
-//! and on a majority of the replicas.
+//! and on a majority of the replicas. The start stops right after the last removed record, where its readers resume.
 //! Not here: retention (`host::timers`), how replicas agree on a start (`felix_replica`).
 
 use std::time::Duration;
@@ -46,6 +46,7 @@ impl Shard {
         if log.is_stopped() {
             return self.instance.refuse(requester, RequestRefused::NotWritten(NotWritten::Stopped), cx.out);
         }
+        let before = cx.store.as_deref().map_or(before, |store| store.holes(log.at()).records_end(before));
         if self.has_read_only_history(cx) && self.start(cx.store.as_deref()) < before {
             return self.instance.refuse(requester, RequestRefused::Invalid(READ_ONLY.into()), cx.out);
         }

@@ -1,12 +1,12 @@
 //! Finds where each term ends in a recovered log. Scope: one per log, while its replica opens.
 //! Invariants: terms never decrease along a log, so nothing between two batches of one term is read, and a binary search
-//! finds each boundary.
+//! finds each boundary. The skip and start record that open a term are read, so the log knows its holes afterwards.
 
 use std::ops::Range;
 
 use felix_logstore::engine::ReadId;
 use felix_logstore::log::Log;
-use felix_logstore::record::Batch;
+use felix_logstore::record::{Batch, BatchKind};
 use felix_replica::{History, Position};
 use felix_wire::id::{Generation, Offset};
 
@@ -33,6 +33,8 @@ pub(super) struct TermSearch {
     known: Position,
     /// What was read beyond `known`, highest offsets first.
     ahead: Vec<Span>,
+    /// Where pages ended with a skip. A start record may follow.
+    skip_ends: Vec<Offset>,
     pub attempt: Attempt,
     /// A read within the log returned nothing.
     stuck: bool,
@@ -51,6 +53,7 @@ impl TermSearch {
             history: History::new(known),
             known,
             ahead: Vec::new(),
+            skip_ends: Vec::new(),
             attempt: Attempt::default(),
             stuck: false,
         }
@@ -61,6 +64,12 @@ impl TermSearch {
             return;
         }
         self.stuck = batches.is_empty();
+        self.skip_ends.retain(|end| batches.iter().all(|batch| batch.head().base != *end));
+        let skip = batches.last().map(Batch::head).filter(|head| head.kind == BatchKind::Skip);
+        self.skip_ends.extend(skip.map(|head| head.end()).filter(|end| *end < self.offsets.end));
+        if self.known.end >= self.offsets.end {
+            return;
+        }
         for head in batches.iter().rev().map(Batch::head) {
             let term = term_of(head, self.first_term);
             match self.ahead.last_mut() {
@@ -92,7 +101,9 @@ impl TermSearch {
                 None => Offset(end.0 - 1)..end,
             };
             self.attempt.id = Some(store.read_for_replica(self.at, probe, PROBE_BYTES));
+        } else if let Some(from) = self.skip_ends.last().filter(|_| self.attempt.id.is_none()) {
+            self.attempt.id = Some(store.read_for_replica(self.at, *from..end, 1));
         }
-        Ok(known >= end)
+        Ok(known >= end && self.skip_ends.is_empty())
     }
 }

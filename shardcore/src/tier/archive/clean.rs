@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use felix_runtime::failpoint;
 use felix_wire::control::Retention;
+use felix_wire::id::Offset;
 
 use super::Archive;
 use crate::tier::error::{Error, Result};
@@ -27,7 +28,9 @@ impl Archive {
         if limits == Retention::default() {
             return Ok(manifest.start);
         }
-        Ok(self.find(&manifest.extents, 0, &mut stays).await?.map_or(manifest.end, |first| first.base))
+        let start =
+            self.find(&manifest.extents, 0, &mut stays).await?.map_or(manifest.end, |first| first.base);
+        Ok(manifest.known_holes().records_end(Offset(start)).0.max(manifest.start))
     }
 
     /// Deletes what the manifest has dropped, and what interrupted writers have left behind.

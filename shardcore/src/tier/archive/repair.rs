@@ -115,7 +115,7 @@ impl Archive {
             }
             Err(error) => return Err(error),
         }
-        let Packed { mut extent, bytes, last, records_end } = object;
+        let Packed { mut extent, bytes, last, records_end, .. } = object;
         self.bucket.put_verified(&self.name(&mut extent, &bytes), bytes.into()).await?;
         let end = extent.end;
         if lost.start < next.end {

@@ -49,6 +49,9 @@ pub struct ShardStatus {
     pub visibility_ms: u64,
     /// Failed deliveries after which a record is dead-lettered.
     pub attempts_max: u32,
+    /// Records from the group's position to the tail; absent from older brokers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
     /// Records that retention removed before the group finished them.
     pub lost_records: u64,
     /// Dead letters that retention removed.

@@ -2,6 +2,7 @@
 
 use felix_wire::control::BackupKafkaGroup;
 use felix_wire::error_code::ErrorCode;
+use felix_wire::id::Offset;
 use serde::Serialize;
 
 use super::losses::{self, Lost};
@@ -15,7 +16,6 @@ use crate::cli::output::remark;
 use crate::client::Client;
 use crate::group::GroupInfo;
 use crate::group::listing::GroupSummary;
-use crate::log::ShardStats;
 use crate::request::RequestError;
 
 const KAFKA: &str = "kafka";
@@ -124,24 +124,19 @@ async fn kafka_groups(client: &Client, stream: &str) -> Result<Vec<Row>, Request
     // The status of any group name has the incarnation.
     let incarnation = client.group(stream, KAFKA).map_err(RequestError::Unavailable)?.incarnation().await?;
     let log = client.log(stream).map_err(RequestError::Unavailable)?;
-    let mut extents = Vec::new();
-    for shard in 0..log.shard_count().await? {
-        extents.push(log.stats(shard).await?);
-    }
-    let lag = |(shard, next): (&u32, &i64)| {
-        let ShardStats { start, tail, .. } = extents.get(*shard as usize)?;
-        Some(tail.0.saturating_sub(u64::try_from(*next).unwrap_or(0).max(start.0)))
-    };
+    let shard_count = log.shard_count().await?;
     found.retain(|stored| stored.offsets.incarnation == incarnation.0);
     found.sort_by(|one, other| one.group.cmp(&other.group));
-    let rows = found.into_iter().map(|BackupKafkaGroup { group, offsets: stored, .. }| Row {
-        group,
-        kind: KAFKA,
-        lag: stored.offsets.iter().filter_map(lag).sum(),
-        shards: stored.offsets.into_keys().collect(),
-        ..Row::default()
-    });
-    Ok(rows.collect())
+    let mut rows = Vec::new();
+    for BackupKafkaGroup { group, offsets: stored, .. } in found {
+        let shards = stored.offsets.keys().copied().collect();
+        let mut row = Row { group, kind: KAFKA, shards, ..Row::default() };
+        for (shard, next) in stored.offsets.range(..shard_count) {
+            row.lag += log.stats_from(*shard, Offset(u64::try_from(*next).unwrap_or(0))).await?.records;
+        }
+        rows.push(row);
+    }
+    Ok(rows)
 }
 
 /// Shards in order, those that follow one another as `first-last`.

@@ -33,7 +33,7 @@ pub struct StatsArgs {
 #[derive(Clone, Copy, Serialize)]
 struct Size {
     records: u64,
-    /// Otherwise `records` is an upper bound that includes unused offsets.
+    /// Otherwise `records` is an upper bound.
     records_exact: bool,
     bytes: u64,
     disk_bytes: Option<u64>,
@@ -80,7 +80,7 @@ impl StatsArgs {
             context.format.rows(&lines, &headers, Vec::clone)?;
             if total.is_some_and(|total| !total.records_exact) {
                 remark(
-                    "~ includes offsets that a failover or power loss left unused; pass --count for exact numbers",
+                    "~ is an upper bound from the brokers' indexes; pass --count to read the log for exact numbers",
                 );
             }
         }
@@ -120,18 +120,17 @@ impl StatsArgs {
 }
 
 async fn figures(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Figures {
-    let ShardStats { start, tail, bytes, disk_bytes, remote_bytes, upload_lag_bytes } = stats;
-    let offsets = tail.get().saturating_sub(start.get());
+    let ShardStats { start, tail, records, bytes, disk_bytes, remote_bytes, upload_lag_bytes } = stats;
     let counted = match disk_bytes {
-        Some(_) if offsets > 0 && !count => None,
+        Some(_) if records > 0 && !count => None,
         Some(_) => {
             let warn = |error: &_| remark(&format!("warning: cannot count shard {shard}: {error}"));
             log.count(shard, start..tail).await.inspect_err(warn).ok()
         }
-        None => Some(offsets),
+        None => Some(records),
     };
     let size = Size {
-        records: counted.unwrap_or(offsets),
+        records: counted.unwrap_or(records),
         records_exact: counted.is_some(),
         bytes,
         disk_bytes,

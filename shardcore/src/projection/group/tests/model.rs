@@ -256,6 +256,7 @@ impl History {
         let info = GroupInfo {
             committed: Some(Offset(self.position)),
             tail: Offset(self.tail),
+            lag: self.tail - self.position,
             in_flight: self.count(|is| matches!(is, Is::Claimed(_))) as u64,
             owed: self.count(|is| matches!(is, Is::Ready | Is::Delayed(_))) as u64,
             dead_letters: self.count(|is| is == Is::Dead) as u64,
