@@ -14,13 +14,19 @@ type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const AFTER_RESTORE: &str = "\
 The catalog may lack recent changes, so repeat any deletions, revocations and evictions. `felix cluster adopt` recovers newer streams and caches.
-Replicated shards are unavailable until their brokers have reported. `felix cluster health` lists them.";
+Replicated shards are unavailable until their brokers have reported. `felix cluster health` lists them.
+Retention, uploads and the removal of replicas are suspended until you run `felix cluster recovery confirm`.";
 
 /// Creates the catalog of a new cluster, and returns its credentials as JSON.
-pub async fn init(config: &Config, tenant: String, node_id: String) -> Outcome<String> {
+pub async fn init(
+    config: &Config,
+    tenant: String,
+    node_id: String,
+    fsync: Option<String>,
+) -> Outcome<String> {
     let instance = config.instance(config.bind, Some(config.peer_bind.ok_or("init needs peer_bind")?));
     let settings = config.settings_with_key()?;
-    let (rows, initialized) = setup::initialize(&settings, &First { tenant, node_id, instance })?;
+    let (rows, initialized) = setup::initialize(&settings, &First { tenant, node_id, instance, fsync })?;
     create(config, &rows).await?;
     Ok(serde_json::to_string(&initialized)?)
 }

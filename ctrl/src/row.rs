@@ -242,6 +242,11 @@ pub fn authority() -> Key {
     key(&["cluster", "ca"])
 }
 
+/// The default `fsync` mode of invited brokers.
+pub fn fsync() -> Key {
+    key(&["cluster", "fsync"])
+}
+
 pub fn instances() -> Key {
     key(&["cluster", "instances"])
 }

@@ -24,6 +24,8 @@ pub struct First {
     pub tenant: String,
     pub node_id: String,
     pub instance: Instance,
+    /// The default `fsync` mode of brokers that join.
+    pub fsync: Option<String>,
 }
 
 /// Imports the rules of tenants that an older release bootstrapped, encrypts private keys, and creates the CAs if needed.
@@ -72,6 +74,7 @@ pub fn initialize(
         catalog::create_namespace(tx, tenant, &namespace)?;
         tx.put(row::authority(), &authority);
         tx.put(row::instances(), &[&first.instance]);
+        first.fsync.iter().for_each(|mode| tx.put(row::fsync(), mode));
         let source = Source::Key { permissions: admin_permissions(tenant) };
         Ok::<_, CatalogError>(Initialized {
             cluster_id: ledger.cluster_id().to_owned(),

@@ -132,6 +132,7 @@ async fn enroll(
         expires_at: issued_at + lifetime_s,
         authorities: authority.public(),
         instances,
+        fsync: plane.ledger.get(row::fsync())?,
         node_id,
     }))
 }

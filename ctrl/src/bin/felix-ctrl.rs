@@ -52,6 +52,9 @@ enum Command {
         tenant: String,
         /// The first broker
         node_id: String,
+        /// The default fsync mode of brokers that join
+        #[arg(long)]
+        fsync: Option<String>,
     },
 }
 
@@ -120,8 +123,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Some(Command::Recover { alone }) => {
                 offline::recover(config, alone).await.map_err(anyhow::Error::from_boxed)?
             }
-            Some(Command::Init { tenant, node_id }) => {
-                offline::init(config, tenant, node_id).await.map_err(anyhow::Error::from_boxed)?
+            Some(Command::Init { tenant, node_id, fsync }) => {
+                offline::init(config, tenant, node_id, fsync).await.map_err(anyhow::Error::from_boxed)?
             }
             _ => return Ok(service::run(config).await?),
         };

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use felix_wire::control::{Initialized, NameKind, check_name};
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
@@ -47,6 +47,9 @@ pub struct InitArgs {
     /// UDP port of the first broker; the next two are for other brokers and for metrics
     #[arg(long, default_value_t = 5000, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65_534))]
     broker_port: u16,
+    /// When brokers sync writes to disk. It also applies to invited brokers that set no mode
+    #[arg(long, value_enum, value_name = "MODE", default_value_t = Fsync::OnCommit)]
+    fsync: Fsync,
     /// Start as a Raft group of one, which more instances can join
     #[arg(long, conflicts_with = "postgres_url")]
     raft: bool,
@@ -58,6 +61,28 @@ pub struct InitArgs {
     postgres_ca: Option<PathBuf>,
     #[command(flatten)]
     pub output: OutputArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+#[value(rename_all = "snake_case")]
+enum Fsync {
+    /// Before every acknowledgement, so a power cut loses nothing
+    #[value(alias = "on-commit")]
+    OnCommit,
+    /// Every 250 ms; faster, but a power cut can lose the latest writes
+    Periodic,
+    /// Only when a file is full
+    None,
+}
+
+impl Fsync {
+    fn as_str(self) -> &'static str {
+        match self {
+            Fsync::OnCommit => "on_commit",
+            Fsync::Periodic => "periodic",
+            Fsync::None => "none",
+        }
+    }
 }
 
 /// Where the servers keep their data, and who runs them.
@@ -195,7 +220,8 @@ impl InitArgs {
         if let Some((user, group)) = servers.owner {
             command.uid(user).gid(group);
         }
-        forget_settings(command.arg("--config").arg(dir.join("ctrl.toml")).args(["init", tenant, NODE_ID]));
+        command.arg("--config").arg(dir.join("ctrl.toml"));
+        forget_settings(command.args(["init", tenant, NODE_ID, "--fsync", self.fsync.as_str()]));
         let output =
             command.output().map_err(|error| Failure::other(format!("{}: {error}", program.display())))?;
         serde_json::from_slice(&output.stdout)
@@ -223,6 +249,7 @@ impl InitArgs {
         toml(&[
             ("join_token_file", json!(dir.join("broker.token"))),
             ("data_dir", json!(data_dir.join("broker"))),
+            ("fsync", json!(self.fsync.as_str())),
             ("quic_bind", json!(self.bind(self.broker_port))),
             ("peer_bind", json!(self.bind(self.broker_port + 1))),
             ("metrics_bind", json!(format!("127.0.0.1:{}", self.broker_port + 2))),

@@ -52,7 +52,7 @@ pub fn parse(
     match matches.subcommand() {
         Some(("config", config)) => match config.subcommand() {
             Some((_, print)) => Ok(Invocation::PrintConfig {
-                config: load(print, environment)?,
+                config: super::enrollment::with_cluster_defaults(load(print, environment)?),
                 with_origin: print.get_flag("origin"),
             }),
             None => Err(command()

@@ -21,6 +21,7 @@ use std::time::Duration;
 use felix_logstore::limits::SEGMENT_BYTES_MIN;
 use felix_logstore::retention::Retention;
 use felix_runtime::file::FilesSettings;
+use felix_wire::control::Enrollment;
 
 pub use self::load::{FileText, Sources, load};
 pub use self::settings::{SETTINGS, Setting, Settings};
@@ -62,6 +63,8 @@ pub enum Origin {
     File(String),
     Environment,
     Flag,
+    /// The control plane sent it with the broker's certificates.
+    Cluster,
 }
 
 /// The merged settings.
@@ -72,6 +75,17 @@ pub struct Config {
     pub origins: Vec<Origin>,
     /// What to log once logging is up (unknown variables).
     pub warnings: Vec<String>,
+}
+
+impl Config {
+    /// Uses the cluster's `fsync` mode unless the operator has set one. A mode from a newer release counts as the safest.
+    pub fn inherit(&mut self, enrollment: &Enrollment) {
+        let origin = SETTINGS.iter().zip(&mut self.origins).find(|(setting, _)| setting.key == "fsync");
+        if let (Some(mode), Some((_, origin @ Origin::Default))) = (&enrollment.fsync, origin) {
+            self.settings.fsync = serde_json::from_value(mode.as_str().into()).unwrap_or(FsyncMode::OnCommit);
+            *origin = Origin::Cluster;
+        }
+    }
 }
 
 /// Share of a core's memory for the receive windows of its connections, in percent.

@@ -13,7 +13,7 @@ use felix_wire::input::{host_port, read_text, read_token};
 use rcgen::{CertificateParams, KeyPair};
 
 use super::agent::{ApiError, ControlPlane, Credential, Endpoints, Route};
-use super::config::Settings;
+use super::config::{Config, Settings};
 use super::ready_file::{create_dirs, write_private};
 use super::{NodeError, identity};
 
@@ -51,6 +51,13 @@ pub fn stored(settings: &Settings, directory: &Path) -> Result<(String, Option<E
             })?),
         };
     Ok((node_id(settings, saved.as_ref())?, saved))
+}
+
+/// The configuration with the defaults of the cluster that the broker has joined, if any.
+pub fn with_cluster_defaults(mut config: Config) -> Config {
+    let stored = directory(&config.settings).and_then(|directory| stored(&config.settings, &directory).ok());
+    stored.iter().flat_map(|(_, saved)| saved).for_each(|saved| config.inherit(saved));
+    config
 }
 
 /// The settings with the enrolled name and certificates wherever the operator has set none.
@@ -124,9 +131,10 @@ impl Enroller {
         Ok(Enroller { settings: settings.clone(), directory, key, current })
     }
 
-    /// See [`settings`].
-    pub fn settings(&self) -> Settings {
-        settings(&self.settings, &self.directory, &self.current.node_id)
+    /// See [`settings`] and [`Config::inherit`].
+    pub fn settings(&self, mut config: Config) -> Settings {
+        config.inherit(&self.current);
+        settings(&config.settings, &self.directory, &self.current.node_id)
     }
 
     /// A client that authenticates with the peer certificate, which a task renews from now on.

@@ -146,7 +146,7 @@ impl Node {
         let traces = Exporter::start("felix-broker").inspect_err(|why| tracing::warn!("{why}"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let ended = runtime.map_err(NodeError::io("admin thread")).and_then(|runtime| {
-            let ended = runtime.block_on(enroll_and_serve(&config.settings));
+            let ended = runtime.block_on(enroll_and_serve(&config));
             // A blocking call, such as name resolution, must not delay the exit.
             runtime.shutdown_background();
             ended
@@ -165,7 +165,8 @@ impl Node {
     }
 }
 
-async fn enroll_and_serve(settings: &Settings) -> Result<(), NodeError> {
+async fn enroll_and_serve(config: &Config) -> Result<(), NodeError> {
+    let settings = &config.settings;
     let mut signals = EndSignals::install().map_err(NodeError::io("signals"))?;
     tokio::spawn(systemd::feed_watchdog(tokio::time::sleep));
     systemd::starting("recovering logs, or waiting for the control plane");
@@ -176,7 +177,7 @@ async fn enroll_and_serve(settings: &Settings) -> Result<(), NodeError> {
         enroller = Enroller::open(settings, directory) => enroller?,
         _ = signals.next() => return Ok(()),
     };
-    let settings = enroller.settings();
+    let settings = enroller.settings(config.clone());
     settings.check()?;
     serve(&settings, enroller.start()?, signals).await
 }
@@ -201,7 +202,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
     let mut registration = identity::registration(settings, node_id, broker_addr);
     peers.advertise(settings, &mut registration.spec);
     registration.spec.kafka_addr = kafka.advertised(settings);
-    tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, "starting");
+    tracing::info!(%broker_addr, metrics = %metrics_addr, cores, node = node_id, fsync = ?settings.fsync, "starting");
     let roots = storage::make_roots(&settings.storage_dirs())
         .map_err(|(dir, error)| NodeError::Storage(format!("storage_dir {}: {error}", dir.display())))?;
     let volumes = Volumes::open(settings, &roots).map_err(NodeError::Storage)?;

@@ -110,6 +110,9 @@ pub struct Enrollment {
     pub expires_at: u64,
     pub authorities: Authorities,
     pub instances: Vec<Instance>,
+    /// The `fsync` mode that the cluster was created with, for brokers that set none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fsync: Option<String>,
 }
 
 /// The cluster's CA certificates (PEM). Each field holds two during a rotation.

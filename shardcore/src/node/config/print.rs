@@ -45,6 +45,7 @@ fn describe(origin: &Origin, setting: &Setting) -> String {
         Origin::Default => "default".to_owned(),
         Origin::File(path) => format!("file {path}"),
         Origin::Environment => format!("environment {}", setting.env),
+        Origin::Cluster => "the cluster's default".to_owned(),
         Origin::Flag => format!("flag {}", setting.flag()),
     }
 }
