@@ -30,6 +30,9 @@ pub struct StreamView {
     /// The strictest limits enforced on any shard. Absent for in-memory streams and when a broker's defaults are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effective_retention: Option<Retention>,
+    /// The strictest of the brokers' defaults, which apply where the stream sets no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_retention: Option<Retention>,
     /// The replicas that a shard really has. Present if more than one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
@@ -45,11 +48,20 @@ impl StreamView {
     /// `defaults` has one entry for each broker that serves the stream.
     pub fn new(stream: Stream, defaults: &[Option<Retention>]) -> StreamView {
         let known = stream.durable && !defaults.is_empty() && !defaults.contains(&None);
-        let limits = || defaults.iter().flatten().map(|defaults| stream.retention.effective(*defaults));
-        let effective_retention = known.then(|| Retention {
-            max_age_seconds: limits().filter_map(|limit| limit.max_age_seconds).min(),
-            max_size_bytes: limits().filter_map(|limit| limit.max_size_bytes).min(),
-        });
-        StreamView { stream, effective_retention, copies: None, restored_bytes: None, tier_problem: None }
+        let strictest = |own: Retention| {
+            let limits = || defaults.iter().flatten().map(|defaults| own.effective(*defaults));
+            known.then(|| Retention {
+                max_age_seconds: limits().filter_map(|limit| limit.max_age_seconds).min(),
+                max_size_bytes: limits().filter_map(|limit| limit.max_size_bytes).min(),
+            })
+        };
+        StreamView {
+            effective_retention: strictest(stream.retention),
+            default_retention: strictest(Retention::default()),
+            stream,
+            copies: None,
+            restored_bytes: None,
+            tier_problem: None,
+        }
     }
 }

@@ -4,6 +4,7 @@ mod abandon;
 mod backup;
 pub(super) mod positions;
 mod restore;
+mod retention;
 mod stats;
 mod trim;
 mod verify;
@@ -52,6 +53,8 @@ pub enum Verb {
     /// Create a stream
     Create(CreateArgs),
     /// Change a stream
+    ///
+    /// A lower retention limit shows what it will remove. On a terminal it asks first; in a script it only warns.
     Set(SetArgs),
     /// Remove a stream's oldest records
     Trim(trim::TrimArgs),
@@ -113,6 +116,9 @@ pub struct CreateArgs {
 pub struct SetArgs {
     /// Stream name
     stream: String,
+    /// Skip the confirmation prompt of a lower retention limit
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     mutable: MutableArgs,
     #[command(flatten)]
@@ -156,17 +162,22 @@ struct MutableArgs {
     delivery: Option<DeliveryArg>,
 }
 
-/// A retention limit as the control plane stores it: `None` selects the broker's default.
 #[derive(Clone, Copy, Debug)]
-struct Limit(Option<u64>);
+struct Limit {
+    /// As the control plane stores it: `None` selects the broker's default.
+    amount: Option<u64>,
+    /// It was typed as a positive number without a unit.
+    is_bare: bool,
+}
 
 impl Limit {
     fn parse(text: &str, amount: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
         if text.trim().eq_ignore_ascii_case("default") {
-            return Ok(Limit(None));
+            return Ok(Limit { amount: None, is_bare: false });
         }
         let amount = if input::is_unlimited(text) { 0 } else { amount(text)? };
-        Ok(Limit(Some(if amount == 0 { Retention::UNLIMITED } else { amount })))
+        let is_bare = amount > 0 && !text.contains(char::is_alphabetic);
+        Ok(Limit { amount: Some(if amount == 0 { Retention::UNLIMITED } else { amount }), is_bare })
     }
 }
 
@@ -222,8 +233,8 @@ impl MutableArgs {
     /// The retention that was asked for, the rest from `held`.
     fn retention(&self, held: Retention) -> Retention {
         Retention {
-            max_age_seconds: self.retention_age.map_or(held.max_age_seconds, |limit| limit.0),
-            max_size_bytes: self.retention_bytes.map_or(held.max_size_bytes, |limit| limit.0),
+            max_age_seconds: self.retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
+            max_size_bytes: self.retention_bytes.map_or(held.max_size_bytes, |limit| limit.amount),
         }
     }
 
@@ -235,14 +246,26 @@ impl MutableArgs {
         let store = self.tier.as_ref().or(held.map(|tier| &tier.store)).map_or(DEFAULT_STORE, String::as_str);
         let held = held.map(|tier| tier.retention).unwrap_or_default();
         let retention = Retention {
-            max_age_seconds: self.tier_retention_age.map_or(held.max_age_seconds, |limit| limit.0),
-            max_size_bytes: self.tier_retention_bytes.map_or(held.max_size_bytes, |limit| limit.0),
+            max_age_seconds: self.tier_retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
+            max_size_bytes: self.tier_retention_bytes.map_or(held.max_size_bytes, |limit| limit.amount),
         };
         Some(Tier {
             store: store.to_owned(),
             retention: retention.effective(Retention::default()),
             ..Tier::default()
         })
+    }
+
+    /// Scripts rely on bare numbers, but `7` is often meant as days.
+    fn warn_of_bare_ages(&self) {
+        let names_unit =
+            std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--retention-seconds"));
+        let ages = self.retention_age.filter(|_| !names_unit).into_iter().chain(self.tier_retention_age);
+        for seconds in ages.filter(|age| age.is_bare).filter_map(|age| age.amount) {
+            remark(&format!(
+                "warning: `{seconds}` has no unit, so it means {seconds}s; for days, write {seconds}d"
+            ));
+        }
     }
 
     fn names_retention(&self) -> bool {
@@ -304,6 +327,7 @@ impl Verb {
             }
             Verb::Create(args) => {
                 args.mutable.check_retention(args.durable)?;
+                args.mutable.warn_of_bare_ages();
                 let requested = Requested {
                     replication_factor: args.mutable.replication_factor,
                     consistency: args.mutable.consistency.map(Into::into),
@@ -321,9 +345,12 @@ impl Verb {
             }
             Verb::Set(args) => {
                 let path = [&all[..], &[&args.stream]].concat();
-                let held: Stream = api.get(&path).map_err(no_stream(&args.stream))?;
-                args.mutable.check_retention(held.durable)?;
-                context.format.one(&details(context.format, &api.patch(&path, &args.body(&held)?)?))
+                let held: StreamView = api.get(&path).map_err(no_stream(&args.stream))?;
+                args.mutable.check_retention(held.stream.durable)?;
+                args.mutable.warn_of_bare_ages();
+                let patch = args.body(&held.stream)?;
+                retention::review(context, &held, &patch, args.yes)?;
+                context.format.one(&details(context.format, &api.patch(&path, &patch)?))
             }
             Verb::Backup(args) => args.run(context, &api),
             Verb::Backups(args) => args.run(context, &api),
@@ -492,7 +519,8 @@ mod tests {
             consistency: None,
             delivery: None,
         };
-        let bytes = MutableArgs { retention_bytes: Some(Limit(Some(1))), ..none.clone() };
+        let bytes =
+            MutableArgs { retention_bytes: Some(Limit { amount: Some(1), is_bare: true }), ..none.clone() };
         assert_eq!(bytes.check_retention(false).unwrap_err().kind.status(), 2);
         assert!(bytes.check_retention(true).is_ok() && none.check_retention(false).is_ok());
     }

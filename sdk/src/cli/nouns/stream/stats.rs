@@ -15,7 +15,7 @@ use crate::cli::nouns::{Context, Format, OutputArgs, remark};
 use crate::log::{Log, ShardStats};
 
 /// A stream up to this size is counted without `--count`.
-const COUNTED_BYTES_MAX: u64 = 64 << 20;
+pub(super) const COUNTED_BYTES_MAX: u64 = 64 << 20;
 /// How long a shard may take to respond. This outlasts a failover.
 const RESPONSE_WAIT: Duration = Duration::from_secs(5);
 
