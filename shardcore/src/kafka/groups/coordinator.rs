@@ -93,10 +93,13 @@ impl Coordinators {
         }
         let namespace = login_namespace(&request.client);
         let key = Name::from(KafkaOffsets::key(namespace, &request.group));
+        let is_new = matches!(&*request.request, KafkaRequest::JoinGroup(join) if join.member_id.is_empty());
+        // Restoring a stream may have added offsets since the group was loaded, and its first member must start from them.
+        if is_new && coordinator.groups.get(&key).is_some_and(Slot::is_idle) {
+            coordinator.unload(|slot| slot.keys[0] == key, cx);
+        }
         if coordinator.bytes > SHARD_BYTES_MAX {
             coordinator.unload(Slot::is_idle, cx);
-            let is_new =
-                matches!(&*request.request, KafkaRequest::JoinGroup(join) if join.member_id.is_empty());
             if coordinator.bytes > SHARD_BYTES_MAX && (is_new || !coordinator.groups.contains_key(&key)) {
                 return fail(request.from, ResponseError::CoordinatorNotAvailable, cx);
             }

@@ -188,8 +188,8 @@ async fn restore_kafka(
         if added == 0 || cache.put_if(key, value, KAFKA_GROUP_TTL, condition).await?.applied {
             if added > 0 && condition != Condition::Absent {
                 remark(&format!(
-                    "the Kafka group `{key}` already existed; if it is in use, it sees the restored offsets after \
-                     its next commit, or after 10 s without members"
+                    "the Kafka group `{key}` already existed; if it has members, they see the restored offsets after \
+                     its next commit"
                 ));
             }
             return Ok(added);
