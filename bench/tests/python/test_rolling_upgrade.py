@@ -1,0 +1,102 @@
+"""A cluster under load is upgraded from the last release, one process at a time, as docs/upgrading.md describes.
+
+It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-long` builds them.
+"""
+
+import itertools
+import os
+import pathlib
+import threading
+
+import pytest
+
+import deployment
+from instances import STREAMS, WAIT_S
+from processes import program
+from production import Production
+from waiting import Job, until
+
+RELEASED = os.environ.get("FELIX_RELEASED_BIN_DIR")
+pytestmark = pytest.mark.skipif(not RELEASED, reason="needs FELIX_RELEASED_BIN_DIR")
+
+
+class Load:
+    """Released clients that publish, count and consume until they are stopped. Any failure of theirs fails the test."""
+
+    def __init__(self, cluster):
+        self.cluster, self.stopping, self.sent, self.added, self.consumed = cluster, threading.Event(), [], 0, []
+        self.jobs = [Job(work) for work in [self.publish, self.count, self.consume]]
+
+    def publish(self):
+        with self.cluster.spawn("pub", "orders", "--key-column=1", "--retry-for=60s") as publisher:
+            for number in itertools.takewhile(lambda _: not self.stopping.wait(0.01), itertools.count()):
+                self.sent.append(f"key-{number % 7}\t{number} {'x' * 2_000}")
+                print(self.sent[-1], file=publisher.stdin, flush=True)
+            errors = publisher.communicate(timeout=WAIT_S)[1]
+            assert publisher.returncode == 0, errors
+
+    def count(self):
+        while not self.stopping.wait(0.2):
+            self.cluster.run("counter", "add", "totals", "orders", "1")
+            self.added += 1
+
+    def consume(self):
+        with self.cluster.consumer("readers") as consumer:
+            consumer.subscribe(["orders"])
+            while not self.stopping.is_set() or len(set(self.consumed)) < len(self.sent):
+                self.consumed += [each.value().decode() for each in consumer.consume(500, 0.1) if not each.error()]
+
+    def until_progress(self):
+        def progress():
+            assert not any(job.done and job.result() is None for job in self.jobs)
+            return [len(self.sent), self.added, len(self.consumed)]
+
+        before = progress()
+        until("every client makes progress", lambda: all(map(int.__gt__, progress(), before)), WAIT_S)
+
+    def stop(self):
+        self.stopping.set()
+        for job in self.jobs:
+            job.result(2 * WAIT_S)
+
+
+def by_key(lines):
+    return sorted(lines, key=lambda line: line.split("\t")[0])
+
+
+@pytest.mark.parametrize("first", ["control plane", "brokers"])
+def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path, monkeypatch):
+    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
+    with Production(tmp_path, "raft") as cluster:
+        cluster.start(3)
+        until("every instance is announced", lambda: len(cluster.get("/v1/auth/snapshot")["instances"]) == 3)
+        cluster.start_nodes()
+        cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--tier=default", "--retention-bytes=1MiB")
+        cluster.run("cache", "create", "totals")
+        load = Load(cluster)
+        try:
+            load.until_progress()
+            cluster.run("stream", "backup", "orders")
+            groups = [cluster.instances, list(cluster.nodes.values())]
+            for number, server in enumerate(itertools.chain(*(groups if first == "control plane" else groups[::-1]))):
+                until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S)
+                assert server.stop() == 0
+                server.arguments[0] = program(pathlib.Path(server.arguments[0]).name)
+                server.start()
+                cluster.settle()
+                # Old and new instances take turns at changing settings that old and new brokers have stored.
+                cluster.retry("PATCH", f"{STREAMS}/orders", {"retention": {"max_size_bytes": (1 << 20) + number}})
+                load.until_progress()
+            cluster.run("cluster", "upgrade", "finish")
+            load.until_progress()
+        finally:
+            load.stop()
+
+        monkeypatch.undo()
+        cluster.until_findings()
+        assert by_key(cluster.replay("orders").splitlines()) == by_key(load.sent)
+        assert set(load.consumed) == set(load.sent)
+        assert int(cluster.run("counter", "get", "totals", "orders").stdout) == load.added
+        cluster.run("stream", "backup", "orders")
+        cluster.run("stream", "restore", "orders", "--name=latest", "--as=copy")
+        assert by_key(cluster.replay("copy").splitlines()) == by_key(load.sent)
