@@ -28,6 +28,7 @@ mod page;
 mod placement;
 mod quotas;
 mod rbac;
+mod recovery;
 pub(crate) mod request;
 mod resources;
 mod retention;
@@ -75,6 +76,7 @@ fn routes() -> Routes {
         placement::routes,
         quotas::routes,
         rbac::routes,
+        recovery::routes,
         stream_backups::routes,
         tiers::routes,
         tokens::routes,

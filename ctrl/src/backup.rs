@@ -1,21 +1,18 @@
 //! Backup and restore of the whole catalog, signing keys included.
-//! Invariants: a restore never overwrites a store, keeps the cluster id, and is atomic. It moves sequences, incarnations
-//! and generations past any value issued since the backup, because brokers ignore numbers that go backwards.
-//! It freezes replicated shards until brokers confirm their voters, because an outdated list could lose records.
-//! Not here: the file's encoding (`store::dump`).
+//! Invariants: a restore never overwrites a store, is atomic, and opens a recovery. Only a drill changes the cluster id.
+//! Not here: the file's encoding (`store::dump`), what a recovery suspends (`recovery`).
 
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_wire::control::Assignment;
+use felix_wire::control::RecoveryCause;
 
-use crate::credentials::{Credential, Source};
-use crate::feed::{self, Feed};
-use crate::ledger::{Counter, Ledger, Tx, WriteError};
+use crate::feed::Feed;
+use crate::ledger::{Ledger, WriteError};
 use crate::store::{MemoryStore, SledStore, StoreError, Want, dump};
-use crate::{clock, row};
+use crate::{clock, recovery, row};
 
 /// Largest file a restore reads: room for about a million shards.
 const BACKUP_BYTES_MAX: u64 = 512 << 20;
@@ -56,21 +53,42 @@ pub struct Restored {
 
 /// Reads a backup or a journal.
 pub fn load(backup: &Path) -> Result<Restored, RestoreError> {
+    prepare(read_rows(backup)?)
+}
+
+/// Like [`load`], for a new cluster that can run beside the original.
+pub fn load_for_drill(backup: &Path) -> Result<Restored, RestoreError> {
+    prepare_as(read_rows(backup)?, RecoveryCause::Drill)
+}
+
+fn read_rows(backup: &Path) -> Result<MemoryStore, RestoreError> {
     let unreadable = |why: String| RestoreError::Read(format!("{}: {why}", backup.display()));
     let bytes = read(backup).map_err(|error| unreadable(error.to_string()))?;
-    prepare(MemoryStore::from_dump(&bytes).map_err(|error| match error {
+    MemoryStore::from_dump(&bytes).map_err(|error| match error {
         StoreError::Damaged(why) => unreadable(why),
         other => unreadable(other.to_string()),
-    })?)
+    })
 }
 
 /// Prepares rows that may be older than what brokers have seen.
 pub fn prepare(rows: MemoryStore) -> Result<Restored, RestoreError> {
+    prepare_as(rows, RecoveryCause::Restored)
+}
+
+fn prepare_as(rows: MemoryStore, cause: RecoveryCause) -> Result<Restored, RestoreError> {
     let (rows, now_us) = (Arc::new(rows), clock::wall_micros());
-    // Retaining no changes empties the feeds, which makes every broker take a fresh snapshot.
     let ledger = Ledger::open(rows.clone(), 0, now_us)?;
-    ledger.write_now(|tx| advance(tx, now_us))?;
-    Ok(Restored { rows, cluster_id: ledger.cluster_id().to_owned() })
+    let is_drill = cause == RecoveryCause::Drill;
+    let cluster_id =
+        if is_drill { hex::encode(rand::random::<[u8; 16]>()) } else { ledger.cluster_id().to_owned() };
+    ledger.write_now(|tx| {
+        recovery::advance(tx, now_us)?;
+        if is_drill {
+            recovery::isolate(tx, &cluster_id)?;
+        }
+        recovery::begin(tx, cause, now_us).map_err(WriteError::from)
+    })?;
+    Ok(Restored { rows, cluster_id })
 }
 
 fn read(path: &Path) -> std::io::Result<Vec<u8>> {
@@ -81,29 +99,4 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(BACKUP_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
-}
-
-fn advance(tx: &mut Tx<'_>, now_us: u64) -> Result<(), WriteError> {
-    let incarnation = tx.counter(Counter::Incarnation)?;
-    tx.raise(Counter::Incarnation, incarnation.max(now_us))?;
-    for key in Feed::ALL.map(feed::seq_key) {
-        let next: u64 = tx.get(&key)?.unwrap_or(0);
-        tx.put(key, &(next.max(now_us) + 1));
-    }
-    // These work only once, and may have been used since.
-    tx.delete_under(&row::invitations())?;
-    for (key, credential) in tx.list::<Credential>(&row::all_credentials())? {
-        if matches!(credential.source, Source::Exchange(_)) {
-            tx.delete(key);
-        }
-    }
-    let floor = tx.counter(Counter::GenerationFloor)?;
-    for (key, mut assignment) in tx.list::<Assignment>(&row::assignments())? {
-        assignment.generation = assignment.generation.max(floor) + 1;
-        if let Some(quorum) = &mut assignment.quorum {
-            quorum.frozen = true;
-        }
-        tx.put(key, &assignment);
-    }
-    Ok(())
 }

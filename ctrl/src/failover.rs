@@ -13,6 +13,7 @@ use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
 use crate::metrics::ReasonLabel;
 use crate::plane::Plane;
+use crate::recovery::Hold;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
 use crate::supervisor::{Cause, Decision, Policy, Supervisor};
@@ -50,6 +51,7 @@ impl Tracker {
         let policy = &mut self.supervisor.policy;
         policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
         policy.paused = ledger.get(row::placement_paused())?.unwrap_or(false);
+        policy.unconfirmed = ledger.view(Hold::read)?.is_some_and(|hold| !hold.is_drill());
         self.load_specs(ledger)?;
         if !self.apply_changes(ledger, now)? {
             let snapshot = feed::snapshot::<Assignment>(ledger, Feed::Assignments)?;

@@ -60,9 +60,24 @@ pub fn seq_key(feed: Feed) -> Key {
 
 /// Everything of one kind, and the sequence from which changes follow.
 pub fn snapshot<T: DeserializeOwned>(ledger: &Ledger, feed: Feed) -> Result<Snapshot<T>, StoreError> {
-    let wants = [Want::under(&feed.rows(), usize::MAX), Want::one(seq_key(feed))];
-    let (items, next_seq) = rows_and_seq(ledger.read(&wants)?)?;
-    Ok(Snapshot { items, next_seq })
+    Ok(snapshot_with(ledger, feed, Vec::new())?.0)
+}
+
+/// The rows of several ranges.
+type Ranges = Vec<Vec<(Key, Row)>>;
+
+/// [`snapshot`], and `more` ranges at the same point.
+pub fn snapshot_with<T: DeserializeOwned>(
+    ledger: &Ledger,
+    feed: Feed,
+    more: Vec<Want>,
+) -> Result<(Snapshot<T>, Ranges), StoreError> {
+    let mut wants = vec![Want::under(&feed.rows(), usize::MAX), Want::one(seq_key(feed))];
+    wants.extend(more);
+    let mut found = ledger.read(&wants)?;
+    let more = found.split_off(found.len().min(2));
+    let (items, next_seq) = rows_and_seq(found)?;
+    Ok((Snapshot { items, next_seq }, more))
 }
 
 /// Changes from `since` on, at most `limit`. With a page cut short `next_seq` is that of the next change.

@@ -1,10 +1,12 @@
 //! Turns the state of brokers and shards into findings for an operator. Pure.
 //! Invariants: there is at most one finding per code and subject, however many shards it affects.
 
+mod recovery;
 mod shards;
 mod storage;
 mod tiers;
 
+pub(crate) use recovery::check_recovery;
 pub(crate) use tiers::check_tiers;
 
 use std::collections::BTreeSet;

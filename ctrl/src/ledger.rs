@@ -332,6 +332,15 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
+    /// Empties a feed and moves its sequence past `seq`, which makes every reader take a new snapshot.
+    pub fn restart_feed(&mut self, feed: Feed, seq: u64) -> Result<(), StoreError> {
+        let next = self.get::<u64>(&feed::seq_key(feed))?.unwrap_or(0).max(seq) + 1;
+        self.delete_under(&row::changes(feed))?;
+        self.put(feed::seq_key(feed), &next);
+        self.next_seqs[feed as usize] = Some(next);
+        Ok(())
+    }
+
     /// Entries a feed keeps.
     pub fn retention_rows(&self) -> u64 {
         self.retention_rows

@@ -35,6 +35,7 @@ pub mod plane;
 mod quota;
 mod rbac;
 pub mod reconcile;
+mod recovery;
 mod redundancy;
 pub mod registry;
 pub mod row;

@@ -35,11 +35,26 @@ pub async fn init(
 pub async fn restore(config: &Config, file: &Path) -> Outcome<String> {
     let Restored { rows, cluster_id } = backup::load(file)?;
     create(config, &rows).await?;
-    let place =
-        config.store_folder().map_or_else(|| "PostgreSQL".to_owned(), |path| path.display().to_string());
     Ok(format!(
-        "Restored cluster {cluster_id} into {place}. Point the configuration at it, and never start from the old store again.\n{AFTER_RESTORE}"
+        "Restored cluster {cluster_id} into {}. Point the configuration at it, and never start from the old store again.\n\
+         {AFTER_RESTORE}\nIf the original cluster is still running, do not confirm: restore with --drill instead.",
+        place(config)
     ))
+}
+
+/// Loads a backup into an empty store, as a new cluster that cannot change the original's data.
+pub async fn drill(config: &Config, file: &Path) -> Outcome<String> {
+    let Restored { rows, cluster_id } = backup::load_for_drill(file)?;
+    create(config, &rows).await?;
+    Ok(format!(
+        "Created the drill cluster {cluster_id} in {}. It has the original's tenants, keys and streams, but no brokers.\n\
+         Start it on its own addresses, and invite brokers with empty directories. They only read the original's histories and backups.",
+        place(config)
+    ))
+}
+
+fn place(config: &Config) -> String {
+    config.store_folder().map_or_else(|| "PostgreSQL".to_owned(), |path| path.display().to_string())
 }
 
 /// Makes a rolled-back database, or with `alone` one member of a Raft group, safe to serve from.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{Instance, OrphanView, RandomId};
+use felix_wire::control::{Definition, Instance, OrphanView, RandomId};
 use governor::{DefaultKeyedRateLimiter, RateLimiter};
 use tokio::sync::{Notify, watch};
 
@@ -125,6 +125,7 @@ pub struct Plane {
     loads: Mutex<Loads>,
     leases: Mutex<Leases>,
     orphan_reports: Mutex<BTreeMap<String, Vec<OrphanView>>>,
+    newer_settings: Mutex<BTreeMap<String, Vec<Definition>>>,
     to_place: Notify,
     drain: watch::Sender<bool>,
     store_failed: AtomicBool,
@@ -159,6 +160,7 @@ impl Plane {
             tracker,
             loads: Mutex::default(),
             orphan_reports: Mutex::default(),
+            newer_settings: Mutex::default(),
             to_place: Notify::new(),
             drain: watch::Sender::new(false),
             store_failed: AtomicBool::new(false),
@@ -201,6 +203,18 @@ impl Plane {
     /// The latest report of each broker, by node id.
     pub fn orphan_reports(&self) -> MutexGuard<'_, BTreeMap<String, Vec<OrphanView>>> {
         self.orphan_reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What each broker last reported as newer than the catalog, by node id.
+    pub(crate) fn newer_settings(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Definition>>> {
+        self.newer_settings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Drops what a broker's previous process reported about its logs and stores.
+    pub(crate) fn forget_reports(&self, node_id: &str) {
+        self.orphan_reports().remove(node_id);
+        self.newer_settings().remove(node_id);
+        self.tiers().forget(node_id);
     }
 
     /// Asks for a placement pass soon. Asking again before it runs changes nothing.

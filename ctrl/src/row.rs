@@ -111,6 +111,10 @@ pub fn store_id(store: &str) -> Key {
     key(&["store-id", store])
 }
 
+pub fn all_tier_deletions() -> Key {
+    prefix(&["tier-deletion"])
+}
+
 pub fn tier_deletions(store: &str) -> Key {
     prefix(&["tier-deletion", store])
 }
@@ -323,7 +327,8 @@ pub fn describe(key: &[u8]) -> Option<String> {
     let hidden = matches!(
         family,
         "change" | "counter" | "event" | "credential" | "invitation" | "once-durable" | "rules-imported"
-    ) || family.starts_with("tombstone")
+    ) || family == "revision"
+        || family.starts_with("tombstone")
         || family.starts_with("node-")
         || family == "source-revocation"
         || matches!(rest, "next-tombstone-slot" | "retired-processes") && family == "cluster";
@@ -351,6 +356,20 @@ pub fn automatic_features() -> Key {
 /// Whether an operator has paused drains and balancing.
 pub fn placement_paused() -> Key {
     key(&["cluster", "placement-paused"])
+}
+
+/// Present until an operator confirms a catalog that was restored or rolled back.
+pub fn recovery() -> Key {
+    key(&["cluster", "recovery"])
+}
+
+pub fn revisions() -> Key {
+    prefix(&["revision"])
+}
+
+/// The revision of a stream's or cache's settings, once they have changed.
+pub fn revision(incarnation: u64) -> Key {
+    key(&["revision", &incarnation.to_string()])
 }
 
 pub fn events() -> Key {

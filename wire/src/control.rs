@@ -24,6 +24,7 @@ mod orphan;
 mod page;
 mod permission;
 mod quorum;
+mod recovery;
 mod region;
 mod replication;
 mod retention;
@@ -78,6 +79,9 @@ pub use permission::{
     Action, ActionSet, Object, ObjectKind, ObjectPattern, Permission, PermissionError, expand_implied,
 };
 pub use quorum::{Quorum, Salted, Takeover, Voter};
+pub use recovery::{
+    Recovery, RecoveryCause, RecoveryConfirmation, RecoveryView, Revision, SettingDifference, SettingsSource,
+};
 pub use region::RegionBridges;
 pub use replication::{
     BrokerReport, FollowerStatus, Membership, REPLICATION_FEATURE, REPORT_REPLICAS_MAX, RandomId,

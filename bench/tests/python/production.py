@@ -1,6 +1,7 @@
 """A cluster from `felix init` with three brokers, a Kafka listener and a shared directory as the default store."""
 
 import json
+import os
 import pathlib
 import uuid
 from typing import Any
@@ -107,6 +108,9 @@ class Production(Instances, Clients):
 
         until(f"{stream} is uploaded", is_uploaded, WAIT_S)
 
+    def paths(self) -> list[str]:
+        """The files in the store. Unlike `rglob`, this tolerates a directory that is being deleted."""
+        return [f"{directory}/{name}" for directory, _, names in os.walk(self.history) for name in names]
+
     def objects(self) -> dict[str, bytes]:
-        """Everything in the store."""
-        return {str(path): path.read_bytes() for path in self.history.rglob("*") if path.is_file()}
+        return {path: pathlib.Path(path).read_bytes() for path in self.paths()}

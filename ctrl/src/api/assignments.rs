@@ -57,7 +57,10 @@ async fn snapshot(
     headers: HeaderMap,
 ) -> Result<Encoded<Snapshot<Assignment>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    let snapshot = snapshot_of::<Assignment>(Arc::clone(&plane), Feed::Assignments).await?;
+    let snapshot = snapshot_of::<Assignment>(Arc::clone(&plane), |ledger| {
+        crate::feed::snapshot(ledger, Feed::Assignments)
+    })
+    .await?;
     reject_old_broker(&plane, &headers)?;
     Ok(Encoded::new(match wants_binary(&headers) {
         true => binary_response(binary::encode_snapshot(&snapshot)),

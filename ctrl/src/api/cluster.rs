@@ -93,6 +93,7 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
             health
         })
         .await?;
+    health::check_recovery(&super::recovery::view(&plane)?, &mut health);
     let lost = super::members::findings(&plane).await?;
     health.healthy &= lost.is_empty();
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");

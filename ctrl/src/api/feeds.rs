@@ -19,24 +19,33 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use crate::feed::{self, Feed};
+use crate::ledger::Ledger;
 use crate::plane::Plane;
+use crate::recovery;
+use crate::store::StoreError;
 
 /// Both routes of each catalog feed.
 pub fn routes(routes: &mut Routes) {
-    feed_routes::<Tenant, TenantChange>(routes, Feed::Tenants);
-    feed_routes::<Namespace, NamespaceChange>(routes, Feed::Namespaces);
-    feed_routes::<Stream, StreamChange>(routes, Feed::Streams);
-    feed_routes::<Cache, CacheChange>(routes, Feed::Caches);
+    feed_routes::<Tenant, TenantChange>(routes, Feed::Tenants, |ledger| {
+        feed::snapshot(ledger, Feed::Tenants)
+    });
+    feed_routes::<Namespace, NamespaceChange>(routes, Feed::Namespaces, |ledger| {
+        feed::snapshot(ledger, Feed::Namespaces)
+    });
+    feed_routes::<Stream, StreamChange>(routes, Feed::Streams, recovery::snapshot);
+    feed_routes::<Cache, CacheChange>(routes, Feed::Caches, recovery::snapshot);
 }
 
-fn feed_routes<T, C>(routes: &mut Routes, feed: Feed)
+type Read<T> = fn(&Ledger) -> Result<Snapshot<T>, StoreError>;
+
+fn feed_routes<T, C>(routes: &mut Routes, feed: Feed, read: Read<T>)
 where
     T: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
     C: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
 {
     let snapshot = move |State(plane): State<Arc<Plane>>, caller: Caller| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
-        snapshot_of::<T>(plane, feed).await.map(Json)
+        snapshot_of(plane, read).await.map(Json)
     };
     let changes = move |State(plane): State<Arc<Plane>>, caller: Caller, params: Params| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
@@ -52,11 +61,11 @@ where
 }
 
 /// Reads the whole feed on a blocking thread: it may be long.
-pub async fn snapshot_of<T: DeserializeOwned + Send + 'static>(
+pub async fn snapshot_of<T: Send + 'static>(
     plane: Arc<Plane>,
-    feed: Feed,
+    read: Read<T>,
 ) -> Result<Snapshot<T>, ApiError> {
-    let read = tokio::task::spawn_blocking(move || feed::snapshot(&plane.ledger, feed)).await;
+    let read = tokio::task::spawn_blocking(move || read(&plane.ledger)).await;
     match read {
         Ok(snapshot) => Ok(snapshot?),
         Err(e) => std::panic::resume_unwind(e.into_panic()),

@@ -100,8 +100,7 @@ async fn register(
         Ok::<_, RegistryError>(node)
     });
     let node = written.await?;
-    plane.orphan_reports().remove(&node.node_id);
-    plane.tiers().forget(&node.node_id);
+    plane.forget_reports(&node.node_id);
     plane.relay.restarted(&node.node_id);
     plane.metrics.node_registrations.inc();
     plane.wake_placement();
@@ -208,8 +207,7 @@ async fn delete(
     caller.author.write(&plane, move |tx| registry::delete(tx, &id)).await?;
     plane.leases().forget(&node_id);
     plane.auth_confirmed.send_modify(|seen| _ = seen.remove(&node_id));
-    plane.orphan_reports().remove(&node_id);
-    plane.tiers().forget(&node_id);
+    plane.forget_reports(&node_id);
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use felix_wire::control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
 
 use crate::plane::Plane;
+use crate::recovery::Hold;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
 use crate::{clock, row};
@@ -12,6 +13,7 @@ use crate::{clock, row};
 pub struct BrokerDefaults<'a> {
     plane: &'a Plane,
     by_node: BTreeMap<String, Option<Retention>>,
+    hold: Option<Hold>,
 }
 
 impl BrokerDefaults<'_> {
@@ -21,7 +23,7 @@ impl BrokerDefaults<'_> {
             let defaults = plane.ledger.get(row::node_retention(&node.node_id))?;
             by_node.insert(node.node_id, defaults);
         }
-        Ok(BrokerDefaults { plane, by_node })
+        Ok(BrokerDefaults { plane, by_node, hold: plane.ledger.view(Hold::read)? })
     }
 
     pub fn view(&self, stream: Stream) -> Result<StreamView, StoreError> {
@@ -40,6 +42,9 @@ impl BrokerDefaults<'_> {
                 shards.iter().map(|shard| self.by_node.get(&shard.leader).copied().flatten()).collect();
         }
         let mut view = StreamView::new(stream, &defaults);
+        if self.hold.as_ref().is_some_and(|hold| hold.covers(&view.stream)) {
+            view.effective_retention = view.effective_retention.map(|_| Retention::default());
+        }
         view.copies = Redundancy::from(&view.stream).copies(&self.plane.ledger)?;
         self.plane.tiers().describe(&mut view, clock::since_boot());
         Ok(view)

@@ -23,6 +23,7 @@ use super::tiers::{Stores, require_current_brokers};
 use crate::catalog::{self, CatalogError};
 use crate::limits::BACKUP_BYTES_MAX;
 use crate::plane::Plane;
+use crate::recovery::Hold;
 use crate::{clock, row};
 
 pub fn routes(routes: &mut Routes) {
@@ -129,6 +130,11 @@ impl Target {
         node_id: Option<String>,
         action: StoreAction,
     ) -> Result<StoreOutcome, ApiError> {
+        if action != StoreAction::List
+            && let Some(hold) = plane.ledger.view(Hold::read)?
+        {
+            return Err(ApiError::conflict(hold.refusal()));
+        }
         let mut drain = plane.drain_signal();
         let mut outcome = tokio::select! {
             outcome = plane.relay.run(node_id, &self.store, self.key.clone(), action) => outcome,

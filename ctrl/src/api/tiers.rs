@@ -22,6 +22,7 @@ use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
 use crate::plane::Plane;
+use crate::recovery::Hold;
 use crate::store::{StoreError, Want};
 use crate::tiers::{self, Reported};
 use crate::{clock, row};
@@ -274,6 +275,9 @@ fn deletions(plane: &Plane, node_id: &str) -> Result<Vec<TierRef>, StoreError> {
             let want = Want::under(&row::tier_deletions(&store.name), TIER_ITEMS_MAX);
             orders.extend(plane.ledger.view(|tx| tx.range(want))?.into_iter().map(|(_, order)| order));
         }
+    }
+    if let Some(hold) = plane.ledger.view(Hold::read)? {
+        orders.retain(|order| !hold.withholds(order));
     }
     orders.truncate(TIER_ITEMS_MAX);
     Ok(orders)

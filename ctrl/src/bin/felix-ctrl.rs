@@ -36,6 +36,9 @@ enum Command {
     Restore {
         /// A file written by `felix cluster backup`, or the `journal` file of a store
         file: std::path::PathBuf,
+        /// Create a separate cluster that only reads the original's object stores, so that both can run
+        #[arg(long)]
+        drill: bool,
     },
     /// Recover from a rolled-back database or a lost Raft majority; stop all instances first
     Recover {
@@ -117,7 +120,10 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         .map_err(|error| Failure::Service(error.into()))?;
     let ended = runtime.block_on(async {
         let report = match arguments.command {
-            Some(Command::Restore { file }) => {
+            Some(Command::Restore { file, drill: true }) => {
+                offline::drill(config, &file).await.map_err(anyhow::Error::from_boxed)?
+            }
+            Some(Command::Restore { file, drill: false }) => {
                 offline::restore(config, &file).await.map_err(anyhow::Error::from_boxed)?
             }
             Some(Command::Recover { alone }) => {

@@ -2,7 +2,7 @@
 
 use felix_wire::control::{
     Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, Consistency, KAFKA_GROUP_SHARDS,
-    KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameKind, ResourceKind, check_name, incarnation_id,
+    KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameKind, ResourceKind, Revision, check_name, incarnation_id,
 };
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
 use crate::feed::Feed;
 use crate::ledger::Tx;
 use crate::limits::KAFKA_REPLICAS;
-use crate::{row, tombstones};
+use crate::{recovery, row, tombstones};
 
 /// Creates the cache, or finds it there with the same settings.
 pub fn create_cache(
@@ -101,14 +101,21 @@ pub fn delete_cache(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str) 
 
 /// Puts a lost cache back under its original incarnation. The name must be free.
 pub(super) fn reinstate(tx: &mut Tx<'_>, cache: &Cache) -> Result<(), CatalogError> {
-    check_name(NameKind::Cache, &cache.cache)?;
-    check_shape(cache.shards, cache.replication_factor)?;
-    check_text(&cache.display_name)?;
+    check(cache)?;
+    recovery::raise_revision(tx, cache.incarnation, cache.revision.number)?;
+    let cache = &Cache { revision: Revision::default(), ..cache.clone() };
     tx.put(row::cache(&cache.tenant_id, &cache.namespace, &cache.cache), cache);
     announce(tx, CatalogOp::Created, cache)
 }
 
+pub(super) fn check(cache: &Cache) -> Result<(), CatalogError> {
+    check_name(NameKind::Cache, &cache.cache)?;
+    check_shape(cache.shards, cache.replication_factor)?;
+    check_text(&cache.display_name)
+}
+
 fn announce(tx: &mut Tx<'_>, op: CatalogOp, cache: &Cache) -> Result<(), CatalogError> {
+    let item = recovery::record_change(tx, op, cache)?;
     tx.append(Feed::Caches, |seq| CacheChange {
         seq,
         op,
@@ -117,7 +124,7 @@ fn announce(tx: &mut Tx<'_>, op: CatalogOp, cache: &Cache) -> Result<(), Catalog
             namespace: cache.namespace.clone(),
             cache: cache.cache.clone(),
         },
-        cache: (op != CatalogOp::Deleted).then(|| cache.clone()),
+        cache: item,
         incarnation: cache.incarnation,
     })?;
     Ok(())
@@ -134,5 +141,6 @@ fn cache_of(tenant: &str, namespace: &str, body: &CacheCreate, incarnation: u64)
         consistency: body.consistency,
         region: body.region.clone(),
         incarnation,
+        revision: Revision::default(),
     }
 }

@@ -52,9 +52,10 @@ pub fn adopt_orphan(
     accept_loss: bool,
     keys: &SigningKeys,
 ) -> Result<(), CatalogError> {
-    // A broker may have missed the change that added the tier or its id.
+    // A broker may have missed a change. Older releases stored no revision, so their tiers decide.
     let best = holders.iter().min_by_key(|OrphanView { orphan, .. }| {
-        (Reverse(tier_of(orphan).map(|tier| tier.id.is_some())), orphan.default_settings)
+        let revision = orphan.definition.as_ref().map(|own| own.revision().number);
+        (Reverse((revision, tier_of(orphan).map(|tier| tier.id.is_some()))), orphan.default_settings)
     });
     let OrphanView { id, orphan, node_id } = best.ok_or(CatalogError::NotFound("the orphan"))?;
     require_orphan(tx, orphan)?;
@@ -96,6 +97,14 @@ pub fn adopt_orphan(
         assign(tx, definition, shard, leader, frozen)?;
     }
     Ok(())
+}
+
+/// Checks settings that a broker has reported.
+pub fn check_definition(definition: &Definition) -> Result<(), CatalogError> {
+    match definition {
+        Definition::Stream(stream) => stream::check(stream),
+        Definition::Cache(cache) => cache::check(cache),
+    }
 }
 
 fn tier_of(orphan: &Orphan) -> Option<&Tier> {

@@ -1,8 +1,8 @@
 //! Creating, changing and deleting one stream.
 
 use felix_wire::control::{
-    Assignment, CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Stream, StreamChange, StreamCreate,
-    StreamPatch, check_name, incarnation_id,
+    Assignment, CatalogOp, KeyRouting, NameKind, ResourceKind, Retention, Revision, Stream, StreamChange,
+    StreamCreate, StreamPatch, Tier, check_name, incarnation_id,
 };
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::feed::Feed;
 use crate::ledger::Tx;
-use crate::{row, tombstones};
+use crate::{recovery, row, tombstones};
 
 /// Creates the stream, or finds it there with the same settings. Without a `routing` in the request a new stream hashes
 /// by `jump_hash`, and an existing one is the same whatever its routing is.
@@ -99,21 +99,29 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
 
 /// Puts a lost stream back under its original incarnation. The name must be free.
 pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
-    check_name(NameKind::Stream, &stream.stream)?;
-    check_shape(stream.shards, stream.replication_factor)?;
-    check_retention(stream.retention)?;
-    check_text(stream.region.as_deref().unwrap_or_default())?;
-    tier::check(stream)?;
+    check(stream)?;
+    recovery::raise_revision(tx, stream.incarnation, stream.revision.number)?;
+    let tier = stream.tier.clone().map(|tier| Tier { read_only: false, ..tier });
+    let stream = &Stream { tier, revision: Revision::default(), ..stream.clone() };
     tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), stream);
     announce(tx, CatalogOp::Created, stream)
 }
 
+pub(super) fn check(stream: &Stream) -> Result<(), CatalogError> {
+    check_name(NameKind::Stream, &stream.stream)?;
+    check_shape(stream.shards, stream.replication_factor)?;
+    check_retention(stream.retention)?;
+    check_text(stream.region.as_deref().unwrap_or_default())?;
+    tier::check(stream)
+}
+
 pub(super) fn announce(tx: &mut Tx<'_>, op: CatalogOp, stream: &Stream) -> Result<(), CatalogError> {
+    let item = recovery::record_change(tx, op, stream)?;
     tx.append(Feed::Streams, |seq| StreamChange {
         seq,
         op,
         key: stream.key(),
-        stream: (op != CatalogOp::Deleted).then(|| stream.clone()),
+        stream: item,
         incarnation: stream.incarnation,
     })?;
     Ok(())
@@ -140,6 +148,7 @@ fn stream_of(
         region: body.region.clone(),
         routing,
         incarnation,
+        revision: Revision::default(),
         tier: body.tier.as_ref().map(tier::requested),
     }
 }

@@ -10,6 +10,7 @@ mod kill;
 mod placement;
 mod process;
 mod program;
+mod recovery;
 mod replication;
 mod resources;
 mod revocation;

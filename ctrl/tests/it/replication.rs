@@ -217,7 +217,7 @@ async fn restored_and_adopted_shards_stay_unavailable() {
     std::fs::write(&file, world.get("/v1/cluster/backup").await.bytes).unwrap();
     backup::restore(&file, &data).unwrap();
     let restored = World::over(Arc::new(SledStore::open(&data).unwrap()), Settings::default()).await;
-    restored.with_peers().await.settle(&ALL, &["voters_unverified"]).await;
+    restored.with_peers().await.settle(&ALL, &["voters_unverified", "catalog_unconfirmed"]).await;
 
     let adopter = World::new().await.with_peers().await;
     let orphan = json!({"incarnation": definition["incarnation"], "definition": {"stream": definition},

@@ -187,6 +187,8 @@ fn cluster_routes() -> Vec<Route> {
         route("POST", "/v1/cluster/ca/rotate", None, ROOT, NO_ROOT),
         route("DELETE", "/v1/cluster/members/x", None, ROOT, NO_ROOT),
         route("GET", "/v1/cluster/backup", None, ROOT, NO_ROOT),
+        route("GET", "/v1/cluster/recovery", None, VIEW, NO_VIEW),
+        route("POST", "/v1/cluster/recovery/confirm", Some(json!({})), ROOT, NO_ROOT),
         route("GET", "/v1/audit", None, TENANT, NO_TENANT),
     ];
     routes.extend(credential_routes().into_iter().chain(load_routes()).chain(kafka_routes()));

@@ -422,6 +422,7 @@ impl Agent {
         let missed_changes = matches!(answer, Answer::Tenants(FeedAnswer::Snapshot(_)));
         self.catalog.answered(answer, now);
         self.catalog_trouble.over();
+        self.orphans.set_lost_sequences(self.catalog.lost_sequences());
         self.status.nodes.store(self.catalog.node_count() as u64, Relaxed);
         if self.catalog.is_synced() && !was_synced {
             tracing::info!("loaded the catalog");
@@ -586,6 +587,9 @@ impl Agent {
             self.catalog.touch();
         }
         if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
+            let newer = self.catalog.prefer_newer(self.definitions.iter());
+            self.routes.memberships.unconfirmed = self.catalog.unconfirmed();
+            self.orphans.set_newer(newer, !self.routes.memberships.unconfirmed.is_empty());
             let held: BTreeSet<u64> = logs.keys().map(|key| key.incarnation.0).collect();
             let kept =
                 held.iter().copied().chain(self.catalog.assignments().map(|row| row.incarnation)).collect();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Tier;
+use super::{Revision, Tier, is_default};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -101,6 +101,8 @@ pub struct Stream {
     /// Life of this name; greater for every later one. 0 from a control plane without incarnations.
     #[serde(default)]
     pub incarnation: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: Revision,
 }
 
 impl Stream {
@@ -179,6 +181,8 @@ pub struct Cache {
     /// As for a stream.
     #[serde(default)]
     pub incarnation: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: Revision,
 }
 
 /// A cache as the REST API returns it.

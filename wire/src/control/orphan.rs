@@ -1,5 +1,7 @@
 //! Orphans: logs on a broker whose stream or cache is not in the catalog.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Cache, ResourceKind, Stream};
@@ -93,6 +95,12 @@ impl Orphan {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrphanReport {
     pub items: Vec<Orphan>,
+    /// The settings that the broker has stored, where the catalog has an older revision.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub newer: Vec<Definition>,
+    /// How far the broker had read each feed that has since gone back, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub read_to: BTreeMap<String, u64>,
 }
 
 /// Response to an [`OrphanReport`].

@@ -134,6 +134,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         region: None,
         routing: None,
         tier: None,
+        revision: Default::default(),
         incarnation: 1,
     };
     let assignment = Assignment {

@@ -2,6 +2,7 @@
 
 pub mod members;
 pub mod orphans;
+mod recovery;
 mod status;
 
 use std::path::{Path, PathBuf};
@@ -50,6 +51,8 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Review or confirm a catalog that was restored or rolled back; until then it deletes nothing
+    Recovery(recovery::RecoveryArgs),
     /// List logs that brokers keep although their stream or cache is not in the catalog
     Orphans(#[command(flatten)] OutputArgs),
     /// Put orphaned logs back into the catalog, after it was lost or restored from a backup
@@ -95,6 +98,7 @@ impl Verb {
             | Verb::Discard { output, .. } => *output,
             Verb::Invite(args) => args.output,
             Verb::Ca(verb) => verb.output(),
+            Verb::Recovery(args) => args.output(),
             Verb::Member(_) => OutputArgs::default(),
         }
     }
@@ -113,6 +117,7 @@ impl Verb {
             Verb::Ca(verb) => verb.run(&api, context.settings.controlplane_ca_file()),
             Verb::Upgrade { step, .. } => status::upgrade(context.format, &api, step.is_some()),
             Verb::Backup { file, .. } => backup(context, &api, &file),
+            Verb::Recovery(args) => args.run(context.format, &api),
             Verb::Orphans(_) => orphans::show(context.format, &orphans::list(&api)?),
             Verb::Adopt { ids, accept_loss, .. } => {
                 orphans::show(context.format, &orphans::adopt(&api, ids, accept_loss)?)

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use felix_runtime::Tick;
 use felix_wire::control::{
-    Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, Changes, Namespace, Node, NodePage,
-    NodeView, RegionBridges, ResourceKind, Snapshot, Stream, StreamKey, Tenant,
+    Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, Changes, Definition, Namespace, Node,
+    NodePage, NodeView, RegionBridges, ResourceKind, Revision, Snapshot, Stream, StreamKey, Tenant,
 };
 use felix_wire::id::NodeId;
 
@@ -263,6 +263,55 @@ impl Catalog {
     /// Caches that were deleted since the last call.
     pub fn take_ended_caches(&mut self) -> Vec<Cache> {
         self.caches.take_ended()
+    }
+
+    /// Returns the `stored` settings that are newer than the catalog's. They take the place of the catalog's, marked as
+    /// unconfirmed, so an outdated catalog can neither delete records nor hide a history.
+    pub fn prefer_newer<'a>(&mut self, stored: impl Iterator<Item = &'a Definition>) -> Vec<Definition> {
+        let mut newer = Vec::new();
+        for own in stored {
+            let is_older = |incarnation, revision: Revision| {
+                incarnation == own.incarnation() && (1..own.revision().number).contains(&revision.number)
+            };
+            match own {
+                Definition::Stream(stream) => {
+                    let found = self.streams.get_mut(&FeedItem::key(stream));
+                    if let Some(found) = found.filter(|found| is_older(found.incarnation, found.revision)) {
+                        *found = Stream { revision: found.revision, ..stream.clone() };
+                        found.suspend_deletions();
+                        newer.push(own.clone());
+                    }
+                }
+                Definition::Cache(cache) => {
+                    let found = self.caches.get_mut(&cache.key());
+                    if let Some(found) = found.filter(|found| is_older(found.incarnation, found.revision)) {
+                        found.revision.unconfirmed = true;
+                        newer.push(own.clone());
+                    }
+                }
+            }
+        }
+        newer
+    }
+
+    /// The incarnations whose settings may be outdated.
+    pub fn unconfirmed(&self) -> BTreeSet<u64> {
+        let streams = self.streams().filter(|own| own.revision.unconfirmed).map(|own| own.incarnation);
+        streams
+            .chain(self.caches().filter(|own| own.revision.unconfirmed).map(|own| own.incarnation))
+            .collect()
+    }
+
+    /// How far this broker had read the feeds that have gone back, by name.
+    pub fn lost_sequences(&self) -> BTreeMap<String, u64> {
+        let feeds = [
+            ("tenants", self.tenants.lost_sequence()),
+            ("namespaces", self.namespaces.lost_sequence()),
+            ("streams", self.streams.lost_sequence()),
+            ("caches", self.caches.lost_sequence()),
+            ("assignments", self.assignments.lost_sequence()),
+        ];
+        feeds.into_iter().filter_map(|(name, seq)| Some((name.to_owned(), seq?))).collect()
     }
 
     /// The assignment of one shard of a stream or cache.

@@ -1,5 +1,6 @@
 //! A copy of the catalog entries that this broker has logs for, kept on every volume so that a lost catalog can be rebuilt.
-//! Invariants: an entry stays as long as its logs; a slow or full drive delays only this file.
+//! Invariants: an entry stays as long as its logs; unconfirmed settings never replace one, and its revision never
+//! falls; a slow or full drive delays only this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -31,8 +32,10 @@ impl Definitions {
         for root in roots {
             tokio::spawn(keep_written(root.join(FILE), text.subscribe()));
         }
-        let entries = roots.iter().flat_map(|root| read_lines::<Definition>(&root.join(FILE)));
-        Definitions { entries: entries.map(|entry| (entry.id(), entry)).collect(), text }
+        let mut entries: Vec<Definition> =
+            roots.iter().flat_map(|root| read_lines(&root.join(FILE))).collect();
+        entries.sort_by_key(|entry| entry.revision().number);
+        Definitions { entries: entries.into_iter().map(|entry| (entry.id(), entry)).collect(), text }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Definition> {
@@ -44,7 +47,15 @@ impl Definitions {
         let streams = catalog.streams().filter(|stream| stream.durable && held.contains(&stream.incarnation));
         let caches = catalog.caches().filter(|cache| held.contains(&cache.incarnation));
         let current = streams.cloned().map(Definition::Stream).chain(caches.cloned().map(Definition::Cache));
-        self.entries.extend(current.map(|entry| (entry.id(), entry)));
+        for mut entry in current {
+            if let Some(stored) = self.entries.get(&entry.id()) {
+                if entry.revision().unconfirmed {
+                    continue;
+                }
+                entry.revision_mut().number = entry.revision().number.max(stored.revision().number);
+            }
+            self.entries.insert(entry.id(), entry);
+        }
         self.entries.retain(|_, entry| held.contains(&entry.incarnation()));
         let lines = self.iter().filter_map(|entry| serde_json::to_string(entry).ok());
         let text: String = lines.map(|line| line + "\n").collect();

@@ -119,6 +119,16 @@ impl<T: FeedItem> Feed<T> {
         self.items.values()
     }
 
+    /// Lets the caller replace an item until the feed next sends it.
+    pub fn get_mut(&mut self, key: &T::Key) -> Option<&mut T> {
+        self.items.get_mut(key)
+    }
+
+    /// The highest sequence ever read, if the feed has gone back since.
+    pub fn lost_sequence(&self) -> Option<u64> {
+        self.since.filter(|since| *since < self.highest).map(|_| self.highest)
+    }
+
     /// The items that were deleted since the last call.
     pub fn take_ended(&mut self) -> Vec<T> {
         std::mem::take(&mut self.ended)

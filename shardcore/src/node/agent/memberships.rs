@@ -35,6 +35,8 @@ pub struct Memberships {
     /// When `latest` is to be written.
     due: Option<Tick>,
     failing: bool,
+    /// The incarnations whose settings may be outdated, so that none of their replicas is deleted.
+    pub unconfirmed: BTreeSet<u64>,
 }
 
 impl Memberships {
@@ -89,7 +91,8 @@ impl Memberships {
             let in_doubt = quorum.is_some_and(|quorum| quorum.frozen) || self.is_outdated(row);
             let mut deleted = Vec::new();
             // A full disk must not keep the deletion from freeing it.
-            if let Some(quorum) = quorum.filter(|_| !in_doubt && (stored.is_some() || self.failing)) {
+            let is_current = !in_doubt && !self.unconfirmed.contains(&row.incarnation);
+            if let Some(quorum) = quorum.filter(|_| is_current && (stored.is_some() || self.failing)) {
                 let own = quorum.deletions.iter().filter(|order| order.node_id == node.as_str());
                 deleted.extend(own.map(|order| order.salt).filter(|salt| delete(row, *salt, logs, orders)));
             }

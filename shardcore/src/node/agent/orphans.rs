@@ -1,4 +1,5 @@
-//! Finds the logs that the catalog does not list, and decides when to report them. Sans-io. Scope: per process.
+//! Finds the logs that the catalog does not list, and decides when to report them, together with any evidence that the
+//! catalog is outdated. Sans-io. Scope: per process.
 //! Invariants: a log gets a name only if the name hashes to its key; it is released for deletion only when the control
 //! plane returns its id and it is still an orphan.
 
@@ -9,7 +10,7 @@ use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
     Cache, Consistency, Definition, Delivery, KeyRouting, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport,
-    ResourceKind, Retention, Stream, StreamKind,
+    ResourceKind, Retention, Revision, Stream, StreamKind,
 };
 use felix_wire::id::{Incarnation, ShardIndex};
 
@@ -36,6 +37,11 @@ pub struct Orphans {
     in_flight: bool,
     /// The operator has been warned about the current orphans.
     warned: bool,
+    /// See [`OrphanReport`].
+    newer: Vec<Definition>,
+    read_to: BTreeMap<String, u64>,
+    /// The control plane is waiting for an operator, who needs every broker's report.
+    unconfirmed: bool,
 }
 
 impl Orphans {
@@ -92,6 +98,28 @@ impl Orphans {
         }
     }
 
+    /// Takes the settings that are newer than the catalog's, and whether any are unconfirmed.
+    pub fn set_newer(&mut self, mut newer: Vec<Definition>, unconfirmed: bool) {
+        newer.truncate(ORPHANS_MAX);
+        if self.newer.is_empty() && !newer.is_empty() {
+            tracing::warn!(
+                count = newer.len(),
+                "the catalog has older settings than this broker, so they delete nothing; see `felix cluster recovery`"
+            );
+        }
+        if self.newer != newer || self.unconfirmed != unconfirmed {
+            (self.newer, self.unconfirmed, self.due) = (newer, unconfirmed, Some(Tick::ZERO));
+        }
+    }
+
+    /// Takes the feeds that have gone back.
+    pub fn set_lost_sequences(&mut self, read_to: BTreeMap<String, u64>) {
+        if self.read_to.is_empty() && !read_to.is_empty() {
+            self.due = Some(Tick::ZERO);
+        }
+        self.read_to = read_to;
+    }
+
     /// Moves the logs of `definition` from `held` into an entry.
     fn claim(&mut self, definition: &Definition, default_settings: bool, held: &mut BTreeSet<ShardKey>) {
         let (name, incarnation) = (stream_name(definition.path()), definition.incarnation());
@@ -132,7 +160,11 @@ impl Orphans {
         self.next_due().filter(|due| *due <= now)?;
         (self.in_flight, self.due) = (true, None);
         let items = self.entries.values().take(ORPHANS_MAX).map(|entry| entry.orphan.clone());
-        Some(OrphanReport { items: items.collect() })
+        Some(OrphanReport {
+            items: items.collect(),
+            newer: self.newer.clone(),
+            read_to: self.read_to.clone(),
+        })
     }
 
     /// When `next` returns a report.
@@ -150,7 +182,7 @@ impl Orphans {
                 doomed.extend(entry.keys);
             }
         }
-        if orders.is_none() || !self.entries.is_empty() {
+        if orders.is_none() || !self.entries.is_empty() || self.unconfirmed || !self.read_to.is_empty() {
             self.due.get_or_insert(now + self.interval);
         }
         if let Some(first) = self.entries.keys().next()
@@ -196,6 +228,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             routing: Some(KeyRouting::JumpHash),
             tier: None,
             incarnation,
+            revision: Revision::default(),
         }),
         LogRole::Cache | LogRole::Counters => Definition::Cache(Cache {
             tenant_id,
@@ -207,6 +240,7 @@ fn with_default_settings(of: &LogOf, names: &LogNames, incarnation: u64) -> Defi
             consistency: Consistency::Leader,
             region: None,
             incarnation,
+            revision: Revision::default(),
         }),
     }
 }

@@ -196,7 +196,13 @@ impl RouteMaker {
     }
 
     fn tier(&self, stream: &Stream) -> Option<(StreamUid, Arc<TierRoute>)> {
-        let default = || self.default_store.then(|| Tier { store: DEFAULT_STORE.into(), ..Tier::default() });
+        let default = || {
+            self.default_store.then(|| Tier {
+                store: DEFAULT_STORE.into(),
+                read_only: stream.revision.unconfirmed,
+                ..Tier::default()
+            })
+        };
         let tier = stream.tier.clone().or_else(default).filter(|_| stream.durable)?;
         let uid = self.lives.get(&Spec::of_stream(stream).key)?.uid;
         let held = self.last.cluster.tiers.get(&uid).filter(|held| held.stream == *stream).cloned();

@@ -31,6 +31,7 @@ fn stream(name: &str, shards: u32, incarnation: u64) -> Stream {
         region: None,
         routing: None,
         tier: None,
+        revision: Default::default(),
         incarnation,
     }
 }

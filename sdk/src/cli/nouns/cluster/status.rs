@@ -100,7 +100,7 @@ pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {
     Ok(())
 }
 
-fn too_old(failure: Failure) -> Failure {
+pub(super) fn too_old(failure: Failure) -> Failure {
     failure.if_not_found(Failure::new(
         Kind::NotFound,
         "the control plane lacks this command; upgrade felix-ctrl",

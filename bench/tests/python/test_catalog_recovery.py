@@ -1,0 +1,306 @@
+"""A catalog that is restored, rolled back or copied for a drill destroys nothing, and neither does a mistyped limit."""
+
+import json
+import os
+import pty
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from deployment import Deployment
+from instances import WAIT_S
+from kafka_dev import take, values
+from processes import program, start
+from production import NAMES, Production
+from waiting import in_time, until
+
+NUMBERS = "".join(f"{n}\n" for n in range(1_000))
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Production(tmp_path) as made:
+        yield made.start(1)
+
+
+def replace_catalog(cluster, fill):
+    """Stops the control plane, has `fill` replace its directory, and starts it again."""
+    ctrl = cluster.instances[0]
+    ctrl.stop()
+    shutil.rmtree(cluster.files / "ctrl")
+    fill(cluster.files / "ctrl")
+    ctrl.start()
+
+
+def restore(cluster, backup):
+    def fill(directory):
+        assert cluster.offline("restore", backup, f"--data-dir={directory}").returncode == 0
+
+    replace_catalog(cluster, fill)
+
+
+def start_of(cluster, stream):
+    done = cluster.run("stream", "stats", stream, "--output=json", check=False)
+    return done.returncode == 0 and cluster.json("stream", "stats", stream)["shards"][0]["start"]
+
+
+def wait_for_retention(cluster, name):
+    """Returns once a new stream's record has expired, so retention has visited any older record too."""
+    cluster.run("stream", "create", name, "--durable", "--retention-age=2s", *cluster.expiry("2s"))
+    cluster.run("pub", name, stdin="expires\n")
+    until("retention has run", lambda: start_of(cluster, name), WAIT_S)
+
+
+def copies(cluster, stream):
+    return cluster.json("stream", "info", stream).get("copies", 1)
+
+
+@pytest.mark.parametrize("how", ["restore", "old copy", "old copy and restarted brokers"])
+def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, how, tmp_path):
+    cluster.offloads = how == "restore"
+    cluster.start_nodes()
+    limits = ["--retention-age=1s", *cluster.expiry("1s")]
+    cluster.run("stream", "create", "keep", "--durable", "--replication-factor=1", *limits)
+    cluster.run("stream", "create", "expiring", "--durable", *limits)
+    if how == "restore":
+        cluster.run("cluster", "backup", tmp_path / "old")
+    else:
+        cluster.instances[0].stop()
+        shutil.copytree(cluster.files / "ctrl", tmp_path / "old")
+        cluster.instances[0].start()
+    lifted = ["--retention-age=none", *cluster.expiry("none")]
+    cluster.run("stream", "set", "keep", *lifted, "--replication-factor=3", "--consistency=quorum")
+    cluster.run("stream", "create", "later", "--durable")
+    until("it has three replicas", lambda: copies(cluster, "keep") == 3, WAIT_S)
+    cluster.until_findings()
+    cluster.run("pub", "keep", stdin=NUMBERS)
+
+    if how == "restore":
+        restore(cluster, tmp_path / "old")
+    else:
+        restarted = list(cluster.nodes.values()) if "restarted" in how else []
+        for node in restarted:
+            node.kill()
+        replace_catalog(cluster, lambda directory: shutil.copytree(tmp_path / "old", directory))
+        for node in [node.spawn() for node in restarted]:
+            node.wait()
+    wait_for_retention(cluster, "witness")
+    assert cluster.replay("keep") == NUMBERS
+    found = cluster.until_findings("catalog_unconfirmed", "newer_settings", "orphaned_logs")
+    assert "retention-age is 1s in the catalog and none on the brokers" in found["newer_settings"]["problem"]
+    assert len(cluster.json("shard", "info", "keep", "0")["quorum"]["voters"]) == 3
+
+    # The hold outlasts restarts, and a change of one setting does not hide the others.
+    cluster.instances[0].stop()
+    cluster.instances[0].start()
+    cluster.run("stream", "set", "keep", "--consistency=quorum")
+    cluster.run("pub", "expiring", stdin="old\n")
+    refused = cluster.run("cluster", "recovery", "confirm", "--yes", check=False)
+    assert refused.returncode == 2 and "replication-factor" in refused.stdout
+    assert cluster.run("cluster", "recovery", "confirm", "--settings=brokers", check=False).returncode == 2
+    cluster.run("cluster", "adopt")
+    cluster.run("cluster", "recovery", "confirm", "--settings=brokers", "--yes")
+    cluster.until_findings()
+    until("retention has resumed", lambda: start_of(cluster, "expiring"), WAIT_S)
+    assert (cluster.replay("keep"), copies(cluster, "keep")) == (NUMBERS, 3)
+
+
+def test_a_broker_that_missed_the_confirmation_still_keeps_its_records(cluster, tmp_path):
+    cluster.offloads = False
+    node = cluster.node(NAMES[0]).start()
+    cluster.run("stream", "create", "keep", "--durable", "--retention-age=1s")
+    cluster.run("cluster", "backup", tmp_path / "old")
+    cluster.run("stream", "set", "keep", "--retention-age=none")
+    cluster.run("stream", "create", "marker", "--durable")
+    cluster.run("pub", "keep", stdin=NUMBERS)
+    cluster.run("stream", "rm", "marker", "--yes")
+    node.stop()
+    restore(cluster, tmp_path / "old")
+    cluster.retry("POST", "/v1/cluster/recovery/confirm", {})
+    node.start()
+    wait_for_retention(cluster, "witness")
+    assert cluster.replay("keep") == NUMBERS
+
+    assert "newer_settings" in cluster.findings()
+    cluster.run("cluster", "recovery", "confirm", "--settings=catalog", "--yes")
+    until("the catalog's limit applies", lambda: start_of(cluster, "keep"), WAIT_S)
+    assert "catalog_unconfirmed" not in cluster.findings()
+
+
+def beside(live, directory, backup, *flags):
+    """A second control plane from the backup, with its own context and one empty broker on the same store."""
+    directory.mkdir()
+    other = Production(directory)
+    other.history = live.history
+    shutil.rmtree(other.files / "ctrl")
+    (other.files / "broker.toml").unlink()
+    for name in ["store.key", "admin.key", "ca.pem", "controlplane-ca.pem"]:
+        shutil.copy(live.files / name, other.files)
+    other._tls = live._tls
+    done = other.offline(f"--config={other.files / 'ctrl.toml'}", "restore", backup, *flags)
+    assert done.returncode == 0, done.stderr
+    return other
+
+
+def test_a_restored_catalog_changes_nothing_in_the_store_of_a_live_cluster(cluster, tmp_path):
+    node = cluster.node(NAMES[0]).start()
+    for stream in ["written", "removed"]:
+        cluster.run("stream", "create", stream, "--durable", "--tier=default")
+        cluster.run("pub", stream, stdin=NUMBERS)
+        cluster.until_uploaded(stream)
+    cluster.run("stream", "backup", "written")
+    cluster.run("cluster", "backup", tmp_path / "catalog")
+    before = cluster.objects()
+    [volume] = [json.loads(path.read_text())["id"] for path in (cluster.files / "broker").rglob("volume.json")]
+
+    with beside(cluster, tmp_path / "copy", tmp_path / "catalog") as copy:
+        copy.start(1).run("node", "deregister", NAMES[0], "--yes")
+        copy.node(NAMES[0], f"--accept-lost-volume={volume}").start()
+        until("the history is served", lambda: copy.run("stream", "stats", "written", check=False).returncode == 0)
+        copy.run("pub", "written", stdin="drill\n")
+        copy.run("stream", "rm", "removed", "--yes")
+        for flags in [[], ["--delete", "--yes"]]:
+            assert copy.run("stream", "backup", "written", *flags, check=False).returncode != 0
+        # Its own streams come and go meanwhile.
+        copy.run("stream", "create", "own", "--durable", "--tier=default")
+        copy.run("pub", "own", stdin="own\n")
+        copy.until_uploaded("own")
+        copy.run("stream", "rm", "own", "--yes")
+        until("its own history is deleted", lambda: not any("/own/" in path for path in cluster.paths()), WAIT_S)
+        assert cluster.objects() == before
+        assert copy.json("cluster", "recovery")["pending_deletions"] == ["main/default/removed in default"]
+
+    cluster.run("pub", "written", stdin="live\n")
+    cluster.until_uploaded("written")
+    assert (cluster.replay("written"), node.process.poll()) == (NUMBERS + "live\n", None)
+    cluster.until_findings()
+
+
+def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(cluster, tmp_path):
+    if subprocess.run(["unshare", "-rm", "true"], check=False).returncode != 0:
+        pytest.skip("a new boot id needs a mount namespace")
+    with open(program("felix"), "rb") as binary:
+        content = binary.read(6 << 20)
+    size, half = 50_000, 3_000_000
+
+    def framed(part):
+        chunks = [part[at : at + size] for at in range(0, len(part), size)]
+        return b"".join(len(chunk).to_bytes(4, "big") + chunk for chunk in chunks)
+
+    def publish(part):
+        (tmp_path / "part").write_bytes(framed(part))
+        cluster.run("pub", "file", tmp_path / "part", "--framing=length")
+
+    def read(through):
+        command = [program("felix"), "sub", "file", "--from=earliest", "--until-end", "--output=raw"]
+        brokers = {"FELIX_BROKERS": ",".join(through.broker_addresses)}
+        return subprocess.run(command, env=through.env | brokers, capture_output=True, timeout=120).stdout
+
+    cluster.start_nodes()
+    cluster.run("stream", "create", "file", "--durable", "--tier=default", "--retention-bytes=1MiB")
+    assert copies(cluster, "file") == 3
+    publish(content[:half])
+    cluster.until_uploaded("file")
+    with cluster.consumer("readers", {"enable.auto.commit": False}) as consumer:
+        consumer.subscribe(["file"])
+        first = take(consumer, 10)
+        consumer.commit(first[-1], asynchronous=False)
+    cluster.until_findings()
+    cluster.run("cluster", "backup", tmp_path / "catalog")
+
+    restore(cluster, tmp_path / "catalog")
+    cluster.until_findings("catalog_unconfirmed")
+    cluster.run("cluster", "recovery", "confirm", "--yes")
+
+    with beside(cluster, tmp_path / "drill", tmp_path / "catalog", "--drill") as drill:
+        drill.start(1).node("drill").start()
+        until("the drill serves the history", lambda: read(drill) == framed(content[:half]), WAIT_S)
+        drill.run("pub", "file", stdin="drill\n")
+        assert "recovery_drill" in drill.findings()
+        assert "cannot be confirmed" in drill.run("cluster", "recovery", "confirm", "--yes", check=False).stderr
+        publish(content[half : half + 40 * size])
+        cluster.until_uploaded("file")
+        drill.run("stream", "rm", "file", "--yes")
+        publish(content[half + 40 * size :])
+
+    leader = cluster.json("shard", "info", "file", "0")["leader"]
+    for server in [*cluster.nodes.values(), *cluster.instances]:
+        server.kill()
+    cluster.instances[0].start()
+    for node in [cluster.reboot(node) for name, node in cluster.nodes.items() if name != leader]:
+        node.wait()
+    until("the file is served", lambda: read(cluster) == framed(content), WAIT_S)
+    with cluster.consumer("readers") as consumer:
+        consumer.subscribe(["file"])
+        rest = take(consumer, -(-len(content) // size) - len(first))
+    assert b"".join(values(first + rest)) == content
+    assert leader in cluster.findings()["under_replicated"]["problem"]
+
+
+def test_a_kafka_group_that_was_just_in_use_starts_from_its_restored_offsets(cluster):
+    def next_record(topic):
+        with cluster.consumer("readers", {"enable.auto.commit": False}) as consumer:
+            consumer.subscribe([topic])
+            [record] = take(consumer, 1)
+            consumer.commit(record, asynchronous=False)
+        return record.value()
+
+    cluster.node(NAMES[0]).start()
+    cluster.run("stream", "create", "orders", "--durable")
+    cluster.run("pub", "orders", stdin=NUMBERS)
+    assert next_record("orders") == b"0"
+    cluster.run("stream", "backup", "orders")
+    cluster.run("stream", "restore", "orders", "--as=copy")
+    assert next_record("copy") == b"1"
+
+
+def answer(cluster, reply, *arguments):
+    """Runs a command on a terminal and answers its question. Returns the status and the question."""
+    ours, theirs = pty.openpty()
+    brokers = {"FELIX_BROKERS": ",".join(cluster.broker_addresses)}
+    process = start([program("felix"), *arguments], os.devnull, env=cluster.env | brokers, stdin=theirs, stderr=theirs)
+    os.close(theirs)
+    shown = b""
+    while b"[y/N]" not in shown:
+        shown += in_time(lambda: os.read(ours, 4096))
+    os.write(ours, f"{reply}\n".encode())
+    status = process.wait(WAIT_S)
+    os.close(ours)
+    return status, shown.decode()
+
+
+def test_a_lower_retention_limit_says_what_it_removes(cluster):
+    cluster.offloads = False
+    cluster.node(NAMES[0]).start()
+    cluster.run("stream", "create", "audit", "--durable")
+    cluster.run("pub", "audit", stdin=NUMBERS)
+    wait_for_retention(cluster, "witness")
+    status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-age", "1")
+    assert status == 1 and "older than 1s (up to 1000 record(s) now)" in shown
+    status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-bytes", "100")
+    assert status == 1 and "beyond the newest 100" in shown
+    assert cluster.json("stream", "info", "audit")["retention"] == {"max_age_seconds": None, "max_size_bytes": None}
+    assert answer(cluster, "y", "stream", "set", "audit", "--retention-age", "7d")[0] == 0
+    assert cluster.run("stream", "set", "audit", "--retention-age", "8d").stderr == ""
+
+    warnings = cluster.run("stream", "set", "audit", "--retention-age", "1").stderr
+    assert "`1` has no unit" in warnings and "permanently remove" in warnings
+    until("a script's limit applies", lambda: start_of(cluster, "audit"), WAIT_S)
+
+
+@pytest.mark.parametrize(("flags", "mode"), [([], "on_commit"), (["--fsync=none"], "none")])
+def test_every_broker_of_a_new_cluster_gets_its_fsync_mode(flags, mode, tmp_path):
+    def mode_of(*flags):
+        command = [program("felix-broker"), "config", "print", *flags]
+        printed = subprocess.run(command, env={}, capture_output=True, text=True).stdout
+        return re.search(r'^fsync = "(.*)"', printed, re.M)[1]
+
+    with Deployment(tmp_path, *flags) as cluster:
+        assert f'fsync = "{mode}"' in (cluster.files / "broker.toml").read_text()
+        cluster.ctrl()
+        invited = cluster.broker(name="broker-2")
+        assert f"fsync={mode.replace('_', '')}" in invited.log.read_text().lower()
+        own = f"--data-dir={cluster.files / 'broker-2'}"
+        assert [mode_of(own), mode_of(own, "--fsync=periodic"), mode_of()] == [mode, "periodic", "periodic"]
