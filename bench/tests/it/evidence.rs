@@ -46,3 +46,18 @@ fn every_test_named_as_evidence_exists() {
     let missing: Vec<_> = named.iter().filter(|name| !known.contains(*name)).collect();
     assert!(missing.is_empty(), "docs/evidence.md names tests that do not exist: {missing:?}");
 }
+
+#[test]
+fn every_way_to_delete_data_has_evidence() {
+    let rows = |page: &str| -> Vec<String> {
+        let text = std::fs::read_to_string(root().join("docs").join(page)).expect("the page");
+        let section =
+            text.split("\n## ").find(|section| section.starts_with("Deletion\n")).expect("the section");
+        section
+            .lines()
+            .filter_map(|line| Some(line.strip_prefix("| ")?.split(" | ").next()?.to_owned()))
+            .collect()
+    };
+    assert!(rows("guarantees.md").len() > 20, "the table was not parsed");
+    assert_eq!(rows("guarantees.md"), rows("evidence.md"));
+}

@@ -256,6 +256,20 @@ def test_a_kafka_group_that_was_just_in_use_starts_from_its_restored_offsets(clu
     assert next_record("copy") == b"1"
 
 
+def test_an_in_memory_shard_is_emptied_only_by_a_confirmed_move(cluster):
+    cluster.offloads = False
+    cluster.node(NAMES[0]).start()
+    cluster.run("stream", "create", "ticks", "--shards=4")
+    cluster.run("pub", "ticks", stdin="tick\n")
+    cluster.node(NAMES[1]).start()
+    cluster.until_findings()
+    assert cluster.json("placement", "plan")["items"] == []
+    assert cluster.run("shard", "move", "ticks", "0", f"--to={NAMES[1]}", check=False).returncode == 2
+    assert cluster.replay("ticks") == "tick\n"
+    cluster.run("shard", "move", "ticks", "0", f"--to={NAMES[1]}", "--yes")
+    until("the shard has restarted empty", lambda: cluster.replay("ticks") == "", WAIT_S)
+
+
 def answer(cluster, reply, *arguments):
     """Runs a command on a terminal and answers its question. Returns the status and the question."""
     ours, theirs = pty.openpty()

@@ -207,6 +207,20 @@ fn a_replaced_coordinator_overwrites_nothing_and_a_recreated_topic_starts_withou
 }
 
 #[test]
+fn the_offsets_of_an_idle_group_expire_after_seven_days() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    assert_eq!(try_commit(&mut rig, client, &commit("", -1, 5)), None);
+    for (hours, kept) in [(7 * 24 - 1, true), (2, false)] {
+        rig.world.now += Duration::from_secs(hours * 3_600);
+        rig.world.unix_ms += hours * 3_600_000;
+        rig.run(100);
+        let reply = cache(&mut rig, "sim/offsets/g", None);
+        assert!(matches!(&reply, Reply::Value { value, .. } if value.is_some() == kept), "{reply:?}");
+    }
+}
+
+#[test]
 fn the_golden_group_is_read_and_written_unchanged() {
     let (offsets, members) =
         include_str!("../../../../../../tests/golden/kafka-group.txt").trim_end().split_once('\n').unwrap();
