@@ -8,7 +8,7 @@ ALL := --workspace --all-features
 NEXTEST := $(CARGO) nextest run --cargo-profile ci $(ALL) --profile quick
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile bench/tests/python
 
-.PHONY: demo deb build test test-slow test-long soak
+.PHONY: demo deb build test test-slow test-long test-upgrade soak
 
 demo:
 ifeq ($(BIN),target/release)
@@ -53,7 +53,7 @@ test-slow:
 	$(PYTEST) --cluster -k '$(CLUSTER_PYTHON)'
 
 FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
-test-long:
+test-long: test-upgrade
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
 	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_TEST_LONG=1 FELIX_MODEL_SEEDS=50000 FELIX_CRASH_IMAGES=4000 $(MAKE) test test-slow FELIX_KILLS=100 FELIX_LEADER_KILLS=100 CLUSTER_PYTHON= LONG_RUST='none()'
 	FELIX_TEST_LONG=1 $(PYTEST) -k '$(LONG_PYTHON)'
@@ -61,6 +61,17 @@ test-long:
 	target/ci/felix-sim --cluster --seeds 0..3000
 	$(MAKE) soak SOAK="--seconds 30 --restarts 20"
 	.ci/install-test
+
+# Upgrades a running cluster from the last release, which it builds from the repository's history.
+RELEASED_COMMIT := cb1a8af
+RELEASED_BIN ?= target/released/target/ci
+target/released/target/ci/felix:
+	mkdir -p target/released && git archive $(RELEASED_COMMIT) | tar -x -C target/released
+	cd target/released && $(CARGO) build -q --locked --profile ci --target-dir target --features cli --bins -p felix-sdk -p felix-ctrl -p felix-shardcore
+test-upgrade: $(RELEASED_BIN)/felix
+	.ci/tools
+	$(CARGO) test -q --no-run --profile ci $(ALL)
+	FELIX_RELEASED_BIN_DIR=$(abspath $(RELEASED_BIN)) $(PYTEST) -k test_rolling_upgrade
 
 # Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
 SOAK ?= --seconds 5 --restarts 5

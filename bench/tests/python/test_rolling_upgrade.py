@@ -1,6 +1,6 @@
 """A cluster under load is upgraded from the last release, one process at a time, as docs/upgrading.md describes.
 
-It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-long` builds them.
+It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` builds them.
 """
 
 import itertools
