@@ -130,7 +130,7 @@ impl Target {
         node_id: Option<String>,
         action: StoreAction,
     ) -> Result<StoreOutcome, ApiError> {
-        if action != StoreAction::List
+        if !matches!(action, StoreAction::List | StoreAction::Verify { .. })
             && let Some(hold) = plane.ledger.view(Hold::read)?
         {
             return Err(ApiError::conflict(hold.refusal()));

@@ -80,6 +80,7 @@ fn unreadable(key: &StreamKey, error: Error) -> Backup {
         routing: None,
         tier: None,
         incarnation: 0,
+        revision: Default::default(),
     };
     Backup { problem: Some(error.into()), ..empty(unknown) }
 }
