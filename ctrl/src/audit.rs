@@ -1,9 +1,9 @@
 //! The record of who changed what. Invariants: an entry is written in the batch of its change, and holds no secret.
 
-use felix_wire::control::AuditEntry;
+use felix_wire::control::{AuditEntry, Backup};
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::Tx;
+use crate::ledger::{Counter, Tx};
 use crate::limits::AUDIT_ENTRIES_MAX;
 use crate::row;
 use crate::store::{StoreError, Want, past};
@@ -17,6 +17,18 @@ pub struct TenantDeletion {
     pub at_millis: u64,
     /// The number of its audit entry.
     pub seq: u64,
+    /// Above the incarnations of its streams. Unknown if an older release deleted it.
+    pub incarnation_end: Option<u64>,
+}
+
+impl TenantDeletion {
+    /// Whether a backup or offloaded history is certainly not from the deleted tenant, or an earlier one.
+    pub fn precedes(&self, backup: &Backup) -> bool {
+        match self.incarnation_end.filter(|_| !backup.foreign) {
+            Some(end) => backup.stream.incarnation >= end,
+            None => backup.created_at_millis > self.at_millis,
+        }
+    }
 }
 
 /// Completes and appends `entry` if the transaction has written anything, or the entry already names an object.
@@ -40,7 +52,13 @@ pub fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntr
     }
     let seq: u64 = tx.get(&row::next_audit_entry())?.unwrap_or(0);
     tx.put(row::audit_entry(seq), &entry);
-    note_deletion(tx, seq, &entry);
+    if let Some(tenant) = deleted_tenant(&entry) {
+        let incarnation_end = Some(tx.counter(Counter::Incarnation)?);
+        tx.put(
+            row::tenant_deletion(tenant),
+            &TenantDeletion { at_millis: entry.at_millis, seq, incarnation_end },
+        );
+    }
     if let Some(evicted) = seq.checked_sub(AUDIT_ENTRIES_MAX) {
         tx.delete(row::audit_entry(evicted));
     }
@@ -54,17 +72,20 @@ pub fn find_deletions(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     let entries =
         tx.range::<AuditEntry>(Want { from, until: past(&row::audit_entries()), limit: usize::MAX })?;
     let seq_of = |key: &[u8]| key.last_chunk().copied().map_or(0, u64::from_be_bytes);
-    entries.iter().for_each(|(key, entry)| note_deletion(tx, seq_of(key), entry));
+    for (key, entry) in &entries {
+        let Some(deletion) = deleted_tenant(entry).map(row::tenant_deletion) else { continue };
+        let (at_millis, seq) = (entry.at_millis, seq_of(key));
+        if tx.get::<TenantDeletion>(&deletion)?.is_none_or(|known| known.seq < seq) {
+            tx.put(deletion, &TenantDeletion { at_millis, seq, incarnation_end: None });
+        }
+    }
     if let Some((last, _)) = entries.last() {
         tx.put(row::audit_searched(), &(seq_of(last) + 1));
     }
     Ok(())
 }
 
-fn note_deletion(tx: &mut Tx<'_>, seq: u64, entry: &AuditEntry) {
-    if let Some(tenant) = &entry.tenant_id
-        && entry.action.strip_prefix("DELETE /v1/tenants/").is_some_and(|rest| !rest.contains('/'))
-    {
-        tx.put(row::tenant_deletion(tenant), &TenantDeletion { at_millis: entry.at_millis, seq });
-    }
+fn deleted_tenant(entry: &AuditEntry) -> Option<&str> {
+    let rest = entry.action.strip_prefix("DELETE /v1/tenants/")?;
+    entry.tenant_id.as_deref().filter(|_| !rest.contains('/'))
 }

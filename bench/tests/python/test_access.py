@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from certificates import write_authority_and_leaf
+from processes import stream_definition
 from secured import Secured, granting
 from test_kafka import call, frame
 from waiting import DEADLINE_S, Job, until
@@ -25,8 +26,10 @@ def d(make_folder):
     with Secured(make_folder("access")) as d:
         d.ctrl()
         kafka = ["--kafka-listen=127.0.0.1:0", "--kafka-tls=false", "--commit-slot-bytes=1MiB"]
-        d.first = d.broker(*kafka).ready
-        d.broker(*kafka, name="broker-2")
+        (d.files / "store").mkdir()
+        store = f"--offload-dir={d.files / 'store'}"
+        d.first = d.broker(*kafka, store).ready
+        d.broker(*kafka, store, name="broker-2")
         yield d
 
 
@@ -166,6 +169,33 @@ def test_a_new_tenant_sees_nothing_of_its_namesake(d):
     new = recreate_tenant(old, None)
     assert traces(new) == [False] * 3 and with_consumer(new, lambda _: None) < 0
     assert "cache" in new.run("cluster", "audit") and "role:old" in d.out("cluster", "audit")
+
+
+def test_only_an_operator_reaches_the_backups_of_a_deleted_tenant(d):
+    def names(*flags):
+        listed = d.json("stream", "backups", "s", *flags)
+        return {backup["name"] for backup in listed if not backup["name"].startswith("offload-")}
+
+    old = Tenant(d)
+    old.run("pub", "s", stdin="secret\n")
+    old.run("stream", "backup", "s", "--name=old")
+    [backup] = (own for own in d.json("stream", "backups", "s", *old.flags) if own["name"] == "old")
+    new = recreate_tenant(old, None)
+    new.run("stream", "backup", "s", "--name=new")
+    assert names(*new.flags) == {"new"}
+    for verb, *flags in [["restore", "--as=copy"], ["backup", "--verify"], ["backup", "--delete", "--yes"]]:
+        d.refused("no complete backup", "stream", verb, "s", "--name=old", *flags, *new.flags)
+    ends = [shard["end"] for shard in backup["shards"]]
+    source = {"store": "default", "namespace": "default", "stream": "s", "backup": "old", "ends": ends}
+    body = stream_definition("copy", 2, durable=True) | {"tier": {"store": "default", "restore": source}}
+    path = f"/v1/tenants/{new.name}/namespaces/default/streams"
+    assert d.http("POST", path, body, new.run("token", "refresh", "--audience=controlplane"))[0] == 404
+    new.run("stream", "restore", "s", "--name=new", "--as=own")
+
+    operator = [new.flags[0], d.key("operator", "tenant.manage:cluster:*", *new.everything(), flags=new.flags[:1])]
+    assert names(*operator) == {"old", "new"}
+    d.run("stream", "restore", "s", "--name=old", "--as=copy", *operator)
+    assert new.run("sub", "copy", "--from=earliest", "--until-end") == "secret"
 
 
 def test_an_unusable_replacement_certificate_shows_in_the_metrics(tmp_path):

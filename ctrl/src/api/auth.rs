@@ -13,6 +13,7 @@ use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, 
 
 use super::author::{Author, Origin, Peer};
 use super::error::ApiError;
+use crate::audit::TenantDeletion;
 use crate::credentials::{Credential, Presented, Source};
 use crate::join::{self, Enrolled};
 use crate::metrics::ReasonLabel;
@@ -72,6 +73,11 @@ impl Caller {
     /// Whether the caller manages every tenant.
     pub fn is_operator(&self) -> bool {
         self.allows(Action::TenantManage, Object::Cluster)
+    }
+
+    /// The deletion that hides the earlier tenants of this name from the caller. Operators see them.
+    pub fn horizon(&self, plane: &Plane, tenant: &str) -> Result<Option<TenantDeletion>, ApiError> {
+        Ok(plane.ledger.get(row::tenant_deletion(tenant))?.filter(|_| !self.is_operator()))
     }
 
     /// For what gives access to private keys, and so to everything.

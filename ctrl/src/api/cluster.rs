@@ -14,7 +14,6 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
-use crate::audit::TenantDeletion;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::plane::Plane;
 use crate::{clock, health, row};
@@ -118,8 +117,7 @@ async fn audit(
 ) -> Result<Json<Page<AuditEntry>>, ApiError> {
     let tenant = caller.tenant.as_deref().unwrap_or_default();
     caller.require_tenant(&plane, tenant)?;
-    let deletion = plane.ledger.get::<TenantDeletion>(row::tenant_deletion(tenant))?;
-    let hidden = deletion.filter(|_| !caller.is_operator()).map(|last| last.seq.to_be_bytes().to_vec());
+    let hidden = caller.horizon(&plane, tenant)?.map(|last| last.seq.to_be_bytes().to_vec());
     let visible = |entry: &AuditEntry| caller.is_operator() || entry.tenant_id == caller.tenant;
     Ok(Json(params.page()?.after(hidden).read(&plane.ledger, &row::audit_entries(), visible)?))
 }

@@ -1,6 +1,6 @@
 //! `.../streams/{stream}/backups`: the steps of a stream's backup, which brokers carry out, and abandoning its history.
 //! Invariants: every name is valid before it reaches a broker, which builds object paths from them; only callers with
-//! `node.view` learn where a store is.
+//! `node.view` learn where a store is; only operators reach the backups of a deleted tenant.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
     Action, Assignment, AssignmentKey, BACKUP_FORMAT, Backup, BackupRequest, CopyProgress, DEFAULT_STORE,
-    NameKind, OFFLOAD_BACKUP_PREFIX, Object, Page, ResourceKind, StoreAction, StoreOutcome, Stream,
-    StreamKey, VerifyProgress, check_name,
+    NameKind, OFFLOAD_BACKUP_PREFIX, Object, Page, ResourceKind, RestoreSource, StoreAction, StoreOutcome,
+    Stream, StreamKey, VerifyProgress, check_name,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -20,6 +20,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
 use super::tiers::{Stores, require_current_brokers};
+use crate::audit::TenantDeletion;
 use crate::catalog::{self, CatalogError};
 use crate::limits::BACKUP_BYTES_MAX;
 use crate::plane::Plane;
@@ -57,24 +58,45 @@ struct Target {
     store: String,
     stores: Stores,
     sees_locations: bool,
+    horizon: Option<TenantDeletion>,
 }
 
 impl Target {
-    /// Without `store` in the query, it is the stream's tier or else the default store.
+    /// Without `store`, it is the stream's tier or else the default store.
     async fn read(
         plane: &Plane,
         caller: &Caller,
         key: StreamKey,
-        params: &Params,
+        store: Option<&str>,
     ) -> Result<Target, ApiError> {
         let stream: Option<Stream> =
             plane.ledger.get(row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
         let own = stream.as_ref().and_then(|stream| stream.stores().next());
-        let store = params.get("store").or(own).unwrap_or(DEFAULT_STORE).to_owned();
+        let store = store.or(own).unwrap_or(DEFAULT_STORE).to_owned();
         let stores = Stores::read(plane, &[&store]).await?;
         stores.require(&store)?;
         let sees_locations = caller.allows(Action::NodeView, Object::Cluster);
-        Ok(Target { key, stream, store, stores, sees_locations })
+        let horizon = caller.horizon(plane, &key.tenant_id)?;
+        Ok(Target { key, stream, store, stores, sees_locations, horizon })
+    }
+
+    /// The backups and offloaded histories that the caller may see.
+    async fn list(&self, plane: &Plane) -> Result<Vec<Backup>, ApiError> {
+        let StoreOutcome::Listed(mut all) = self.run(plane, None, StoreAction::List).await? else {
+            return Err(wrong_result());
+        };
+        all.retain(|backup| self.horizon.is_none_or(|deletion| deletion.precedes(backup)));
+        Ok(all)
+    }
+
+    /// Refuses a backup that an earlier tenant of the same name may have made.
+    async fn require_own(&self, plane: &Plane, name: &str) -> Result<(), ApiError> {
+        match self.horizon.is_none() || self.list(plane).await?.iter().any(|backup| backup.name == name) {
+            true => Ok(()),
+            false => Err(ApiError::not_found(format!(
+                "the tenant has no complete backup `{name}`; others in the store need tenant.manage on cluster:*"
+            ))),
+        }
     }
 
     /// The stream, if its records can be copied to the store.
@@ -180,10 +202,22 @@ async fn list(
     params: Params,
 ) -> Result<Json<Page<Backup>>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
-    match Target::read(&plane, &caller, key, &params).await?.run(&plane, None, StoreAction::List).await? {
-        StoreOutcome::Listed(items) => Ok(Json(Page { items, next_cursor: None })),
-        _ => Err(wrong_result()),
+    let items = Target::read(&plane, &caller, key, params.get("store")).await?.list(&plane).await?;
+    Ok(Json(Page { items, next_cursor: None }))
+}
+
+/// Refuses to restore a backup that an earlier tenant of the same name may have made.
+pub async fn require_own(
+    plane: &Plane,
+    caller: &Caller,
+    tenant: &str,
+    source: &RestoreSource,
+) -> Result<(), ApiError> {
+    if caller.horizon(plane, tenant)?.is_none() {
+        return Ok(());
     }
+    let key = authorize(caller, [tenant.to_owned(), source.namespace.clone(), source.stream.clone()], None)?;
+    Target::read(plane, caller, key, Some(&source.store)).await?.require_own(plane, &source.backup).await
 }
 
 async fn copy(
@@ -194,7 +228,7 @@ async fn copy(
 ) -> Result<Json<CopyProgress>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let until = params.number("until")?;
-    let target = Target::read(&plane, &caller, key, &params).await?;
+    let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     let (leader, incarnation) = (target.leader(&plane, shard)?, target.source()?.incarnation);
     match target.run(&plane, Some(leader), StoreAction::Copy { backup, incarnation, shard, until }).await? {
         StoreOutcome::Copied(progress) => Ok(Json(progress)),
@@ -211,7 +245,7 @@ async fn finish(
 ) -> Result<Json<Backup>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&name))?;
     let BackupRequest { shards, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
-    let target = Target::read(&plane, &caller, key, &params).await?;
+    let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     let stream = target.source()?.clone();
     if shards.len() != stream.shards as usize || shards.iter().any(|shard| shard.start > shard.end) {
         return Err(ApiError::invalid("shards must have the copied range of each shard"));
@@ -245,7 +279,8 @@ async fn delete(
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let what = format!("-backup {backup}");
     let made_by = params.get("made_by").map(str::to_owned);
-    let target = Target::read(&plane, &caller, key, &params).await?;
+    let target = Target::read(&plane, &caller, key, params.get("store")).await?;
+    target.require_own(&plane, &backup).await?;
     target.require_no_restore(&plane, &backup)?;
     target.change(&plane, &caller, StoreAction::Delete { backup, made_by }, what).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -260,8 +295,9 @@ async fn verify(
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
     check_name(NameKind::Backup, &backup).map_err(CatalogError::from)?;
     let Range { start: from, end: until } = offsets(&params)?;
-    let target = Target::read(&plane, &caller, key, &params).await?;
+    let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     require_current_brokers(&plane)?;
+    target.require_own(&plane, &backup).await?;
     match target.run(&plane, None, StoreAction::Verify { backup, shard, from, until }).await? {
         StoreOutcome::Verified(progress) => Ok(Json(progress)),
         _ => Err(wrong_result()),
@@ -276,7 +312,7 @@ async fn repair(
 ) -> Result<Json<VerifyProgress>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let Range { start: from, end: until } = offsets(&params)?;
-    let target = Target::read(&plane, &caller, key, &params).await?;
+    let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     let (leader, incarnation) = (target.leader(&plane, shard)?, target.source()?.incarnation);
     require_current_brokers(&plane)?;
     match target

@@ -86,6 +86,7 @@ impl Stores {
             if source.namespace != namespace || source.stream != stream.stream {
                 caller.require(Action::StreamSubscribe, object)?;
             }
+            super::stream_backups::require_own(plane, caller, tenant, source).await?;
         }
         let wanted = streams.iter().flat_map(|stream| &stream.tier).flat_map(Tier::stores);
         Stores::read(plane, &wanted.collect::<Vec<_>>()).await
