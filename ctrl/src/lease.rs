@@ -2,6 +2,7 @@
 //! Owns: the time of each broker's last heartbeat on our own clock. Invariants: a broker is condemned only after a whole
 //! lease and margin of silence seen by this process; a condemned registration is never renewed again, so a heartbeat
 //! that crosses the sweep is told so; times written by anybody else count for nothing here (control-plane-api 6.3).
+//! A broker that is down may still lead its in-memory shards for a lease after it last reached a majority of the brokers.
 //! Not here: the node rows (`registry`), clocks (time is an argument).
 
 use std::collections::HashMap;
@@ -48,11 +49,13 @@ pub struct Leases {
     /// When this process began to listen: silence before that is not silence.
     since: Duration,
     entries: HashMap<String, Entry>,
+    /// When each broker may last have been in contact with others.
+    witnessed: HashMap<String, Duration>,
 }
 
 impl Leases {
     pub fn new(rules: LeaseRules, now: Duration) -> Leases {
-        Leases { rules, since: now, entries: HashMap::new() }
+        Leases { rules, since: now, entries: HashMap::new(), witnessed: HashMap::new() }
     }
 
     /// A broker registered: its lease begins, whatever was before.
@@ -123,6 +126,36 @@ impl Leases {
     /// A node was deleted.
     pub fn forget(&mut self, node_id: &str) {
         self.entries.remove(node_id);
+        self.witnessed.remove(node_id);
+    }
+
+    /// Another broker heard from this one at that time.
+    pub fn witness(&mut self, node_id: &str, at: Duration) {
+        let last = self.witnessed.entry(node_id.to_owned()).or_default();
+        *last = at.max(*last);
+    }
+
+    /// Counts brokers as witnessed while enough of them went silent together to be a majority behind a partition.
+    pub fn suppose_majorities(&mut self, nodes: &[Node], now: Duration) {
+        let peers = nodes.iter().filter(|node| node.status.process.is_some_and(|own| own.peer_listener));
+        let (heard, silent): (Vec<&Node>, Vec<&Node>) = peers
+            .filter(|node| node.status.lifecycle != Lifecycle::Left)
+            .partition(|node| node.is_serving() && !self.is_late(node, now));
+        for node in &silent {
+            // It does not count on the brokers that it knew to be down.
+            let known_down = self.silence(node, now) + 2 * self.rules.window();
+            if silent.iter().filter(|other| self.silence(other, now) <= known_down).count() > heard.len() {
+                self.witness(&node.node_id, now);
+            }
+        }
+    }
+
+    /// Whether a broker that is down may still be leading its in-memory shards.
+    pub fn may_still_lead(&self, node: &Node, now: Duration) -> bool {
+        // Before this process listened, any broker with peers may have been witnessed.
+        let has_peers = node.status.process.is_some_and(|own| own.peer_listener);
+        let last = self.witnessed.get(&node.node_id).copied().or(has_peers.then_some(self.since));
+        node.status.lifecycle == Lifecycle::Down && last.is_some_and(|at| now < at + self.rules.window())
     }
 
     fn entry_of(&self, node: &Node) -> Option<&Entry> {

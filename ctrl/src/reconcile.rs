@@ -1,6 +1,7 @@
 //! The two loops of the control plane: placing shards, and giving silent brokers up. Scope: one each per process.
 //! Owns: when to act. The decisions are `placement`, `assignment`, `lease` and `registry`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,12 +127,16 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     }
     shards.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     shards.iter_mut().for_each(|shard| shard.wants_quorum &= replication);
+    let may_still_lead = |node: &&Node| plane.leases().may_still_lead(node, now);
+    let unfenced: HashSet<&String> = nodes.iter().filter(may_still_lead).map(|node| &node.node_id).collect();
     // Both sides are in the order of keys. Parsing one row at a time keeps a second copy of them out of memory.
     let mut rest = shards.iter_mut().peekable();
     for (_, row) in assignments {
         let Assignment { key, leader, replicas, generation, quorum, .. } = parse(&row)?;
         while rest.next_if(|shard| shard.key < key).is_some() {}
         if let Some(shard) = rest.next_if(|shard| shard.key == key) {
+            // Like a log, what it acknowledges exists nowhere else.
+            shard.has_log |= unfenced.contains(&leader);
             shard.seat = Some(Seat { leader, replicas, generation, quorum });
         }
     }
@@ -230,6 +235,13 @@ pub async fn sweep_leases(plane: Arc<Plane>) {
 /// Marks down every broker whose silence is over at `now` (since boot); answers how many.
 pub async fn sweep(plane: &Arc<Plane>, now: Duration) -> Result<usize, RegistryError> {
     let nodes: Vec<Node> = list_nodes(&plane.ledger)?;
+    plane.leases().suppose_majorities(&nodes, now);
+    let before = now.saturating_sub(plane.settings.sweep_interval);
+    let has_lapsed =
+        |leases: &Leases, node| leases.may_still_lead(node, before) && !leases.may_still_lead(node, now);
+    if nodes.iter().any(|node| has_lapsed(&plane.leases(), node)) {
+        plane.wake_placement();
+    }
     let mut count = 0;
     for node in nodes {
         if !plane.leases().condemn(&node, now) {

@@ -124,6 +124,8 @@ pub struct Routes {
     /// Rises with every snapshot; a core ignores an older one.
     pub version: u64,
     pub cluster: Cluster,
+    /// Brokers that the first core keeps a link to without sharing a replica, while the control plane is unreachable.
+    pub witnesses: Vec<NodeId>,
     /// The log keys of durable streams by shard, so that the admin thread hashes each name only once.
     pub(crate) keys: HashMap<StreamUid, Arc<[[ShardKey; LOGS]]>, HashState>,
     /// By `tenant NUL namespace NUL stream`: catalog names hold no NUL, so no other triple has the same key.

@@ -134,6 +134,11 @@ async fn heartbeat(
         }
         ended => ended,
     };
+    for (peer, age_ms) in &body.heard {
+        if plane.ledger.view(|tx| tx.exists(&row::node(peer)))? {
+            plane.leases().witness(peer, clock::since_boot().saturating_sub(Duration::from_millis(*age_ms)));
+        }
+    }
     if let Some(counter) = body.volume_counter {
         let node_id = node_id.clone();
         plane

@@ -1,4 +1,4 @@
-use felix_wire::control::{Capacity, NodeSpec, NodeStatus};
+use felix_wire::control::{Capacity, NodeProcess, NodeSpec, NodeStatus};
 
 use super::*;
 
@@ -113,4 +113,26 @@ fn a_late_heartbeat_does_not_replace_a_newer_registration() {
     leases.registered("n", 2, secs(100), 0);
     assert_eq!(leases.heard("n", 1, secs(100), 0), Heard::Condemned);
     assert!(!leases.condemn(&node(2, Lifecycle::Live), secs(101)));
+}
+
+#[test]
+fn a_down_broker_keeps_its_in_memory_shards_while_a_majority_may_reach_it() {
+    let peer = |name: &str, lifecycle| {
+        let mut node = Node { node_id: name.into(), ..node(1, lifecycle) };
+        node.status.process = Some(NodeProcess { peer_listener: true, ..NodeProcess::default() });
+        node
+    };
+    let nodes = [peer("a", Lifecycle::Live), peer("b", Lifecycle::Down), peer("c", Lifecycle::Down)];
+    let b_may_lead = |c_heard_at, witnessed_at: Option<u64>| {
+        let mut leases = Leases::new(RULES, secs(0));
+        for (name, at) in [("a", 500), ("b", 400), ("c", c_heard_at)] {
+            leases.registered(name, 1, secs(at), 0);
+        }
+        witnessed_at.into_iter().for_each(|at| leases.witness("b", secs(at)));
+        leases.suppose_majorities(&nodes, secs(500));
+        leases.may_still_lead(&nodes[1], secs(500))
+    };
+    assert!(b_may_lead(400, None) && b_may_lead(370, None), "b and c may be a majority behind a partition");
+    assert!(!b_may_lead(300, None), "b knew that c was down");
+    assert!(b_may_lead(300, Some(482)) && !b_may_lead(300, Some(481)));
 }

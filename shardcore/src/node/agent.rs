@@ -22,6 +22,7 @@ mod memberships;
 mod orphans;
 mod reports;
 mod routes;
+mod tenure;
 #[cfg(test)]
 mod tests;
 
@@ -271,6 +272,7 @@ impl Agent {
                     self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
                 }
                 Say::Heartbeat { incarnation } => {
+                    let heard = self.routes.tenure.heard(now);
                     let probe = self
                         .volumes
                         .counter
@@ -278,7 +280,7 @@ impl Agent {
                         .advance(self.clock.unix_micros() / 1_000, self.volumes.id_mask);
                     self.calls.spawn(async move {
                         let Probe { counter: volume_counter, free_bytes } = probe.await;
-                        let body = Heartbeat { incarnation, suspects: Vec::new(), volume_counter };
+                        let body = Heartbeat { incarnation, suspects: Vec::new(), volume_counter, heard };
                         Done::Heartbeat(heartbeat(&api, &node, &body).await, free_bytes)
                     });
                 }
@@ -308,7 +310,7 @@ impl Agent {
             self.calls.spawn(async move { Done::Orphans(api.report_orphans(&node.node_id, &report).await) });
         }
         while let Some(fetch) = self.catalog.next_fetch(now) {
-            let api = Arc::clone(&self.api);
+            let (api, fetch) = (Arc::clone(&self.api), self.routes.tenure.request(fetch));
             self.calls.spawn(async move { Done::Catalog(fetch.kind(), api.fetch(fetch).await) });
         }
         self.ask_auth(now);
@@ -420,6 +422,10 @@ impl Agent {
         let of_tenants = matches!(answer, Answer::Tenants(_));
         // A snapshot replaces changes that were missed, and any of those may have recreated a tenant.
         let missed_changes = matches!(answer, Answer::Tenants(FeedAnswer::Snapshot(_)));
+        if self.routes.tenure.answered(&answer) {
+            self.routes.restart_in_memory();
+            self.catalog.touch();
+        }
         self.catalog.answered(answer, now);
         self.catalog_trouble.over();
         self.orphans.set_lost_sequences(self.catalog.lost_sequences());
@@ -583,7 +589,7 @@ impl Agent {
             self.load.note_moving(self.routes.moves.moving());
             links.measure();
         }
-        if self.routes.moves.needs_routes(now) {
+        if self.update_tenure(now) | self.routes.moves.needs_routes(now) {
             self.catalog.touch();
         }
         if self.catalog.is_synced() && logs.is_up() && self.catalog.take_changed() {
@@ -634,6 +640,14 @@ impl Agent {
         }
     }
 
+    /// Returns whether the routes must change.
+    fn update_tenure(&mut self, now: Tick) -> bool {
+        if self.routes.tenure.set_peers(self.reporter.peers_up(), now) && self.membership.is_live(now) {
+            self.membership.hurry();
+        }
+        self.membership.lease().is_some_and(|lease| self.routes.tenure.update(lease, now))
+    }
+
     /// When `ask` or `tell` has something to do, if no call ends before.
     pub fn next_due(&self) -> Option<Tick> {
         let told = self.answer_keys.then(|| self.keys_told_at + KEYS_GAP);
@@ -646,6 +660,7 @@ impl Agent {
             report,
             self.orphans.next_due(),
             self.keys.next_due(),
+            self.routes.tenure.next_due(),
             self.auth.next_due().filter(|_| self.phase == Phase::Joined),
             self.routes.memberships.next_due().filter(|_| self.phase == Phase::Joined),
             self.load.next_due().filter(|_| self.routes.last.is_known()),

@@ -145,6 +145,8 @@ impl Peers {
                 .filter(|node| cluster.node.as_ref().is_some_and(|ours| ours != *node));
             needed.extend(others.filter_map(|node| cluster.peer(node, replica)));
         }
+        let witnesses = env.routes.witnesses.iter().filter(|_| env.core.0 == 0);
+        needed.extend(witnesses.map(|node| PeerCore { node: node.clone(), core: env.core }));
         let is_stale = |(id, link): &(&LinkId, &Link)| {
             !cluster.brokers.get(&id.peer.node).is_some_and(|broker| link.leads_to(broker))
                 || link.needed && id.purpose == Purpose::Replication && !needed.contains(&id.peer)
@@ -308,7 +310,10 @@ impl Peers {
     fn report(&mut self, env: &Env) {
         let mut current = BTreeMap::new();
         for (id, link) in &self.links {
-            if id.purpose == Purpose::Replication && link.needed && link.health.is_some() {
+            // A broker that is cut off from the control plane dials us, so that we report having heard it.
+            let counts =
+                if link.needed { link.health.is_some() } else { link.health == Some(PeerHealth::Up) };
+            if id.purpose == Purpose::Replication && counts {
                 let (node, process, health) = (id.peer.node.clone(), link.process, link.health);
                 let report = current.entry(node.clone()).or_insert(PeerReport {
                     core: env.core,

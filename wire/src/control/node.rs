@@ -227,6 +227,9 @@ pub struct Heartbeat {
     /// A rising number that the broker has stored on every volume. A later start with a lower one is a rollback.
     #[serde(default, skip_serializing_if = "is_default")]
     pub volume_counter: Option<u64>,
+    /// Milliseconds since each other broker last answered this one's pings, if that was within a lease.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub heard: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@
 //! `leave` nothing is asked any more.
 //! Not here: HTTP (`api`), what is served meanwhile (a node keeps serving while the control plane is away).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use felix_runtime::Tick;
@@ -125,6 +126,11 @@ impl Membership {
         now < self.lease_end
             && self.incarnation.is_some()
             && matches!(self.lifecycle, Some(Lifecycle::Live | Lifecycle::Draining))
+    }
+
+    /// The lease that the last answered heartbeat earned.
+    pub fn lease(&self) -> Option<Range<Tick>> {
+        self.heard_at.map(|start| start..self.lease_end)
     }
 
     /// When the last answered heartbeat was sent.

@@ -94,6 +94,14 @@ impl Reporter {
         }
     }
 
+    /// The brokers that answer pings.
+    pub fn peers_up(&self) -> BTreeSet<NodeId> {
+        let is_up = |cores: &BTreeMap<CoreId, PeerReport>| {
+            cores.values().any(|core| core.health == Some(PeerHealth::Up))
+        };
+        self.peers.iter().filter(|(_, cores)| is_up(cores)).map(|(node, _)| node.clone()).collect()
+    }
+
     /// Takes the memberships that the control plane is waiting for. Every report repeats them.
     pub fn set_memberships(&mut self, memberships: Vec<Membership>) {
         if self.memberships != memberships {

@@ -20,6 +20,7 @@ use felix_wire::routing::KeyMapping;
 use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
 use super::memberships::Memberships;
+use super::tenure::{Tenure, is_in_memory};
 use crate::cluster::{Cluster, ReplicaRoute, TierRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::node::moves::CoreMoves;
@@ -113,6 +114,7 @@ pub struct RouteMaker {
     /// The broker has an `offload_dir`.
     pub default_store: bool,
     pub moves: CoreMoves,
+    pub tenure: Tenure,
     /// The last snapshot.
     pub last: Arc<Routes>,
 }
@@ -132,6 +134,7 @@ impl RouteMaker {
             record_publishers: false,
             default_store: false,
             moves: CoreMoves::default(),
+            tenure: Tenure::default(),
             last: Arc::default(),
         }
     }
@@ -191,8 +194,14 @@ impl RouteMaker {
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
             bridges: catalog.bridges().clone(),
         };
+        self.tenure.set_routes(&mut routes);
         self.last = Arc::new(routes);
         Arc::clone(&self.last)
+    }
+
+    /// Renumbers the in-memory streams after a lapse, so that subscribers notice that their shards start empty.
+    pub fn restart_in_memory(&mut self) {
+        self.lives.retain(|_, life| !life.route.as_deref().is_some_and(is_in_memory));
     }
 
     fn tier(&self, stream: &Stream) -> Option<(StreamUid, Arc<TierRoute>)> {
@@ -313,6 +322,10 @@ impl RouteMaker {
                     current(catalog, spec, shard),
                     replica_core.or(self.plan.core_of(id)),
                 );
+                let is_volatile = resource == Resource::Stream && spec.log.is_none();
+                if is_volatile && self.tenure.has_lapsed() && matches!(owner, Owner::Here { .. }) {
+                    return Owner::Nobody { reason: "owner_unavailable" };
+                }
                 // A replica without its logs halts, and another broker takes over.
                 if spec.log.is_none() || replica_core.is_some() || !matches!(owner, Owner::Here { .. }) {
                     return owner;
