@@ -1,6 +1,7 @@
 //! The authorization matrix: every route of the OpenAPI document with each kind of credential.
 
 use crate::harness::{ADMIN, World, stream};
+use crate::revocation::key_token;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_ctrl::tokens::SigningKeys;
@@ -353,7 +354,15 @@ async fn bad_tokens(world: &World) -> Vec<(&'static str, String)> {
     assert_eq!(world.send("GET", "/v1/nodes", Some(&revoked), None).await.status, 200);
     let revocation = world.post("/v1/tenants/t/refresh-tokens/revoke", json!({"principal_id": "gone"})).await;
     assert_eq!(revocation.status, 200);
+    let (key, of_key) = key_token(world).await;
+    assert_eq!(world.delete(&format!("/v1/tenants/t/service-keys/{key}")).await.status, 204);
+    world.bootstrap_tenant("old").await;
+    let of_tenant = world.token("old", &ADMIN[1..]).await;
+    assert_eq!(world.delete("/v1/tenants/old").await.status, 204);
+    world.bootstrap_tenant("old").await;
     vec![
+        ("deleted key", of_key),
+        ("recreated tenant", of_tenant),
         ("expired", expired),
         ("revoked", revoked),
         ("garbage", "garbage".into()),
