@@ -11,6 +11,7 @@ use felix_wire::control::{
 use super::CatalogError;
 use super::stream::{announce, check_retention};
 use crate::ledger::Tx;
+use crate::recovery::Hold;
 use crate::row;
 use crate::store::StoreError;
 
@@ -45,12 +46,13 @@ pub fn abandon_history(
     let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
     let mut stream = found.ok_or(CatalogError::NotFound("the stream"))?;
     let refusal = |why: &str| Err(CatalogError::Conflict(format!("`{}` {why}", key.stream)));
+    let is_held = Hold::read(tx)?.is_some_and(|hold| hold.covers(&stream));
     let tier = match &mut stream.tier {
         None => return refusal("has no tier, and so no history to abandon"),
         Some(tier) if tier.restore.is_some() && tier.id.is_none() => {
             return refusal("is still being restored; abort that with `felix stream rm`");
         }
-        Some(tier) if tier.read_only => {
+        Some(_) if is_held => {
             return refusal(
                 "has a read-only history, because the catalog was restored; see `felix cluster health`",
             );

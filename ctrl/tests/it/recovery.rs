@@ -53,6 +53,8 @@ async fn a_history_is_deleted_only_once_a_rolled_back_catalog_is_confirmed() {
     assert_eq!(held["items"][0]["tier"]["read_only"], true);
     assert_eq!(held["items"][0]["tier"]["retention"]["max_age_seconds"], Value::Null);
     assert_eq!(world.delete(&format!("{STREAMS}/s/backups/latest")).await.status, 409);
+    let abandoned = world.post(&format!("{STREAMS}/s/history/abandon"), json!({})).await.json();
+    assert!(abandoned["message"].as_str().unwrap().contains("read-only history"), "{abandoned}");
     world.delete(&format!("{STREAMS}/s")).await;
     assert_eq!(tier_orders(&world).await, json!([]));
 
