@@ -384,6 +384,37 @@ fn a_watch_that_the_start_of_the_log_overtakes_is_told_and_one_from_below_begins
     assert_eq!(offsets_of(&mut world), (5_930..6_000).collect::<Vec<u64>>());
 }
 
+#[test]
+fn compaction_keeps_a_position_that_only_skipped_offsets_follow() {
+    let mut world = open(Fsync::Periodic);
+    fill(&mut world, 50, 5, b"seen");
+    // Two power losses leave a segment with nothing but a skip.
+    for boot in [2, 3] {
+        world.run(Duration::from_secs(1));
+        world.disk.crash(&mut SimRng::new(1));
+        let logs;
+        (world, logs) = World::over(world.disk, Fsync::Periodic, boot);
+        serve(&mut world, logs);
+    }
+    world.run(Duration::from_secs(1));
+    let offsets = |world: &World| {
+        let hosts = &world.cores[0].cx.hosts;
+        let at = hosts.caches().next().unwrap().logs().next().expect("it has logs");
+        hosts.store().and_then(|store| store.log(at)).map(|log| log.start()..log.claimed_end()).unwrap()
+    };
+    let next_record = offsets(&world).end;
+    assert!(next_record > Offset(100_000), "{next_record}");
+    for _ in 0..10_000 {
+        let start = offsets(&world).start;
+        if start > next_record {
+            return;
+        }
+        assert!(start <= Offset(50), "the start moved to {start}, but no record from 50 on was removed");
+        fill(&mut world, 1, 1, &[8; 4_000]);
+    }
+    panic!("the log was never compacted");
+}
+
 /// The offsets that watch 1 is told, sorted.
 fn offsets_of(world: &mut World) -> Vec<u64> {
     let mut found = offsets(world, 1);
