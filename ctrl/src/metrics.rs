@@ -154,7 +154,7 @@ impl Metrics {
     }
 
     fn register_load(&self, registry: &mut Registry) {
-        let help = "Offsets that a consumer group has not finished; absent while a shard is unreachable";
+        let help = "Records that a consumer group has not finished; absent while a shard is unreachable";
         registry.register("group_lag", help, self.group_lag.clone());
         registry.register(
             "group_dead_letters",
