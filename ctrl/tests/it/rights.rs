@@ -130,10 +130,16 @@ fn backup_routes() -> Vec<Route> {
         route("POST", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None, STREAM, NO_STREAM),
         route("PUT", backup, Some(json!({"shards": []})), STREAM, NO_STREAM),
         route("DELETE", backup, None, STREAM, NO_STREAM),
-        route("GET", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None, STREAM, NO_STREAM),
+        route(
+            "GET",
+            "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0?until=1",
+            None,
+            STREAM,
+            NO_STREAM,
+        ),
         route(
             "POST",
-            "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0/repair",
+            "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0/repair?until=1",
             None,
             STREAM,
             NO_STREAM,
