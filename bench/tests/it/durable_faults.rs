@@ -1,5 +1,6 @@
 //! Durable streams of a real broker when files are damaged, streams are deleted and made again, or the volume is full.
 
+mod drives;
 mod resources;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::durable::{DEADLINE, SMALL_FILES, Stage};
+use crate::failover::health::Health;
 use felix_sdk::{
     BatchLimits, Bytes, Client, ErrorCode, Idempotence, Offset, PublishError, Publisher, RetryClass, Start,
     SubscribeError,
@@ -20,6 +22,10 @@ use rand::{Rng, SeedableRng};
 
 /// Between two looks at a condition.
 const LOOK: Duration = Duration::from_millis(5);
+
+fn health(stage: &Stage) -> Health {
+    Health { url: stage.plane.url.clone(), token: stage.plane.operator_token.clone() }
+}
 
 /// Publishes each send once and tells the first answer.
 async fn plain(client: &Client, stream: &str) -> Publisher {
@@ -167,6 +173,7 @@ impl Damage {
         if refused > 0.0 {
             assert_eq!(refused, 1.0, "{why}");
             assert_refused(&client, "hurt", why).await;
+            health(&self.stage).reports("hurt", 0, "log_refused").await;
             let log = self.stage.log();
             assert!(log[before..].contains("its shard is not served"), "{why}: {log}");
         }
@@ -174,12 +181,16 @@ impl Damage {
         let mut told = refused > 0.0;
         if !told && let Some(damaged) = read_until_damage(&client, "hurt", 0, &self.hurt).await {
             told = true;
+            health(&self.stage).reports("hurt", 0, "log_damaged").await;
             let next = damaged.end;
             assert_eq!(
                 read_until_damage(&client, "hurt", next, &self.hurt).await,
                 None,
                 "{why}: {damaged:?}"
             );
+        }
+        if !told {
+            health(&self.stage).recovers().await;
         }
         client.close().await;
         broker.stop();
@@ -270,6 +281,7 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
     }
     assert_eq!(read_until_damage(&client, "hurt", damaged.end, &whole).await, None);
     assert!(broker.metric("felix_log_read_errors_total") >= 2.0);
+    health(&stage).reports("hurt", 0, "log_damaged").await;
     client.close().await;
     broker.stop();
 }
@@ -475,6 +487,7 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     assert!(free >= 8 << 20, "{free} bytes are free");
     let log = stage.log();
     assert_eq!(log.matches("nearly full").count(), 1 + log.matches("space again").count(), "{log}");
+    health(&stage).reports("kept", 0, "disk_full").await;
     // A restart does not help, and does no harm.
     client.close().await;
     broker.kill();
@@ -491,6 +504,7 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     stage.keep_bytes("kept", 16 << 20);
     writes_go_on(&client, "kept", &mut kept).await;
     assert_newest(&client, "kept", &kept).await;
+    health(&stage).recovers().await;
     client.close().await;
     broker.stop();
     drop(broker);
@@ -552,6 +566,7 @@ async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_spac
         assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
         client.close().await;
     }
+    health(&stage).reports("kept", 0, "disk_full").await;
     // Deletion makes space, and so does retention.
     let client = stage.client().await;
     stage.delete("ballast");
@@ -561,6 +576,7 @@ async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_spac
     assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
     stage.keep_bytes("kept", 4 << 20);
     writes_go_on(&client, "kept", &mut kept).await;
+    health(&stage).recovers().await;
     client.close().await;
     broker.stop();
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use felix_sdk::{BatchLimits, Bytes, Client, Start};
 
-use super::{LOOK, plain, publish_in, read};
+use super::{LOOK, health, plain, publish_in, read};
 use crate::durable::ledger::{key_bytes, shard_of};
 use crate::durable::{DEADLINE, SMALL_FILES, Stage};
 
@@ -117,6 +117,7 @@ async fn running_out_of_descriptors_is_logged_once_shown_in_the_gauge_and_passes
     assert!((1..=6).contains(&errors.len()) && errors[0].contains("LimitNOFILE"), "{log}");
     eventually("the gauge recovers", || broker.metric("felix_log_writable") == 1.0).await;
     publish_to_each(&client, &keys, 0).await;
+    health(&stage).recovers().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

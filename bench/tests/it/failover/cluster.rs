@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use felix_bench::cluster::{DevBroker, binary};
 use felix_bench::target::{Node, Ready};
 use felix_sdk::Client;
+use felix_wire::control::Finding;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::health::{Health, PROBES, Watch};
 use crate::dev::{DEADLINE, client_of};
 
 pub const NODES: usize = 3;
@@ -30,6 +32,7 @@ pub struct Cluster {
     /// Processes that were told to exit, and may still be in the ready file.
     ended: RefCell<Vec<u32>>,
     paused: RefCell<Vec<u32>>,
+    watch: Option<Watch>,
 }
 
 impl Cluster {
@@ -40,15 +43,23 @@ impl Cluster {
 
     /// Brokers after the third are drained first.
     pub async fn start_with(nodes: usize, consistency: &str) -> Cluster {
+        Cluster::start_with_flags(nodes, consistency, "").await
+    }
+
+    /// `flags` are added to those of `felix dev`.
+    pub async fn start_with_flags(nodes: usize, consistency: &str, flags: &str) -> Cluster {
         let directory = tempfile::tempdir().unwrap();
-        let flags = format!("--nodes {nodes} {FLAGS}");
+        let flags = format!("--nodes {nodes} {FLAGS} {flags}");
         let dev = DevBroker::start(directory.path(), "0,1", &flags.split_whitespace().collect::<Vec<_>>());
         let (ended, paused) = Default::default();
-        let cluster = Cluster { dev: dev.unwrap(), directory, ended, paused };
+        let mut cluster = Cluster { dev: dev.unwrap(), directory, ended, paused, watch: None };
         (NODES..nodes).for_each(|node| _ = cluster.felix(&format!("node drain dev-{node} --wait")).unwrap());
         let quorum = format!("--shards {SHARDS} --replication-factor 3 --consistency {consistency}");
-        let streams = STREAMS.map(|stream| format!("stream create {stream} --durable {quorum}"));
-        let commands = streams.into_iter().chain([format!("cache create {CACHE} {quorum}")]);
+        let streams = STREAMS
+            .iter()
+            .chain([&PROBES])
+            .map(|stream| format!("stream create {stream} --durable {quorum}"));
+        let commands = streams.chain([format!("cache create {CACHE} {quorum}")]);
         for mut create in commands
             .map(|command| cluster.command(&command).stdout(Stdio::null()).spawn().unwrap())
             .collect::<Vec<_>>()
@@ -56,7 +67,18 @@ impl Cluster {
             assert!(create.wait().unwrap().success());
         }
         cluster.heal().await;
+        cluster.watch = Some(Watch::start(cluster.dev.ready_file()));
         cluster
+    }
+
+    pub fn health(&self) -> Health {
+        Health::of(&self.ready())
+    }
+
+    /// Runs the last command that a finding suggests.
+    pub fn obey(&self, finding: &Finding) -> Result<String, String> {
+        let command = finding.action.rsplit("`felix ").next().unwrap().split('`').next().unwrap();
+        self.felix(&format!("{command} --yes"))
     }
 
     pub fn ready(&self) -> Ready {
@@ -112,13 +134,29 @@ impl Cluster {
     /// Kills a broker, changes its data directory, and restarts it.
     pub async fn while_killed(&self, node: usize, change: impl FnOnce(&Path)) {
         let before = self.node(node);
+        drop(self.keep_down(node).await);
+        change(&before.data_dir);
+        self.allow_restarts();
+        until("the broker's start", async || self.node(node).pid != before.pid).await;
+    }
+
+    /// Kills a broker and takes its port, so that it cannot start until the socket is dropped.
+    pub async fn keep_down(&self, node: usize) -> UdpSocket {
+        let (address, mut socket) = (self.node(node).broker_addr, None);
         self.hold_restarts();
         self.signal(node, Signal::KILL);
         // The kernel releases the port only after it has finished the broker's writes.
-        until("the broker's exit", async || UdpSocket::bind(before.broker_addr).is_ok()).await;
-        change(&before.data_dir);
+        let bind = async || {
+            socket = UdpSocket::bind(address).ok();
+            socket.is_some()
+        };
+        until("the broker's exit", bind).await;
+        socket.unwrap()
+    }
+
+    /// Undoes `hold_restarts`.
+    pub fn allow_restarts(&self) {
         self.send(self.dev.pid(), Signal::CONT);
-        until("the broker's start", async || self.node(node).pid != before.pid).await;
     }
 
     /// Waits until the cluster is healthy and placement has nothing left to do.
@@ -166,10 +204,10 @@ impl Cluster {
         let ended = self.ended.take();
         until("the restarts", async || self.ready().nodes.iter().all(|node| !ended.contains(&node.pid)))
             .await;
-        until("a healthy cluster", async || self.felix("cluster health").is_ok()).await;
+        self.health().recovers().await;
     }
 
-    fn command(&self, command: &str) -> Command {
+    pub fn command(&self, command: &str) -> Command {
         let mut felix = Command::new(binary("felix").unwrap());
         felix.arg("--dev").arg(self.dev.ready_file()).args(command.split(' '));
         felix
@@ -195,17 +233,22 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let log = self.dev.log();
+        let (log, agreement) = (self.dev.log(), self.watch.take().map_or(Ok(()), Watch::finish));
         // `felix dev` restarts a broker that crashes, so the load alone would not notice.
         let crashed = |line: &str| line.contains("exited (signal") && !line.contains("(signal 9)");
         let crash = log.lines().find(|line| crashed(line));
-        if std::thread::panicking() || crash.is_some() {
+        if std::thread::panicking() || crash.is_some() || agreement.is_err() {
             self.directory.disable_cleanup(true);
             let shards = self.felix("shard ls").unwrap_or_else(|error| error);
             eprintln!("{shards}\nThe logs are in {}", self.directory.path().display());
         }
         self.resume();
         assert!(crash.is_none() || std::thread::panicking(), "{log}");
+        match agreement {
+            Err(why) if std::thread::panicking() => eprintln!("{why}"),
+            Err(why) => panic!("{why}"),
+            Ok(()) => {}
+        }
     }
 }
 

@@ -32,9 +32,6 @@ async fn a_disk_that_was_rolled_back_loses_its_votes_and_is_repaired() {
     let load = Load::start(&cluster).await;
     let (node, snapshots) = (cluster.leader(STREAMS[0]), tempfile::tempdir().unwrap());
     let snapshot = snapshots.path().join("snapshot");
-    let copy = |from: &Path, to: &Path| {
-        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success())
-    };
     cluster.while_killed(node, |directory| copy(directory, &snapshot)).await;
     cluster.heal().await;
     load.advance("the snapshot").await;
@@ -56,14 +53,6 @@ async fn a_replica_with_flipped_bits_is_rebuilt_and_survives_its_leaders() {
     let load = Load::start(&cluster).await;
     let node = cluster.leader(STREAMS[0]);
     until("sealed segments", async || !sealed_segments(&cluster.node(node).data_dir).is_empty()).await;
-    let flip = |directory: &Path| {
-        for path in sealed_segments(directory) {
-            let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-            let (mut byte, at) = ([0], file.metadata().unwrap().len() / 4);
-            file.read_exact_at(&mut byte, at).unwrap();
-            file.write_all_at(&[byte[0] ^ 4], at).unwrap();
-        }
-    };
     cluster.while_killed(node, flip).await;
     cluster.event("rebuild_started", node).await;
     cluster.heal().await;
@@ -194,6 +183,7 @@ async fn a_leased_leader_stops_without_followers_and_is_replaced_when_it_dies() 
     cluster.signal(cluster.leader(CACHE), Signal::KILL);
     until("a new leader", async || cache.get(key).await.is_ok()).await;
     assert_eq!(cache.get(key).await.unwrap().unwrap().value, "before");
+    cluster.heal().await;
 }
 
 /// Kills the other brokers in turn, so that every majority needs `node`.
@@ -204,6 +194,20 @@ async fn kill_all_but(cluster: &Cluster, load: &Load, node: usize) {
         load.advance(&format!("the kill of broker {other}")).await;
         cluster.heal().await;
     }
+}
+
+/// Flips a bit in every sealed segment.
+pub fn flip(data_dir: &Path) {
+    for path in sealed_segments(data_dir) {
+        let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+        let (mut byte, at) = ([0], file.metadata().unwrap().len() / 4);
+        file.read_exact_at(&mut byte, at).unwrap();
+        file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+    }
+}
+
+pub fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
 }
 
 fn list(directory: &Path) -> Vec<PathBuf> {

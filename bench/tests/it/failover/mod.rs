@@ -1,12 +1,15 @@
 //! Three real brokers under checked load, while they are killed, paused and partitioned.
 //!
+//! In every test, `health` checks that the cluster's health agrees with its clients.
 //! `FELIX_LEADER_KILLS` sets the number of kills. A failed test keeps its directory and prints the path.
 
 mod cluster;
 mod healing;
+pub mod health;
 mod keys;
 mod load;
 mod network;
+mod pairs;
 mod streams;
 
 use std::time::Duration;
@@ -103,6 +106,7 @@ async fn a_leader_that_does_not_know_it_was_deposed_serves_no_stale_read() {
     let response = line.json().await;
     assert_eq!(response["type"], "error", "the old value is {old}, and the response {response}");
     network.heal();
+    cluster.heal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,6 +168,7 @@ async fn a_wiped_follower_cannot_make_the_cluster_forget() {
     assert!(page.is_err(), "an empty and an outdated replica formed a majority");
     cluster.signal(leader, Signal::CONT);
     load.advance("the return of the intact replica").await;
+    cluster.heal().await;
     load.check().await;
 }
 
@@ -206,4 +211,5 @@ async fn a_dead_leader_that_cannot_be_replaced_is_reported_as_unavailable() {
     assert!(error.code() == Some(&ErrorCode::ShardUnavailable) && !error.is_outcome_unknown(), "{error:?}");
     let error = cluster.felix("group poll orders workers --shard 0").unwrap_err();
     assert!(error.contains("felix cluster health"), "{error}");
+    cluster.heal().await;
 }

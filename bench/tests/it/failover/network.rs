@@ -1,11 +1,12 @@
-//! Packet filters in a network namespace of the test's own.
+//! Packet filters and mounts in namespaces of the test's own.
 
+use std::path::Path;
 use std::process::Command;
 
 /// Names the parent's namespace, in the child that runs the test.
 const PARENT: &str = "FELIX_TEST_PARENT_NETNS";
 
-/// Exists only inside the private namespace, so the host's firewall is never touched.
+/// Exists only inside the private namespace, so the host's firewall and mounts are never touched.
 pub struct Network(());
 
 /// Reruns the calling test in a new namespace. Returns `None` in the original process, once that run has passed.
@@ -22,7 +23,9 @@ pub fn isolate() -> Option<Network> {
     }
     let unshare = || {
         let mut command = Command::new("unshare");
-        command.arg("--net").args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        command
+            .args(["--net", "--mount"])
+            .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
         command
     };
     if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
@@ -52,6 +55,21 @@ impl Network {
         let ports: Vec<_> =
             own.filter_map(|line| line.split_whitespace().nth(3)?.rsplit(':').next()).collect();
         self.drop_packets(&[format!("tcp dport {{ {} }}", ports.join(","))]);
+    }
+
+    /// Makes processes that start from now on see another boot id, as after a power cut.
+    pub fn reboot(&self, scratch: &Path) {
+        std::fs::write(scratch, format!("{:032x}\n", rand::random::<u128>())).unwrap();
+        run("mount", &["--bind", scratch.to_str().unwrap(), "/proc/sys/kernel/random/boot_id"]);
+    }
+
+    /// Mounts a tmpfs with these options, or changes them if they include `remount`.
+    pub fn mount(&self, directory: &Path, options: &str) {
+        run("mount", &["-t", "tmpfs", "-o", options, "felix-test", directory.to_str().unwrap()]);
+    }
+
+    pub fn unmount(&self, directory: &Path) {
+        run("umount", &["--lazy", directory.to_str().unwrap()]);
     }
 
     pub fn heal(&self) {

@@ -1,0 +1,100 @@
+//! A single broker whose log is refused, whose drive hangs or fails, or that dies, and what health says about it.
+
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+
+use felix_bench::cluster::binary;
+
+use super::{Volume, files, health, plain, publish, records};
+use crate::durable::{SMALL_FILES, Stage};
+
+fn run(program: &str, flags: &[&str], path: &Path) -> bool {
+    Command::new(program).args(flags).arg(path).output().is_ok_and(|output| output.status.success())
+}
+
+/// A file system that completes no write until this is dropped.
+struct Frozen<'a>(&'a Volume);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        run("fsfreeze", &["--unfreeze"], &self.0.root);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_log_and_a_dead_broker_are_reported_and_the_suggested_repair_works() {
+    let mut stage = Stage::set(&SMALL_FILES);
+    let mut broker = stage.start_well();
+    stage.stream("hurt", 1);
+    publish(&stage.client().await, "hurt", records("hurt", 10)).await;
+    broker.stop();
+    let mut segments = Vec::new();
+    files(&stage.path("data/log/shards"), &mut segments);
+    let segment = segments.iter().filter(|path| path.extension().is_some_and(|own| own == "seg")).min();
+    std::fs::File::options().write(true).open(segment.unwrap()).unwrap().write_all_at(&[7; 16], 8).unwrap();
+
+    broker = stage.start_well();
+    let finding = health(&stage).reports("hurt", 0, "log_refused").await;
+    assert_eq!((&*finding.severity, health(&stage).read().unwrap().unavailable_shards), ("critical", 1));
+    broker.kill();
+    health(&stage).reports("hurt", 0, "leader_unavailable").await;
+    let command = finding.action.split('`').nth(1).unwrap().strip_prefix("felix-broker ").unwrap();
+    assert!(
+        Command::new(binary("felix-broker").unwrap())
+            .args(command.split(' '))
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let _broker = stage.start_well();
+    plain(&stage.client().await, "hurt").await.send("more", None).await.unwrap().await.unwrap();
+    health(&stage).recovers().await;
+}
+
+#[tokio::test]
+async fn a_drive_that_hangs_or_fails_is_reported_until_it_works_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let Some(volume) = Volume::mount(folder.path()) else {
+        eprintln!("not run: mounting a loop device is not allowed here");
+        return;
+    };
+    let storage = format!("--storage-dir={}", volume.root.join("log").display());
+    let mut stage = Stage::set(&[
+        "--fsync=on_commit",
+        "--segment-bytes=1MiB",
+        "--commit-slot-bytes=1MiB",
+        "--disk-low=4MiB",
+        &storage,
+    ]);
+    let mut broker = stage.start_well();
+    stage.stream("kept", 1);
+    let client = stage.client().await;
+    publish(&client, "kept", records("kept", 1)).await;
+    let publisher = plain(&client, "kept").await;
+
+    assert!(run("fsfreeze", &["--freeze"], &volume.root));
+    let frozen = Frozen(&volume);
+    let waiting = publisher.send("waits", None).await.unwrap();
+    assert!(
+        health(&stage)
+            .reports("kept", 0, "disk_stalled")
+            .await
+            .problem
+            .contains(volume.root.to_str().unwrap())
+    );
+    drop(frozen);
+    drop(waiting.await);
+    health(&stage).recovers().await;
+
+    // Writes to immutable files fail, even through open descriptors.
+    assert!(run("chattr", &["-R", "+i"], &volume.root.join("log")));
+    publisher.send("fails", None).await.unwrap().await.unwrap_err();
+    health(&stage).reports("kept", 0, "log_read_only").await;
+    assert!(run("chattr", &["-R", "-i"], &volume.root.join("log")));
+    broker.kill();
+    let _broker = stage.start_well();
+    plain(&stage.client().await, "kept").await.send("last", None).await.unwrap().await.unwrap();
+    health(&stage).recovers().await;
+}
