@@ -102,6 +102,7 @@ impl Hosts {
                 if self.store_mut().is_some_and(|store| store.divert(read)) => {}
             Event::ReadFailed { log, read, error } => {
                 let loss = self.report_read_error(at(log), &error, env);
+                self.read_failed(at(log), loss, env.now);
                 if matches!(loss, PageLoss::Damaged { .. }) {
                     self.replica_damaged(at(log), env);
                 }
