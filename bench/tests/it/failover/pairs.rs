@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use felix_sdk::Bytes;
-use felix_wire::control::{ClusterHealth, Finding};
+use felix_wire::control::ClusterHealth;
 use rustix::process::Signal;
 
 use super::cluster::{CACHE, Cluster, NODES, until};
@@ -101,6 +101,9 @@ async fn the_last_copy_of_records_lost_in_a_rollback_is_kept_until_it_is_discard
         serious.all(|finding| finding.code == "replica_conflict").then(|| health.findings[0].clone())
     };
     cluster.health().until("the rebuilds", only_conflicts).await;
+    // Its recovery moves the records from the commit file into the log.
+    cluster.while_killed(leader, |_| {}).await;
+    cluster.health().until("the restart", only_conflicts).await;
     let is_kept = || {
         Command::new("grep")
             .args(["-rq", "the last copy"])
