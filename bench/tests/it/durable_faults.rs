@@ -487,7 +487,6 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     assert!(free >= 8 << 20, "{free} bytes are free");
     let log = stage.log();
     assert_eq!(log.matches("nearly full").count(), 1 + log.matches("space again").count(), "{log}");
-    health(&stage).reports("kept", 0, "disk_full").await;
     // A restart does not help, and does no harm.
     client.close().await;
     broker.kill();
@@ -496,6 +495,7 @@ async fn a_full_volume_refuses_writes_and_nothing_else_until_there_is_room() {
     let refusal = fill(&client, "kept", &mut kept).await;
     assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
     assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
+    health(&stage).reports("kept", 0, "disk_full").await;
     stage.delete("ballast");
     writes_go_on(&client, "kept", &mut kept).await;
     let refusal = fill(&client, "kept", &mut kept).await;
@@ -576,6 +576,7 @@ async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_spac
     assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
     stage.keep_bytes("kept", 4 << 20);
     writes_go_on(&client, "kept", &mut kept).await;
+    fs::remove_file(volume.root.join("filler")).unwrap();
     health(&stage).recovers().await;
     client.close().await;
     broker.stop();
