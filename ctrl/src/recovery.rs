@@ -41,7 +41,8 @@ impl Hold {
 
     /// Whether the stream's settings may be outdated, or its history another cluster's.
     pub fn covers(&self, stream: &Stream) -> bool {
-        self.covers_directory(stream.incarnation, stream.tier.as_ref().and_then(|tier| tier.id.as_deref()))
+        let id = stream.tier.as_ref().and_then(|tier| tier.id.as_deref().or(tier.next_id.as_deref()));
+        self.covers_directory(stream.incarnation, id)
     }
 
     /// Whether the deletion must wait.
