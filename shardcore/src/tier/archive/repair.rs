@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use felix_logstore::checksum::Epoch;
+use felix_logstore::holes::Holes;
 use felix_logstore::id::Lineage;
 use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder};
 use felix_wire::control::{BackupDamage, TIER_ITEMS_MAX, VerifyProgress};
@@ -115,7 +116,7 @@ impl Archive {
             }
             Err(error) => return Err(error),
         }
-        let Packed { mut extent, bytes, last, records_end, .. } = object;
+        let Packed { mut extent, bytes, holes, last, records_end } = object;
         self.bucket.put_verified(&self.name(&mut extent, &bytes), bytes.into()).await?;
         let end = extent.end;
         if lost.start < next.end {
@@ -125,6 +126,7 @@ impl Archive {
             self.replace(&mut next.extents, &lost, parts, &mut next.garbage).await?;
         } else {
             (next.last, next.records_end) = (last, records_end.max(next.records_end));
+            next.add_holes(&holes);
             self.push(&mut next, extent).await?;
         }
         self.commit(next).await?;
@@ -174,12 +176,14 @@ async fn add_unlisted(bucket: &Bucket, dir: &Path, manifest: &mut Manifest, unti
         if base > manifest.end {
             manifest.push(Extent { end: base, commits: true, ..Extent::at(manifest.end) });
         }
-        let mut extent = Extent { base, end: base, ..found };
+        let (mut extent, mut holes) = (Extent { base, end: base, ..found }, Holes::default());
         for batch in &object.batches {
             extent.add(batch);
+            holes.note(batch.head());
             manifest.records_end = if has_records(batch) { extent.end } else { manifest.records_end };
         }
         manifest.last = object.batches.last().and_then(|last| fingerprint(last, end - 1));
+        manifest.add_holes(&holes.within(Offset(base)..Offset(end)).collect());
         manifest.push(extent);
     }
     Ok(())
