@@ -88,8 +88,12 @@ impl Bucket {
 
     /// An error while operations are in flight and none of them completes.
     pub fn stall(&self) -> Option<Error> {
-        (!self.is_idle() && self.silent_since.get().elapsed() > SILENCE_MAX)
-            .then(|| self.error("it is not responding"))
+        self.is_silent_for(SILENCE_MAX).then(|| self.error("it is not responding"))
+    }
+
+    /// Whether operations are in flight, and none has completed for this long.
+    pub fn is_silent_for(&self, time: Duration) -> bool {
+        !self.is_idle() && self.silent_since.get().elapsed() > time
     }
 
     fn is_idle(&self) -> bool {

@@ -167,8 +167,15 @@ impl Supervisor {
     /// Repeats failed reads, and has the next few shards compare their manifests with the store's.
     fn recheck(&mut self) {
         self.shards.values().for_each(|shard| shard.state.recheck());
+        let routes = self.tier.routes.borrow();
+        // A manifest that loads would hide that other requests hang.
+        let responds = |shard: &&Running<Offload>| {
+            let route = routes.cluster.tiers.get(&shard.state.shard.stream);
+            let bucket = route.and_then(|route| self.tier.buckets.get(&route.tier.store));
+            bucket.is_some_and(|bucket| !bucket.is_silent_for(RECHECK_EVERY / 2))
+        };
         let turn = self.shards.values().cycle().skip(self.audited % self.shards.len().max(1));
-        turn.take(AUDITS_AT_ONCE).for_each(|shard| shard.state.audit());
+        turn.take(AUDITS_AT_ONCE).filter(responds).for_each(|shard| shard.state.audit());
         self.audited += AUDITS_AT_ONCE;
     }
 
