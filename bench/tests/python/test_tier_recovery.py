@@ -9,6 +9,8 @@ import pytest
 
 from object_stores import Directory, LimitedS3
 from processes import program
+from production import NAMES, Production
+from test_catalog_recovery import NUMBERS, beside
 from test_tiering import CONFLICT, running, until_no_problem, until_problem
 from tiered import MIB, RECOVERY_S, Stream, TieredBroker
 from waiting import until
@@ -69,10 +71,11 @@ def test_a_history_that_another_cluster_has_extended_replaces_no_record(broker):
     for path in drill.objects():
         shutil.copy(broker.store.root / path, directory)
     commit_as_another_cluster(stream, *drill.manifests())
-    stored, shared = stream.objects(suffix=""), len(stream.sent[0])
+    shared = len(stream.sent[0])
 
     stream.publish(3 * MIB)
     assert "other records" in until_problem(stream, "tier_conflict")
+    stored = stream.objects(suffix="")
     stream.check()
     broker.restart()
     stream.check()
@@ -95,6 +98,40 @@ def test_a_purge_by_another_cluster_removes_no_local_record(broker):
     stream.check()
     broker.run(f"stream trim purged --before {known['end']} --yes")
     until_no_problem(stream)
+
+
+def test_a_read_only_history_stays_as_it_was_found_until_the_catalog_is_confirmed(tmp_path):
+    with Production(tmp_path) as live:
+        node = live.start(1).node(NAMES[0]).start()
+        for stream in ["moved", "idle"]:
+            live.run("stream", "create", stream, "--durable", "--tier=default")
+            live.run("pub", stream, stdin=NUMBERS)
+            live.until_uploaded(stream)
+        live.run("stream", "backup", "idle")
+        live.run("cluster", "backup", tmp_path / "catalog")
+        [volume] = [json.loads(path.read_text())["id"] for path in (live.files / "broker").rglob("volume.json")]
+
+        with beside(live, tmp_path / "copy", tmp_path / "catalog") as copy:
+            copy.start(1).run("node", "deregister", NAMES[0], "--yes")
+            own = copy.node(NAMES[0], f"--accept-lost-volume={volume}").start()
+            for stream in ["moved", "idle"]:
+                copy.run("pub", stream, stdin="copy\n")
+            live.run("pub", "moved", stdin="live\n" * 5)
+            live.until_uploaded("moved")
+            node.stop()
+            before, trim = live.objects(), ["stream", "trim", "idle", "--before=5", "--yes"]
+            assert "read-only" in copy.run(*trim, check=False).stderr
+            assert copy.run("stream", "abandon-history", "idle", "--yes", check=False).returncode == CONFLICT
+            copy.run("stream", "backup", "idle", "--verify")
+            own.stop()
+            own.start()
+            assert (copy.replay("moved"), live.objects()) == (NUMBERS + "copy\n", before)
+
+            copy.run("cluster", "recovery", "confirm", "--yes")
+            assert copy.until_findings("tier_conflict")["tier_conflict"]["subject"].endswith("/moved")
+            copy.until_uploaded("idle")
+            assert [copy.replay(stream) for stream in ["moved", "idle"]] == [NUMBERS + "copy\n"] * 2
+            copy.run(*trim)
 
 
 def test_a_stream_that_abandons_a_lost_history_offloads_trims_and_backs_up_again(broker):
