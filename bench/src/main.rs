@@ -25,12 +25,16 @@ use felix_bench::target::{Ready, Target};
 
 use args::{Args, ClientArg, Command, DriverArg, LoadArgs, ServerArgs, SinkArgs, To};
 
+const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
+
 /// The broker's allocator, so that the sink has the same.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let outcome = match Args::read(std::env::args_os()).unwrap_or_else(|error| error.exit()).command {
+    let args = Args::read(std::env::args_os());
+    let outcome = match args.unwrap_or_else(|error| felix_wire::input::command::exit(&error, COMMIT)).command
+    {
         None => two_numbers(),
         Some(Command::Load(args)) => run_load(&args),
         Some(Command::Sink(args)) => run_sink(&args),

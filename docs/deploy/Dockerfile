@@ -1,4 +1,4 @@
-# Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.1.0 .
+# Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.1.1 .
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .

@@ -147,9 +147,14 @@ enum Command {
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
+    run_as("")
+}
+
+/// [`run`], with the commit that `--version` prints.
+pub fn run_as(commit: &str) -> ExitCode {
     // Wrong usage ends here with status 2, help and version with 0.
     let words: Vec<_> = std::env::args_os().collect();
-    let line = front::parse(&words).unwrap_or_else(|error| error.exit());
+    let line = front::parse(&words).unwrap_or_else(|error| felix_wire::input::command::exit(&error, commit));
     let json = line.fails_in_json();
     retries::set_json(json);
     match line.command.run(line.target) {

@@ -19,7 +19,7 @@ import pytest
 
 from instances import WAIT_S
 from kafka_dev import take
-from processes import ROOT
+from processes import ROOT, program
 from production import Production
 from test_compat import LINES, differences, kind, metrics, observe, stable
 from waiting import until
@@ -132,6 +132,15 @@ def test_a_released_catalog_backup_serves_the_released_history_in_a_drill(tmp_pa
         cluster.start(1).node("drill").start()
         until("the history is served", lambda: cluster.run("stream", "stats", "solo", check=False).returncode == 0)
         assert cluster.replay("solo") == LINES
+
+
+@pytest.mark.parametrize("binary", ["felix", "felix-broker", "felix-ctrl", "felix-bench"])
+def test_the_version_is_compatible_with_the_released_one_and_names_its_commit(binary):
+    printed = subprocess.run([program(binary), "--version"], capture_output=True, text=True, check=True).stdout
+    found = re.fullmatch(rf"{binary} 0\.1\.[1-9]\d*(?: \(commit (\w+)\))?\n", printed)
+    assert found, printed
+    if (ROOT / ".git").exists():
+        subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{found[1]}^{{commit}}"], check=True)
 
 
 def opaque(value, name=""):

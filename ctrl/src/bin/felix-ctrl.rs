@@ -12,6 +12,8 @@ use felix_wire::input::manual::Manual;
 use felix_wire::trace::Exporter;
 use tracing_subscriber::EnvFilter;
 
+const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -78,7 +80,8 @@ enum Failure {
 }
 
 fn main() -> ExitCode {
-    let matches = command::lenient(Arguments::command()).get_matches();
+    let matches = command::lenient(Arguments::command()).try_get_matches();
+    let matches = matches.unwrap_or_else(|error| command::exit(&error, COMMIT));
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let (error, status) = match run(arguments) {
         Ok(()) => return ExitCode::SUCCESS,

@@ -7,6 +7,8 @@ use std::process::ExitCode;
 
 use felix_shardcore::node::{ArgsError, Invocation, Node, Shown, parse};
 
+const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -35,7 +37,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Manual(manual, command)) => {
             manual.run(*command).map_or_else(|error| complain(&error, 1), |()| ExitCode::SUCCESS)
         }
-        Err(ArgsError::Usage(usage)) => usage.exit(),
+        Err(ArgsError::Usage(usage)) => felix_wire::input::command::exit(&usage, COMMIT),
         Err(ArgsError::Config(error)) => complain(&error, 2),
     }
 }

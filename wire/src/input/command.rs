@@ -1,6 +1,9 @@
 //! Command-line conventions shared by the binaries.
 
+use std::io::Write;
+
 use clap::Command;
+use clap::error::ErrorKind;
 
 /// Subcommand names that mean the same.
 const SYNONYMS: &[&[&str]] = &[
@@ -26,6 +29,16 @@ pub fn lenient(command: Command) -> Command {
         }
     }
     command
+}
+
+/// Like [`clap::Error::exit`], but `--version` also prints the commit. Only the binaries look that up, so that a new commit
+/// does not rebuild the libraries. It is empty if the source was not in a Git checkout.
+pub fn exit(error: &clap::Error, commit: &str) -> ! {
+    if error.kind() != ErrorKind::DisplayVersion || commit.is_empty() {
+        error.exit();
+    }
+    _ = writeln!(std::io::stdout(), "{} (commit {commit})", error.to_string().trim_end());
+    std::process::exit(0)
 }
 
 /// Lists commands and arguments without help text, and `two-word` choices without a `two_word` alias.
