@@ -414,21 +414,21 @@ async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
     let publisher = client.publisher("s").open().await.unwrap();
     let refused = async || {
         broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Forbidden));
-        publisher.send("refused", None).await.unwrap()
+        publisher.send("refused", None).await
     };
-    drop(refused().await);
+    drop(refused().await.unwrap());
     assert_eq!(publisher.flush().await.unwrap_err().code(), Some(&ErrorCode::Forbidden));
     publisher.flush().await.expect("a failure is reported by one flush");
 
-    refused().await.await.unwrap_err();
+    refused().await.unwrap().await.unwrap_err();
     publisher.flush().await.expect("the receipt has reported it");
 
-    let unread = refused().await;
+    let unread = refused().await.unwrap();
     assert_eq!(publisher.flush().await.unwrap_err(), unread.await.unwrap_err());
     publisher.flush().await.unwrap();
 
     // Dropped only after it has failed.
-    let unread = refused().await;
+    let unread = refused().await.unwrap();
     broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
     publisher.send("stored", None).await.unwrap().await.unwrap();
     drop(unread);
