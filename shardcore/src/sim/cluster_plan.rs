@@ -13,6 +13,8 @@ use super::plan::{Happening, Plan, before, chance, on};
 use super::storage_plan::{End, StorageHappening};
 
 const MS: Duration = Duration::from_millis(1);
+/// Longer than health may take to notice.
+const LONG_OUTAGE: Duration = Duration::from_secs(10);
 
 /// What happens to one broker of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +63,8 @@ pub fn add(plan: &mut Plan) {
     plan.brokers = [3, 3, 3, 3, 3, 3, 2, 5][rng.below(8) as usize];
     plan.cores = plan.cores.min(2);
     plan.heal_at += MS * rng.below(8_000) as u32;
+    let outage_at = matches!(plan.seed % 16, 13 | 14).then_some(plan.heal_at);
+    plan.heal_at += outage_at.map_or(Duration::ZERO, |_| LONG_OUTAGE);
     plan.happenings.retain(|(_, what)| !matches!(what, Happening::Move { .. } | Happening::MoveCache { .. }));
     let length = plan.heal_at.saturating_since(Tick::ZERO);
     for client in &mut plan.clients {
@@ -103,6 +107,7 @@ pub fn add(plan: &mut Plan) {
         plan.happenings.push((before(rng, plan.heal_at), Happening::Cluster { broker, fault }));
     }
     add_old_copies(plan, victim, synced);
+    outage_at.into_iter().for_each(|at| add_long_outage(plan, at, synced));
     // Only stream histories can judge the loss of acknowledged writes.
     plan.leased = plan.seed % 16 == 6 || plan.seed.is_multiple_of(32);
     if may_suspend_votes(plan) {
@@ -112,6 +117,25 @@ pub fn add(plan: &mut Plan) {
             .retain(|(_, what)| !matches!(*what, Happening::Cluster { fault, .. } if costs_a_vote(fault)));
     }
     plan.happenings.sort_by_key(|(at, _)| *at);
+}
+
+/// Keeps one broker down, paused or cut off until the faults end. The others may lose power meanwhile.
+fn add_long_outage(plan: &mut Plan, at: Tick, synced: bool) {
+    let broker = (plan.seed / 64 % u64::from(plan.brokers)) as u8;
+    let others = (0..plan.brokers).filter(move |other| *other != broker);
+    let dead = (broker, ClusterFault::Restart { how: End::Kill, down: LONG_OUTAGE });
+    let faults: Vec<_> = match plan.seed / 16 % 4 {
+        0 if synced || plan.asks.is_none() => {
+            let power_cut = ClusterFault::Restart { how: End::Power, down: MS * 100 };
+            others.map(|other| (other, power_cut)).chain([dead]).collect()
+        }
+        1 => others.map(|other| (other, ClusterFault::Cut { to: broker })).collect(),
+        2 => vec![(broker, ClusterFault::Pause(LONG_OUTAGE))],
+        _ => vec![dead],
+    };
+    plan.happenings
+        .extend(faults.into_iter().map(|(broker, fault)| (at, Happening::Cluster { broker, fault })));
+    plan.happenings.push((plan.heal_at, Happening::Cluster { broker, fault: ClusterFault::Reconnect }));
 }
 
 /// Brings back an old copy of the victim's volumes, or of the catalog, in a quarter of the plans.

@@ -16,6 +16,7 @@ mod control;
 pub(crate) mod cost;
 pub(crate) mod credentials;
 mod disks;
+mod health;
 mod history;
 mod log_check;
 mod numbered;

@@ -18,6 +18,7 @@ use super::catalog::{Catalog, Change};
 use super::check::Model;
 use super::client::{Client, Surroundings};
 use super::control::Control;
+use super::health::HealthCheck;
 use super::history::Histories;
 use super::plan::{Happening, Plan};
 use super::replica_check::ReplicaCheck;
@@ -77,6 +78,7 @@ pub struct Scenario {
     next_control: Option<Tick>,
     replica_check: ReplicaCheck,
     healing: Option<Healing>,
+    health: HealthCheck,
     pub clients: Vec<Client>,
     pub shared: Shared,
     durable: Durable,
@@ -121,6 +123,7 @@ impl Scenario {
             next_control: control.is_some().then_some(now),
             control,
             healing: None,
+            health: HealthCheck::default(),
             clients,
             shared,
             durable,
@@ -344,7 +347,7 @@ impl Scenario {
         if !self.brokers.iter().all(Broker::is_up) {
             return Some("the broker is not up".to_owned());
         }
-        if let Some(why) = self.unconverged() {
+        if let Some(why) = self.unconverged().or_else(|| self.health.unhealed()) {
             return Some(why);
         }
         for client in self.clients.iter().filter(|c| !c.dead) {

@@ -336,7 +336,7 @@ async fn load(bucket: &Bucket, dir: &Path, version: u64) -> Result<Manifest> {
     let path = manifest_path(dir, version);
     let bytes: Bytes = bucket.get(&path).await?.ok_or(Error::Overtaken)?;
     let format = from_document::<serde_json::Value>(&bytes).and_then(|json| json.get("format")?.as_u64());
-    if let Some(format) = format.filter(|format| *format > FORMAT.into()) {
+    if let Some(format) = format.filter(|format| *format > u64::from(FORMAT)) {
         return Err(bucket.unavailable(format!("{path} has format {format}; upgrade this broker")));
     }
     let manifest = from_document::<Manifest>(&bytes).filter(|own| own.version == version && own.is_sound());

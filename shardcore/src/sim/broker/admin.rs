@@ -47,8 +47,12 @@ impl Broker {
                 | FromCore::Topic { .. }
                 | FromCore::NeedGroupsCache { .. }
                 | FromCore::Tenants(_)
-                | FromCore::Usage { .. }
-                | FromCore::Load(_) => {}
+                | FromCore::Usage { .. } => {}
+                FromCore::Load(sample) => {
+                    if let Some(samples) = &mut self.member.samples {
+                        samples.push(*sample);
+                    }
+                }
                 FromCore::Move(id, report) => self.pins.moves.report(id, report, self.plan.cores, now),
                 FromCore::Replicas(reports) => {
                     reports.into_iter().try_for_each(|report| self.take_report(report, now, trace))?

@@ -7,13 +7,16 @@ use felix_replica::Halt;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::DiskImage;
 
+use super::cores::Delayed;
 use super::{Broker, Machine};
 use crate::cluster::{self, Phase, ReplicaReport};
+use crate::count::load::CoreSample;
 use crate::host::ReplicaStep;
 use crate::sim::control::{Control, Reports, View};
 use crate::sim::storage::Storage;
 use crate::sim::storage_plan::End;
 use crate::sim::trace::Trace;
+use crate::snapshot::ToCore;
 
 /// Above the bits in which the ids of one broker's replicas differ.
 const ID_MASK_STEP: u64 = 1 << 32;
@@ -32,6 +35,10 @@ pub struct Member {
     pub cut_off: bool,
     /// The control plane sends it no assignments.
     pub unassigned: bool,
+    /// It has reached the control plane since this was last cleared.
+    pub exchanged: bool,
+    /// The measurement in progress.
+    pub(super) samples: Option<Vec<CoreSample>>,
 }
 
 impl Broker {
@@ -50,6 +57,7 @@ impl Broker {
             live: true,
         };
         control.view.brokers.insert(self.machine.node_id(), registration);
+        self.member.exchanged = true;
         control.reports.insert(self.machine.node_id(), self.member.reports.clone());
         self.member.changed_phase |= self.member.unassigned;
         let view = if self.member.unassigned { &control.view.without_shards() } else { &control.view };
@@ -60,6 +68,26 @@ impl Broker {
             self.member.view = Some(view.clone());
             self.send_routes(now);
         }
+    }
+
+    /// Starts measuring its cores, unless it is doing so.
+    pub fn measure(&mut self, now: Tick) {
+        if self.is_up() && self.member.samples.is_none() {
+            self.member.samples = Some(Vec::new());
+            for thread in &mut self.threads {
+                thread.admin.push_back(Delayed { at: now, message: ToCore::Measure });
+            }
+        }
+    }
+
+    /// The measurement, once every core has contributed.
+    pub fn take_samples(&mut self) -> Option<Vec<CoreSample>> {
+        self.member.samples.take_if(|samples| samples.len() >= self.threads.len())
+    }
+
+    /// Whether any of its cores is suspended.
+    pub fn is_paused(&self, now: Tick) -> bool {
+        self.threads.iter().any(|thread| thread.paused_until > now)
     }
 
     /// The id of its latest process.

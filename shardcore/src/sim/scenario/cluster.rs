@@ -32,10 +32,13 @@ pub(super) struct Healing {
 }
 
 impl Scenario {
-    /// Checks that groups stay within their records, and that replicas agree soon after the last fault.
+    /// Checks that groups stay within their records, that health is right, and that replicas agree soon after the last fault.
     pub(super) fn check_cluster(&mut self) -> Result<(), String> {
         if self.count(Counter::GroupRewinds) > 0 {
             return Err("a group referred to offsets past the end of its records".to_owned());
+        }
+        if let Some(control) = &self.control {
+            self.health.run(control, &mut self.brokers, self.now)?;
         }
         let faulty = self.brokers.iter().any(|broker| !broker.is_up() || broker.has_stopped_log());
         if self.now < self.plan.heal_at || faulty {
@@ -176,6 +179,7 @@ impl Scenario {
             ("voter changes", self.control.as_ref()?.voter_changes),
             ("voters recovered", self.control.as_ref()?.recoveries),
             ("rollbacks and clones", self.rollbacks),
+            ("long outages named by health", self.health.confirmed),
             ("leases", u64::from(self.plan.leased)),
             ("quorum timeouts", self.count(Counter::QuorumTimeouts)),
             ("a majority lost power", self.count(Counter::QuorumLostPower)),
