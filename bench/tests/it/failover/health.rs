@@ -22,6 +22,8 @@ use crate::dev::DEADLINE;
 pub const PROBES: &str = "probes";
 
 const GRACE: Duration = Duration::from_secs(10);
+/// A test may start its next fault as soon as one has healed, and a single look at health can fall between the two.
+const MISSES_MAX: u32 = 3;
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -125,8 +127,8 @@ struct Prober {
 
 struct Trouble {
     since: Instant,
-    /// The health that did not name it after the grace period. It counts only if the trouble outlasts the next probe.
-    missed_by: Option<ClusterHealth>,
+    /// Consecutive rounds after the grace period in which health did not name it.
+    misses: u32,
 }
 
 impl Prober {
@@ -149,12 +151,12 @@ impl Prober {
                     None => continue,
                 };
                 let mut trouble =
-                    self.troubles.remove(&key).unwrap_or(Trouble { since: Instant::now(), missed_by: None });
-                if let Some(health) = trouble.missed_by {
-                    return format!("shard {key:?} {why}, but health is {health:#?}");
-                } else if trouble.since.elapsed() > GRACE {
-                    trouble.missed_by =
-                        api.read().filter(|health| naming(health, &key.0, key.1).count() == 0);
+                    self.troubles.remove(&key).unwrap_or(Trouble { since: Instant::now(), misses: 0 });
+                let health = (trouble.since.elapsed() > GRACE).then(|| api.read()).flatten();
+                let missed = health.filter(|health| naming(health, &key.0, key.1).count() == 0);
+                trouble.misses = if missed.is_some() { trouble.misses + 1 } else { 0 };
+                if trouble.misses == MISSES_MAX {
+                    return format!("shard {key:?} {why}, but health is {missed:#?}");
                 }
                 troubles.insert(key, trouble);
             }
