@@ -68,12 +68,15 @@ impl Engine {
     /// Moves the start of `log` as its retention says, at `now_ms` since 1970, removing nothing at or above `below`.
     /// True when something goes.
     pub fn retain(&mut self, log: LogId, now_ms: u64, below: Offset) -> bool {
+        self.retain_on(&Timeline::default(), log, now_ms, below)
+    }
+
+    /// Like [`Self::retain`], but corrects timestamps for the clock steps in `timeline`. `now_ms` is steady time.
+    pub fn retain_on(&mut self, timeline: &Timeline, log: LogId, now_ms: u64, below: Offset) -> bool {
         if self.log(log).is_some_and(crate::log::Log::is_replicated) {
             return false;
         }
-        let Some(start) = self.retention_start(&Timeline::default(), log, now_ms, below) else {
-            return false;
-        };
+        let Some(start) = self.retention_start(timeline, log, now_ms, below) else { return false };
         self.move_start(log, start);
         true
     }
