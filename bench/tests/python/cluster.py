@@ -3,7 +3,8 @@
 import shutil
 
 from certificates import write_peer_certificates
-from processes import Broker
+from health_watch import health_agrees
+from processes import TENANT, Broker
 from waiting import until
 
 NODES = ["node-1", "node-2", "node-3"]
@@ -50,6 +51,19 @@ class Cluster(Broker):
     def serves_caches(self):
         self._until_healthy()
         super().serves_caches()
+
+    def health_agrees(self, stream):
+        """See `health_watch`."""
+        view = ["node.view:cluster:*"]
+        env = {
+            "FELIX_BROKERS": ",".join(member.addr for member in self.members),
+            "FELIX_CA_FILE": self.ca_file,
+            "FELIX_AUTH_TENANT": TENANT,
+            "FELIX_AUTH_TOKEN": self.plane.mint([f"stream.subscribe:stream:{TENANT}/*/*"], ttl=3600),
+            "FELIX_CONTROLPLANE_URL": self.plane.url,
+            "FELIX_CONTROLPLANE_TOKEN": self.plane.mint(view, audience="felix-controlplane", ttl=3600),
+        }
+        return health_agrees(env, stream)
 
     def is_replicated(self):
         health = self.plane.operate("GET", "cluster/health")

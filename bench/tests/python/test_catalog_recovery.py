@@ -1,14 +1,17 @@
 """A catalog that is restored, rolled back or copied for a drill destroys nothing, and neither does a mistyped limit."""
 
+import contextlib
 import json
 import os
 import pty
 import re
 import shutil
 import subprocess
+import threading
 
 import pytest
 
+import health_watch
 from deployment import Deployment
 from instances import WAIT_S
 from kafka_dev import take, values
@@ -57,8 +60,15 @@ def copies(cluster, stream):
     return cluster.json("stream", "info", stream).get("copies", 1)
 
 
+@pytest.fixture
+def watched(cluster):
+    """Call it once the stream exists; health is then checked until the test ends."""
+    with contextlib.ExitStack() as stack:
+        yield lambda stream: stack.enter_context(health_watch.health_agrees(cluster.client_env(), stream))
+
+
 @pytest.mark.parametrize("how", ["restore", "old copy", "old copy and restarted brokers"])
-def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, how, tmp_path):
+def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, watched, how, tmp_path):
     cluster.offloads = how == "restore"
     cluster.start_nodes()
     limits = ["--retention-age=1s", *cluster.expiry("1s")]
@@ -76,6 +86,7 @@ def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cl
     until("it has three replicas", lambda: copies(cluster, "keep") == 3, WAIT_S)
     cluster.until_findings()
     cluster.run("pub", "keep", stdin=NUMBERS)
+    watched("keep")
 
     if how == "restore":
         restore(cluster, tmp_path / "old")
@@ -86,6 +97,8 @@ def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cl
         replace_catalog(cluster, lambda directory: shutil.copytree(tmp_path / "old", directory))
         for node in [node.spawn() for node in restarted]:
             node.wait()
+    # Retention applies only to streams that are created after this.
+    until("the catalog is known to be outdated", lambda: "catalog_unconfirmed" in cluster.findings(), WAIT_S)
     wait_for_retention(cluster, "witness")
     assert cluster.replay("keep") == NUMBERS
     found = cluster.until_findings("catalog_unconfirmed", "newer_settings", "orphaned_logs")
@@ -195,8 +208,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
 
     def read(through):
         command = [program("felix"), "sub", "file", "--from=earliest", "--until-end", "--output=raw"]
-        brokers = {"FELIX_BROKERS": ",".join(through.broker_addresses)}
-        return subprocess.run(command, env=through.env | brokers, capture_output=True, timeout=120).stdout
+        return subprocess.run(command, env=through.client_env(), capture_output=True, timeout=120).stdout
 
     cluster.start_nodes()
     cluster.run("stream", "create", "file", "--durable", "--tier=default", "--retention-bytes=1MiB")
@@ -270,11 +282,20 @@ def test_an_in_memory_shard_is_emptied_only_by_a_confirmed_move(cluster):
     until("the shard has restarted empty", lambda: cluster.replay("ticks") == "", WAIT_S)
 
 
+def test_the_health_check_notices_a_missing_finding(cluster, monkeypatch):
+    node = cluster.node(NAMES[0]).start()
+    cluster.run("stream", "create", "orders", "--durable")
+    node.kill()
+    monkeypatch.setattr(health_watch, "GRACE_S", 0)
+    monkeypatch.setattr(health_watch, "names", lambda *_: False)
+    with pytest.raises(AssertionError, match="in trouble"):
+        in_time(lambda: health_watch.watch(cluster.client_env(), "orders", threading.Event()), WAIT_S)
+
+
 def answer(cluster, reply, *arguments):
     """Runs a command on a terminal and answers its question. Returns the status and the question."""
     ours, theirs = pty.openpty()
-    brokers = {"FELIX_BROKERS": ",".join(cluster.broker_addresses)}
-    process = start([program("felix"), *arguments], os.devnull, env=cluster.env | brokers, stdin=theirs, stderr=theirs)
+    process = start([program("felix"), *arguments], os.devnull, env=cluster.client_env(), stdin=theirs, stderr=theirs)
     os.close(theirs)
     shown = b""
     while b"[y/N]" not in shown:

@@ -6,6 +6,7 @@ import signal
 import felix
 import pytest
 
+from health_watch import health_agrees
 from test_dev import Dev
 from waiting import until
 
@@ -16,9 +17,12 @@ KEYS = [f"key-{n}" for n in range(12)]
 @pytest.fixture
 def dev(tmp_path):
     made = Dev(tmp_path, "--nodes=3", "--set=commit_slot_bytes=1MiB")
-    yield made
-    made.process.send_signal(signal.SIGCONT)
-    assert made.stop() == 0
+    try:
+        with health_agrees({"FELIX_DEV_FILE": str(made.ready_file)}, "orders"):
+            yield made
+            made.process.send_signal(signal.SIGCONT)
+    finally:
+        assert made.stop() == 0
 
 
 def retried(call):

@@ -125,10 +125,13 @@ def load(make_folder):
     brokers = Brokers(make_folder, KafkaCluster)
     cluster = brokers()
     load = Load(cluster, cluster.create_stream("topic", PARTITIONS, durable=True))
-    yield load
-    load.stop_producing.set()
-    load.stop_consuming.set()
-    brokers.end()
+    try:
+        with cluster.health_agrees(load.topic):
+            yield load
+    finally:
+        load.stop_producing.set()
+        load.stop_consuming.set()
+        brokers.end()
 
 
 def test_failover_loses_no_write_and_no_committed_offset(load):

@@ -485,7 +485,7 @@ def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster)
     check_follower(stream, follower)
 
 
-def survive(cluster, failpoint, action):
+def survive(cluster, failpoint, action, stream):
     """Runs `action` on brokers that each die at `failpoint`.
 
     A dead broker stays down until the next one dies, so the action can only finish after a failover.
@@ -508,7 +508,13 @@ def survive(cluster, failpoint, action):
             job.result()
             return dead
 
-    until(f"the action ends, and a broker has died at {failpoint}", is_done, 3 * RECOVERY_S)
+    with cluster.health_agrees(stream.name):
+        until(f"the action ends, and a broker has died at {failpoint}", is_done, 3 * RECOVERY_S)
+        for member in cluster.members:
+            # One that has not reached the failpoint still could.
+            if member._env.pop("FELIX_FAILPOINT", None) or member is dead[-1]:
+                Broker.kill(member)
+                Broker.start(member)
 
 
 def kills(quick, *others):
@@ -530,7 +536,7 @@ def test_kills_during_uploads_lose_and_repeat_nothing(cluster, failpoint):
         assert stream.parse(followed) == stream.check()
         stream.until_tidy()
 
-    survive(cluster, failpoint, upload)
+    survive(cluster, failpoint, upload, stream)
 
 
 @long
@@ -544,7 +550,7 @@ def test_kills_while_a_stream_gets_its_tier(cluster, failpoint):
         stream.until_evicted()
         stream.check()
 
-    survive(cluster, failpoint, add_tier)
+    survive(cluster, failpoint, add_tier, stream)
 
 
 @long
@@ -571,7 +577,7 @@ def test_kills_during_deletions_keep_the_rest(cluster, cause, failpoint):
         assert start == old + 1 if cause == "trim" else start < len(records)
         assert stream.read() == [records[start:]]
 
-    survive(cluster, failpoint, delete)
+    survive(cluster, failpoint, delete, stream)
 
 
 @long
@@ -585,7 +591,7 @@ def test_kills_while_a_stream_is_deleted_leave_no_object(cluster):
         until("a broker finishes", lambda: any("deleted the history" in log.read_text() for log in logs), RECOVERY_S)
         assert not stream.objects(suffix="")
 
-    survive(cluster, "deleted:4", delete)
+    survive(cluster, "deleted:4", delete, stream)
 
 
 @long
@@ -599,7 +605,7 @@ def test_kills_during_a_backup_lose_and_repeat_nothing(cluster, failpoint):
         cluster.run("stream backup saved --store archive")
         stream.until_tidy("backups")
 
-    survive(cluster, failpoint, back_up)
+    survive(cluster, failpoint, back_up, stream)
     for member in cluster.members:
         member._env.clear()
     cluster.restart()
@@ -623,4 +629,4 @@ def test_kills_during_a_restore_lose_and_repeat_nothing(cluster, failpoint):
         copy.check()
         copy.until_tidy()
 
-    survive(cluster, failpoint, restore)
+    survive(cluster, failpoint, restore, stream)
