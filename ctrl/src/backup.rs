@@ -83,8 +83,9 @@ fn prepare_as(rows: MemoryStore, cause: RecoveryCause) -> Result<Restored, Resto
         if is_drill { hex::encode(rand::random::<[u8; 16]>()) } else { ledger.cluster_id().to_owned() };
     ledger.write_now(|tx| {
         recovery::advance(tx, now_us)?;
-        if is_drill {
-            recovery::isolate(tx, &cluster_id)?;
+        match is_drill {
+            true => recovery::isolate(tx, &cluster_id)?,
+            false => recovery::doubt_addresses(tx)?,
         }
         recovery::begin(tx, cause, now_us).map_err(WriteError::from)
     })?;

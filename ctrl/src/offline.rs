@@ -13,7 +13,7 @@ use crate::store::{MemoryStore, PostgresStore, RaftFiles, SledStore};
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const AFTER_RESTORE: &str = "\
-The catalog may lack recent changes, so repeat any deletions, revocations and evictions. `felix cluster adopt` recovers newer streams and caches.
+The catalog may lack recent changes, so repeat any deletions, revocations and evictions before you confirm it. `felix cluster adopt` recovers newer streams and caches.
 Replicated shards are unavailable until their brokers have reported. `felix cluster health` lists them.
 Retention, uploads and the removal of replicas are suspended until you run `felix cluster recovery confirm`.";
 
@@ -47,7 +47,7 @@ pub async fn drill(config: &Config, file: &Path) -> Outcome<String> {
     let Restored { rows, cluster_id } = backup::load_for_drill(file)?;
     create(config, &rows).await?;
     Ok(format!(
-        "Created the drill cluster {cluster_id} in {}. It has the original's tenants, keys and streams, but no brokers.\n\
+        "Created the drill cluster {cluster_id} in {}. It has the original's tenants, service keys and streams, but no brokers.\n\
          Start it on its own addresses, and invite brokers with empty directories. They only read the original's histories and backups.",
         place(config)
     ))

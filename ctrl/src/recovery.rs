@@ -9,7 +9,8 @@ pub mod newer;
 use std::collections::BTreeMap;
 
 use felix_wire::control::{
-    Assignment, Cache, CatalogOp, Definition, Recovery, RecoveryCause, Revision, Snapshot, Stream, TierRef,
+    Assignment, Cache, CatalogOp, Definition, Node, Recovery, RecoveryCause, Revision, Snapshot, Stream,
+    TierRef,
 };
 use serde::de::DeserializeOwned;
 
@@ -17,10 +18,13 @@ use crate::credentials::{Credential, Source};
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, parse};
 use crate::store::{StoreError, Want};
+use crate::tokens::SigningKeys;
 use crate::{clock, events, row};
 
 /// The revision of settings that were never changed.
 const FIRST_REVISION: u64 = 1;
+/// The registration time of the brokers in a backup.
+const NOT_REGISTERED: u64 = 0;
 
 /// An open recovery, with what is needed to apply it.
 #[derive(Clone, Debug)]
@@ -216,11 +220,30 @@ pub fn advance(tx: &mut Tx<'_>, past_seq: u64) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Cuts every tie to the original cluster: a drill has its own id and knows no broker or instance, so neither its
-/// brokers nor its clients can reach the original's.
+/// Withholds every broker's addresses from the others until it has registered again. If the original cluster is still
+/// running, clients would otherwise be redirected or forwarded to its brokers.
+pub fn doubt_addresses(tx: &mut Tx<'_>) -> Result<(), StoreError> {
+    for (key, mut node) in tx.list::<Node>(&row::nodes())? {
+        node.status.registered_at_millis = NOT_REGISTERED;
+        tx.put(key, &node);
+    }
+    Ok(())
+}
+
+/// Whether the broker has registered with this catalog, rather than with the one that it was restored from.
+pub fn has_registered(node: &Node) -> bool {
+    node.status.registered_at_millis != NOT_REGISTERED
+}
+
+/// Cuts every tie to the original cluster: a drill has its own id and signing keys, and knows no broker or instance, so
+/// neither its brokers nor its tokens can act in the original.
 pub fn isolate(tx: &mut Tx<'_>, cluster_id: &str) -> Result<(), StoreError> {
     tx.put(row::cluster_id(), &cluster_id);
     tx.delete(row::instances());
+    for key in tx.keys(Want::under(&row::all_signing_keys(), usize::MAX))? {
+        // The first start encrypts them.
+        tx.put(key, &SigningKeys::generate().map_err(|error| StoreError::Open(error.0))?);
+    }
     for family in [row::assignments(), row::all_tier_deletions(), row::all_enrolled()] {
         tx.delete_under(&family)?;
     }

@@ -169,13 +169,22 @@ def test_a_restored_catalog_changes_nothing_in_the_store_of_a_live_cluster(clust
     [volume] = [json.loads(path.read_text())["id"] for path in (cluster.files / "broker").rglob("volume.json")]
 
     with beside(cluster, tmp_path / "copy", tmp_path / "catalog") as copy:
-        copy.start(1).run("node", "deregister", NAMES[0], "--yes")
+        # The catalog has the live broker's address, but must not send clients there.
+        copy.start(1).node("extra").start()
+        trim = copy.spawn("stream", "purge", "written", "--yes")
+        assert copy.run("pub", "written", "--retry-for=2s", stdin="drill\n", check=False).returncode != 0
+        trim.kill()
+        copy.run("node", "deregister", NAMES[0], "--yes")
         copy.node(NAMES[0], f"--accept-lost-volume={volume}").start()
         until("the history is served", lambda: copy.run("stream", "stats", "written", check=False).returncode == 0)
         copy.run("pub", "written", stdin="drill\n")
         copy.run("stream", "rm", "removed", "--yes")
         for flags in [[], ["--delete", "--yes"]]:
             assert copy.run("stream", "backup", "written", *flags, check=False).returncode != 0
+        key = copy.run("key", "create", "tenant-admin", "--permission=tenant.manage:tenant:main").stdout
+        (tmp_path / "tenant.key").write_text(key)
+        as_tenant = copy.run("stream", "backups", "written", f"--credential-file={tmp_path}/tenant.key", check=False)
+        assert "only operators" in as_tenant.stderr
         # Its own streams come and go meanwhile.
         copy.run("stream", "create", "own", "--durable", "--tier=default")
         copy.run("pub", "own", stdin="own\n")
@@ -231,6 +240,8 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
         until("the drill serves the history", lambda: read(drill) == framed(content[:half]), WAIT_S)
         drill.run("pub", "file", stdin="drill\n")
         assert "recovery_drill" in drill.findings()
+        token = drill.admin_token("felix-broker")
+        assert cluster.run("stream", "purge", "file", "--yes", f"--token={token}", check=False).returncode != 0
         assert "cannot be confirmed" in drill.run("cluster", "recovery", "confirm", "--yes", check=False).stderr
         publish(content[half : half + 40 * size])
         cluster.until_uploaded("file")
@@ -282,6 +293,44 @@ def test_an_in_memory_shard_is_emptied_only_by_a_confirmed_move(cluster):
     until("the shard has restarted empty", lambda: cluster.replay("ticks") == "", WAIT_S)
 
 
+def test_a_worker_whose_key_is_deleted_reports_the_cause(cluster, tmp_path):
+    cluster.offloads = False
+    cluster.start_nodes()
+    cluster.run("stream", "create", "jobs", "--durable", "--shards=3")
+    cluster.run("pub", "jobs", stdin="first\n")
+    key = cluster.json("key", "create", "worker", "--permission=stream.subscribe:stream:main/default/*")
+    (tmp_path / "worker.key").write_text(key["key"])
+    poll = ["group", "poll", "jobs", "workers", "--ack", "--count=2", f"--credential-file={tmp_path}/worker.key"]
+    with cluster.spawn(*poll) as worker:
+        try:
+            assert in_time(worker.stdout.readline) == "first\n"
+            cluster.run("key", "rm", key["id"], "--yes")
+            assert in_time(lambda: any("authentication" in line or "key" in line for line in worker.stderr), WAIT_S)
+        finally:
+            worker.kill()
+
+
+def test_health_names_the_way_out_when_the_last_replica_is_damaged(cluster):
+    cluster.start_nodes()
+    cluster.run("stream", "create", "last", "--durable", "--tier=default")
+    cluster.run("stream", "set", "last", "--replication-factor=1")
+    until("one replica is left", lambda: not cluster.json("shard", "info", "last", "0")["replicas"], WAIT_S)
+    lines = "".join(f"record {n} {'x' * 2_000}\n" for n in range(1_000))
+    cluster.run("pub", "last", stdin=lines)
+    cluster.until_uploaded("last")
+    name = cluster.json("shard", "info", "last", "0")["leader"]
+    cluster.nodes[name].stop()
+    data = cluster.files / ("broker" if name == NAMES[0] else name)
+    [segment] = [path for path in data.rglob("shards/*/*") if b"record 100 " in path.read_bytes()]
+    segment.write_bytes(segment.read_bytes().replace(b"record 100 ", b"record 1o0 "))
+    subprocess.run([program("felix-broker"), "repair", "log", segment.parents[2]], check=True, capture_output=True)
+    cluster.nodes[name].start()
+    action = cluster.until_findings("no_sound_replica")["no_sound_replica"]["action"]
+    cluster.run(*action.split("`")[1].split()[1:], "--yes")
+    cluster.until_findings()
+    assert cluster.replay("last") == lines
+
+
 def test_the_health_check_notices_a_missing_finding(cluster, monkeypatch):
     node = cluster.node(NAMES[0]).start()
     cluster.run("stream", "create", "orders", "--durable")
@@ -315,7 +364,7 @@ def test_a_lower_retention_limit_says_what_it_removes(cluster):
     status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-age", "1")
     assert status == 1 and "older than 1s (up to 1000 record(s) now)" in shown
     status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-bytes", "100")
-    assert status == 1 and "beyond the newest 100" in shown
+    assert status == 1 and "beyond a shard size of 100 B" in shown
     assert cluster.json("stream", "info", "audit")["retention"] == {"max_age_seconds": None, "max_size_bytes": None}
     assert answer(cluster, "y", "stream", "set", "audit", "--retention-age", "7d")[0] == 0
     assert cluster.run("stream", "set", "audit", "--retention-age", "8d").stderr == ""

@@ -20,7 +20,7 @@ use crate::clock;
 use crate::lease::{Heard, Leases};
 use crate::plane::Plane;
 use crate::registry::{self, NodePatch, RegistryError};
-use crate::{features, feed, row};
+use crate::{features, feed, recovery, row};
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/nodes?limit&cursor&lifecycle&region&label&since&wait_ms", "List brokers", list);
@@ -57,7 +57,13 @@ async fn list(
     // Before the rows, so that a concurrent change ends the caller's next wait.
     let version = since.map(|_| *plane.ledger.watch_nodes().borrow());
     let region_bridges = plane.settings.moves.bridges.clone();
-    let page = params.page()?.read(&plane.ledger, &row::nodes(), wanted)?;
+    let mut page = params.page()?.read(&plane.ledger, &row::nodes(), wanted)?;
+    // Only brokers pass `since`.
+    for Node { spec, .. } in
+        page.items.iter_mut().filter(|node| since.is_some() && !recovery::has_registered(node))
+    {
+        (spec.advertise_addr, spec.client_addr, spec.kafka_addr) = (String::new(), None, None);
+    }
     Ok(Json(NodePage {
         items: views(&plane, page.items)?,
         next_cursor: page.next_cursor,
@@ -121,7 +127,7 @@ async fn heartbeat(
 ) -> Result<Json<HeartbeatAnswer>, ApiError> {
     caller.require_node(&node_id)?;
     let node = find(&plane, &node_id)?;
-    if body.incarnation != node.status.incarnation {
+    if body.incarnation != node.status.incarnation || !recovery::has_registered(&node) {
         return Err(ApiError::conflict("the heartbeat belongs to another registration of this node"));
     }
     let lifecycle = match node.status.lifecycle {

@@ -75,6 +75,7 @@ impl Target {
         let store = store.or(own).unwrap_or(DEFAULT_STORE).to_owned();
         let stores = Stores::read(plane, &[&store]).await?;
         stores.require(&store)?;
+        require_confirmed(plane, caller)?;
         let sees_locations = caller.allows(Action::NodeView, Object::Cluster);
         let horizon = caller.horizon(plane, &key.tenant_id)?;
         Ok(Target { key, stream, store, stores, sees_locations, horizon })
@@ -206,6 +207,16 @@ async fn list(
     Ok(Json(Page { items, next_cursor: None }))
 }
 
+/// An outdated catalog may have a tenant that was deleted since, and the store its successor's backups.
+fn require_confirmed(plane: &Plane, caller: &Caller) -> Result<(), ApiError> {
+    match !caller.is_operator() && plane.ledger.view(Hold::read)?.is_some() {
+        true => Err(ApiError::conflict(
+            "the catalog was restored and is not confirmed, so only operators can use backups",
+        )),
+        false => Ok(()),
+    }
+}
+
 /// Refuses to restore a backup that an earlier tenant of the same name may have made.
 pub async fn require_own(
     plane: &Plane,
@@ -213,6 +224,7 @@ pub async fn require_own(
     tenant: &str,
     source: &RestoreSource,
 ) -> Result<(), ApiError> {
+    require_confirmed(plane, caller)?;
     if caller.horizon(plane, tenant)?.is_none() {
         return Ok(());
     }

@@ -1,5 +1,6 @@
 //! A catalog that brokers show to be outdated, with the test acting as a broker.
 
+use felix_wire::control::TIER_REVISION;
 use serde_json::{Value, json};
 
 use crate::harness::{World, stream};
@@ -12,7 +13,7 @@ async fn tier_orders(world: &World) -> Value {
     // A broker's first report is not held back.
     let node = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["tiering"]});
     world.post("/v1/nodes", node).await;
-    world.post("/v1/nodes/a/tiers", json!({"stores": stores})).await.json()["delete"].take()
+    world.post("/v1/nodes/a/tiers", json!({"stores": stores, "revision": TIER_REVISION})).await.json()["delete"].take()
 }
 
 /// A world with the tiered stream `s`, which keeps its history for a minute.
