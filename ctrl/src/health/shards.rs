@@ -35,6 +35,13 @@ const LOG_LOST: Kind = Kind {
     problem: "unavailable; the only replica was on a volume that {nodes} lacks",
     action: "restart {nodes} with that volume, or restart the shard empty with `felix placement abandon {shard}`",
 };
+const SOLE_REPLICA_DAMAGED: Kind = Kind {
+    severity: CRITICAL,
+    code: "no_sound_replica",
+    problem: "unavailable; the only replica, on {nodes}, is damaged",
+    action: "copy its files if you need them, then run `felix placement abandon {shard}`; a tiered shard gets its uploaded \
+             records back, and any other restarts empty",
+};
 const NO_MAJORITY: Kind = Kind {
     severity: CRITICAL,
     code: "no_majority",
@@ -46,7 +53,8 @@ const FROZEN: Kind = Kind {
     severity: CRITICAL,
     code: "voters_unverified",
     problem: "unavailable; the catalog was restored or adopted, and too few brokers have confirmed the voters",
-    action: "start the brokers that hold it; if they are lost, run `felix shard promote {shards} --accept-loss`",
+    action: "start the brokers that hold it; if some are lost, run `felix shard promote {shards} --accept-loss`, and if \
+             all are, `felix placement abandon {shard}`",
 };
 const ELECTING: Kind = Kind {
     severity: CRITICAL,
@@ -215,6 +223,7 @@ impl<'a> Found<'a> {
             // Its storage fault is the finding.
             [ReplicaCondition { state: ReplicaState::Impaired(_), .. }] => return,
             [ReplicaCondition { state: ReplicaState::Lost, .. }] => LOG_LOST,
+            [ReplicaCondition { state: ReplicaState::Damaged, .. }] => SOLE_REPLICA_DAMAGED,
             [_] => LEADER_UNAVAILABLE,
             _ if !has_survivor => NO_SURVIVOR,
             _ if replicas.iter().any(is_stale) => NO_INTACT_MAJORITY,
@@ -239,7 +248,7 @@ impl<'a> Found<'a> {
                 affected.places.insert(storage::place(node_id, fault.volume));
             }
             let kind = match state {
-                ReplicaState::Lost if replicas.len() == 1 => continue,
+                ReplicaState::Lost | ReplicaState::Damaged if replicas.len() == 1 => continue,
                 ReplicaState::Lost => REPLICA_LOST,
                 ReplicaState::Degraded if serves && replicas.iter().all(unsound) => NO_SOUND_REPLICA,
                 ReplicaState::Degraded | ReplicaState::Damaged => REPLICA_DAMAGED,

@@ -20,7 +20,7 @@ const DAMAGED: Kind = Kind {
              `felix stream abandon-history {stream}`",
 };
 const BACKUP_DAMAGED: Kind = Kind {
-    action: "the stream's restore waits; repair its backup with `felix stream backup --repair`, repeat the restore with \
+    action: "the stream's restore waits; repair its backup with `felix stream backup SOURCE --repair`, repeat the restore with \
              `--accept-gaps`, or abort it with `felix stream rm {stream}`",
     ..DAMAGED
 };

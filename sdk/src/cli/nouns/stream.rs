@@ -309,6 +309,7 @@ impl Verb {
             Verb::Stats(args) => return args.run(context),
             Verb::Trim(args) => return args.run(context),
             Verb::Purge(args) => return args.run(context),
+            Verb::Backup(ref args) => args.check().and_then(|()| Api::of(&context.settings))?,
             _ => Api::of(&context.settings)?,
         };
         let tenant = context.settings.tenant()?;

@@ -259,14 +259,20 @@ impl ListArgs {
 
 impl BackupArgs {
     /// # Errors
+    /// `Usage`: only `--verify` takes the name of an offloaded history.
+    pub fn check(&self) -> Outcome {
+        match self.name.starts_with(OFFLOAD_BACKUP_PREFIX) && !self.verify {
+            true => Err(Failure::usage(format!(
+                "names that start with `{OFFLOAD_BACKUP_PREFIX}` belong to offloaded histories"
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// # Errors
     /// The error of the control plane, the brokers or the store. What was copied stays for the next run.
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
         let (stream, name) = (&self.target.stream, &self.name);
-        if name.starts_with(OFFLOAD_BACKUP_PREFIX) && !self.verify {
-            let message =
-                format!("names that start with `{OFFLOAD_BACKUP_PREFIX}` belong to offloaded histories");
-            return Err(Failure::usage(message));
-        }
         let backups = self.target.backups(context, api)?;
         let (path, store) = (backups.path_of(&[name]), &backups.store);
         if self.verify || self.repair {

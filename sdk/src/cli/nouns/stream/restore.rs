@@ -312,7 +312,7 @@ impl RestoreArgs {
                     Some(problem) if problem.kind == StoreFailureKind::Damaged => Err(Failure::new(
                         Kind::Conflict,
                         format!(
-                            "{}; repair the backup with `felix stream backup --repair`, or add --accept-gaps",
+                            "{}; repair the backup with `felix stream backup SOURCE --repair`, or add --accept-gaps",
                             problem.message
                         ),
                     )),

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, stderr, stdin};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_wire::control::{Retention, StreamPatch, StreamView};
-use felix_wire::input::{show_seconds, show_size};
+use felix_wire::input::show_seconds;
 use indicatif::HumanBytes;
 
 use super::each_shard;
@@ -106,8 +106,8 @@ fn summary(stream: &str, limits: Retention, excess: Option<Excess>) -> String {
     });
     let size = limits.max_size_bytes.map(|size| {
         format!(
-            "beyond the newest {} of each shard ({})",
-            show_size(size),
+            "beyond a shard size of {} ({})",
+            HumanBytes(size),
             now(|own| HumanBytes(own.bytes).to_string())
         )
     });
