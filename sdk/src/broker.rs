@@ -31,6 +31,8 @@ pub(crate) struct Broker {
     aimable: AtomicBool,
     /// Set while a task dials on behalf of requests that stopped waiting.
     pub(crate) dialling: AtomicBool,
+    /// The last attempt to connect failed for a reason other than the network, so a request waits for the real error.
+    pub(crate) refuses: AtomicBool,
 }
 
 impl Broker {
@@ -44,6 +46,7 @@ impl Broker {
             cores: Mutex::default(),
             aimable: AtomicBool::new(true),
             dialling: AtomicBool::new(false),
+            refuses: AtomicBool::new(false),
         }
     }
 

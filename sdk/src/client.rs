@@ -271,16 +271,18 @@ impl Shared {
         };
         if let Some(broker) = self.broker_at(&address).await {
             let wait = match via {
-                _ if !self.monitor.is_running() => Duration::MAX,
+                _ if !self.monitor.is_running() || broker.refuses.load(Ordering::Acquire) => Duration::MAX,
                 // An earlier request has waited for it in vain.
                 Via::AnyBroker if broker.dialling.load(Ordering::Acquire) => Duration::ZERO,
                 _ => LEADER_DIAL_WAIT,
             };
-            match tokio::time::timeout(wait, broker.link_on(core, what)).await {
+            let connected = tokio::time::timeout(wait, broker.link_on(core, what)).await;
+            if let Ok(outcome) = &connected {
+                broker.refuses.store(outcome.as_ref().is_err_and(is_refusal), Ordering::Release);
+            }
+            match connected {
                 Ok(Ok(seated)) => return Ok(seated),
-                Ok(Err(error @ (Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. }))) => {
-                    return Err(error);
-                }
+                Ok(Err(error)) if is_refusal(&error) => return Err(error),
                 Ok(Err(_)) => self.avoid(&broker),
                 Err(_) => {
                     self.keep_dialling(broker, core, what);
@@ -302,6 +304,7 @@ impl Shared {
         let client = Arc::downgrade(self);
         tokio::spawn(async move {
             let connected = broker.link_on(core, what).await;
+            broker.refuses.store(connected.as_ref().is_err_and(is_refusal), Ordering::Release);
             broker.dialling.store(false, Ordering::Release);
             let Some(shared) = client.upgrade() else { return };
             match connected {
@@ -448,4 +451,9 @@ async fn keep_identity_fresh(shared: Weak<Shared>) {
             renewals.collect::<tokio::task::JoinSet<_>>().join_all().await;
         }
     }
+}
+
+/// Whether a connection failed although the broker may be reachable, so that another broker would not help.
+fn is_refusal(error: &Error) -> bool {
+    matches!(error, Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. })
 }
