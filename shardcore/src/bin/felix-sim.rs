@@ -3,11 +3,19 @@
 
 use std::ops::Range;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use clap::Parser;
+use felix_ctrl::features::FeatureState;
+use felix_ctrl::health::{self, Facts};
+use felix_ctrl::supervisor::{Storage, Supervisor};
 use felix_runtime::planted::{Defect, plant};
 use felix_shardcore::sim;
+use felix_wire::control::{Assignment, BrokerReport, ClusterHealth, Definition, Node};
+
+/// The health checks that have found a problem.
+static UNHEALTHY: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Parser)]
 #[command(about = "Simulates brokers, their clients and a bad network from one seed")]
@@ -41,6 +49,31 @@ struct Args {
     keep_going: bool,
 }
 
+#[derive(Default)]
+struct ControlPlane(Supervisor);
+
+impl sim::Judge for ControlPlane {
+    fn set_cluster(&mut self, nodes: Vec<Node>, rows: Vec<Assignment>, now: Duration) {
+        self.0.set_nodes(nodes, now);
+        rows.into_iter().for_each(|row| self.0.set_row(row, now));
+    }
+
+    fn report(&mut self, node_id: &str, report: BrokerReport, faults: Option<sim::Faults>, at: Duration) {
+        let process = report.process;
+        self.0.report(node_id, report, at);
+        if let Some(faults) = faults {
+            self.0.report_storage(node_id, Storage { process, at, volumes: Vec::new(), faults });
+        }
+    }
+
+    fn check(&self, resources: Vec<Definition>, now: Duration) -> ClusterHealth {
+        let facts = Facts { resources, replication: FeatureState::Enabled, orphans: Vec::new() };
+        let health = health::check(&self.0, &facts, now);
+        UNHEALTHY.fetch_add(u64::from(!health.healthy), Ordering::Relaxed);
+        health
+    }
+}
+
 fn range(text: &str) -> Result<Range<u64>, String> {
     let (from, to) = text.split_once("..").ok_or("from..to")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
@@ -55,6 +88,7 @@ fn defect(text: &str) -> Result<Defect, String> {
 fn main() -> ExitCode {
     let args = Args::parse();
     plant(args.plant);
+    sim::judge_health_with(|| Box::new(ControlPlane::default()));
     let kind = match (args.asks, args.durable) {
         _ if args.cluster => sim::Kind::Cluster,
         (true, _) => sim::Kind::Asks,
@@ -91,6 +125,9 @@ fn main() -> ExitCode {
         }
     }
     println!("{count} seeds in {:?}, {failed} failed", started.elapsed());
+    if args.cluster {
+        println!("{} health checks found a problem", UNHEALTHY.load(Ordering::Relaxed));
+    }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -3,17 +3,16 @@
 //! observes, so the simulated control plane (`control`) still makes every decision.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use felix_ctrl::features::FeatureState;
-use felix_ctrl::health::{self, Facts};
-use felix_ctrl::supervisor::{Storage, Supervisor};
 use felix_replica::{Assignment, LOGS};
 use felix_runtime::clock::Tick;
 use felix_wire::control::{
     self, BrokerReport, ClusterHealth, Definition, Finding, Node, Quorum, RandomId, Salted, ShardRef, Suspect,
 };
 use felix_wire::id::{Incarnation, NodeId, Offset, ShardIndex};
+use felix_wire::storage::ShardFault;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -30,18 +29,36 @@ const REPORT_LAG: Duration = Duration::from_secs(1);
 /// The simulated control plane does not rebuild a replica whose reads have flipped a bit.
 const LASTING: [&str; 2] = ["replica_damaged", "no_sound_replica"];
 
+static JUDGE: OnceLock<fn() -> Box<dyn Judge>> = OnceLock::new();
+
+/// The control plane's supervisor and health check. Only `felix-sim` links them: in the `ci` profile this library would
+/// otherwise reuse their unoptimized generics.
+pub trait Judge {
+    fn set_cluster(&mut self, nodes: Vec<Node>, rows: Vec<control::Assignment>, now: Duration);
+    fn report(&mut self, node_id: &str, report: BrokerReport, faults: Option<Faults>, now: Duration);
+    fn check(&self, resources: Vec<Definition>, now: Duration) -> ClusterHealth;
+}
+
+/// The storage faults of one broker.
+pub type Faults = BTreeMap<ShardRef, ShardFault>;
+
+/// Has every later run checked by a new judge. Runs are the same without one.
+pub fn judge_health_with(new: fn() -> Box<dyn Judge>) {
+    JUDGE.get_or_init(|| new);
+}
+
 /// See the module.
 #[derive(Default)]
 pub struct HealthCheck {
-    supervisor: Supervisor,
+    judge: Option<Box<dyn Judge>>,
     due: Tick,
     checks: u64,
     verdict: Option<ClusterHealth>,
     troubled: BTreeMap<ShardId, Trouble>,
     /// Where each replica ended at the last check.
     ends: BTreeMap<(ShardId, u8), [Offset; LOGS]>,
-    /// The times that a finding was due, and was there.
-    pub confirmed: u64,
+    /// The times that a finding was due.
+    pub long_outages: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -64,10 +81,16 @@ impl HealthCheck {
             (0..route.shards()).map(|index| ShardId { stream: route.uid, shard: ShardIndex(index) })
         });
         let shards: Vec<ShardId> = shards.collect();
-        self.supervisor.set_nodes(view.brokers.keys().map(|id| node(view, id)).collect(), time);
-        for (shard, assignment) in shards.iter().filter_map(|shard| view.assignments.get_key_value(shard)) {
-            let row = row(*shard, assignment, view.frozen.contains(shard));
-            self.supervisor.set_row(control::Assignment { generation: self.checks, ..row }, time);
+        if self.judge.is_none() {
+            self.judge = JUDGE.get().map(|new| new());
+        }
+        if let Some(judge) = &mut self.judge {
+            let assigned = shards.iter().filter_map(|shard| view.assignments.get_key_value(shard));
+            let rows = assigned.map(|(shard, assignment)| control::Assignment {
+                generation: self.checks,
+                ..row(*shard, assignment, view.frozen.contains(shard))
+            });
+            judge.set_cluster(view.brokers.keys().map(|id| node(view, id)).collect(), rows.collect(), time);
         }
         brokers.iter_mut().for_each(|broker| self.hear(broker, view, now));
         let definition = |route: &crate::snapshot::StreamRoute| {
@@ -78,21 +101,21 @@ impl HealthCheck {
             ))
         };
         let resources = routes.iter().map(definition).collect();
-        let facts = Facts { resources, replication: FeatureState::Enabled, orphans: Vec::new() };
-        let verdict = health::check(&self.supervisor, &facts, time);
+        let verdict = self.judge.as_ref().map(|judge| judge.check(resources, time));
         let mut troubled = BTreeMap::new();
         for shard in shards {
             let Some(trouble) = self.trouble(shard, view, brokers, now) else { continue };
             let known = self.troubled.get(&shard).copied().unwrap_or(Trouble { since: now, named_at: now });
             let Trouble { since, named_at } = troubled.entry(shard).or_insert(known);
+            self.long_outages += u64::from(now > *since + GRACE);
+            let Some(verdict) = &verdict else { continue };
             if !verdict.healthy && verdict.findings.iter().any(|finding| names(finding, shard)) {
                 *named_at = now;
-                self.confirmed += u64::from(now > *since + GRACE);
             } else if now > *since + GRACE && now > *named_at + REPORT_LAG {
                 return Err(format!("{shard:?} {trouble} since {since}, but health is {verdict:?}"));
             }
         }
-        (self.troubled, self.verdict) = (troubled, Some(verdict));
+        (self.troubled, self.verdict) = (troubled, verdict);
         Ok(())
     }
 
@@ -127,12 +150,12 @@ impl HealthCheck {
             replicas: reports.replicas.values().map(status).collect(),
             ..BrokerReport::default()
         };
-        let at = now.saturating_since(Tick::ZERO);
-        self.supervisor.report(id.as_str(), report, at);
-        if let Some(samples) = broker.take_samples() {
+        let faults = broker.take_samples().map(|samples| {
             let works = samples.iter().flat_map(|sample| &sample.shards);
-            let faults = works.filter_map(|work| Some((shard_ref(work.id), work.sample.fault?))).collect();
-            self.supervisor.report_storage(id.as_str(), Storage { process, at, volumes: Vec::new(), faults });
+            works.filter_map(|work| Some((shard_ref(work.id), work.sample.fault?))).collect()
+        });
+        if let Some(judge) = &mut self.judge {
+            judge.report(id.as_str(), report, faults, now.saturating_since(Tick::ZERO));
         }
     }
 

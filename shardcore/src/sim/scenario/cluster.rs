@@ -179,7 +179,7 @@ impl Scenario {
             ("voter changes", self.control.as_ref()?.voter_changes),
             ("voters recovered", self.control.as_ref()?.recoveries),
             ("rollbacks and clones", self.rollbacks),
-            ("long outages named by health", self.health.confirmed),
+            ("outages that health must name", self.health.long_outages),
             ("leases", u64::from(self.plan.leased)),
             ("quorum timeouts", self.count(Counter::QuorumTimeouts)),
             ("a majority lost power", self.count(Counter::QuorumLostPower)),

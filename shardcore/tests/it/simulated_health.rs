@@ -1,0 +1,18 @@
+//! The control plane's health check against simulated clusters, which only the `felix-sim` binary links.
+
+use std::process::Command;
+
+#[test]
+fn health_agrees_with_simulated_clusters() {
+    // Seeds 13 and 14 have long outages.
+    let done = Command::new(env!("CARGO_BIN_EXE_felix-sim"))
+        .args(["--cluster", "--seeds", "5..17"])
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&done.stdout);
+    assert!(done.status.success(), "{printed}");
+    assert!(
+        printed.contains(" health checks found a problem") && !printed.contains("\n0 health"),
+        "{printed}"
+    );
+}
