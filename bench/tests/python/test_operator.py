@@ -117,6 +117,7 @@ def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
     replacement = start([program("felix-ctrl"), *arguments], log)
     try:
         until("the voters are recovered", lambda: "voters_recovered" in cluster.felix("cluster events", False).stdout)
+        cluster.felix("cluster recovery confirm --settings catalog --yes")
         until("there are three again", lambda: cluster.table("shard ls --name c")[0]["IN_SYNC"].count(",") == 2)
         cluster.wait_for("")
         assert cluster.felix("cache get c key").stdout == "newer"

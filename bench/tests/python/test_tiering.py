@@ -93,8 +93,8 @@ def until_problem(stream, code):
     """Returns the text of the finding."""
 
     def look():
-        found = stream.broker.problem(stream)
-        return found and found["code"] == code and str(found)
+        found = stream.broker.problem(stream, code)
+        return found and str(found)
 
     return until(f"health reports {code}", look, RECOVERY_S)
 

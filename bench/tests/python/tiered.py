@@ -65,10 +65,11 @@ class TieredBroker(Broker, Clients):
         define(self.folder, definition or self.store.definition)
         self.start()
 
-    def problem(self, stream):
-        """The finding of `felix cluster health` about the stream's history, if there is one."""
+    def problem(self, stream, code=None):
+        """The first finding of `felix cluster health` about the stream, or the one with `code`, if there is one."""
         findings = self.plane.operate("GET", "cluster/health")["findings"]
-        return next((found for found in findings if found["subject"] == f"stream:{self.user}/{stream.name}"), None)
+        own = (found for found in findings if found["subject"] == f"stream:{self.user}/{stream.name}")
+        return next((found for found in own if code in (None, found["code"])), None)
 
 
 class TieredCluster(TieredBroker, Cluster):
