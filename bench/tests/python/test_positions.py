@@ -40,7 +40,10 @@ def change_leader(cluster, stream):
     """The new leader takes one offset."""
     until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
     target = NODES[NODES.index(leader(cluster, stream)) - 1]
-    cluster.run(f"shard move {stream} 0 --to {target}")
+    move = f"shard move {stream} 0 --to {target}"
+    # Health counts a follower that lacks nothing at once. A move also needs its leader's report, up to a second later.
+    until(f"{target} can lead", lambda: cluster.run(f"{move} --dry-run", check=False).returncode == 0, RECOVERY_S)
+    cluster.run(move)
     until(f"{target} leads", lambda: leader(cluster, stream) == target and cluster.is_replicated(), RECOVERY_S)
 
 
