@@ -138,7 +138,9 @@ async fn abandon(
     params: Params,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::abandon).await
+    let key = key_of(path, &params)?;
+    wait_for_reports(&plane, &key).await?;
+    carry_out(&plane, &caller, &key, params.switch("dry_run")?, Supervisor::abandon).await
 }
 
 async fn promote(
@@ -148,7 +150,9 @@ async fn promote(
     params: Params,
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
-    carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::promote).await
+    let key = key_of(path, &params)?;
+    wait_for_reports(&plane, &key).await?;
+    carry_out(&plane, &caller, &key, params.switch("dry_run")?, Supervisor::promote).await
 }
 
 async fn discard(
@@ -159,6 +163,13 @@ async fn discard(
 ) -> Result<Json<MoveAnswer>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::discard).await
+}
+
+/// Health may already recommend an order that the supervisor refuses in its first seconds.
+async fn wait_for_reports(plane: &Plane, key: &AssignmentKey) -> Result<(), ApiError> {
+    find(plane, key)?;
+    tokio::time::sleep(plane.supervise(|supervisor, now| supervisor.startup_wait(now))?).await;
+    Ok(())
 }
 
 fn key_of(

@@ -180,6 +180,11 @@ impl Supervisor {
         Ok(self.order("promote", row, decision).losing(loss))
     }
 
+    /// How long `promote` and `abandon` are still refused, because a broker that is running may not have reported yet.
+    pub fn startup_wait(&self, now: Duration) -> Duration {
+        (self.started_at + super::REPORT_TTL).saturating_sub(now)
+    }
+
     /// Whether `promote` would find a replica to keep.
     pub fn has_survivor(&self, shard: ShardRef, now: Duration) -> bool {
         self.shards.get(&shard).is_some_and(|shard| self.best_survivors(shard, now).is_some())
@@ -464,7 +469,7 @@ impl Supervisor {
 
     fn stranded(&self, shard: ShardRef, now: Duration) -> Result<(&Shard, &Spec), Refusal> {
         let known = self.known(shard)?;
-        if now < self.started_at + super::REPORT_TTL {
+        if !self.startup_wait(now).is_zero() {
             return refuse(
                 "not_stranded",
                 "felix-ctrl has just started and has not heard from the brokers; retry",

@@ -26,6 +26,20 @@ async fn placement_starts_after_the_store_was_busy() {
 }
 
 #[tokio::test]
+async fn an_order_right_after_the_start_waits_for_the_brokers_reports() {
+    let world = World::new().await;
+    world.start_loops();
+    world.register("a", 7_000).await;
+    world.create_stream(stream("s")).await;
+    world.assignments(1).await;
+    let order = async |name| world.post(&format!("/v1/placement/{name}/t/n/s/0"), json!({})).await.json();
+    let (promoted, abandoned) = tokio::join!(order("promote"), order("abandon"));
+    for refusal in [promoted, abandoned] {
+        assert!(refusal.to_string().contains("the shard is serving"), "{refusal}");
+    }
+}
+
+#[tokio::test]
 async fn all_shards_that_never_had_a_log_fail_over_without_waiting_for_the_timer() {
     let settings = Settings { reconcile_interval: Duration::from_secs(3_600), ..Settings::default() };
     let world = World::over(Arc::new(MemoryStore::default()), settings).await;
