@@ -3,7 +3,6 @@
 import shutil
 
 from certificates import write_peer_certificates
-from health_watch import health_agrees
 from processes import TENANT, Broker
 from waiting import until
 
@@ -44,6 +43,23 @@ class Cluster(Broker):
         for other in self._others:
             other.start()
 
+    def create_stream(self, name, shards=1, routing=None, tenant=TENANT, **options):
+        super().create_stream(name, shards, routing, tenant, **options)
+        if not (options.get("durable") and self.replication):
+            self._until_routed(f"sub {name} --from latest --until-end", f"stream.subscribe:stream:{tenant}/*/*", tenant)
+        return name
+
+    def create_cache(self, name, shards=1):
+        super().create_cache(name, shards)
+        if not self.replication:
+            self._until_routed(f"cache keys {name}", f"cache.read:cache:{TENANT}/*/*", TENANT)
+        return name
+
+    def _until_routed(self, probe, permission, tenant):
+        """The first broker may hold no replica, and learn of new shards later than their owners."""
+        env = {"FELIX_AUTH_TENANT": tenant, "FELIX_AUTH_TOKEN": self.plane.mint([permission], tenant)}
+        until(f"`{probe}` works", lambda: Broker.run(self, probe, env=env, check=False).returncode == 0)
+
     def serves_all(self):
         self._until_healthy()
         super().serves_all()
@@ -51,19 +67,6 @@ class Cluster(Broker):
     def serves_caches(self):
         self._until_healthy()
         super().serves_caches()
-
-    def health_agrees(self, stream):
-        """See `health_watch`."""
-        view = ["node.view:cluster:*"]
-        env = {
-            "FELIX_BROKERS": ",".join(member.addr for member in self.members),
-            "FELIX_CA_FILE": self.ca_file,
-            "FELIX_AUTH_TENANT": TENANT,
-            "FELIX_AUTH_TOKEN": self.plane.mint([f"stream.subscribe:stream:{TENANT}/*/*"], ttl=3600),
-            "FELIX_CONTROLPLANE_URL": self.plane.url,
-            "FELIX_CONTROLPLANE_TOKEN": self.plane.mint(view, audience="felix-controlplane", ttl=3600),
-        }
-        return health_agrees(env, stream)
 
     def is_replicated(self):
         health = self.plane.operate("GET", "cluster/health")
