@@ -261,6 +261,35 @@ def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(br
     assert set(records) < set(enumerate(stream.sent[0])) and records[-1][0] == len(stream.sent[0]) - 1
 
 
+@pytest.mark.parametrize("fault", ["damaged", "repaired", "truncated"])
+def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, fault):
+    before = set(broker.folder.glob("data/**/shards/*"))
+    stream = Stream.create(broker, fault, "--tier archive")
+    stream.offload(3 * MIB)
+    broker.stop()
+    logs = set(broker.folder.glob("data/**/shards/*")) - before
+    segments = max((sorted(log.glob("*.seg")) for log in logs), key=len)
+    flip(Directory(segments[0].parent), segments[0].name)
+    if fault == "truncated":
+        for segment in segments[len(segments) // 2 :]:
+            segment.unlink()
+    if fault != "damaged":
+        subprocess.run([program("felix-broker"), "repair", "log", broker.folder / "data/log"], check=True)
+    broker.start()
+
+    (sent,) = stream.sent
+    assert stream.read() == [list(enumerate(sent))]
+    assert stream.consume("workers", 1) == sent[:1]
+    assert broker.json(f"group ls {fault}")[0]["lag"] == len(sent) - 1
+    assert stream.consume("workers", len(sent) - 1) == sent[1:]
+    broker.run(f"stream backup {fault}")
+    broker.run(f"stream restore {fault} --as {fault}-copy")
+    Stream(broker, f"{fault}-copy", stream.sent).check()
+    stream.offload(100)
+    stream.check()
+    broker.run(f"stream rm {fault} --yes")
+
+
 def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
     with LimitedS3() as store, running(make_folder, TieredBroker, store) as broker:
         stream = Stream.create(broker, "probed")

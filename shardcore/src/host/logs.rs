@@ -18,6 +18,7 @@ use crate::id::LogRole;
 use crate::shard::log::Failure;
 use crate::shard::mail::{Ending, PageLoss};
 use crate::snapshot::FromCore;
+use crate::store::history::Checked;
 use crate::store::{LogAt, LogSource, PageFor, PageReader, REPAIR_HINT, Store};
 
 /// A read error that repeats is logged once in this time.
@@ -97,14 +98,23 @@ impl Hosts {
                 tracing::error!(%reason, %unknown_from, key = %self.key_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
                 self.log_changed(at(log), Change::Stopped, env);
             }
-            Event::Page { read, batches, .. } => self.page_read(read, Ok(&batches), env),
+            Event::Page { read, batches, .. } => {
+                match self.store_mut().map(|store| store.check_page(read, &batches)) {
+                    Some(Checked::Local(batches)) => self.page_read(read, Ok(batches), env),
+                    Some(Checked::Unknown) => self.page_read(read, Err(&PageLoss::Offline), env),
+                    Some(Checked::Diverted) | None => {}
+                }
+            }
             Event::ReadFailed { read, error: ReadError::TooOld { .. }, .. }
                 if self.store_mut().is_some_and(|store| store.divert(read)) => {}
             Event::ReadFailed { log, read, error } => {
                 let loss = self.report_read_error(at(log), &error, env);
                 self.read_failed(at(log), loss, env.now);
-                if matches!(loss, PageLoss::Damaged { .. }) {
+                if let PageLoss::Damaged { next, .. } = loss {
                     self.replica_damaged(at(log), env);
+                    if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
+                        return;
+                    }
                 }
                 self.page_read(read, Err(&loss), env);
             }

@@ -166,11 +166,11 @@ impl Host {
         let tiered = self.tiered.get_or_insert_with(|| {
             let blank =
                 records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
-            Box::new(Tiered {
-                blank,
-                loading: Some((store.local_start(at), env.now + LOAD_WAIT)),
-                ..Tiered::default()
-            })
+            // A log that lost its last records ends below the shard, and the store may have them.
+            let is_short =
+                store.log(at).is_some_and(|log| log.settled_end() < records.end() && log.is_settled());
+            let below = if is_short { records.end() } else { store.local_start(at) };
+            Box::new(Tiered { blank, loading: Some((below, env.now + LOAD_WAIT)), ..Tiered::default() })
         });
         if store.history(at).is_none() {
             store.open_history(at, tiered.packed.take().unwrap_or_default());
@@ -376,13 +376,14 @@ impl Hosts {
     fn read_for_tier(&mut self, token: u64, id: ShardId, offsets: Range<Offset>) -> Option<()> {
         let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
         let protocol = host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
-        let at = host.stream()?.log()?;
+        let records = host.stream()?;
+        let (at, skipped) = (records.log()?, records.after_gap(offsets.start));
         let end = protocol.map_or(committed_in(store.log(at)?), |own| committed_by(own, 0)).end;
         if offsets.is_empty() {
             let unknown = host.tiered.as_ref().is_some_and(|own| own.blank || own.loading.is_some());
             let page = (!unknown).then(|| ShardPage::Offsets(store.start(at)..end));
             self.shared.to_tier.push_back(ToTier::Page { token, page });
-        } else if offsets.end <= end {
+        } else if offsets.end <= end.max(skipped.unwrap_or_default()) {
             let page =
                 PageFor { shard: id, reader: PageReader::Tier { token }, from: offsets.start, life: 0 };
             store.read(at, page, offsets.end, PAGE_BYTES);

@@ -88,7 +88,7 @@ impl Shard {
     }
 
     /// Where reading continues if `from` lies in the gap.
-    pub(super) fn after_gap(&self, from: Offset) -> Option<Offset> {
+    pub fn after_gap(&self, from: Offset) -> Option<Offset> {
         self.gap.as_ref().filter(|gap| gap.offsets.contains(&from)).map(|gap| gap.offsets.end)
     }
 
@@ -152,10 +152,14 @@ impl Shard {
         }
     }
 
-    /// Learns where the records end from the object store, if the local log has none. Readers would otherwise wait for
-    /// records at the unused offsets that a history can end with.
+    /// Learns where the records end from the object store, if the local log has none or has lost its last ones. Readers
+    /// would otherwise wait for records at the unused offsets that a history can end with, or stop too early.
     pub fn follow_history(&mut self, remote: Summary, local_start: Offset) {
-        if self.records_end() <= local_start && local_start <= remote.end {
+        if let Some(Gap { offsets, .. }) = &mut self.gap {
+            offsets.start = offsets.start.max(remote.records_end).min(offsets.end);
+        }
+        let is_empty = self.records_end() <= local_start && local_start <= remote.end;
+        if is_empty || self.records_end() < remote.records_end {
             let end = self.ring.end();
             let unread =
                 self.gap.as_ref().filter(|gap| gap.offsets.end == end).map_or(end, |gap| gap.offsets.start);

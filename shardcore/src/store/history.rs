@@ -1,17 +1,20 @@
 //! What a core knows of the history that its logs have in object stores, and its reads of that history. Scope: part of [`Store`].
 //! Invariants: no local record is removed before the store's manifest lists it or has dropped it; a read below the local start
-//! is never reported as too old on this core's own authority; remote reads use no local read slot.
+//! is never reported as too old on this core's own authority; no reader passes over records that the log has lost and the
+//! store still has; remote reads use no local read slot.
 //! Not here: talking to the tier thread (`host::tier`), the stores (`tier`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use felix_logstore::engine::ReadId;
 use felix_logstore::holes::Holes;
 use felix_logstore::limits::BLOCK;
 use felix_logstore::log::Log;
+use felix_logstore::record::{Batch, BatchKind};
 use felix_logstore::sidecar::Kind;
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 use slab::Slab;
 
 use super::{LogAt, PageFor, PageReader, PageWanted, Store, Wanted};
@@ -81,6 +84,16 @@ pub enum Query {
     State,
 }
 
+/// What becomes of a page that was read from the local log.
+pub enum Checked<'a> {
+    /// The reader gets these batches.
+    Local(&'a [Batch]),
+    /// The object store responds instead.
+    Diverted,
+    /// It begins with a gap, and the manifest has not been read.
+    Unknown,
+}
+
 #[derive(Default)]
 pub(super) struct Remote {
     pub histories: BTreeMap<LogAt, History>,
@@ -126,13 +139,20 @@ impl Store {
     /// The offsets of a log and its history that are known to have no record.
     pub fn holes(&self, at: LogAt) -> Cow<'_, Holes> {
         let Some(log) = self.log(at) else { return Cow::default() };
-        if self.history(at).is_none() {
-            return Cow::Borrowed(log.holes());
-        }
-        // A restored log skips the offsets of its history, so its own holes count only from its start.
-        let remote =
-            self.remote.holes.get(&at).into_iter().flat_map(|holes| holes.within(Offset(0)..log.start()));
-        Cow::Owned(remote.chain(log.holes().within(log.start()..log.claimed_end())).collect())
+        let Some(history) = self.history(at) else { return Cow::Borrowed(log.holes()) };
+        // A restored log skips the offsets of its history, and a repaired one may skip uploaded records. An older
+        // manifest lists no holes, so it is preferred only if its holes add up.
+        let exact = history.summary.filter(|own| self.count_offloaded(at, Offset(0)..own.end) == own.records);
+        let split = exact.map_or(log.start(), |summary| summary.end.max(log.start()));
+        let remote = self.remote.holes.get(&at).into_iter().flat_map(|holes| holes.within(Offset(0)..split));
+        Cow::Owned(remote.chain(log.holes().within(split..log.claimed_end())).collect())
+    }
+
+    /// An upper bound on the records in `offsets` that the store has.
+    fn count_offloaded(&self, at: LogAt, offsets: Range<Offset>) -> u64 {
+        let summary = self.history(at).and_then(|history| history.summary).unwrap_or_default();
+        let listed = offsets.start.max(summary.start.unwrap_or(summary.end))..offsets.end.min(summary.end);
+        self.remote.holes.get(&at).map_or(0, |holes| holes.count_records(listed))
     }
 
     /// The first offset on this broker's disk.
@@ -169,17 +189,56 @@ impl Store {
 
     /// Passes a read that fell below the local start on to the object store. Returns false if the log has none.
     pub fn divert(&mut self, read: ReadId) -> bool {
-        let Some(&PageWanted { at, page, what: Wanted::Batches { until, bytes_max, filter } }) =
-            self.reads.get(read.0 as usize)
+        self.divertible(read).is_some_and(|wanted| self.divert_below(read, self.local_start(wanted.at)))
+    }
+
+    /// Passes on a read that cannot get the offsets below `end` from the log. Returns false if the store lacks them too.
+    pub fn divert_lost(&mut self, read: ReadId, end: Offset) -> bool {
+        let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return false };
+        let uploaded = self.history(at).and_then(|history| history.summary).unwrap_or_default().end;
+        self.count_offloaded(at, page.from..end) > 0 && self.divert_below(read, end.min(uploaded))
+    }
+
+    /// Ends a page before the first gap that the store can fill. A repair leaves such gaps, also at the end of the log.
+    pub fn check_page<'a>(&mut self, read: ReadId, batches: &'a [Batch]) -> Checked<'a> {
+        let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return Checked::Local(batches) };
+        // The tier thread compares the log with a manifest before it announces that manifest.
+        let unknown = self.history(at).is_some_and(|history| history.summary.is_none())
+            && !matches!(page.reader, PageReader::Tier { .. });
+        let may_be_filled = |batch: &Batch| {
+            let head = batch.head();
+            head.kind == BatchKind::Skip
+                && (unknown && head.generation == Generation(0)
+                    || self.count_offloaded(at, head.base.max(page.from)..head.end()) > 0)
+        };
+        let past_end = self.log(at).is_some_and(|log| log.settled_end() <= page.from);
+        match batches.iter().position(may_be_filled) {
+            Some(0) if self.divert_lost(read, batches[0].head().end()) => Checked::Diverted,
+            Some(0) => Checked::Unknown,
+            None if batches.is_empty() && past_end && self.divert_lost(read, Offset(u64::MAX)) => {
+                Checked::Diverted
+            }
+            gap => Checked::Local(&batches[..gap.unwrap_or(batches.len())]),
+        }
+    }
+
+    /// A read in flight, if the object store may respond to it.
+    fn divertible(&self, read: ReadId) -> Option<PageWanted> {
+        let wanted = self.reads.get(read.0 as usize).filter(|wanted| self.history(wanted.at).is_some())?;
+        // Producers expire with the local log, so that publishing never depends on the store.
+        let local =
+            matches!(wanted.page.reader, PageReader::Numbers | PageReader::Standby(_) | PageReader::Scrub);
+        (!local).then_some(*wanted)
+    }
+
+    fn divert_below(&mut self, read: ReadId, end: Offset) -> bool {
+        let Some(PageWanted { at, page, what: Wanted::Batches { until, bytes_max, filter } }) =
+            self.divertible(read)
         else {
             return false;
         };
-        // Producers expire with the local log, so that publishing never depends on the store.
-        let local = matches!(page.reader, PageReader::Numbers | PageReader::Standby(_) | PageReader::Scrub);
-        let Some(&History { session, .. }) = self.history(at).filter(|_| !local) else { return false };
-        let local_start = self.local_start(at);
-        let query =
-            Query::Batches { from: page.from, until: until.min(local_start), local_start, bytes_max, filter };
+        let (session, local_start) = (self.remote.histories[&at].session, self.local_start(at));
+        let query = Query::Batches { from: page.from, until: until.min(end), local_start, bytes_max, filter };
         self.remote.waiting.push_back((page, session, query));
         self.take_read(read);
         true
