@@ -66,7 +66,7 @@ pub struct Repaired {
     pub lost: Vec<Range<Offset>>,
     /// Its files that are set aside.
     pub files: Vec<DiskPath>,
-    /// The new state of a replicated log. It is marked damaged, because its batches no longer match the other replicas'.
+    /// The new state of a replicated log. It is marked damaged, because its batches no longer match any other replica's.
     pub replica: Option<ReplicaState>,
 }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use felix_wire::control::{ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, ResourceKind, ShardRef};
+use felix_wire::storage::VolumeSample;
 
 use super::{CRITICAL, INFO, Kind, WARNING, storage};
 use crate::limits::VOTERS_MAX;
@@ -39,8 +40,14 @@ const SOLE_REPLICA_DAMAGED: Kind = Kind {
     severity: CRITICAL,
     code: "no_sound_replica",
     problem: "unavailable; the only replica, on {nodes}, is damaged",
-    action: "copy its files if you need them, then run `felix placement abandon {shard}`; a tiered shard gets its uploaded \
-             records back, and any other restarts empty",
+    action: "stop {nodes}, run `felix-broker repair log {volume}` to keep what is readable, and start it; if that does \
+             not help, run `felix placement abandon {shard}`",
+};
+const SOLE_REPLICA_DEGRADED: Kind = Kind {
+    severity: CRITICAL,
+    code: "no_sound_replica",
+    problem: "the only replica, on {nodes}, has damaged records",
+    action: "check the drive; stop {nodes}, run `felix-broker repair log {volume}` to keep what is readable, and start it",
 };
 const NO_MAJORITY: Kind = Kind {
     severity: CRITICAL,
@@ -201,6 +208,9 @@ pub fn check(supervisor: &Supervisor, resource: &Definition, now: Duration, heal
             _ => {}
         }
         found.note_replicas(&condition);
+        if let [replica] = replicas[..] {
+            found.note_sole_damage(replica, supervisor.volumes(replica.node_id));
+        }
         for replica in quorum.iter().flat_map(|quorum| &quorum.conflicts) {
             found.note(CONFLICT).nodes.insert(&replica.node_id);
         }
@@ -220,10 +230,9 @@ impl<'a> Found<'a> {
     fn note_outage(&mut self, Condition { replicas, .. }: &Condition<'a>, has_survivor: bool) {
         let is_stale = |replica: &ReplicaCondition<'_>| replica.state == ReplicaState::NotIntact;
         let kind = match replicas[..] {
-            // Its storage fault is the finding.
-            [ReplicaCondition { state: ReplicaState::Impaired(_), .. }] => return,
+            // These have their own findings.
+            [ReplicaCondition { state: ReplicaState::Impaired(_) | ReplicaState::Damaged, .. }] => return,
             [ReplicaCondition { state: ReplicaState::Lost, .. }] => LOG_LOST,
-            [ReplicaCondition { state: ReplicaState::Damaged, .. }] => SOLE_REPLICA_DAMAGED,
             [_] => LEADER_UNAVAILABLE,
             _ if !has_survivor => NO_SURVIVOR,
             _ if replicas.iter().any(is_stale) => NO_INTACT_MAJORITY,
@@ -232,6 +241,19 @@ impl<'a> Found<'a> {
         let Affected { nodes, stale, .. } = self.note(kind);
         for replica in replicas.iter().filter(|replica| !replica.state.can_vote()) {
             if is_stale(replica) { &mut *stale } else { &mut *nodes }.insert(replica.node_id);
+        }
+    }
+
+    /// Damage to a shard's only replica needs a repair, as in an unreplicated log.
+    fn note_sole_damage(&mut self, replica: ReplicaCondition<'a>, volumes: &'a [VolumeSample]) {
+        let affected = self.note(match replica.state {
+            ReplicaState::Damaged => SOLE_REPLICA_DAMAGED,
+            ReplicaState::Degraded => SOLE_REPLICA_DEGRADED,
+            _ => return,
+        });
+        affected.nodes.insert(replica.node_id);
+        if let [volume] = volumes {
+            affected.volume.get_or_insert(&volume.path);
         }
     }
 
@@ -248,7 +270,11 @@ impl<'a> Found<'a> {
                 affected.places.insert(storage::place(node_id, fault.volume));
             }
             let kind = match state {
-                ReplicaState::Lost | ReplicaState::Damaged if replicas.len() == 1 => continue,
+                ReplicaState::Lost | ReplicaState::Degraded | ReplicaState::Damaged
+                    if replicas.len() == 1 =>
+                {
+                    continue;
+                }
                 ReplicaState::Lost => REPLICA_LOST,
                 ReplicaState::Degraded if serves && replicas.iter().all(unsound) => NO_SOUND_REPLICA,
                 ReplicaState::Degraded | ReplicaState::Damaged => REPLICA_DAMAGED,

@@ -32,7 +32,8 @@ pub struct ReplicaState {
     pub voter: VoterState,
     /// The term of the batch before the start of the log.
     pub start_term: Generation,
-    /// Records were found damaged, or the log was repaired. Never cleared.
+    /// Records were found damaged, or the log was repaired. It is cleared when the replica is intact again, which only
+    /// a shard's sole voter can become.
     pub damaged: bool,
 }
 

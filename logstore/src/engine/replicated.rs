@@ -85,7 +85,8 @@ impl Engine {
     /// Stores the protocol's state with a replicated log. `Event::Saved` follows, unless the log or the engine is closing.
     pub fn save_voter(&mut self, log: LogId, voter: VoterState) {
         if let Some(state) = self.next_revision(log) {
-            self.note_replica(log, ReplicaState { voter, ..state }, None);
+            let damaged = state.damaged && !voter.intact;
+            self.note_replica(log, ReplicaState { voter, damaged, ..state }, None);
         }
     }
 
@@ -107,7 +108,7 @@ impl Engine {
         self.begin_change(log, Change::Cut { at: start, start_term: Some(term) });
     }
 
-    /// Records permanently that a replicated log has lost records.
+    /// Records that a replicated log has lost records.
     pub fn mark_damaged(&mut self, log: LogId) {
         self.demote(log, ReplicaState::with_damage);
     }

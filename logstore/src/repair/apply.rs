@@ -103,15 +103,18 @@ impl<'a> Volume<'a> {
             let moved = self.set_aside(path).and_then(|()| fs::remove_file(&full));
             moved.and_then(|()| sync_parent(&full)).map_err(self.tree.io(path))?;
         }
-        let mut before = None;
+        let start_term = plan.outcome.replica.map(|state| state.start_term);
+        let (mut before, mut generation) = (None, Generation(0));
         for part in &plan.parts {
             let head = SegmentHead { before: before.or(part.source.head.before), ..part.source.head };
             before = Some(match part.rewrite {
-                true => self.write_segment(head, Some(part))?,
+                true => self.write_segment(head, Some(part), Terms { start_term, generation })?,
                 false => self.relink(head, part).map_err(self.tree.io(&part.source.path))?,
             });
+            generation = part.generation.unwrap_or(generation);
         }
-        self.write_segment(SegmentHead { before, ..plan.last }, None).map(drop)
+        self.write_segment(SegmentHead { before, ..plan.last }, None, Terms { start_term, generation })
+            .map(drop)
     }
 
     /// Updates the header of an intact segment, and syncs the file, which may just have been restored.
@@ -124,13 +127,22 @@ impl<'a> Volume<'a> {
     }
 
     /// Writes a segment with the intact batches of `part`. A new epoch keeps old pieces and indexes from applying to it.
-    fn write_segment(&mut self, head: SegmentHead, part: Option<&Part>) -> Result<SegmentEnd, InspectError> {
+    fn write_segment(
+        &mut self,
+        head: SegmentHead,
+        part: Option<&Part>,
+        terms: Terms,
+    ) -> Result<SegmentEnd, InspectError> {
         let path = names::segment(VOLUME, head.key, head.seq);
         let failed = self.tree.io(&path);
         let head = SegmentHead { epoch: self.next_epoch(), ..head };
         let file = create_file(&self.partial()).map_err(&failed)?;
-        let mut writer =
-            SegmentWriter { out: BufWriter::new(&file), head, written: Scanned::begin(empty_end(&head)) };
+        let mut writer = SegmentWriter {
+            out: BufWriter::new(&file),
+            head,
+            written: Scanned::begin(empty_end(&head)),
+            terms,
+        };
         writer.out.seek(SeekFrom::Start(BLOCK)).map_err(&failed)?;
         if let Some(part) = part {
             self.reader.scan(&part.source, part.end.offset, |batch, _| writer.copy(batch))?;
@@ -168,15 +180,26 @@ impl<'a> Volume<'a> {
     }
 }
 
+/// Decides the generation of a skip. In a replica's log, generations are terms, which never decrease.
+#[derive(Clone, Copy)]
+struct Terms {
+    /// `None` if the log is not replicated.
+    start_term: Option<Generation>,
+    /// Of the last intact batch.
+    generation: Generation,
+}
+
 struct SegmentWriter<'a> {
     out: BufWriter<&'a File>,
     head: SegmentHead,
     written: Scanned,
+    terms: Terms,
 }
 
 impl SegmentWriter<'_> {
     fn copy(&mut self, batch: &Batch) -> io::Result<()> {
         self.skip_to(batch.head().base)?;
+        self.terms.generation = batch.head().generation;
         let payload_bytes = batch.record_refs().map(|record| record.payload.len()).sum();
         let mut encoder = Encoder::new(*batch.head(), self.head.epoch, payload_bytes);
         batch.record_refs().for_each(|record| encoder.push(record.timestamp_ms, record.payload));
@@ -190,7 +213,10 @@ impl SegmentWriter<'_> {
                 kind: BatchKind::Skip,
                 base,
                 count: u32::try_from(end.0 - base.0).unwrap_or(u32::MAX),
-                generation: Generation(0),
+                generation: self
+                    .terms
+                    .start_term
+                    .map_or(Generation(0), |start| start.max(self.terms.generation)),
                 lineage: self.head.lineage,
                 durable_end: base,
                 timestamp_ms: 0,

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use felix_runtime::file::DiskPath;
-use felix_wire::id::Offset;
+use felix_wire::id::{Generation, Offset};
 
 use super::salvage::{Reader, Source};
 use super::{RepairError, Repaired};
 use crate::checksum::Epoch;
-use crate::commit::{Mark, MarkKind, ReplicaState};
+use crate::commit::{Mark, MarkKind, ReplicaState, VoterState};
 use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 use crate::inspect::files::VOLUME;
 use crate::limits::{BLOCK, SEGMENT_BYTES_MIN};
@@ -30,6 +30,8 @@ pub(super) struct Part {
     pub until: Offset,
     /// It needs a new file, with skip batches in place of lost ones.
     pub rewrite: bool,
+    /// The generation of its last intact batch.
+    pub generation: Option<Generation>,
     holes: Vec<Range<Offset>>,
 }
 
@@ -77,7 +79,15 @@ impl Plan {
             used.clone().map(|(seq, _)| seq).chain(picture.all.iter().copied()).max().map_or(0, |seq| seq.0);
         let lineage = used.map(|(_, lineage)| lineage.0).max().unwrap_or(0);
         let last = new_head(&picture, SegmentSeq(seq + 1), Epoch(0), end, Lineage(lineage + 1));
-        let replica = known.mark.and_then(|mark| mark.replica).map(ReplicaState::with_damage);
+        let replica = known.mark.and_then(|mark| mark.replica).map(|state| {
+            ReplicaState {
+                // A replica leaves lost offsets to its next term, which skips to the ceiling.
+                voter: VoterState { ceiling: state.voter.ceiling.max(next), ..state.voter },
+                start_term: if start < known.start { Generation(0) } else { state.start_term },
+                ..state
+            }
+            .with_damage()
+        });
         Ok(Plan {
             parts,
             last,
@@ -88,7 +98,8 @@ impl Plan {
 
     /// The mark of the repaired log. Its lineage overrules everything that the commit slots say about the log.
     pub fn mark(&self) -> Mark {
-        let Repaired { key, held, next, .. } = &self.outcome;
+        let Repaired { key, held, next, replica, .. } = &self.outcome;
+        let next = if replica.is_some() { &held.end } else { next };
         Mark {
             kind: MarkKind::State,
             key: *key,
@@ -102,7 +113,7 @@ impl Plan {
             newest_ms: 0,
             checksum: 0,
             policy: self.last.policy,
-            replica: self.outcome.replica,
+            replica: *replica,
         }
     }
 }
@@ -147,16 +158,17 @@ fn find_parts(reader: &Reader<'_>, picture: &Picture<'_>) -> Result<Vec<Part>, R
         let Some(head) = head.filter(|head| Some(head.base) >= due && head.base <= limit) else { continue };
         let source =
             Source { path: picture.path(seq), head, pieces: picture.pieces_of(&Link { head, end: None }) };
-        let (mut scanned, mut holes) = (Scanned::begin(empty_end(&head)), Vec::new());
+        let (mut scanned, mut holes, mut generation) = (Scanned::begin(empty_end(&head)), Vec::new(), None);
         reader.scan(&source, limit, |batch, byte| {
             if scanned.end.offset < batch.head().base {
                 holes.push(scanned.end.offset..batch.head().base);
             }
             scanned.passed(batch, byte);
+            generation = Some(batch.head().generation);
             Ok(())
         })?;
         let (end, rewrite) = (scanned.end, !picture.heads.contains_key(&seq));
-        parts.push(Part { source, end, until: end.offset, rewrite, holes });
+        parts.push(Part { source, end, until: end.offset, rewrite, generation, holes });
     }
     Ok(parts)
 }

@@ -137,7 +137,10 @@ impl LocalReplica {
         }
         // A process creates one replica per shard and salt, so these two make a unique id.
         let (fresh, id_mask) = (env.boot ^ self.route.salt, env.routes.cluster.id_mask);
-        let identity = Identity { fresh, id_mask, first_term: self.route.first_term, converts };
+        let assignment = &self.route.assignment;
+        let alone = matches!(&assignment.voters[..], [voter] if voter.node == self.node)
+            && assignment.next_voters.is_empty();
+        let identity = Identity { fresh, id_mask, first_term: self.route.first_term, converts, alone };
         self.files = Some(Files { logs, disk: ReplicaDisk::open(logs, identity, store) });
         self.measure(store);
         Some(logs)

@@ -106,9 +106,9 @@ impl RepairLog {
             lines.push(format!("  next offset: {}", log.next));
             lines.extend(log.files.iter().map(|file| format!("  set aside: {}", file.name())));
             if log.replica.is_some() {
-                lines.push("  warning: a repaired replica no longer votes or serves".to_owned());
-            } else if !log.lost.is_empty()
-                && names.get(&log.key.name).is_some_and(|of| of.role != LogRole::Records)
+                lines.push("  warning: a repaired replica serves only if its shard has no other; otherwise it is rebuilt".to_owned());
+            }
+            if !log.lost.is_empty() && names.get(&log.key.name).is_some_and(|of| of.role != LogRole::Records)
             {
                 lines.push(
                     "  warning: keys or groups changed at the lost offsets revert to an earlier state"

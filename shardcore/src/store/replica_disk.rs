@@ -70,6 +70,8 @@ pub struct Identity {
     pub first_term: Generation,
     /// The logs may be those of an unreplicated shard.
     pub converts: bool,
+    /// It is the shard's only voter, so no other replica can replace a damaged log.
+    pub alone: bool,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -48,7 +48,7 @@ fn check(log: &Log, identity: Identity) -> Result<(), Failure> {
         None if log.claimed_end().0 > 0 && !(identity.converts && log.is_at_rest()) => {
             Err(Failure::Unreplicated)
         }
-        Some(state) if state.damaged => Err(Failure::Damaged),
+        Some(state) if state.damaged && !identity.alone => Err(Failure::Damaged),
         _ => log.stopped().map_or(Ok(()), |reason| Err(Failure::Stopped(reason))),
     }
 }
