@@ -1,5 +1,6 @@
 """Fixtures: one broker for the run, brokers of a test's own, and the client in both forms."""
 
+import contextlib
 import faulthandler
 import itertools
 
@@ -7,6 +8,7 @@ import pytest
 
 from cluster import Cluster
 from faces import FACES
+from health_watch import health_agrees
 from processes import NAMESPACE, TENANT, Broker, ControlPlane
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
@@ -84,6 +86,16 @@ def make_broker(make_folder, broker_kind):
     brokers = Brokers(make_folder, broker_kind)
     yield brokers
     brokers.end()
+
+
+@pytest.fixture
+def watch_health():
+    """Call it once a stream or cache exists; health must then agree with clients until the test ends.
+
+    List it after the fixture that owns the servers, so that it ends first.
+    """
+    with contextlib.ExitStack() as stack:
+        yield lambda cluster, name: stack.enter_context(health_agrees(cluster.client_env(), name))
 
 
 @pytest.fixture

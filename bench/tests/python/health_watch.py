@@ -17,6 +17,7 @@ from waiting import Job, until
 GRACE_S = 10
 PROBE_S = 3
 HEALING_S = 90
+NO_SUCH_KEY = 5
 
 
 def _felix(env: dict[str, str], command: str) -> subprocess.CompletedProcess[str] | None:
@@ -39,8 +40,9 @@ def _is_troubled(env: dict[str, str], stream: str) -> bool:
     replicas = [replica for shard in shards for replica in shard["status"]["replicas"]]
     if any(replica["state"] != "in_sync" for replica in replicas):
         return True
-    probe = _felix(env, f"sub {stream} --from latest --until-end")
-    return not probe or probe.returncode != 0
+    is_cache = shards[0].get("kind") == "cache"
+    probe = _felix(env, f"cache get {stream} probe" if is_cache else f"sub {stream} --from latest --until-end")
+    return not probe or probe.returncode not in (0, NO_SUCH_KEY if is_cache else 0)
 
 
 def names(health: dict[str, Any], stream: str) -> bool:
@@ -62,9 +64,9 @@ def watch(env: dict[str, str], stream: str, stop: threading.Event) -> None:
 
 @contextlib.contextmanager
 def health_agrees(env: dict[str, str], stream: str) -> Iterator[None]:
-    """Fails if the stream refuses reads or lacks a replica for 10 s without a finding, or is unhealthy at the end.
+    """Fails if a stream or cache refuses reads or lacks a replica for 10 s without a finding, or ends unhealthy.
 
-    `env` lets `felix` read the stream and view the cluster. The block must heal its faults.
+    `env` lets `felix` read it and view the cluster. The block must heal its faults.
     """
     stop = threading.Event()
     job = Job(lambda: watch(env, stream, stop))

@@ -127,9 +127,12 @@ class Instances(Deployment):
     def urls(self):
         return [url_of(instance) for instance in self.instances if instance.process.poll() is None]
 
+    def client_env(self):
+        """The environment of a `felix` command that the administrator runs."""
+        return self.env | ({"FELIX_BROKERS": ",".join(self.broker_addresses)} if self.broker_addresses else {})
+
     def spawn(self, *arguments, env=()):
-        brokers = {"FELIX_BROKERS": ",".join(self.broker_addresses)} if self.broker_addresses else {}
-        return super().spawn(*arguments, env=brokers | dict(env))
+        return super().spawn(*arguments, env=self.client_env() | dict(env))
 
     def offline(self, *arguments):
         """Runs a felix-ctrl command to its end."""

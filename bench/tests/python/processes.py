@@ -272,6 +272,24 @@ class Broker:
         assert not check or process.returncode == 0, stderr
         return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
 
+    @property
+    def members(self):
+        return [self]
+
+    def client_env(self):
+        """The environment of a `felix` command that reads records and views the cluster."""
+        reads = [f"stream.subscribe:stream:{TENANT}/*/*", f"cache.read:cache:{TENANT}/*/*"]
+        view = ["node.view:cluster:*"]
+        return {
+            "FELIX_BROKERS": ",".join(member.addr for member in self.members),
+            "FELIX_CA_FILE": self.ca_file,
+            "FELIX_AUTH_TENANT": TENANT,
+            "FELIX_NAMESPACE": NAMESPACE,
+            "FELIX_AUTH_TOKEN": self.plane.mint(reads, ttl=3600),
+            "FELIX_CONTROLPLANE_URL": self.plane.url,
+            "FELIX_CONTROLPLANE_TOKEN": self.plane.mint(view, audience="felix-controlplane", ttl=3600),
+        }
+
     def create_stream(self, name, shards=1, routing=None, tenant=TENANT, durable=False, retention_bytes=None):
         """Creates the stream and waits until this broker serves every shard of it."""
         body = stream_definition(name, shards, durable, retention_bytes)

@@ -48,10 +48,6 @@ class Production(Instances, Clients):
         login = {"bootstrap.servers": ",".join(addresses), "sasl.password": self.admin_token("felix-broker")}
         return super().config(login | (settings or {}))
 
-    def client_env(self) -> dict[str, str]:
-        """The environment of a `felix` command that the administrator runs."""
-        return self.env | {"FELIX_BROKERS": ",".join(self.broker_addresses)}
-
     def node(self, name: str, *flags: str) -> Server:
         """A broker that has not started yet. It is invited unless it has been before."""
         token, port = self.files / f"{name}.token", free_block(4)

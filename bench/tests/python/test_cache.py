@@ -203,10 +203,11 @@ def _refused_unwritten(error):
     return error.code is not None and not isinstance(error, felix.OutcomeUnknownError)
 
 
-def test_what_was_answered_survives_kills(make_broker, face):
+def test_what_was_answered_survives_kills(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
     token = broker.plane.mint(RIGHTS, ttl=3600)
     cache = broker.create_cache("killed", shards=3)
+    watch_health(broker, cache)
     writers = [Writer(connect(kind, broker, token), cache, f"w{at}") for at, kind in enumerate([SyncFace, face])]
     for _ in range(KILLS):
         so_far = [writer.added for writer in writers]

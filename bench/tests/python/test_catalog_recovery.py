@@ -1,6 +1,5 @@
 """A catalog that is restored, rolled back or copied for a drill destroys nothing, and neither does a mistyped limit."""
 
-import contextlib
 import json
 import os
 import pty
@@ -60,15 +59,8 @@ def copies(cluster, stream):
     return cluster.json("stream", "info", stream).get("copies", 1)
 
 
-@pytest.fixture
-def watched(cluster):
-    """Call it once the stream exists; health is then checked until the test ends."""
-    with contextlib.ExitStack() as stack:
-        yield lambda stream: stack.enter_context(health_watch.health_agrees(cluster.client_env(), stream))
-
-
 @pytest.mark.parametrize("how", ["restore", "old copy", "old copy and restarted brokers"])
-def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, watched, how, tmp_path):
+def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, watch_health, how, tmp_path):
     cluster.offloads = how == "restore"
     cluster.start_nodes()
     limits = ["--retention-age=1s", *cluster.expiry("1s")]
@@ -86,7 +78,7 @@ def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cl
     until("it has three replicas", lambda: copies(cluster, "keep") == 3, WAIT_S)
     cluster.until_findings()
     cluster.run("pub", "keep", stdin=NUMBERS)
-    watched("keep")
+    watch_health(cluster, "keep")
 
     if how == "restore":
         restore(cluster, tmp_path / "old")
@@ -200,7 +192,7 @@ def test_a_restored_catalog_changes_nothing_in_the_store_of_a_live_cluster(clust
     cluster.until_findings()
 
 
-def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(cluster, tmp_path):
+def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(cluster, watch_health, tmp_path):
     if subprocess.run(["unshare", "-rm", "true"], check=False).returncode != 0:
         pytest.skip("a new boot id needs a mount namespace")
     with open(program("felix"), "rb") as binary:
@@ -222,6 +214,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
     cluster.start_nodes()
     cluster.run("stream", "create", "file", "--durable", "--tier=default", "--retention-bytes=1MiB")
     assert copies(cluster, "file") == 3
+    watch_health(cluster, "file")
     publish(content[:half])
     cluster.until_uploaded("file")
     with cluster.consumer("readers", {"enable.auto.commit": False}) as consumer:
@@ -260,6 +253,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
         rest = take(consumer, -(-len(content) // size) - len(first))
     assert b"".join(values(first + rest)) == content
     assert leader in cluster.findings()["under_replicated"]["problem"]
+    cluster.reboot(cluster.nodes[leader]).wait()
 
 
 def test_a_kafka_group_that_was_just_in_use_starts_from_its_restored_offsets(cluster):
@@ -310,25 +304,40 @@ def test_a_worker_whose_key_is_deleted_reports_the_cause(cluster, tmp_path):
             worker.kill()
 
 
-def test_health_names_the_way_out_when_the_last_replica_is_damaged(cluster):
+def test_the_last_replica_of_a_shard_is_repaired_as_health_advises_and_can_be_copied_again(cluster, watch_health):
     cluster.start_nodes()
-    cluster.run("stream", "create", "last", "--durable", "--tier=default")
+    cluster.run("stream", "create", "last", "--durable")
     cluster.run("stream", "set", "last", "--replication-factor=1")
     until("one replica is left", lambda: not cluster.json("shard", "info", "last", "0")["replicas"], WAIT_S)
-    lines = "".join(f"record {n} {'x' * 2_000}\n" for n in range(1_000))
-    cluster.run("pub", "last", stdin=lines)
-    cluster.until_uploaded("last")
+    watch_health(cluster, "last")
+    lines = [f"record {n} {'x' * 2_000}\n" for n in range(1_000)]
+    cluster.run("pub", "last", "--batch=10", stdin="".join(lines))
     name = cluster.json("shard", "info", "last", "0")["leader"]
     cluster.nodes[name].stop()
     data = cluster.files / ("broker" if name == NAMES[0] else name)
-    [segment] = [path for path in data.rglob("shards/*/*") if b"record 100 " in path.read_bytes()]
-    segment.write_bytes(segment.read_bytes().replace(b"record 100 ", b"record 1o0 "))
-    subprocess.run([program("felix-broker"), "repair", "log", segment.parents[2]], check=True, capture_output=True)
+    for text in [b"record 100 ", b"record 999 "]:
+        [segment] = [path for path in data.rglob("shards/*/*") if text in path.read_bytes()]
+        segment.write_bytes(segment.read_bytes().replace(text, text.upper()))
     cluster.nodes[name].start()
     action = cluster.until_findings("no_sound_replica")["no_sound_replica"]["action"]
-    cluster.run(*action.split("`")[1].split()[1:], "--yes")
+    cluster.nodes[name].stop()
+    repair = [program("felix-broker"), *action.split("`")[1].split()[1:], "--json"]
+    [log] = json.loads(subprocess.run(repair, check=True, capture_output=True).stdout)["logs"]
+    lost = sum(gap["end"] - gap["start"] for gap in log["lost"])
+    cluster.nodes[name].start()
     cluster.until_findings()
-    assert cluster.replay("last") == lines
+
+    cluster.run("pub", "last", stdin="new\n")
+    *kept, new = cluster.replay("last").splitlines(keepends=True)
+    assert new == "new\n" and len(kept) == len(lines) - lost >= 980 and set(kept) < set(lines)
+    cluster.run("stream", "set", "last", "--replication-factor=3")
+    until("two more replicas", lambda: len(cluster.json("shard", "info", "last", "0")["replicas"]) == 2, WAIT_S)
+    cluster.until_findings()
+    cluster.nodes[name].kill()
+    assert cluster.replay("last") == "".join([*kept, new])
+    cluster.nodes[name].start()
+    cluster.until_findings()
+    assert "rebuild_started" not in cluster.run("cluster", "events").stdout
 
 
 def test_the_health_check_notices_a_missing_finding(cluster, monkeypatch):

@@ -213,11 +213,12 @@ class Writer:
         self._job.result(60)
 
 
-def test_commits_that_were_answered_survive_kills_whole_and_at_their_offsets(make_broker, face):
+def test_commits_that_were_answered_survive_kills_whole_and_at_their_offsets(make_broker, face, watch_health):
     settings = {"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"}
     broker = make_broker(cores=2, settings=settings)
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     stream = broker.create_stream("killed", 1, durable=True)
+    watch_health(broker, stream)
     writers = [Writer(connect(kind, broker, token), stream, b"w%d" % at) for at, kind in enumerate([SyncFace, face])]
     for _ in range(KILLS):
         so_far = [len(writer.offsets) for writer in writers]

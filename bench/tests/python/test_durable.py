@@ -253,10 +253,11 @@ class Writer:
         self._job.result(60)
 
 
-def test_what_was_acked_survives_ten_kills_and_a_reader_resumes_without_gap_or_repeat(make_broker, face):
+def test_what_was_acked_survives_ten_kills_and_a_reader_resumes_without_gap_or_repeat(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings=SMALL_FILES)
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     broker.create_stream("killed", durable=True)
+    watch_health(broker, "killed")
     client = lambda: Scoped(connect(face, broker, token))
     writers = [Writer(client(), "killed", again) for again in (False, True)]
     reader = Reader(client(), "killed", bool(broker.replication))

@@ -201,10 +201,11 @@ class Worker:
         self._job.result(60)
 
 
-def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_broker, face):
+def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={**SETTINGS, "group_max_attempts": 1000, "group_visibility_timeout_ms": 1500})
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     stream = broker.create_stream("killed", durable=True)
+    watch_health(broker, stream)
     writer = connect(SyncFace, broker, token)
     workers = [Worker(connect(kind, broker, token), stream, 0) for kind in (SyncFace, face)]
     published = 0

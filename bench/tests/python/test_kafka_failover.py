@@ -11,6 +11,7 @@ from confluent_kafka.admin import AdminClient
 
 from cluster import Cluster
 from conftest import ALL_RIGHTS, Brokers
+from health_watch import health_agrees
 from kafka_dev import Clients, result, take
 from processes import NAMESPACE, TENANT, Broker
 from waiting import DEADLINE_S, Job, until
@@ -126,7 +127,7 @@ def load(make_folder):
     cluster = brokers()
     load = Load(cluster, cluster.create_stream("topic", PARTITIONS, durable=True))
     try:
-        with cluster.health_agrees(load.topic):
+        with health_agrees(cluster.client_env(), load.topic):
             yield load
     finally:
         load.stop_producing.set()

@@ -24,6 +24,9 @@ class Operator(Dev):
         assert not check or process.returncode == 0, log.read_text()
         return subprocess.CompletedProcess(command, process.returncode, stdout, log.read_text())
 
+    def client_env(self):
+        return {"FELIX_DEV_FILE": str(self.ready_file)}
+
     def table(self, command):
         header, *rows = (line.split() for line in self.felix(command).stdout.splitlines())
         return [dict(zip(header, row, strict=True)) for row in rows]
@@ -49,7 +52,8 @@ def cluster(tmp_path):
     cluster.stop()
 
 
-def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster):
+def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster, watch_health):
+    watch_health(cluster, "orders")
     cluster.wait_for("")
     shard = cluster.table("shard ls --name orders")[0]
     leader, (drained, follower) = shard["LEADER"], shard["REPLICAS"].split(",")
@@ -83,6 +87,7 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster):
     assert "needs 3" in cluster.felix("cache create pair --replication-factor 2 --consistency quorum").stderr
     copies = {cache["CACHE"]: cache["COPIES"] for cache in cluster.table("cache ls")}
     assert (copies["c"], copies["wide"], copies["leased"]) == ("3", "3/5", "3")
+    cluster.felix("cache rm wide --yes")
 
 
 def test_replicas_survive_a_restart_of_everything(cluster):
@@ -127,9 +132,10 @@ def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
         cluster.process.send_signal(signal.SIGCONT)
 
 
-def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluster):
+def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluster, watch_health):
     cluster.felix("cache create solo --replication-factor 1")
     cluster.felix("cache put solo key value")
+    watch_health(cluster, "solo")
     node_id = cluster.table("shard ls --name solo")[0]["LEADER"]
     data = next(node["data_dir"] for node in cluster.ready["nodes"] if node["node_id"] == node_id)
 
@@ -155,7 +161,8 @@ def test_an_unreplicated_shard_waits_for_a_volume_that_was_only_unmounted(cluste
     until("the shard is served, empty", lambda: cluster.felix("cache get solo key", check=False).returncode == 5)
 
 
-def test_an_interrupted_pub_reports_the_records_in_doubt(cluster):
+def test_an_interrupted_pub_reports_the_records_in_doubt(cluster, watch_health):
+    watch_health(cluster, "orders")
     cluster.felix(f"stream create s --durable {QUORUM}")
     publisher, _ = cluster.command("pub", "s", "-o", "json", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     print("stored", file=publisher.stdin, flush=True)

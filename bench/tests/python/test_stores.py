@@ -164,10 +164,12 @@ def test_a_paused_active_instance_serves_and_writes_nothing_stale(cluster):
         assert cluster.get(f"{STREAMS}/contested", url)["incarnation"] == created["incarnation"]
 
 
-def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(cluster):
+def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(cluster, watch_health):
     brokers = cluster.brokers(3)
     cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--replication-factor=3")
     cluster.healthy(3)
+    cluster.broker_addresses = [broker.ready["broker_addr"] for broker in brokers]
+    watch_health(cluster, "orders")
     publisher, first = cluster.spawn("pub", "orders", "--linger=0"), cluster.active()
     publisher.stdin.write("before\n")
     publisher.stdin.flush()
@@ -183,12 +185,15 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
 
     shards = cluster.get("/v1/shard-assignments")["items"]
     leader = next(own["leader"] for own in shards if (own["stream"], own["shard"]) == ("orders", 0))
-    cluster.active().kill()
-    brokers.pop(int(leader.removeprefix("broker-")) - 1).kill()
+    killed = [cluster.active(), brokers.pop(int(leader.removeprefix("broker-")) - 1)]
+    for server in killed:
+        server.kill()
     cluster.broker_addresses = [broker.ready["broker_addr"] for broker in brokers]
     cluster.create("after-both")
     cluster.run("pub", "orders", stdin="after\n")
     assert records(cluster, "orders") == ["before", "during", "after"]
+    for server in killed:
+        server.start()
 
 
 @long_only

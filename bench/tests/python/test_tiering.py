@@ -13,6 +13,7 @@ from confluent_kafka import TopicPartition
 
 from cluster import NODES
 from conftest import Brokers
+from health_watch import health_agrees
 from kafka_dev import take
 from object_stores import Bucket, Directory, SeaweedFS
 from processes import NAMESPACE, OTHER_TENANT, Broker, stream_definition
@@ -508,7 +509,7 @@ def survive(cluster, failpoint, action, stream):
             job.result()
             return dead
 
-    with cluster.health_agrees(stream.name):
+    with health_agrees(cluster.client_env(), stream.name):
         until(f"the action ends, and a broker has died at {failpoint}", is_done, 3 * RECOVERY_S)
         for member in cluster.members:
             # One that has not reached the failpoint still could.

@@ -207,10 +207,11 @@ def test_a_deleted_cache_ends_its_watches(client, watch_broker, cache):
     assert watch.recv(20) is None
 
 
-def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broker, face):
+def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broker, face, watch_health):
     broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
     token = broker.plane.mint(RIGHTS, ttl=3600)
     cache = broker.create_cache("killed")
+    watch_health(broker, cache)
     client = connect(face, broker, token)
     seen, next_ = [], 0
     for round_ in range(4):
