@@ -168,7 +168,7 @@ impl Host {
                 records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
             // A log that lost its last records ends below the shard, and the store may have them.
             let is_short =
-                store.log(at).is_some_and(|log| log.settled_end() < records.end() && log.is_settled());
+                store.log(at).is_some_and(|log| log.is_settled() && log.claimed_end() < records.end());
             let below = if is_short { records.end() } else { store.local_start(at) };
             Box::new(Tiered { blank, loading: Some((below, env.now + LOAD_WAIT)), ..Tiered::default() })
         });

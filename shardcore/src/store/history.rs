@@ -211,7 +211,7 @@ impl Store {
                 && (unknown && head.generation == Generation(0)
                     || self.count_offloaded(at, head.base.max(page.from)..head.end()) > 0)
         };
-        let past_end = self.log(at).is_some_and(|log| log.settled_end() <= page.from);
+        let past_end = self.log(at).is_some_and(|log| log.durable_end() <= page.from);
         match batches.iter().position(may_be_filled) {
             Some(0) if self.divert_lost(read, batches[0].head().end()) => Checked::Diverted,
             Some(0) => Checked::Unknown,
