@@ -238,11 +238,11 @@ def test_a_cluster_does_not_silently_restore_extend_or_delete_the_backup_of_anot
 
 
 def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(broker):
-    before = set(broker.folder.glob("data/**/shards/*"))
+    before = set(broker.folder.glob("data/log/shards/*"))
     stream = Stream.create(broker, "rotten", "")
     stream.publish(3 * MIB)
     broker.stop()
-    logs = set(broker.folder.glob("data/**/shards/*")) - before
+    logs = set(broker.folder.glob("data/log/shards/*")) - before
     segment = max((sorted(log.glob("*.seg")) for log in logs), key=len)[0]
     flip(Directory(segment.parent), segment.name)
     broker.start()
@@ -263,11 +263,11 @@ def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(br
 
 @pytest.mark.parametrize("fault", ["damaged", "repaired", "truncated"])
 def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, fault):
-    before = set(broker.folder.glob("data/**/shards/*"))
+    before = set(broker.folder.glob("data/log/shards/*"))
     stream = Stream.create(broker, fault, "--tier archive")
     stream.offload(3 * MIB)
     broker.stop()
-    logs = set(broker.folder.glob("data/**/shards/*")) - before
+    logs = set(broker.folder.glob("data/log/shards/*")) - before
     segments = max((sorted(log.glob("*.seg")) for log in logs), key=len)
     flip(Directory(segments[0].parent), segments[0].name)
     if fault == "truncated":

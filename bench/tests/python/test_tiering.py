@@ -87,7 +87,7 @@ def history(broker):
 def segment_bytes(broker):
     while True:
         with contextlib.suppress(FileNotFoundError):
-            return sum(path.stat().st_size for path in broker.folder.glob("data/**/shards/*/*.seg"))
+            return sum(path.stat().st_size for path in broker.folder.glob("data/log/shards/*/*.seg"))
 
 
 def until_problem(stream, code):

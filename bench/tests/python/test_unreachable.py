@@ -48,7 +48,8 @@ def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
         cluster.run("cluster", "member", "replace", old, new["id"])
         # It is still first in the context, accepts connections, and never finds a majority.
         first.start()
-        until("it has lost its leader", lambda: "role=Unknown" in first.log.read_text().rpartition("serving url")[2])
+        # Each start also logs this role before it serves, and the log can lag behind the ready file.
+        until("it has no leader", lambda: "role=Unknown" in "".join(first.log.read_text().split("serving url")[2:]))
 
         def forget_tokens():
             for cache in cluster.files.glob("admin.key.felix-*"):
