@@ -100,10 +100,10 @@ async fn running_out_of_descriptors_is_logged_once_shown_in_the_gauge_and_passes
     stage.stream("wide", 32);
     stage.stream("first", 1);
     let broker = stage.start_well();
+    eventually("all logs exist", || stage.log_folders().len() == 33).await;
     let (client, keys) = (stage.client().await, keys(32));
     plain(&client, "first").await.send("ready", None).await.unwrap().await.unwrap();
     let publisher = plain(&client, "wide").await;
-    eventually("all logs exist", || stage.log_folders().len() == 33).await;
     broker.set_descriptor_limit(8, 512);
     for key in &keys {
         let refused = publisher.send("lost", key.clone()).await.unwrap().await.unwrap_err().to_string();
