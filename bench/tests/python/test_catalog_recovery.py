@@ -305,6 +305,8 @@ def test_a_worker_whose_key_is_deleted_reports_the_cause(cluster, tmp_path):
 
 
 def test_the_last_replica_of_a_shard_is_repaired_as_health_advises_and_can_be_copied_again(cluster, watch_health):
+    # A store would still serve the damaged records that it received before the stop.
+    cluster.offloads = False
     cluster.start_nodes()
     cluster.run("stream", "create", "last", "--durable")
     cluster.run("stream", "set", "last", "--replication-factor=1")
