@@ -2,9 +2,12 @@
 //! Start with `turn::core`, or with `docs/life-of-a-publish.md` in the repository.
 
 pub mod access;
+pub mod admin;
 pub mod cluster;
 pub mod count;
 pub mod env;
+#[cfg(any(test, feature = "sim"))]
+pub mod fixtures;
 mod hash;
 pub mod host;
 pub mod id;

@@ -121,7 +121,7 @@ impl Tenants {
     }
 
     /// Every row as it is now, by slot.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "sim"))]
     pub fn rows(&self) -> &[TenantRow] {
         &self.rows
     }

@@ -19,10 +19,10 @@ use super::peers::PeerCertificate;
 use super::ready_file::ReadyFile;
 use super::shutdown::{Shutdown, Step};
 use super::status::{NodeStatus, Readiness};
-use super::storage::LogBook;
 use super::tenants::SharedTenants;
 use super::tier::TierLink;
 use super::tls::{CertificateFiles, FileWatch};
+use crate::admin::logs::LogBook;
 use crate::snapshot::{FromCore, ToCore};
 
 /// How soon a lane without room is tried again.

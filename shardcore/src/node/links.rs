@@ -12,7 +12,7 @@ use felix_runtime::mailbox::{LaneError, LaneSender};
 use felix_wire::control::{Allowance, PerCore};
 use felix_wire::id::CoreId;
 
-use super::storage::CarriesOrders;
+use crate::admin::logs::CarriesOrders;
 use crate::peer::PeerTls;
 use crate::snapshot::{Keys, LogOrder, Routes, ToCore};
 use crate::store::VolumeStart;

@@ -17,7 +17,8 @@ use felix_wire::control::{
 use felix_wire::id::ShardIndex;
 use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
-use super::storage::{LogBook, capacity};
+use super::storage::capacity;
+use crate::admin::logs::LogBook;
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
 use crate::id::{Resource, ShardId};
 use crate::snapshot::{Owner, Routes, StreamName};

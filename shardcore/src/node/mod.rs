@@ -19,14 +19,13 @@ mod load;
 mod log_names;
 mod logs;
 mod metrics;
-pub(crate) mod moves;
 mod peers;
 mod ready_file;
 mod repair;
 mod shutdown;
 mod start;
 mod status;
-pub(crate) mod storage;
+mod storage;
 mod tenants;
 mod tier;
 mod tls;
@@ -65,11 +64,11 @@ pub use self::repair::RepairLog;
 use self::shutdown::Shutdown;
 use self::start::{Cores, Machine, StartedCores};
 use self::status::NodeStatus;
-use self::storage::LogBook;
 use self::tenants::SharedTenants;
 use self::tls::{CertificateFiles, FileWatch, TlsError};
 use self::transport::TransportKeys;
 use self::volumes::Volumes;
+use crate::admin::logs::LogBook;
 use crate::turn::CoreStart;
 
 /// How long the metrics listener may take to answer what is open when everything else has ended.

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::config::Settings;
 use super::ready_file::write_private;
-use super::storage::LogBook;
 use super::volume_counter::{self, Stored, VolumeCounter};
+use crate::admin::logs::LogBook;
 
 /// In `data_dir`: the storage directories, one per line. Older releases read it too.
 const PATHS_FILE: &str = "storage-folders";

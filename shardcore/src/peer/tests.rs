@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use felix_logstore::id::ShardKey;
 use felix_replica::{Assignment, Ballot, Batch, Body, Content, Message, Session};
-use felix_runtime::counters::counters;
 use felix_runtime::quic::{CLIENT_ALPN, KEY_BYTES, Transmits, client_tls};
 use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
@@ -15,67 +14,13 @@ use super::connection::{BACKLOG_BYTES_MAX, frame_stream};
 use super::frame::{Hello, VERSIONS, Versions};
 use super::*;
 use crate::cluster::PeerHealth::{Dead, Silent, Up};
-use crate::cluster::{Broker, Cluster, ReplicaRoute};
-use crate::count::counters::CoreCounters;
+use crate::cluster::ReplicaRoute;
+use crate::fixtures::peers::{addr, cluster, env, node, parts};
 use crate::id::{ShardId, StreamUid};
 use crate::snapshot::Routes;
 
 const STEP: Duration = Duration::from_millis(1);
 const SHARD: ShardKey = ShardKey { name: 7, incarnation: Incarnation(9) };
-
-pub fn node(index: usize) -> NodeId {
-    NodeId::new(&format!("broker-{index}")).unwrap()
-}
-
-pub fn addr(index: usize) -> SocketAddr {
-    ([127, 0, 0, 1], 5_001 + index as u16).into()
-}
-
-/// One-core brokers as broker `index` sees them.
-pub fn cluster(index: usize, processes: &[u64]) -> Cluster {
-    let broker = |(index, &process)| {
-        (
-            node(index),
-            Broker {
-                client_addr: None,
-                kafka_addr: None,
-                peer_addr: Some(addr(index)),
-                cores: 1,
-                process,
-                live: true,
-            },
-        )
-    };
-    Cluster {
-        node: Some(node(index)),
-        brokers: processes.iter().enumerate().map(broker).collect(),
-        ..Cluster::default()
-    }
-}
-
-pub fn env(boot: u64) -> Env {
-    Env {
-        core: CoreId(0),
-        cores: 1,
-        boot,
-        limits: Arc::default(),
-        counters: CoreCounters::new(counters(Counter::ALL.len()).0),
-        routes: Arc::default(),
-        now: Tick::ZERO,
-        unix_ms: 0,
-        steady_ms: 0,
-        timeline: Default::default(),
-    }
-}
-
-pub fn parts(tls: PeerTls, seed: u8) -> PeerParts {
-    let settings =
-        QuicSettings { seed: Some([seed; 32]), ..QuicSettings::new([seed; KEY_BYTES], [2; KEY_BYTES]) };
-    PeerParts {
-        quic: Quic::new(quic_settings(settings), Some(tls.server.clone()), Instant::now()).unwrap(),
-        tls,
-    }
-}
 
 #[derive(Clone, Copy, PartialEq)]
 enum State {

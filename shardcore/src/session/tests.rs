@@ -32,11 +32,11 @@ use felix_wire::frame::{Frame, FrameHeader, FrameReader};
 use felix_wire::id::{CoreId, Generation, Incarnation, RequestId};
 use felix_wire::routing::KeyMapping;
 
-use super::{CLOSE_AUTH, CLOSE_PROTOCOL, HELD_CREDIT_STREAMS_MAX, STREAMS_FIRST, window_with_held};
 use crate::count::counters::{CoreCounters, Counter};
+use crate::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 use crate::id::{Resource, StreamUid};
+use crate::session::{CLOSE_AUTH, CLOSE_PROTOCOL, STREAMS_FIRST};
 use crate::sim::cost::counted;
-use crate::sim::credentials::{Credentials, NAMESPACE, TENANT};
 use crate::snapshot::{
     CoreLimits, FromCore, Keys, Owner, Routes, StreamName, StreamRoute, TenantKeys, ToCore,
 };
@@ -646,18 +646,6 @@ fn a_stream_of_large_frames_does_not_starve_the_others_of_its_connection() {
         pair.run(MS * 100);
     }
     assert_eq!((pair.ack(busy), pair.ack(small)), ((1, None), (1, None)));
-}
-
-#[test]
-fn credit_for_held_streams_is_bounded_and_leaves_half_of_the_budget_to_new_connections() {
-    const MIB: usize = 1 << 20;
-    let limits = CoreLimits { windows_bytes_max: 400 * MIB, ..CoreLimits::default() };
-    let (base, stream) = (limits.conn_window as usize, limits.stream_window as usize);
-    assert_eq!(window_with_held(0, 0, &limits), base);
-    assert_eq!(window_with_held(3, 0, &limits), base + 3 * stream);
-    assert_eq!(window_with_held(1_000, 0, &limits), base + HELD_CREDIT_STREAMS_MAX * stream);
-    assert_eq!(window_with_held(12, 180 * MIB, &limits), 20 * MIB);
-    assert_eq!(window_with_held(12, 390 * MIB, &limits), base, "what it was granted stays");
 }
 
 #[test]

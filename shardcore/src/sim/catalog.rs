@@ -5,8 +5,8 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::{CoreId, Generation, Incarnation};
 use felix_wire::routing::KeyMapping;
 
-use super::credentials::{NAMESPACE, TENANT};
 use super::plan::Plan;
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 use crate::id::{Resource, StreamUid};
 use crate::snapshot::{Owner, StreamName, StreamRoute};
 

@@ -28,7 +28,6 @@ use super::asks::Asker;
 use super::broker::{Machine, UNIX_S};
 use super::catalog::Catalog;
 use super::check::Model;
-use super::credentials::{Credentials, TENANT};
 use super::history::Histories;
 use super::plan::{ClientPlan, Plan};
 use super::publisher::Publisher;
@@ -36,6 +35,7 @@ use super::scenario::Excuses;
 use super::subscriber::Subscriber;
 use super::trace::Trace;
 use super::watcher::Watcher;
+use crate::fixtures::credentials::{Credentials, TENANT};
 use crate::session::{CLOSE_AUTH, CLOSE_SHUTDOWN};
 
 /// What the 0.6.2 Python client announces (client-protocol 4.1).

@@ -14,7 +14,6 @@ mod cluster_plan;
 mod control;
 #[cfg(test)]
 pub(crate) mod cost;
-pub(crate) mod credentials;
 mod disks;
 mod health;
 mod history;

@@ -10,9 +10,9 @@ use felix_wire::id::{CoreId, ShardIndex};
 
 use super::catalog::{cache_name, stream_name};
 use super::plan::{Happening, Plan, before, chance};
+use crate::admin::moves::CoreMoves;
 use crate::cluster::Cluster;
 use crate::id::{Resource, ShardId};
-use crate::node::moves::CoreMoves;
 use crate::snapshot::{Owner, StreamRoute};
 
 pub const FIRST_SEED: u64 = 2_000_000;

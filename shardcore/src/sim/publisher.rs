@@ -21,9 +21,9 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use super::catalog::stream_name;
 use super::check::{Fate, Model, RecordId, ShardKey};
 use super::client::Surroundings;
-use super::credentials::{NAMESPACE, TENANT};
 use super::numbered::{Batch, Numbered};
 use super::plan::PublisherPlan;
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// After a refusal that says to, it tries again this much later.
 const RETRY: Duration = Duration::from_millis(100);

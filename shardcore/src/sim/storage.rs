@@ -16,7 +16,7 @@ use felix_wire::id::CoreId;
 
 use super::disks::Disks;
 use super::storage_plan::{End, ReadFaults, StoragePlan};
-use crate::node::storage::{CarriesOrders, LogBook};
+use crate::admin::logs::{CarriesOrders, LogBook};
 use crate::snapshot::{LogOrder, RecoveredVolume};
 use crate::store::{StoreSettings, VolumeStart};
 use crate::turn::disks::recovery_of;

@@ -16,9 +16,9 @@ use super::broker::generation_of;
 use super::catalog::stream_name;
 use super::check::{Kept, Model, Position, ShardKey};
 use super::client::{State, Surroundings};
-use super::credentials::{NAMESPACE, TENANT};
 use super::plan::SubscriberPlan;
 use super::publisher::read_record;
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 
 const RETRY: Duration = Duration::from_millis(100);
 

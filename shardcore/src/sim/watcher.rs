@@ -16,8 +16,8 @@ use super::ask_plan::WatchPlan;
 use super::asks::cache::put_of;
 use super::catalog::cache_name;
 use super::client::{State, Surroundings};
-use super::credentials::{NAMESPACE, TENANT};
 use super::history::watch::{Change, Values};
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 
 const RETRY: Duration = Duration::from_millis(100);
 

@@ -14,7 +14,7 @@ mod moves;
 mod peers;
 mod storage;
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

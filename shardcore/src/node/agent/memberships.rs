@@ -13,9 +13,9 @@ use felix_wire::id::{Incarnation, NodeId, ShardIndex};
 
 use super::definitions::read_lines;
 use super::stream_name;
+use crate::admin::logs::{CarriesOrders, LogBook};
 use crate::id::{LogRole, Resource};
 use crate::node::ready_file::write_private;
-use crate::node::storage::{CarriesOrders, LogBook};
 use crate::snapshot::{log_key, salted};
 
 /// One JSON document per line, on every volume.

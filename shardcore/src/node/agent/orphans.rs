@@ -16,9 +16,9 @@ use felix_wire::id::{Incarnation, ShardIndex};
 
 use super::routes::SHARDS_MAX;
 use super::stream_name;
+use crate::admin::logs::{LogBook, variants};
 use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
-use crate::node::storage::{LogBook, variants};
 use crate::snapshot::{Routes, log_key};
 
 struct Entry {

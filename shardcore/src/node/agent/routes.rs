@@ -21,10 +21,10 @@ use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
 use super::memberships::Memberships;
 use super::tenure::{Tenure, is_in_memory};
+use crate::admin::logs::LogBook;
+use crate::admin::moves::CoreMoves;
 use crate::cluster::{Cluster, ReplicaRoute, TierRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
-use crate::node::moves::CoreMoves;
-use crate::node::storage::LogBook;
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
 /// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.

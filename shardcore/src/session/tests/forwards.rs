@@ -5,8 +5,8 @@ use felix_wire::id::Offset;
 
 use super::caches::{answers, client, get, put};
 use super::*;
+use crate::fixtures::peers::{addr as peer_addr, cluster, node, parts};
 use crate::peer::TestCa;
-use crate::peer::tests::{addr as peer_addr, cluster, node, parts};
 
 impl Pair {
     /// Broker 1 owns everything.

@@ -11,10 +11,10 @@ use felix_wire::client::{
 use felix_wire::id::RequestId;
 
 use super::{Refused, Ticket};
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 use crate::sim::ask_plan::CachePlan;
 use crate::sim::catalog::cache_name;
 use crate::sim::client::Surroundings;
-use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::register::{KeyAsk, KeyTold, Outcome};
 
 /// Bytes of a value that say what wrote it.

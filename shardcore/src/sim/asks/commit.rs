@@ -8,11 +8,11 @@ use felix_wire::client::{Change, Commit, Message, StateGet};
 use felix_wire::id::{RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 use crate::sim::ask_plan::CommitPlan;
 use crate::sim::catalog::stream_name;
 use crate::sim::check::{Fate, RecordId, ShardKey};
 use crate::sim::client::Surroundings;
-use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::commit::{Changes, Told};
 use crate::sim::publisher::{RECORD_HEAD, read_record, record};
 

@@ -13,10 +13,10 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{ProducerId, RequestId, Sequence};
 
 use super::{Refused, Ticket};
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 use crate::sim::ask_plan::{CounterPlan, shard_of};
 use crate::sim::catalog::cache_name;
 use crate::sim::client::Surroundings;
-use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::register::{Outcome, SumAsk, SumTold};
 
 /// A numbered add without an outcome.

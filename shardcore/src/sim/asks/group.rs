@@ -13,10 +13,10 @@ use felix_wire::client::{
 use felix_wire::id::{Offset, RequestId, ShardIndex};
 
 use super::{Refused, Ticket};
+use crate::fixtures::credentials::{NAMESPACE, TENANT};
 use crate::sim::ask_plan::GroupPlan;
 use crate::sim::catalog::stream_name;
 use crate::sim::client::Surroundings;
-use crate::sim::credentials::{NAMESPACE, TENANT};
 use crate::sim::history::GroupOf;
 use crate::sim::history::queue::Handed;
 use crate::sim::publisher::read_record;

@@ -9,9 +9,9 @@ use felix_wire::id::ShardIndex;
 
 use super::Broker;
 use super::cores::Delayed;
+use crate::fixtures::credentials::{Credentials, TENANT};
 use crate::id::{LogRole, Resource};
 use crate::sim::catalog::Change;
-use crate::sim::credentials::{Credentials, TENANT};
 use crate::sim::pins::Pin;
 use crate::sim::storage::Orders;
 use crate::sim::trace::Trace;

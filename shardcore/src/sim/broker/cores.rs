@@ -14,8 +14,8 @@ use felix_wire::id::CoreId;
 
 use super::{Broker, Machine, UNIX_S};
 use crate::count::counters::{CoreCounters, Counter};
+use crate::fixtures::credentials::Credentials;
 use crate::peer::{self, PeerParts, TestCa};
-use crate::sim::credentials::Credentials;
 use crate::sim::plan::Plan;
 use crate::sim::storage::Storage;
 use crate::sim::trace::{Trace, kind_of};

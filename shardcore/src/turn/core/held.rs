@@ -1,12 +1,65 @@
 //! What a core holds, for tests and the simulator: everything here is zero once the work is done. Scope: functions of a
 //! core.
 
+use felix_runtime::quic::ConnKey;
+use felix_wire::id::CoreId;
+
 use super::Core;
 use crate::count::counters::Counter;
-use crate::host::ReplicaStep;
+use crate::count::tenants::Tenants;
+use crate::env::Env;
+use crate::host::{Hosts, ReplicaStep};
+use crate::id::ShardId;
+use crate::session::{Action, Publish};
+use crate::shard::Shard;
 use crate::turn::lane::Lane;
 
 impl Core {
+    /// The shards that this core serves.
+    pub fn hosts(&self) -> &Hosts {
+        &self.cx.hosts
+    }
+
+    pub fn hosts_mut(&mut self) -> &mut Hosts {
+        &mut self.cx.hosts
+    }
+
+    /// Calls the shards directly, with the environment that they would get in a turn.
+    pub fn with_hosts<T>(&mut self, call: impl FnOnce(&mut Hosts, &Env) -> T) -> T {
+        call(&mut self.cx.hosts, &self.cx.env)
+    }
+
+    pub fn env_mut(&mut self) -> &mut Env {
+        &mut self.cx.env
+    }
+
+    pub fn stream(&self, id: ShardId) -> Option<&Shard> {
+        self.cx.hosts.streams().find(|shard| shard.instance().id == id)
+    }
+
+    pub fn tenants(&mut self) -> &mut Tenants {
+        self.cx.clients.tenants()
+    }
+
+    /// Accepts a publish as if a session had read it from `conn`.
+    pub fn inject_publish(&mut self, conn: ConnKey, publish: Publish) {
+        self.carry_out(conn, Action::Publish(publish));
+    }
+
+    /// Publishes that have no outcome yet.
+    pub fn pending_publishes(&self) -> usize {
+        self.publishes.len()
+    }
+
+    pub fn lane_count(&self) -> usize {
+        self.publishes.lanes().len()
+    }
+
+    /// Publishes in flight to `core`.
+    pub fn credit_used(&self, core: CoreId) -> u32 {
+        self.publishes.credits()[usize::from(core.0)].outstanding()
+    }
+
     /// The steps of its replicas since the last call.
     pub fn take_replica_steps(&mut self) -> Vec<ReplicaStep> {
         self.cx.hosts.take_steps()

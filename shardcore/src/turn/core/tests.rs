@@ -1,94 +1,23 @@
 //! Cores joined by their mail alone: no connection, no clock.
 
 use std::num::NonZeroU16;
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::sync::Arc;
 
 use felix_runtime::clock::Tick;
-use felix_runtime::counters::counters;
-use felix_runtime::quic::{ConnKey, Dir, KEY_BYTES, Quic, QuicSettings, Side, StreamId, client_tls};
+use felix_runtime::quic::{ConnKey, Dir, Side, StreamId};
 use felix_wire::client::Records;
-use felix_wire::control::{Action, Claims, Grants};
 use felix_wire::id::{CoreId, Generation, Incarnation, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
-use crate::access::{Granted, Principal};
-use crate::count::counters::{CoreCounters, Counter};
+use crate::count::counters::Counter;
 use crate::count::tenants::TenantCount;
+use crate::fixtures::cores::{bare_core, conn_key, granted};
 use crate::id::{Resource, ShardId, StreamUid, SubToken};
 use crate::route::Place;
 use crate::session::Publish;
-use crate::shard::Shard;
 use crate::shard::mail::{ShardInput, Start, ToShard};
 use crate::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
-use crate::turn::context::Mail;
-use crate::turn::core::{Core, CoreParts};
-
-fn quic(core: u16, cores: u16) -> Quic {
-    let settings = QuicSettings {
-        core,
-        cores,
-        seed: Some([core as u8 + 1; 32]),
-        ..QuicSettings::new([1; KEY_BYTES], [2; KEY_BYTES])
-    };
-    Quic::new(settings, None, Instant::now()).unwrap()
-}
-
-/// A core without connections, streams and keys.
-pub(super) fn bare_core(id: u16, cores: u16, limits: &Arc<CoreLimits>) -> Core {
-    Core::new(CoreParts {
-        id: CoreId(id),
-        cores,
-        boot: 1,
-        limits: Arc::clone(limits),
-        counters: CoreCounters::new(counters(crate::count::kafka::CELLS).0),
-        quic: quic(id, cores),
-    })
-}
-
-impl Core {
-    pub(super) fn stream(&self, id: ShardId) -> Option<&Shard> {
-        self.cx.hosts.streams().find(|shard| shard.instance().id == id)
-    }
-}
-
-/// A key that names no connection of the core under test.
-pub fn conn_key() -> ConnKey {
-    static KEY: OnceLock<ConnKey> = OnceLock::new();
-    *KEY.get_or_init(|| {
-        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
-        let params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-        let tls = Arc::new(client_tls(&[params.self_signed(&key).unwrap().der().clone()], &[]).unwrap());
-        quic(0, 1).connect(Tick(0), tls, ([127, 0, 0, 1], 1).into(), "localhost", None).unwrap()
-    })
-}
-
-pub(super) fn granted(place: Place) -> Granted<Place> {
-    let claims = Claims {
-        iss: String::new(),
-        aud: String::new(),
-        sub: "s".to_owned(),
-        tid: "t".to_owned(),
-        iat: 0,
-        exp: u64::MAX,
-        nbf: None,
-        perms: vec!["stream.publish:stream:t/*/*".to_owned()],
-        jti: None,
-        act: None,
-        may_act: None,
-        src: Vec::new(),
-    };
-    let grants = Grants::from_claims(&claims).unwrap();
-    let principal = Principal {
-        tenant: "t".into(),
-        subject: "s".into(),
-        grants,
-        token: "".into(),
-        expires_s: u64::MAX,
-        issue: Default::default(),
-    };
-    principal.stream(Action::StreamPublish, ("t", "n", "x"), place).unwrap()
-}
+use crate::turn::core::{Core, Mail};
 
 /// Cores of one broker and their mail, delivered in order.
 struct Node {
@@ -134,25 +63,24 @@ impl Node {
         let place = Place { shard: shard(stream), core: CoreId(owner), generation: Generation(1) };
         let id = StreamId::new(Side::Client, Dir::Bi, 0);
         let records = Records::from_payloads([vec![0; bytes]]);
-        let tenant = self.cores[core].cx.clients.tenants().slot(&"t".into());
+        let tenant = self.cores[core].tenants().slot(&"t".into());
         let place = granted(place);
         let publish = Publish { stream: id, tenant, place, records, producer: None, ack: None };
-        self.cores[core].carry_out(self.conn, crate::session::Action::Publish(publish));
+        self.cores[core].inject_publish(self.conn, publish);
     }
 
     /// What the core counted for the tenant of the publishes.
     fn tenant_count(&mut self, core: usize, count: TenantCount) -> u64 {
-        self.cores[core].cx.clients.tenants().slot(&"t".into());
-        self.cores[core].cx.clients.tenants().rows()[1].counts[count as usize]
+        self.cores[core].tenants().slot(&"t".into());
+        self.cores[core].tenants().rows()[1].counts[count as usize]
     }
 
     /// A reader on `core` that never asks for anything pins the shard.
     fn pin(&mut self, core: u16, owner: usize, stream: u64) {
         let what = ShardInput::Subscribe { token: SubToken(1), start: Start::Latest, hold: false };
         let to = ToShard { shard: shard(stream), generation: Generation(1), what };
-        let cx = &mut self.cores[owner].cx;
-        cx.hosts.handle(CoreId(core), to, &cx.env);
-        cx.hosts.outputs().clear();
+        self.cores[owner].with_hosts(|hosts, env| hosts.handle(CoreId(core), to, env));
+        self.cores[owner].hosts_mut().outputs().clear();
     }
 
     fn unpin(&mut self, core: u16, owner: usize, stream: u64) {
@@ -210,8 +138,8 @@ fn a_batch_larger_than_the_slack_of_the_ring_budget_is_taken_and_nothing_spins()
         node.publish(0, 1, 0, 15_000);
         node.settle();
     }
-    assert_eq!((node.end(0, 1), node.cores[0].publishes.len()), (100, 0));
-    assert!(node.cores[0].cx.hosts.ring_bytes() <= 20_000);
+    assert_eq!((node.end(0, 1), node.cores[0].pending_publishes()), (100, 0));
+    assert!(node.cores[0].hosts().ring_bytes() <= 20_000);
 }
 
 #[test]
@@ -238,10 +166,10 @@ fn a_shard_starved_by_another_shards_pin_goes_on_when_that_is_gone() {
     node.publish(0, 2, 0, 3_000);
     node.publish(0, 2, 0, 9_000);
     node.settle();
-    assert_eq!((node.end(0, 2), node.cores[0].publishes.len()), (1, 1));
+    assert_eq!((node.end(0, 2), node.cores[0].pending_publishes()), (1, 1));
     node.unpin(1, 0, 1);
     node.settle();
-    assert_eq!((node.end(0, 2), node.cores[0].publishes.len()), (2, 0));
+    assert_eq!((node.end(0, 2), node.cores[0].pending_publishes()), (2, 0));
 }
 
 #[test]
@@ -253,10 +181,10 @@ fn many_parked_publishes_go_on_without_one_stack_frame_each() {
         node.publish(0, 1, 0, 10);
     }
     node.settle();
-    assert!(node.cores[0].publishes.len() > 90_000);
+    assert!(node.cores[0].pending_publishes() > 90_000);
     node.unpin(1, 0, 1);
     node.settle();
-    assert_eq!((node.end(0, 1), node.cores[0].publishes.len()), (100_000, 0));
+    assert_eq!((node.end(0, 1), node.cores[0].pending_publishes()), (100_000, 0));
 }
 
 #[test]
@@ -282,8 +210,8 @@ fn one_busy_shard_does_not_keep_the_credit_of_the_pair_from_another() {
         assert!(rounds < 10, "it still waits, {} of the busy one are through", node.end(1, 1));
     }
     node.settle();
-    assert_eq!((node.end(1, 1), node.cores[0].publishes.len()), (1_000, 0));
-    assert_eq!(node.cores[0].publishes.credits()[1].outstanding(), 0);
+    assert_eq!((node.end(1, 1), node.cores[0].pending_publishes()), (1_000, 0));
+    assert_eq!(node.cores[0].credit_used(CoreId(1)), 0);
 }
 
 #[test]
@@ -298,7 +226,7 @@ fn a_core_without_connections_still_tells_how_many_shards_it_serves() {
             node.now = at;
             node.settle();
         }
-        assert_eq!(node.cores[0].cx.env.counters.get(Counter::Shards), owners.len() as u64);
+        assert_eq!(node.cores[0].count(Counter::Shards), owners.len() as u64);
     }
 }
 
@@ -313,12 +241,12 @@ fn publishes_of_a_deleted_stream_are_refused_and_those_on_their_way_too() {
     for _ in 0..3 {
         node.sweep();
     }
-    assert_eq!(node.cores[0].publishes.len(), 0, "nobody would ever have answered");
-    assert_eq!(node.cores[0].cx.env.counters.get(Counter::PublishesDropped), 10);
+    assert_eq!(node.cores[0].pending_publishes(), 0, "nobody would ever have answered");
+    assert_eq!(node.cores[0].count(Counter::PublishesDropped), 10);
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 10);
-    assert_eq!(node.cores[0].publishes.credits()[1].outstanding(), 0);
+    assert_eq!(node.cores[0].credit_used(CoreId(1)), 0);
     node.sweep();
-    assert!(node.cores[0].publishes.lanes().is_empty());
+    assert_eq!(node.cores[0].lane_count(), 0);
 }
 
 #[test]
@@ -336,9 +264,9 @@ fn a_moved_shard_takes_what_was_parked_at_its_old_core() {
     for _ in 0..3 {
         node.sweep();
     }
-    assert_eq!((old + node.end(2, 1), node.cores[0].publishes.len()), (50, 0));
+    assert_eq!((old + node.end(2, 1), node.cores[0].pending_publishes()), (50, 0));
     assert!(node.cores[1].stream(shard(1)).is_none());
-    assert_eq!(node.cores[1].cx.hosts.ring_bytes(), 0);
+    assert_eq!(node.cores[1].hosts().ring_bytes(), 0);
 }
 
 #[test]
@@ -351,11 +279,11 @@ fn shedding_drops_what_is_behind_a_stalled_publish_and_only_when_it_is_on() {
             node.publish(0, 1, 0, 100);
         }
         node.settle();
-        let lost = node.cores[0].cx.env.counters.get(Counter::PublishesShed);
+        let lost = node.cores[0].count(Counter::PublishesShed);
         assert_eq!(lost > 0, shed);
         assert_eq!(node.tenant_count(0, TenantCount::Shed), lost);
         assert_eq!(node.tenant_count(0, TenantCount::PublishedRecords), node.end(0, 1));
-        assert_eq!(node.end(0, 1) + lost + node.cores[0].publishes.len() as u64, 50);
+        assert_eq!(node.end(0, 1) + lost + node.cores[0].pending_publishes() as u64, 50);
     }
 }
 
@@ -381,6 +309,6 @@ fn publishes_given_up_while_they_wait_are_counted_for_their_tenant_and_an_idle_c
     }
     assert_eq!(node.tenant_count(0, TenantCount::Expired), 20 - written);
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 20 - written);
-    assert_eq!(told.unwrap().rows.as_ref(), node.cores[0].cx.clients.tenants().rows());
-    assert!(!node.cores[0].cx.clients.tenants().is_untold());
+    assert_eq!(told.unwrap().rows.as_ref(), node.cores[0].tenants().rows());
+    assert!(!node.cores[0].tenants().is_untold());
 }

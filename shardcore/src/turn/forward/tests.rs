@@ -12,14 +12,14 @@ use felix_wire::peer::{Field, Malformed};
 use super::frame::{Binding, Forward, FromOwner, ToOwner};
 use super::*;
 use crate::env::Env;
+use crate::fixtures::cores::conn_key;
+use crate::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
+use crate::fixtures::peers::{env, node, parts};
 use crate::peer::tests::decoders::chunks;
-use crate::peer::tests::{env, node, parts};
 use crate::peer::{Peers, TestCa};
 use crate::shard::request::{KeysRequest, Request};
-use crate::sim::credentials::{Credentials, NAMESPACE, TENANT};
 use crate::snapshot::{Keys, Routes, StreamName};
 use crate::turn::clients::Clients;
-use crate::turn::core::tests::conn_key;
 
 /// A broker that knows the tenant and no streams, so a permitted forward waits for routes.
 struct Owner {

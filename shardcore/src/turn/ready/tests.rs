@@ -3,7 +3,7 @@
 use felix_runtime::quic::{Dir, Side};
 
 use super::*;
-use crate::turn::core::tests::conn_key;
+use crate::fixtures::cores::conn_key;
 
 fn stream(index: u64) -> Entry {
     (conn_key(), StreamId::new(Side::Client, Dir::Bi, index))

@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::admin::logs::LogBook;
 use crate::node::agent::{Agent, AgentSettings, ControlPlane, Credential};
 use crate::node::links::Links;
 use crate::node::status::NodeStatus;
-use crate::node::storage::LogBook;
 use crate::snapshot::{Keys, Owner, Routes, ToCore};
 
 const DEADLINE: Duration = Duration::from_secs(20);

@@ -11,10 +11,10 @@ use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::routes::{World, node, route};
 use super::*;
+use crate::admin::logs::{CarriesOrders, LogBook};
 use crate::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use crate::node::agent::catalog::Answer;
 use crate::node::agent::reports::Reporter;
-use crate::node::storage::{CarriesOrders, LogBook};
 use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes};
 
 #[derive(Default)]

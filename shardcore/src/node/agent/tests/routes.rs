@@ -10,10 +10,10 @@ use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::*;
+use crate::admin::logs::LogBook;
 use crate::id::LogRole;
 use crate::node::agent::catalog::{Answer, Catalog, FeedAnswer};
 use crate::node::agent::routes::RouteMaker;
-use crate::node::storage::LogBook;
 use crate::snapshot::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
 
 pub struct World {

@@ -30,6 +30,7 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{CoreId, Generation, Incarnation, Offset, ProducerId, Sequence, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
+use crate::fixtures::cores::bare_core;
 use crate::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
 use crate::projection::producer::ProducerIds;
 use crate::session::refusal::Refusal;
@@ -40,7 +41,6 @@ use crate::snapshot::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
 };
 use crate::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
-use crate::turn::core::tests::bare_core;
 use crate::turn::core::{Core, Mail};
 
 const CORES: u16 = 3;
@@ -89,7 +89,7 @@ struct World {
 impl World {
     /// No log becomes shorter from now on.
     fn keeps_logs(&mut self) {
-        self.cores.iter_mut().for_each(|core| core.cx.hosts.stop_compaction());
+        self.cores.iter_mut().for_each(|core| core.hosts_mut().stop_compaction());
     }
 
     fn new(policy: Fsync) -> World {
@@ -789,7 +789,7 @@ fn a_numbered_publish_to_a_damaged_log_is_refused_only_where_its_batches_may_be_
     assert_eq!(world.stored(11, of(own, 1)), 11);
     // Retention removes what is damaged.
     let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
-    let store = world.cores[0].cx.hosts.store_mut().expect("logs");
+    let store = world.cores[0].hosts_mut().store_mut().expect("logs");
     store.engine(at).expect("there").move_start(at.log, Offset(5));
     world.run(Duration::from_millis(20));
     assert_eq!(world.stored(12, of(77, 0)), 12);

@@ -282,7 +282,7 @@ fn fail_reads(world: &mut World, count: u32) -> std::rc::Rc<std::cell::Cell<u32>
 
 #[test]
 fn logs_that_cannot_be_read_when_a_cache_is_opened_are_read_again_after_a_pause() {
-    let unread = |world: &World| world.cores[0].cx.env.counters.get(Counter::ShardsUnread);
+    let unread = |world: &World| world.cores[0].count(Counter::ShardsUnread);
     for fails in [1, 2, 5] {
         let mut world = open(Fsync::OnCommit);
         assert_eq!(ask(&mut world, put(1, b"one")), Reply::Written);
@@ -330,7 +330,7 @@ fn values_that_are_only_in_the_log_are_read_from_there() {
     for number in 0..60 {
         assert_eq!(ask(&mut world, put(number, &big(number))), Reply::Written);
     }
-    world.cores[0].cx.hosts.cache_mut(CACHE).expect("it is served").set_memory(100_000);
+    world.cores[0].hosts_mut().cache_mut(CACHE).expect("it is served").set_memory(100_000);
     for number in (0..60).rev() {
         assert_eq!(value(&mut world, number), Some(big(number)), "{number}");
     }
@@ -452,7 +452,7 @@ fn a_disk_that_does_not_answer_is_told_and_writes_that_find_no_room_are_refused_
     world.disk.choose_faults(|_| None);
     world.run(Duration::from_secs(300));
     assert_eq!(answers(&mut world), [], "each was answered once");
-    assert!(world.cores[0].cx.hosts.caches().next().unwrap().is_idle());
+    assert!(world.cores[0].hosts().caches().next().unwrap().is_idle());
 }
 
 #[test]
@@ -555,7 +555,7 @@ fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
 fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_go_on() {
     let mut world = open(Fsync::None);
     let limits = CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() };
-    world.cores[0].cx.env.limits = Arc::new(limits);
+    world.cores[0].env_mut().limits = Arc::new(limits);
     let add = |number| Request::CounterAdd { key: key(number), delta: 1, number: None };
     let mut taken = 0;
     while ask(&mut world, add(taken)) == Reply::Sum(Some(1))
@@ -571,7 +571,8 @@ fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_g
     assert_eq!(ask(&mut world, add(3)), Reply::Sum(Some(2)));
     // What is in the logs is read, whatever there is room for; then keys that go make room.
     let mut world = restart(world, Fsync::None);
-    world.cores[0].cx.env.limits = Arc::new(CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() });
+    world.cores[0].env_mut().limits =
+        Arc::new(CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() });
     world.run(Duration::from_millis(100));
     assert_eq!(value(&mut world, 3), Some(b"new".to_vec()));
     assert!(limit(ask(&mut world, put(taken, b"v"))));
@@ -587,7 +588,7 @@ fn immediate_and_queued_gets_are_admitted_alike() {
     use felix_wire::client::{KeyRequest, KeyWhat};
 
     let served = |world: &mut World| {
-        let place = crate::turn::core::tests::granted(Place {
+        let place = crate::fixtures::cores::granted(Place {
             shard: CACHE,
             core: CoreId(0),
             generation: Generation(1),
@@ -595,8 +596,8 @@ fn immediate_and_queued_gets_are_admitted_alike() {
         let (request_id, what) = (None, KeyWhat::Get);
         let request =
             KeyRequest { tenant: "t", namespace: "n", cache: "c", key: "k2", request_id, value: &[], what };
-        let cx = &mut world.cores[0].cx;
-        let now = matches!(cx.hosts.key_now(&place, &request, &cx.env), Served::Now(_));
+        let now = world.cores[0]
+            .with_hosts(|hosts, env| matches!(hosts.key_now(&place, &request, env), Served::Now(_)));
         send(world, 1, get(2));
         world.turn();
         [now, answers(world)[0].1.is_some()]

@@ -115,11 +115,10 @@ impl History {
 
 /// Files of the logs of the first core, and where they begin.
 fn disk_use(world: &World) -> (u64, [u64; 2]) {
-    let store = world.cores[0].cx.hosts.store().expect("there is a disk");
+    let store = world.cores[0].hosts().store().expect("there is a disk");
     let bytes = store.engines().map(|engine| engine.disk_use().1).sum();
     let starts = world.cores[0]
-        .cx
-        .hosts
+        .hosts()
         .caches()
         .next()
         .unwrap()
@@ -191,7 +190,7 @@ fn a_log_that_is_rewritten_for_long_stays_short_in_every_policy() {
         world.run(Duration::from_secs(3));
         let (bytes, starts) = disk_use(&world);
         assert!(bytes < 5 * MIB && starts.iter().all(|start| *start > 10_000), "{bytes} from {starts:?}");
-        let counted = |counter| world.cores[0].cx.env.counters.get(counter);
+        let counted = |counter| world.cores[0].count(counter);
         assert!(counted(Counter::LogCompactedSegments) > 10);
         let copied = counted(Counter::LogCompactedBytes);
         assert!((20 * KIB..8 * MIB).contains(&copied), "{copied} bytes copied");
@@ -358,8 +357,8 @@ fn a_log_of_groups_stays_short_and_what_was_acked_does_not_come_again() {
 
 /// Bytes of the files of the log of groups, and where it begins.
 fn groups_log(world: &World) -> (u64, u64) {
-    let store = world.cores[0].cx.hosts.store().expect("there is a disk");
-    let at = world.cores[0].cx.hosts.groups().next().expect("they were asked for").log();
+    let store = world.cores[0].hosts().store().expect("there is a disk");
+    let at = world.cores[0].hosts().groups().next().expect("they were asked for").log();
     let log = store.log(at).expect("it is open");
     (log.disk_bytes(), log.start().0)
 }

@@ -224,7 +224,7 @@ fn a_waiting_poll_is_woken_by_a_record_or_answered_empty_at_its_time_or_when_nob
     world.run(MS * 30);
     assert_eq!(answers(&mut world), [], "it takes no record along");
     assert_eq!(polled(&mut world, 9), [(2, 2, 1)]);
-    assert!(world.cores[0].cx.hosts.groups().next().unwrap().is_idle());
+    assert!(world.cores[0].hosts().groups().next().unwrap().is_idle());
 }
 
 #[test]

@@ -13,7 +13,7 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 
 use super::*;
 use crate::cluster::Broker;
-use crate::sim::credentials::{Credentials, NAMESPACE, TENANT};
+use crate::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 
 const ALL: &[&str] = &["stream.publish", "stream.subscribe", "stream.manage"];
 /// The clocks of the world start at 1 s.

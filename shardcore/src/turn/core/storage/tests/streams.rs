@@ -151,7 +151,7 @@ fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
             assert_eq!((version, as_of), (Some(number), Some(299)), "more than is held in memory");
         }
         let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        let store = world.cores[0].cx.hosts.store_mut().expect("logs");
+        let store = world.cores[0].hosts_mut().store_mut().expect("logs");
         store.engine(at).expect("there").move_start(at.log, Offset(250));
         world.run(MS * 20);
         assert_eq!(state(&mut world, "k49"), (None, None, Some(299)));
@@ -252,8 +252,7 @@ fn pages_are_bounded_and_cursors_outside_are_told() {
     assert_eq!(next.0, all, "from the files");
     let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
     world.cores[0]
-        .cx
-        .hosts
+        .hosts_mut()
         .store_mut()
         .expect("logs")
         .engine(at)
@@ -305,7 +304,7 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
         }
         assert_eq!(ask(world, StreamRequest::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
         let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        assert!(world.cores[0].cx.hosts.store().expect("logs").log(at).expect("there").sealed().count() > 1);
+        assert!(world.cores[0].hosts().store().expect("logs").log(at).expect("there").sealed().count() > 1);
     }
 }
 
@@ -427,12 +426,13 @@ fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() 
     world.run(MS * 30);
     answers(&mut world);
     assert_eq!(state(&mut world, "none"), (None, None, Some(201)));
-    let all = Arc::clone(&world.cores[0].cx.env.limits);
-    world.cores[0].cx.env.limits = Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
+    let all = Arc::clone(&world.cores[0].env_mut().limits);
+    world.cores[0].env_mut().limits =
+        Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
     world.run(MS * 100);
     let read = || StreamRequest::State { key: Bytes::from_static(b"k1") };
     assert!(matches!(ask(&mut world, read()), Reply::Refused(RequestRefused::Limit(_))));
-    world.cores[0].cx.env.limits = all;
+    world.cores[0].env_mut().limits = all;
     world.run(Duration::from_secs(31));
     assert!(matches!(ask(&mut world, read()), Reply::State { value: Some(_), .. }));
 }

@@ -99,7 +99,7 @@ fn fill(world: &mut World, count: usize, keys: usize, value: &[u8]) {
 }
 
 fn held(world: &World) -> (usize, usize) {
-    world.cores[0].cx.hosts.caches().next().unwrap().watches()
+    world.cores[0].hosts().caches().next().unwrap().watches()
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn current_values_come_first_also_those_that_are_only_in_the_log() {
     let mut world = open(Fsync::OnCommit);
     fill(&mut world, 20_000, 10_000, &[4; 60]);
     ask(&mut world, delete(5));
-    world.cores[0].cx.hosts.cache_mut(CACHE).expect("it is served").set_memory(64 << 10);
+    world.cores[0].hosts_mut().cache_mut(CACHE).expect("it is served").set_memory(64 << 10);
     ask(&mut world, put(6, b"last"));
     begin(&mut world, 1, ALL, WatchFrom::Retained);
     world.turn_once();
@@ -317,7 +317,7 @@ fn many_that_read_the_log_at_once_do_not_keep_a_get_waiting() {
     let mut world = open(Fsync::OnCommit);
     fill(&mut world, 3_000, 70, &[6; 700]);
     let mut world = restart(world, Fsync::OnCommit);
-    world.cores[0].cx.hosts.cache_mut(CACHE).expect("it is served").set_memory(64 << 10);
+    world.cores[0].hosts_mut().cache_mut(CACHE).expect("it is served").set_memory(64 << 10);
     ask(&mut world, put(71, &[6; 60_000]));
     world.disk.choose_faults(|asked| {
         (asked.kind == OpKind::Read).then_some(Fault::Stall(Duration::from_millis(10)))
@@ -337,7 +337,7 @@ fn many_that_read_the_log_at_once_do_not_keep_a_get_waiting() {
     }
     world.run(Duration::from_millis(200));
     assert_eq!(held(&world), (0, 0));
-    assert!(world.cores[0].cx.hosts.caches().next().unwrap().is_idle());
+    assert!(world.cores[0].hosts().caches().next().unwrap().is_idle());
 }
 
 #[test]
@@ -368,11 +368,11 @@ fn a_watch_that_the_start_of_the_log_overtakes_is_told_and_one_from_below_begins
     watch(&mut world, 1, ALL, WatchFrom::Offset(Offset(10)));
     world.run(Duration::from_millis(20));
     let core = &mut world.cores[0];
-    let at = core.cx.hosts.caches().next().unwrap().logs().next().expect("it has logs");
-    let engine = core.cx.hosts.store_mut().and_then(|store| store.engine(at)).expect("it is open");
+    let at = core.hosts().caches().next().unwrap().logs().next().expect("it has logs");
+    let engine = core.hosts_mut().store_mut().and_then(|store| store.engine(at)).expect("it is open");
     engine.move_start(at.log, Offset(5_000));
     world.run(Duration::from_millis(50));
-    let start = world.cores[0].cx.hosts.store().and_then(|store| store.log(at)).expect("it is open").start();
+    let start = world.cores[0].hosts().store().and_then(|store| store.log(at)).expect("it is open").start();
     let (found, end) = events(&mut world, 1);
     let Some(WatchEnd::Lagged { resume_from }) = end else { panic!("{end:?}") };
     assert!(resume_from < start && start <= Offset(5_000), "{resume_from} {start}");
@@ -398,7 +398,7 @@ fn compaction_keeps_a_position_that_only_skipped_offsets_follow() {
     }
     world.run(Duration::from_secs(1));
     let offsets = |world: &World| {
-        let hosts = &world.cores[0].cx.hosts;
+        let hosts = world.cores[0].hosts();
         let at = hosts.caches().next().unwrap().logs().next().expect("it has logs");
         hosts.store().and_then(|store| store.log(at)).map(|log| log.start()..log.claimed_end()).unwrap()
     };
@@ -428,7 +428,7 @@ fn large_values_that_nobody_reads_do_not_take_more_than_all_watches_may_hold() {
     fill(&mut world, 3, 3, &vec![9; 1 << 20]);
     let mut world = restart(world, Fsync::OnCommit);
     let limits = CoreLimits { subscriber_queues_bytes_max: 64 << 20, ..CoreLimits::default() };
-    world.cores[0].cx.env.limits = Arc::new(limits);
+    world.cores[0].env_mut().limits = Arc::new(limits);
     watch(&mut world, 900, ALL, WatchFrom::Now);
     world.run(Duration::from_millis(100));
     for token in 0..200 {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use felix_runtime::Tick;
 use felix_wire::id::CoreId;
 
-use super::storage::CarriesOrders;
+use super::logs::CarriesOrders;
 use crate::id::ShardId;
 use crate::snapshot::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
 

@@ -1,0 +1,4 @@
+//! The admin thread's decisions about logs and shards, which the simulator also drives. Sans-io. Scope: per process.
+
+pub mod logs;
+pub mod moves;
