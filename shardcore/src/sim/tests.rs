@@ -1,5 +1,7 @@
 //! Seeds that every run of the tests takes.
 
+mod session;
+
 use std::ops::Range;
 use std::time::{Duration, Instant};
 

@@ -13,8 +13,6 @@ mod load;
 mod moves;
 mod peers;
 mod storage;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,8 +1,5 @@
 //! What the driver of a core needs to run its logs. Scope: part of [`Core`].
 
-#[cfg(test)]
-mod tests;
-
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{BufPool, Done, Op, Token};
 

@@ -4,12 +4,12 @@ use felix_wire::id::LeaseId;
 
 use super::groups::{answers, poll, poll_from, world};
 use super::*;
-use crate::id::RequestToken;
-use crate::projection::group::GroupRefused;
-use crate::shard::membership::{
+use felix_shardcore::id::RequestToken;
+use felix_shardcore::projection::group::GroupRefused;
+use felix_shardcore::shard::membership::{
     Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, LeasesView, MemberName,
 };
-use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
+use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
 const TERM: Duration = Duration::from_secs(2);

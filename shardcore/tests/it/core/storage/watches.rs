@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use super::caches::{CACHE, ask, delete, open, put, restart, send, serve};
 use super::*;
-use crate::projection::cache::interest::Interest;
-use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
-use crate::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchRequest, WatchTold};
-use crate::shard::mail::Ending;
+use felix_shardcore::projection::cache::interest::Interest;
+use felix_shardcore::projection::cache::watch::{Started, WatchFrom, WatchRefused};
+use felix_shardcore::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchRequest, WatchTold};
+use felix_shardcore::shard::mail::Ending;
 
 const ALL: &[u8] = b"";
 

@@ -4,13 +4,15 @@ use bytes::Bytes;
 use felix_wire::id::{ProducerId, Sequence};
 
 use super::*;
-use crate::count::counters::Counter;
-use crate::id::RequestToken;
-use crate::projection::cache::Condition;
-use crate::route::Place;
-use crate::shard::mail::Served;
-use crate::shard::request::{KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused};
-use crate::store::NumberRefusal;
+use felix_shardcore::count::counters::Counter;
+use felix_shardcore::id::RequestToken;
+use felix_shardcore::projection::cache::Condition;
+use felix_shardcore::route::Place;
+use felix_shardcore::shard::mail::Served;
+use felix_shardcore::shard::request::{
+    KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused,
+};
+use felix_shardcore::store::NumberRefusal;
 
 pub(super) const CACHE: ShardId = ShardId { stream: StreamUid(77), shard: ShardIndex(0) };
 
@@ -367,7 +369,7 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     let Reply::Refused(RequestRefused::Invalid(why)) = ask(&mut world, add(1)) else { panic!() };
     assert!(why.contains("64 bits"), "{why}");
     assert_eq!(ask(&mut world, add(i64::MIN)), Reply::Sum(Some(-1)));
-    let huge = vec![0; crate::projection::cache::VALUE_BYTES_MAX + 1];
+    let huge = vec![0; felix_shardcore::projection::cache::VALUE_BYTES_MAX + 1];
     assert!(matches!(ask(&mut world, put(2, &huge)), Reply::Refused(RequestRefused::Limit(_))));
     let mut world = restart(world, Fsync::OnCommit);
     assert_eq!(value(&mut world, 1), Some(b"v".to_vec()));
@@ -588,7 +590,7 @@ fn immediate_and_queued_gets_are_admitted_alike() {
     use felix_wire::client::{KeyRequest, KeyWhat};
 
     let served = |world: &mut World| {
-        let place = crate::fixtures::cores::granted(Place {
+        let place = felix_shardcore::fixtures::cores::granted(Place {
             shard: CACHE,
             core: CoreId(0),
             generation: Generation(1),

@@ -2,10 +2,10 @@
 
 use super::caches::{answers, ask, delete, get, key, put, send, serve};
 use super::*;
-use crate::count::counters::Counter;
-use crate::projection::cache::Condition;
-use crate::projection::group::Seek;
-use crate::shard::request::{GroupWhat, Reply, Request, RequestRefused};
+use felix_shardcore::count::counters::Counter;
+use felix_shardcore::projection::cache::Condition;
+use felix_shardcore::projection::group::Seek;
+use felix_shardcore::shard::request::{GroupWhat, Reply, Request, RequestRefused};
 
 const KEYS: usize = 100;
 const KIB: u64 = 1 << 10;

@@ -71,7 +71,7 @@ fn measured(pair: &mut Pair, stream: StreamId, puts: bool) -> u64 {
 
 #[test]
 fn a_request_allocates_no_more_than_its_ceiling() {
-    if !is_alone("session::tests::cost::a_request_allocates_no_more_than_its_ceiling") {
+    if !is_alone("sim::tests::session::cost::a_request_allocates_no_more_than_its_ceiling") {
         return;
     }
     for (puts, max, _) in CEILINGS {
@@ -92,7 +92,7 @@ fn a_request_takes_no_more_instructions_than_its_ceiling() {
     }
     let mut wrong = Vec::new();
     for (case, (puts, _, max)) in CEILINGS.into_iter().enumerate() {
-        let name = "session::tests::cost::a_request_takes_no_more_instructions_than_its_ceiling";
+        let name = "sim::tests::session::cost::a_request_takes_no_more_instructions_than_its_ceiling";
         let Counted { instructions, figures: [requests] } = count(name, case);
         let each = instructions as f64 / requests as f64;
         println!("puts {puts}: {each:.0} instructions for each of {requests} requests");
@@ -110,7 +110,7 @@ const IDLE_BYTES_MAX: usize = 102_000;
 
 #[test]
 fn an_idle_connection_takes_no_more_memory_than_its_ceiling() {
-    if !is_alone("session::tests::cost::an_idle_connection_takes_no_more_memory_than_its_ceiling") {
+    if !is_alone("sim::tests::session::cost::an_idle_connection_takes_no_more_memory_than_its_ceiling") {
         return;
     }
     let mut pair = Pair::new(CoreLimits::default(), true);

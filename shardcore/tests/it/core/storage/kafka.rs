@@ -12,8 +12,8 @@ use felix_wire::kafka::{APIS, ResponseError, StrBytes};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 
 use super::*;
-use crate::cluster::Broker;
-use crate::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
+use felix_shardcore::cluster::Broker;
+use felix_shardcore::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 
 const ALL: &[&str] = &["stream.publish", "stream.subscribe", "stream.manage"];
 /// The clocks of the world start at 1 s.

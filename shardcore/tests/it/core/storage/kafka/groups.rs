@@ -1,8 +1,8 @@
 //! Consumer groups.
 
 use super::*;
-use crate::projection::cache::Condition;
-use crate::shard::request::{self, Reply};
+use felix_shardcore::projection::cache::Condition;
+use felix_shardcore::shard::request::{self, Reply};
 
 pub fn join(member: &str, topics: &[&str]) -> JoinGroupRequest {
     let mut metadata = [[0, 0].as_slice(), &(topics.len() as u32).to_be_bytes()].concat();
@@ -223,7 +223,7 @@ fn the_offsets_of_an_idle_group_expire_after_seven_days() {
 #[test]
 fn the_golden_group_is_read_and_written_unchanged() {
     let (offsets, members) =
-        include_str!("../../../../../../tests/golden/kafka-group.txt").trim_end().split_once('\n').unwrap();
+        include_str!("../../../../golden/kafka-group.txt").trim_end().split_once('\n').unwrap();
     let mut rig = Rig::new();
     let client = rig.client(ALL);
     let written =

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::caches::{ask, cache_route, open};
 use super::*;
-use crate::projection::cache::Condition;
-use crate::shard::request::{Reply, Request};
+use felix_shardcore::projection::cache::Condition;
+use felix_shardcore::shard::request::{Reply, Request};
 
 /// The first core has to give the `logs` logs of a shard away while its disk is slow, and leads the shard again before it has.
 fn away_and_back(world: &mut World, route: &StreamRoute, logs: usize) {

@@ -4,7 +4,7 @@ use felix_wire::client::Entry;
 
 use super::streams::{ask, commit};
 use super::*;
-use crate::shard::request::{Reply, RequestRefused, StreamRequest};
+use felix_shardcore::shard::request::{Reply, RequestRefused, StreamRequest};
 
 const POLICY: Fsync = Fsync::OnCommit;
 const APPENDED_MS: u64 = 5_000;

@@ -5,7 +5,7 @@ use felix_runtime::sim::DiskImage;
 
 use super::streams::{ask, commit, is, put, state};
 use super::*;
-use crate::shard::request::{Reply, StreamRequest};
+use felix_shardcore::shard::request::{Reply, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 /// Long enough for a due snapshot to be written.

@@ -7,10 +7,10 @@ use felix_wire::id::LeaseId;
 use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
-use crate::access::Principal;
-use crate::id::RequestToken;
-use crate::projection::group::{ConnectionId, GroupInfo, GroupRefused, Seek};
-use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
+use felix_shardcore::access::Principal;
+use felix_shardcore::id::RequestToken;
+use felix_shardcore::projection::group::{ConnectionId, GroupInfo, GroupRefused, Seek};
+use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
 

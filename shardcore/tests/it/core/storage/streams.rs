@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::id::RequestToken;
-use crate::projection::commit::record::{CommitRecord, StateChange};
-use crate::shard::request::{Reply, Request, RequestRefused, StreamRequest};
+use felix_shardcore::id::RequestToken;
+use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
+use felix_shardcore::shard::request::{Reply, Request, RequestRefused, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 

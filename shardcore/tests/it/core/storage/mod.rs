@@ -30,18 +30,18 @@ use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{CoreId, Generation, Incarnation, Offset, ProducerId, Sequence, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
-use crate::fixtures::cores::bare_core;
-use crate::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
-use crate::projection::producer::ProducerIds;
-use crate::session::refusal::Refusal;
-use crate::shard::mail::{
+use felix_shardcore::fixtures::cores::bare_core;
+use felix_shardcore::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
+use felix_shardcore::projection::producer::ProducerIds;
+use felix_shardcore::session::refusal::Refusal;
+use felix_shardcore::shard::mail::{
     Bounce, Doubt, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard,
 };
-use crate::snapshot::{
+use felix_shardcore::snapshot::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
 };
-use crate::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
-use crate::turn::core::{Core, Mail};
+use felix_shardcore::store::{LogSource, NotWritten, NumberRefusal, StoreSettings, VolumeStart};
+use felix_shardcore::turn::core::{Core, Mail};
 
 const CORES: u16 = 3;
 /// The core that is not there: the test speaks for it.

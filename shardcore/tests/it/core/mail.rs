@@ -9,15 +9,15 @@ use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Generation, Incarnation, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
-use crate::count::counters::Counter;
-use crate::count::tenants::TenantCount;
-use crate::fixtures::cores::{bare_core, conn_key, granted};
-use crate::id::{Resource, ShardId, StreamUid, SubToken};
-use crate::route::Place;
-use crate::session::Publish;
-use crate::shard::mail::{ShardInput, Start, ToShard};
-use crate::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
-use crate::turn::core::{Core, Mail};
+use felix_shardcore::count::counters::Counter;
+use felix_shardcore::count::tenants::TenantCount;
+use felix_shardcore::fixtures::cores::{bare_core, conn_key, granted};
+use felix_shardcore::id::{Resource, ShardId, StreamUid, SubToken};
+use felix_shardcore::route::Place;
+use felix_shardcore::session::Publish;
+use felix_shardcore::shard::mail::{ShardInput, Start, ToShard};
+use felix_shardcore::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
+use felix_shardcore::turn::core::{Core, Mail};
 
 /// Cores of one broker and their mail, delivered in order.
 struct Node {

@@ -1,0 +1,4 @@
+//! Whole cores without sockets or threads, in virtual time.
+
+mod mail;
+mod storage;
