@@ -2,6 +2,8 @@
 
 use felix_wire::id::{CoreId, ShardIndex};
 
+pub use crate::projection::id::SubToken;
+
 /// What a route is of. A stream and a cache may have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Resource {
@@ -60,10 +62,6 @@ pub struct ShardId {
 /// Names a publish at its sender; meaningless to the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct JobToken(pub u64);
-
-/// Names a subscription or a watch at its sender; meaningless to the owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct SubToken(pub u64);
 
 /// Names a request at its sender; meaningless to the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -8,13 +8,11 @@ pub mod count;
 pub mod env;
 #[cfg(any(test, feature = "sim"))]
 pub mod fixtures;
-mod hash;
 pub mod host;
 pub mod id;
 pub mod kafka;
 pub mod node;
 pub mod peer;
-pub mod projection;
 mod quota;
 pub mod route;
 pub mod session;
@@ -25,6 +23,8 @@ pub mod snapshot;
 pub mod store;
 mod tier;
 pub mod turn;
+
+pub use felix_projection as projection;
 
 // Released paths.
 pub use shard::membership as lease;

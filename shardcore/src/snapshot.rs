@@ -24,8 +24,8 @@ use jsonwebtoken::DecodingKey;
 use crate::cluster::{Cluster, PeerReport, ReplicaReport};
 use crate::count::load::CoreSample;
 use crate::count::tenants::TenantReport;
-use crate::hash::HashState;
 use crate::projection::group::GroupSettings;
+use crate::projection::hash::HashState;
 use crate::store::{LogSource, VolumeStart};
 
 // Released paths.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_wire::id::CoreId;
 
-use crate::hash::HashState;
+use crate::projection::hash::HashState;
 use crate::quota::Quotas;
 
 /// Shortest time between two reports.

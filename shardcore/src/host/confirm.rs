@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 
 use felix_wire::id::CoreId;
 
-use crate::hash::Map;
 use crate::id::{Requester, ShardId};
+use crate::projection::hash::Map;
 use crate::shard::Outputs;
 use crate::shard::mail::{Doubt, FromShard, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Reply, Request, RequestRefused};

@@ -33,8 +33,8 @@ use felix_wire::id::{Generation, ShardIndex};
 
 use crate::count::load::Timings;
 use crate::env::Env;
-use crate::hash::Map;
 use crate::id::{LogRole, ShardId};
+use crate::projection::hash::Map;
 use crate::shard::cache::CacheShard;
 use crate::shard::group::GroupShard;
 use crate::shard::instance::Instance;

@@ -16,7 +16,7 @@ use super::replica::LocalReplica;
 use super::scrub::Scrub;
 use crate::cluster::{Envelope, PeerCore, ReplicaReport};
 use crate::env::Env;
-use crate::hash::Map;
+use crate::projection::hash::Map;
 use crate::shard::standby::Standby;
 use crate::store::replica_disk::size;
 use crate::store::{LogAt, PageFor, PageReader, Store};

@@ -15,7 +15,7 @@ use super::{Action, Current, Cx, Outcome, Services, Shared};
 use crate::count::counters::Counter;
 use crate::count::kafka::Refused;
 use crate::env::Env;
-use crate::hash::Map;
+use crate::projection::hash::Map;
 use crate::shard::request::Request;
 use crate::snapshot::Keys;
 

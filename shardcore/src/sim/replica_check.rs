@@ -10,8 +10,8 @@ use felix_replica::{Batch, Body, Content, DiskOp, LOGS, Message, Output, Replica
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use super::broker::Broker;
-use crate::hash::HashState;
 use crate::host::ReplicaStep;
+use crate::projection::hash::HashState;
 
 type Verdict = Result<(), &'static str>;
 

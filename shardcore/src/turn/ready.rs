@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use felix_runtime::quic::{ConnKey, StreamId};
 
-use crate::hash::HashState;
+use crate::projection::hash::HashState;
 
 /// Bytes a tenant may read per round.
 pub const QUANTUM_BYTES: usize = 256 << 10;

@@ -12,11 +12,11 @@ use felix_logstore::record::Batch;
 use felix_wire::id::Offset;
 
 use super::CacheShard;
-use crate::hash::HashState;
 use crate::id::Recipient;
 use crate::projection::cache::event::KeyEvent;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
+use crate::projection::hash::HashState;
 use crate::projection::record::BadRecord;
 use crate::shard::ShardCx;
 use crate::shard::mail::{Ending, PageLoss, ShardOutput};

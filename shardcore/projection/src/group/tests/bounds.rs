@@ -1,0 +1,71 @@
+//! Events that are not the consumer's fault: retention, a shortened log, rejoining.
+
+use super::*;
+use crate::group::durable::Lost;
+
+#[test]
+fn retention_while_the_groups_were_closed_is_counted_once() {
+    let mut shard = Shard::new(10, GroupSettings::default());
+    shard.poll(2);
+    shard.ack(0).unwrap();
+    let mut shard = shard.restarted_with(Extent { start: 8, end: 10 });
+    assert_eq!(shard.core.take_notices()["g"].lost, Lost { records: 7, dead_letters: 0 });
+    assert_eq!(offsets(&shard.poll(9)), [8, 9]);
+    shard.ack_run(8, 2).unwrap();
+    assert_eq!(shard.info().committed, Some(Offset(10)));
+    let mut shard = shard.restarted();
+    assert!(shard.core.take_notices().is_empty());
+    assert_eq!(shard.core.status("g").unwrap().lost_records, 7);
+}
+
+#[test]
+fn a_group_that_finished_nothing_counts_its_losses() {
+    let mut shard = Shard::new(10, GroupSettings::default());
+    shard.poll(2);
+    shard.core.shard_starts(Offset(6), shard.now, &mut shard.out);
+    assert_eq!(shard.core.status("g").unwrap().lost_records, 6);
+}
+
+#[test]
+fn a_shortened_log_clears_acks_attempts_and_dead_letters_past_its_end() {
+    let mut shard = Shard::new(8, GroupSettings::default());
+    shard.poll(8);
+    shard.ack_run(2, 4).unwrap();
+    for at in [0, 6] {
+        shard.core.dead_letter("g", Offset(at), shard.now, &mut shard.out).unwrap();
+    }
+    shard.nack(7, 1, Duration::ZERO).unwrap();
+    let mut shard = shard.restarted_with(Extent { start: 0, end: 4 });
+    assert_eq!(shard.core.take_notices()["g"].rewind, Some(Rewind { from: 8, to: 4 }));
+    shard.append();
+    let mut shard = shard.restarted_with(Extent { start: 0, end: 8 });
+    assert_eq!(shard.poll(9), [(1, 1), (4, 1), (5, 1), (6, 1), (7, 1)]);
+    assert_eq!(shard.dead(), [0]);
+}
+
+#[test]
+fn rejoining_after_a_restart_costs_no_attempt() {
+    let mut shard = Shard::new(1, GroupSettings::default());
+    for old in 1..20 {
+        shard = shard.restarted();
+        for lease in [old, old + 1] {
+            let poll = Poll { lease: Some(LeaseId(lease)), ..shard.ask(1) };
+            assert_eq!(shard.poll_with(poll), Some(vec![(0, 1)]));
+        }
+    }
+}
+
+#[test]
+fn a_gap_is_reported_when_the_next_record_goes_to_a_later_poll() {
+    let mut shard = Shard::new(6, GroupSettings::default());
+    let mut poll = |taken: &[Offset], gone: &[Offset]| {
+        let poll = shard.ask(2);
+        let id = poll.id;
+        shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
+        let handed = shard.core.fetched(id, (taken, gone), shard.now, &mut shard.out).unwrap();
+        handed.iter().map(|record| record.skipped_before).collect::<Vec<_>>()
+    };
+    assert_eq!(poll(&[Offset(0)], &[Offset(1)]), [0]);
+    assert!(poll(&[], &[Offset(2), Offset(3)]).is_empty());
+    assert_eq!(poll(&[Offset(4), Offset(5)], &[]), [3, 0]);
+}
