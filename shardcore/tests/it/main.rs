@@ -1,6 +1,5 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
-#[cfg(feature = "sim")]
 mod core;
 mod inspect_log;
 mod process;

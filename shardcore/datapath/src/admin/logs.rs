@@ -1,0 +1,352 @@
+//! Which core has which log. Scope: per process, on the admin thread.
+//! Owns: the place of every log of this node, from recovery on.
+//! Invariants: a log is given to one core at a time; one is made anew only when recovery found none of its name and
+//! incarnation; a log is deleted only when its stream was deleted by name and incarnation, or on an order for its replica;
+//! otherwise a log that recovery refused is left as it is.
+//! Not here: recovery and engines (`turn`), which core leads a shard (`agent::cores`).
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
+use felix_logstore::engine::Reservations;
+use felix_logstore::id::{Run, ShardKey};
+use felix_logstore::log::LogState;
+use felix_wire::id::{CoreId, Incarnation, ShardIndex};
+
+use crate::cluster::ReplicaRoute;
+use crate::id::{LogRole, Resource, ShardId};
+use crate::logging::log;
+use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key, salted, unsalted};
+use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
+
+/// Carries orders about logs to the cores: for each core in the order given, and before routes that are sent later.
+pub trait CarriesOrders {
+    /// Sends `order` to `core`.
+    fn order(&mut self, core: CoreId, order: LogOrder);
+}
+
+/// Where a log is.
+enum Place {
+    /// Open on a core, or on its way there.
+    At { volume: u16, core: CoreId },
+    /// On its way from one core to another.
+    Leaving { to: CoreId },
+    /// On no core: found by recovery and not asked for yet, or given away.
+    Held { volume: u16, source: LogSource },
+    /// Its files are being removed.
+    Deleting,
+}
+
+/// See the module.
+pub struct LogBook {
+    roots: Vec<PathBuf>,
+    boot: [u8; 16],
+    up: bool,
+    cores: u16,
+    replicas: BTreeSet<ShardKey>,
+    places: BTreeMap<ShardKey, Place>,
+    refused: BTreeMap<ShardKey, String>,
+    /// The volume of each log that recovery could not open.
+    unopened: BTreeMap<ShardKey, u16>,
+    /// An unreplicated log of a lower incarnation is not created, because it may be on a volume that is missing.
+    pub missing_below: u64,
+    /// Volumes that are too full for writes, each with the cores that say so.
+    full: BTreeMap<u16, BTreeSet<CoreId>>,
+}
+
+impl LogBook {
+    /// For volumes at `roots`; without any, durable streams are not served.
+    pub fn new(roots: Vec<PathBuf>, boot: [u8; 16]) -> LogBook {
+        let up = roots.is_empty();
+        LogBook {
+            roots,
+            boot,
+            up,
+            cores: 1,
+            replicas: BTreeSet::new(),
+            places: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            unopened: BTreeMap::new(),
+            missing_below: 0,
+            full: BTreeMap::new(),
+        }
+    }
+
+    /// The folders of the volumes.
+    pub fn roots(&self) -> &[PathBuf] {
+        &self.roots
+    }
+
+    /// Whether it is known what the volumes hold.
+    pub fn is_up(&self) -> bool {
+        self.up
+    }
+
+    /// Why a log cannot be opened here before somebody does something about it and starts the broker again.
+    pub fn obstacle(&self, key: ShardKey) -> Option<Cow<'static, str>> {
+        if self.roots.is_empty() {
+            return Some("it has no storage_dir and no data_dir".into());
+        }
+        let missing = key.incarnation.0 < self.missing_below
+            && !self.places.contains_key(&key)
+            && !self.is_replica(&key);
+        let missing =
+            missing.then_some("it was on a volume that is missing; see `felix cluster health`".into());
+        self.refused.get(&key).map(|why| why.clone().into()).or(missing)
+    }
+
+    /// Logs that recovery refused.
+    pub fn refused(&self) -> usize {
+        self.refused.len()
+    }
+
+    /// The volume of each log that recovery could not open.
+    pub fn unopened(&self) -> &BTreeMap<ShardKey, u16> {
+        &self.unopened
+    }
+
+    /// Counts the logs that no core has, or that `is_orphan` selects.
+    pub fn unclaimed(&self, is_orphan: impl Fn(&ShardKey) -> bool) -> usize {
+        let unclaimed = |(key, place): &(&ShardKey, &Place)| match place {
+            Place::Held { .. } => true,
+            Place::At { .. } | Place::Leaving { .. } => is_orphan(key),
+            Place::Deleting => false,
+        };
+        self.places.iter().filter(unclaimed).count()
+    }
+
+    /// Every log of this node that is not being deleted, including damaged ones.
+    pub fn keys(&self) -> impl Iterator<Item = ShardKey> {
+        let kept = self.places.iter().filter(|(_, place)| !matches!(place, Place::Deleting));
+        kept.map(|(key, _)| key).chain(self.refused.keys()).copied()
+    }
+
+    /// Recovery has ended: what every core is to open its engines with, in core order. `entropy` gives random numbers.
+    pub fn recovered(
+        &mut self,
+        volumes: Vec<RecoveredVolume>,
+        cores: u16,
+        mut entropy: impl FnMut() -> u64,
+    ) -> Vec<Vec<VolumeStart>> {
+        let runs: Vec<_> = volumes.iter().map(|volume| (volume.run, Reservations::default())).collect();
+        for (volume, found) in (0..).zip(volumes) {
+            for (key, why) in found.refused {
+                let why = format!("{why}; {REPAIR_HINT}");
+                log!(ERROR, "a log was refused and its shard is not served: {why}");
+                self.refused.insert(key, why);
+                self.unopened.insert(key, volume);
+            }
+            for state in found.logs {
+                let key = state.key;
+                self.replicas.extend(state.replica.map(|_| key));
+                let place = Place::Held { volume, source: LogSource::Recovered(Box::new(state)) };
+                if self.places.insert(key, place).is_some() {
+                    let why = format!(
+                        "log {key} is on two volumes; stop the broker and move one copy of its directory away"
+                    );
+                    log!(ERROR, "{why}; its shard is not served");
+                    self.refused.insert(key, why);
+                }
+            }
+        }
+        (self.up, self.cores) = (true, cores);
+        let mut start = |(run, reservations): &(Run, Reservations)| VolumeStart {
+            run: *run,
+            boot: self.boot,
+            entropy: entropy(),
+            reservations: reservations.clone(),
+        };
+        (0..cores).map(|_| runs.iter().map(&mut start).collect()).collect()
+    }
+
+    /// Gives every replica, and every other durable shard that is led here, its logs. Call it before sending the routes.
+    pub fn follow(&mut self, routes: &Routes, orders: &mut impl CarriesOrders) {
+        for route in routes.iter().filter(|route| route.is_durable()) {
+            for (shard, owner) in (0..).map(ShardIndex).zip(&route.owners) {
+                if let Some(replica) = routes.cluster.replicas.get(&ShardId { stream: route.uid, shard }) {
+                    self.place_replica(replica, orders);
+                } else if let Owner::Here { core, .. } = owner {
+                    for key in routes.log_keys(route, shard) {
+                        self.place(key, *core, self.volume_for(key), orders);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Whether the log belongs to a replica, so that it must never be served alone.
+    pub fn is_replica(&self, key: &ShardKey) -> bool {
+        self.replicas.contains(key)
+    }
+
+    /// Both logs go on one volume, because one commit file holds the replica's state.
+    fn place_replica(&mut self, replica: &ReplicaRoute, orders: &mut impl CarriesOrders) {
+        let found = replica.logs.iter().find_map(|key| match self.places.get(key)? {
+            Place::At { volume, .. } | Place::Held { volume, .. } => Some(*volume),
+            Place::Leaving { .. } | Place::Deleting => None,
+        });
+        let volume = found.unwrap_or_else(|| self.volume_for(replica.logs[0]));
+        for key in replica.logs {
+            self.replicas.insert(key);
+            self.place(key, replica.core(self.cores), volume, orders);
+        }
+    }
+
+    /// The control plane said that this life of a durable stream, or of a cache, of so many shards is over.
+    pub fn ended(
+        &mut self,
+        resource: Resource,
+        name: &StreamName,
+        (incarnation, shards): (Incarnation, u32),
+        orders: &mut impl CarriesOrders,
+    ) {
+        for shard in (0..shards).map(ShardIndex) {
+            for role in LogRole::of(resource) {
+                let key = log_key(*role, name, incarnation, shard);
+                for key in variants(key, |range| self.places.range(range).map(|(key, _)| key)) {
+                    self.delete(key, orders);
+                }
+            }
+        }
+    }
+
+    /// Gives a log to a core. If it does not exist, it is created on `new_volume`.
+    fn place(&mut self, key: ShardKey, core: CoreId, new_volume: u16, orders: &mut impl CarriesOrders) {
+        if let Some(why) = self.obstacle(key) {
+            return orders.order(core, LogOrder::Refuse { key, why: why.into() });
+        }
+        let open = |volume, source| LogOrder::Open { key, volume, source };
+        let (volume, order) = match self.places.remove(&key) {
+            None => (new_volume, Some(open(new_volume, LogSource::New))),
+            Some(Place::Held { volume, source }) => (volume, Some(open(volume, source))),
+            Some(Place::At { volume, core: at }) if at == core => (volume, None),
+            Some(Place::At { core: at, .. }) => {
+                orders.order(at, LogOrder::Release { key });
+                self.places.insert(key, Place::Leaving { to: core });
+                return;
+            }
+            Some(Place::Leaving { .. }) => {
+                self.places.insert(key, Place::Leaving { to: core });
+                return;
+            }
+            Some(Place::Deleting) => {
+                self.places.insert(key, Place::Deleting);
+                return;
+            }
+        };
+        self.places.insert(key, Place::At { volume, core });
+        if let Some(order) = order {
+            orders.order(core, order);
+        }
+    }
+
+    /// A core gave a log away.
+    pub fn released(
+        &mut self,
+        key: ShardKey,
+        volume: u16,
+        source: LogSource,
+        orders: &mut impl CarriesOrders,
+    ) {
+        match self.places.remove(&key) {
+            Some(Place::Leaving { to: core }) => {
+                self.places.insert(key, Place::At { volume, core });
+                orders.order(core, LogOrder::Open { key, volume, source });
+            }
+            Some(Place::Deleting) => {
+                self.places.insert(key, Place::Deleting);
+                orders.order(CoreId(0), LogOrder::Delete { key, volume, source });
+            }
+            _ => {
+                self.places.insert(key, Place::Held { volume, source });
+            }
+        }
+    }
+
+    /// The stream of a log was deleted.
+    pub fn delete(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
+        let (core, volume, source) = match self.places.remove(&key) {
+            Some(Place::Held { volume, source }) => (CoreId(0), volume, source),
+            Some(Place::At { volume, core }) => (core, volume, LogSource::New),
+            Some(Place::Leaving { .. } | Place::Deleting) => {
+                self.places.insert(key, Place::Deleting);
+                return;
+            }
+            None => return,
+        };
+        self.places.insert(key, Place::Deleting);
+        orders.order(core, LogOrder::Delete { key, volume, source });
+    }
+
+    /// Deletes a replica's log, even one that recovery refused. Returns whether it is gone.
+    pub fn discard(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) -> bool {
+        self.refused.remove(&key);
+        if let Some(volume) = self.unopened.remove(&key) {
+            let source = LogSource::Recovered(Box::new(LogState::empty(key)));
+            self.places.entry(key).or_insert(Place::Held { volume, source });
+        }
+        if let Some(&Place::At { core, .. }) = self.places.get(&key) {
+            orders.order(core, LogOrder::Vacate { key });
+        }
+        self.delete(key, orders);
+        !self.places.contains_key(&key)
+    }
+
+    /// The files of a log are gone.
+    pub fn deleted(&mut self, key: ShardKey) {
+        self.places.remove(&key);
+        self.replicas.remove(&key);
+    }
+
+    /// A core refuses writes to a volume for want of space, or takes them again. True when that is news: it is said once for
+    /// all cores.
+    pub fn space(&mut self, core: CoreId, volume: u16, writes: bool) -> bool {
+        let cores = self.full.entry(volume).or_default();
+        let before = !cores.is_empty();
+        if writes {
+            cores.remove(&core);
+        } else {
+            cores.insert(core);
+        }
+        let folder = self.roots.get(usize::from(volume)).map(|root| root.display().to_string());
+        let now = !cores.is_empty();
+        match (before, now) {
+            (false, true) => {
+                log!(ERROR, folder, "the volume is nearly full: writes to durable streams are refused");
+            }
+            (true, false) => log!(INFO, folder, "the volume has space again; writes resume"),
+            _ => {}
+        }
+        before != now
+    }
+
+    /// New logs are spread over the volumes by their names; where one is made it stays.
+    fn volume_for(&self, key: ShardKey) -> u16 {
+        let volumes = u128::try_from(self.roots.len().max(1)).unwrap_or(1);
+        u16::try_from(key.name % volumes).unwrap_or(0)
+    }
+}
+
+/// The keys in a collection that name the same log as `key`, with any salt. `range` looks them up.
+pub fn variants<'a, I: Iterator<Item = &'a ShardKey>>(
+    key: ShardKey,
+    range: impl FnOnce(RangeInclusive<ShardKey>) -> I,
+) -> Vec<ShardKey> {
+    let first = unsalted(key);
+    range(first..=salted(first, u64::MAX)).filter(|other| unsalted(**other) == first).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_volume_is_told_once_for_all_cores() {
+        let mut logs = LogBook::new(vec!["/a".into(), "/b".into()], [0; 16]);
+        let told = [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
+        let news = told.map(|(core, volume, writes)| logs.space(CoreId(core), volume, writes));
+        assert_eq!(news, [true, false, true, false, true, true]);
+    }
+}

@@ -1,0 +1,136 @@
+//! Shares a core's memory budgets among its shards. Scope: part of [`Hosts`].
+//! Invariants: cache memory is split evenly; over any other budget, the largest holders give way first.
+
+use super::{Host, Hosts};
+use crate::count::counters::Counter;
+use crate::env::Env;
+use crate::id::ShardId;
+use crate::logging::log;
+use crate::projection::stream::ring::SLOT_OVERHEAD_BYTES;
+use crate::shard::Shard;
+use crate::shard::cache::CacheShard;
+
+/// The least memory of a cache shard, however many there are.
+pub(super) const CACHE_BYTES_MIN: usize = 64 << 10;
+/// What the queue of one watch, and all watches of one shard, may always hold.
+const WATCH_BYTES_MIN: usize = 8 << 10;
+const SHARD_WATCHES_BYTES_MIN: usize = 4 << 20;
+
+/// The budget of the streams' rings.
+#[derive(Default)]
+pub(super) struct Rings {
+    pub bytes: usize,
+    /// Shards that bounced a sender for lack of room.
+    pub starved: Vec<ShardId>,
+    /// Something was freed or unpinned since they were last tried.
+    pub changed: bool,
+}
+
+impl Rings {
+    pub fn free_bytes(&self, env: &Env) -> usize {
+        env.limits.rings_bytes_max.saturating_sub(self.bytes)
+    }
+
+    pub fn note_starved(&mut self, shard: &Shard) {
+        if shard.starved_bytes().is_some() && !self.starved.contains(&shard.instance().id) {
+            self.starved.push(shard.instance().id);
+            self.changed = true;
+        }
+    }
+}
+
+impl Hosts {
+    /// Frees ring memory for bounced senders. The next flush wakes them.
+    pub fn retry_starved(&mut self, env: &Env) {
+        let rings = &mut self.shared.rings;
+        if !std::mem::take(&mut rings.changed) || rings.starved.is_empty() {
+            return;
+        }
+        let mut needed = 0;
+        rings.starved.retain(|id| {
+            let bytes = self.all.get_mut(id).and_then(|host| host.stream()?.starved_bytes());
+            needed = needed.max(bytes.unwrap_or(0));
+            bytes.is_some()
+        });
+        self.shared.dirty.extend(&rings.starved);
+        let max = env.limits.rings_bytes_max;
+        let target = max.saturating_sub((max / 64).max(needed + SLOT_OVERHEAD_BYTES));
+        if rings.bytes <= target {
+            return;
+        }
+        let mut shards: Vec<&mut Shard> = self.all.values_mut().filter_map(Host::stream).collect();
+        shards.sort_unstable_by_key(|shard| (shard.ring_bytes(), shard.instance().id));
+        for shard in shards.into_iter().rev() {
+            while rings.bytes > target
+                && let freed @ 1.. = shard.shrink()
+            {
+                rings.bytes -= freed;
+            }
+        }
+    }
+
+    pub(super) fn share_cache_memory(&mut self, env: &Env) {
+        let share = (env.limits.cache_bytes_max / self.shared.caches.max(1)).max(CACHE_BYTES_MIN);
+        self.all.values_mut().filter_map(Host::cache).for_each(|cache| cache.set_memory(share));
+    }
+
+    /// Unloads the state of one shard when the states of atomic commits are over budget. Unread state goes first.
+    pub(super) fn bound_state(&mut self, env: &Env) {
+        let mut bytes = 0;
+        let shards = self
+            .all
+            .values_mut()
+            .filter_map(Host::stream)
+            .inspect(|shard| bytes += shard.state_memory_bytes());
+        let largest =
+            shards.max_by_key(|shard| (shard.has_unread_state(env.now), shard.state_memory_bytes()));
+        if let Some(shard) = largest.filter(|_| bytes > env.limits.state_bytes_max) {
+            shard.give_up_state(env.now);
+        }
+    }
+
+    /// Lets the largest standby go cold when its keys do not fit next to those of the served shards.
+    pub(super) fn bound_standbys(&mut self, env: &Env) {
+        let mut bytes: usize =
+            self.all.values_mut().filter_map(Host::cache).map(|cache| cache.keys_memory_bytes()).sum();
+        let largest = self
+            .replicas
+            .standbys()
+            .inspect(|standby| bytes += standby.key_bytes())
+            .max_by_key(|standby| standby.key_bytes());
+        if let Some(standby) =
+            largest.filter(|standby| bytes > env.limits.keys_bytes_max && standby.key_bytes() > 0)
+        {
+            log!(
+                WARN,
+                "a follower dropped its keys and will need longer to take over; raise key_memory_percent"
+            );
+            standby.take();
+        }
+    }
+
+    /// Bounds cache keys and watch queues, and sets the cache gauges. Over budget, every watch gets an equal share. One event
+    /// can exceed any share, so at twice the budget the shards also stop reading for watches.
+    pub(super) fn bound_caches(&mut self, env: &Env) {
+        let caches: Vec<&mut CacheShard> = self.all.values_mut().filter_map(Host::cache).collect();
+        let sum = |of: fn(&CacheShard) -> usize| caches.iter().map(|cache| of(cache)).sum::<usize>();
+        env.counters.set(Counter::CacheShards, caches.len() as u64);
+        env.counters.set(Counter::CacheKeys, sum(|cache| cache.size().0) as u64);
+        env.counters.set(Counter::CacheBytes, sum(|cache| cache.size().1) as u64);
+        let keys_full = sum(CacheShard::keys_memory_bytes) >= env.limits.keys_bytes_max;
+        let max = env.limits.watch_bytes_max();
+        let (watches, held) = (sum(|cache| cache.watches().0), sum(|cache| cache.watches().1));
+        let per_watch = if held > max { max / watches.max(1) } else { usize::MAX };
+        let per_shard = 2 * max / sum(|cache| usize::from(cache.watches().0 > 0)).max(1);
+        for cache in caches {
+            cache.set_keys_full(keys_full);
+            if cache.watches().0 > 0 {
+                cache.set_watch_bytes_max(
+                    per_watch.max(WATCH_BYTES_MIN),
+                    per_shard.max(SHARD_WATCHES_BYTES_MIN),
+                );
+                self.shared.cache(cache, env, CacheShard::relieve_watches);
+            }
+        }
+    }
+}

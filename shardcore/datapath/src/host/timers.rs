@@ -1,0 +1,199 @@
+//! Deadlines and periodic work of the hosts: timeouts, retention, snapshots and gauges. Scope: part of [`Hosts`].
+
+use std::time::Duration;
+
+use felix_logstore::log::Log;
+use felix_logstore::sidecar::Kind;
+use felix_runtime::clock::Tick;
+
+use super::commit::committed_in;
+use super::figures::set_log_figures;
+use super::{Host, Hosts, Machine};
+use crate::count::counters::Counter;
+use crate::env::Env;
+use crate::id::ShardId;
+use crate::logging::log;
+use crate::projection::group::Notice;
+use crate::shard::group::GroupShard;
+use crate::shard::log::Timeouts;
+
+/// How often log statistics are added up, which visits every log.
+const FIGURES_EVERY: Duration = Duration::from_millis(250);
+/// Snapshots saved per sweep, so that their cost does not grow with the number of shards.
+const SNAPSHOTS_PER_SWEEP: usize = 2;
+
+/// A sweep visits every shard, so an idle core with many shards sweeps less often.
+const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
+const IDLE_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// An idle core's statistics change little, so it adds them up only once in this many pauses.
+const IDLE_FIGURES_PAUSES: u32 = 4;
+
+impl Hosts {
+    /// Seeds the lease numbers from the clock. Only the first call has an effect.
+    pub fn seed_leases(&mut self, env: &Env) {
+        self.members.begin(env.now, env.steady_ms);
+    }
+
+    /// Expires the claims, delays, polls and memberships that are due.
+    pub(super) fn run_timers(&mut self, env: &Env) {
+        if self.shared.groups_due.take_if(|due| *due <= env.now).is_some() {
+            for groups in self.all.values_mut().filter_map(Host::groups) {
+                self.shared.groups(groups, env, GroupShard::handle_deadline);
+            }
+        }
+        if self.members.next_deadline().is_some_and(|due| due <= env.now) {
+            self.with_members(|members, out| members.tick(env.now, out));
+        }
+    }
+
+    /// Does the work that needs no exact deadline.
+    pub fn sweep(&mut self, env: &Env) {
+        if !self.shared.active && env.now < self.next_idle_sweep {
+            return;
+        }
+        let shards = u32::try_from(self.all.len() + self.replicas.all.len()).unwrap_or(u32::MAX);
+        let pause = IDLE_PAUSE_MAX.min(IDLE_PAUSE_PER_SHARD * shards);
+        let figures_every = if self.shared.active { Duration::ZERO } else { pause * IDLE_FIGURES_PAUSES };
+        self.sweep_machines(env);
+        self.bound_state(env);
+        self.bound_caches(env);
+        self.save_snapshots(Some(env.now));
+        self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
+        self.sweep_tiers(env);
+        self.find_logs_to_compact(env);
+        self.next_idle_sweep = env.now + pause;
+        self.shared.active = false;
+    }
+
+    fn sweep_machines(&mut self, env: &Env) {
+        let timeouts =
+            Timeouts { room: env.limits.publish_queue_wait, commit: env.limits.publish_confirm_wait };
+        let (mut group_count, mut polls, mut unread) = (0, 0, 0);
+        for host in self.all.values_mut() {
+            match &mut host.machine {
+                Machine::Stream { records, groups } => {
+                    records.handle_timeout(timeouts, &mut self.shared.cx(env));
+                    if records.is_trimming() {
+                        let protocol =
+                            host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
+                        let replicated = protocol.map(|protocol| protocol.stored_start(0));
+                        records.advance_trims(replicated, timeouts, &mut self.shared.cx(env));
+                    }
+                    let Some(groups) = groups else { continue };
+                    self.shared.groups(groups, env, |groups, cx| {
+                        groups.handle_timeout(timeouts, records.records_end(), cx)
+                    });
+                    for (group, notice) in groups.take_notices() {
+                        let trimmed = records.starts_at_trim(&self.shared.cx(env));
+                        report_notice(env, host.id, &group, notice, trimmed);
+                    }
+                    group_count += groups.counts().0;
+                    polls += groups.counts().1;
+                    unread += u64::from(groups.is_unread());
+                }
+                Machine::Cache(cache) => {
+                    self.shared.cache(cache, env, |cache, cx| cache.handle_timeout(timeouts, cx));
+                    unread += u64::from(cache.is_unread());
+                }
+                Machine::Closed => {}
+            }
+        }
+        let (rosters, members) = self.members.counts();
+        env.counters.set(Counter::Groups, group_count as u64);
+        env.counters.set(Counter::GroupPolls, polls as u64);
+        env.counters.set(Counter::GroupRosters, rosters as u64);
+        env.counters.set(Counter::GroupMembers, members as u64);
+        env.counters.set(Counter::ShardsUnread, unread);
+    }
+
+    fn sweep_logs(&mut self, figures_every: Duration, env: &Env) {
+        let Some(store) = &mut self.shared.store else { return };
+        let figures_due = self.figures_at.is_none_or(|at| env.now >= at + figures_every);
+        let check_all = env.now >= self.next_retention;
+        if check_all {
+            self.next_retention = env.now + store.settings().retain_every;
+            self.shared.retention_ms = env.unix_ms.min(env.steady_ms);
+        } else if !figures_due {
+            return;
+        }
+        // A busy log can outgrow its size limit many times over between two retention checks.
+        let due = |log: &Log| {
+            check_all || log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit)
+        };
+        store.retain(&env.timeline, env.steady_ms, |log| due(log).then(|| committed_in(log).end));
+        for shard in self.all.values_mut().filter(|host| host.replicated).filter_map(Host::stream) {
+            if let Some(at) = shard.log().filter(|at| store.log(*at).is_some_and(due))
+                && let Some(start) = store.retention_start(at, &env.timeline, env.steady_ms, shard.end())
+            {
+                store.move_start(at, start);
+            }
+        }
+        if figures_due {
+            self.figures_at = Some(env.now);
+            self.opening.append(&mut self.retrying);
+            set_log_figures(store, &env.counters);
+        }
+    }
+
+    /// Saves the due snapshots with the largest backlogs. `None` for `now` means at shutdown, which saves all of them.
+    pub(super) fn save_snapshots(&mut self, now: Option<Tick>) {
+        let Some(store) = &mut self.shared.store else { return };
+        let mut due = Vec::new();
+        for shard in self.all.values_mut().filter_map(Host::stream) {
+            for kind in [Kind::Producers, Kind::State] {
+                due.extend(
+                    shard.snapshot_due(kind, now, store).map(|backlog| (backlog, shard.instance().id, kind)),
+                );
+            }
+        }
+        due.sort_unstable();
+        let count = if now.is_some() { SNAPSHOTS_PER_SWEEP } else { due.len() };
+        for (_, id, kind) in due.into_iter().rev().take(count) {
+            if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {
+                shard.save_snapshot(kind, store);
+            }
+        }
+    }
+}
+
+/// Logs and counts a loss or a rewind. A loss to a trim was intended, so it is not counted.
+fn report_notice(env: &Env, id: ShardId, group: &str, Notice { lost, rewind }: Notice, trimmed: bool) {
+    let Some(name) = env.routes.route(id.stream).map(|route| &route.name) else { return };
+    let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
+    let (records, dead_letters) = (lost.records, lost.dead_letters);
+    if !lost.is_empty() && trimmed {
+        log!(
+            INFO,
+            stream,
+            shard,
+            group,
+            records,
+            dead_letters,
+            "a trim removed records that a group had not finished"
+        );
+    } else if !lost.is_empty() {
+        env.counters.add(Counter::GroupRecordsLost, records);
+        env.counters.add(Counter::GroupDeadLettersLost, dead_letters);
+        log!(
+            WARN,
+            stream,
+            shard,
+            group,
+            records,
+            dead_letters,
+            "retention removed records that a group had not finished; raise the limit with `felix stream set`"
+        );
+    }
+    if let Some(rewind) = rewind {
+        env.counters.add(Counter::GroupRewinds, 1);
+        log!(
+            WARN,
+            stream,
+            shard,
+            group,
+            from = rewind.from,
+            to = rewind.to,
+            "a group was past the end of the log and was moved back; the log was restored or lost records"
+        );
+    }
+}

@@ -1,0 +1,82 @@
+//! Identifiers and tokens that every layer of the broker shares. Scope: values.
+
+use felix_wire::id::{CoreId, ShardIndex};
+
+pub use crate::projection::id::SubToken;
+
+/// What a route is of. A stream and a cache may have the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Resource {
+    Stream,
+    Cache,
+}
+
+/// What a log of a shard is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum LogRole {
+    /// The records of a stream.
+    Records,
+    /// The changes of a cache.
+    Cache,
+    /// The adds of the counters beside a cache.
+    Counters,
+    /// The changes of the consumer groups of a stream's shard.
+    Groups,
+}
+
+impl LogRole {
+    /// The logs of one durable shard.
+    pub fn of(resource: Resource) -> &'static [LogRole] {
+        match resource {
+            Resource::Stream => &[LogRole::Records, LogRole::Groups],
+            Resource::Cache => &[LogRole::Cache, LogRole::Counters],
+        }
+    }
+
+    pub fn word(self) -> &'static str {
+        match self {
+            LogRole::Records => "stream",
+            LogRole::Cache => "cache",
+            LogRole::Counters => "counters",
+            LogRole::Groups => "groups",
+        }
+    }
+
+    /// Whether the shard is not served without it.
+    pub fn is_vital(self) -> bool {
+        self != LogRole::Groups
+    }
+}
+
+/// One life of one stream or cache on this node: unique for the process, never used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct StreamUid(pub u64);
+
+/// One shard of one life of a stream or cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ShardId {
+    pub stream: StreamUid,
+    pub shard: ShardIndex,
+}
+
+/// Names a publish at its sender; meaningless to the owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct JobToken(pub u64);
+
+/// Names a request at its sender; meaningless to the owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct RequestToken(pub u64);
+
+/// Who asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Requester {
+    pub core: CoreId,
+    pub token: RequestToken,
+}
+
+/// The reader of a watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Recipient {
+    pub core: CoreId,
+    pub token: SubToken,
+}

@@ -1,0 +1,423 @@
+//! One Kafka connection: its frames, its requests in progress and its unsent responses. Scope: one per connection.
+//! Invariants: responses keep request order; only consecutive Produce requests overlap; a connection that holds too much is
+//! not read, which leaves the backpressure to TCP.
+//! Not here: what a request does (`request`).
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use felix_runtime::clock::Tick;
+use felix_runtime::tcp::{Flow, Streams, TcpKey};
+use felix_wire::kafka::messages::ApiKey;
+use felix_wire::kafka::{self, Decoded, Header, RequestError, ResponseError};
+
+use super::calls::Budget;
+use super::login::Login;
+use super::request::{self, Step};
+use super::{Current, Cx, Outcome, POLL, errors};
+use crate::count::counters::Counter;
+use crate::count::kafka::request_cell;
+use crate::env::Env;
+use crate::logging::log;
+use crate::snapshot::Keys;
+
+const LENGTH_BYTES: usize = 4;
+const FRAME_BYTES_MAX: usize = 8 << 20;
+const FRAME_BYTES_BEFORE_LOGIN_MAX: usize = 64 << 10;
+/// Input that needs no budget, so that heartbeats pass when memory is short.
+const FREE_INPUT_BYTES: usize = 16 << 10;
+/// Input that is read while memory is plentiful, so that pipelined requests share a turn and a disk write.
+const READ_AHEAD_BYTES: usize = 128 << 10;
+/// Unsent responses above which no request starts.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
+/// Produce requests in progress, which can share a group commit.
+const PRODUCES_MAX: usize = 16;
+/// What an array element of a request costs while the request is in progress.
+const ELEMENT_BYTES: usize = 256;
+/// Kafka's default for `connections.max.idle.ms`.
+const IDLE_MAX: Duration = Duration::from_secs(600);
+/// When memory is short, a connection that has held a large request or response for this long without progress is closed.
+const STALL_MAX: Duration = Duration::from_secs(5);
+/// How long the last responses of a closing connection may take.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// Why a connection ends.
+#[derive(Clone, Debug)]
+pub(super) enum Close {
+    Normal,
+    Refused(&'static str),
+    Invalid(RequestError),
+}
+
+struct Pending {
+    header: Header,
+    current: Current,
+    bytes: usize,
+    step: Step,
+}
+
+/// See the module.
+pub(super) struct Connection {
+    key: TcpKey,
+    login: Login,
+    input: BytesMut,
+    /// The length of the large frame at the start of `input` that the budget has admitted, or 0.
+    admitted_bytes: usize,
+    /// What `input` may hold beyond that.
+    free_bytes: usize,
+    pending: VecDeque<Pending>,
+    requests: u64,
+    output: VecDeque<Bytes>,
+    /// TLS holds bytes that the socket has not taken.
+    is_blocked: bool,
+    /// The socket may have bytes to read.
+    pub is_readable: bool,
+    is_queued: bool,
+    at_eof: bool,
+    /// It starts no more requests, and ends when its responses are sent or at that time.
+    closing: Option<(Close, Tick)>,
+    accounted_bytes: usize,
+    opened_at: Tick,
+    progress_at: Tick,
+    pub wake_at: Tick,
+}
+
+impl Connection {
+    pub fn new(key: TcpKey, ip: IpAddr, now: Tick) -> Connection {
+        Connection {
+            key,
+            login: Login::new(ip),
+            input: BytesMut::new(),
+            admitted_bytes: 0,
+            free_bytes: FREE_INPUT_BYTES,
+            pending: VecDeque::new(),
+            requests: 0,
+            output: VecDeque::new(),
+            is_blocked: false,
+            is_readable: true,
+            is_queued: false,
+            at_eof: false,
+            closing: None,
+            accounted_bytes: 0,
+            opened_at: now,
+            progress_at: now,
+            wake_at: Tick::MAX,
+        }
+    }
+
+    pub fn ip(&self) -> IpAddr {
+        self.login.ip
+    }
+
+    /// Returns true if the connection should be read and is not queued yet.
+    pub fn queue_for_read(&mut self) -> bool {
+        self.is_readable && self.wanted_bytes() > 0 && !std::mem::replace(&mut self.is_queued, true)
+    }
+
+    /// Reads up to about `max` bytes, and returns how many.
+    pub fn read(&mut self, streams: &mut impl Streams, max: usize, budget: &mut Budget, env: &Env) -> usize {
+        self.is_queued = false;
+        let before = self.input.len();
+        let reads_ahead = budget.is_plentiful() && self.login.expires_at(env).is_some();
+        let ahead_bytes = if reads_ahead { READ_AHEAD_BYTES } else { 0 };
+        while self.is_readable && self.wanted_bytes() > 0 && self.input.len() - before < max {
+            let wanted = self.wanted_bytes().max(ahead_bytes.saturating_sub(self.input.len()));
+            let flow = streams.read(self.key, &mut self.input, wanted);
+            (self.is_readable, self.at_eof) = (flow == Flow::Open, flow == Flow::Closed);
+            self.close_if(
+                flow == Flow::TlsFailed,
+                "TLS failed; the client must use SASL_SSL with TLS 1.3 and trust the CA",
+            );
+        }
+        if env.limits.bind_subject && self.login.certificates.is_empty() {
+            self.login.certificates = streams.peer_certificates(self.key);
+        }
+        self.account(budget);
+        self.input.len() - before
+    }
+
+    pub fn write(&mut self, streams: &mut impl Streams, now: Tick) -> Flow {
+        let responses = self.output.len();
+        let flow = streams.write(self.key, &mut self.output);
+        self.is_blocked = flow == Flow::Blocked;
+        if self.output.len() < responses {
+            self.progress_at = now;
+        }
+        if flow == Flow::Closed {
+            self.closing = Some((Close::Normal, now));
+        }
+        flow
+    }
+
+    pub fn has_output(&self) -> bool {
+        !self.output.is_empty() && !self.is_blocked
+    }
+
+    /// Whether sending everything lets it continue.
+    pub fn waits_for_flush(&self) -> bool {
+        self.closing.is_some() || !self.input.is_empty()
+    }
+
+    /// Whether a Produce request has batches left to convert.
+    pub fn is_converting(&self) -> bool {
+        self.pending.back().is_some_and(|last| matches!(&last.step, Step::Work(work) if work.is_converting()))
+    }
+
+    /// Passes the outcome of a call to its request, unless that has timed out.
+    pub fn take(&mut self, serial: u64, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
+        if let Some(Pending { current, step: Step::Work(work), .. }) =
+            self.pending.iter_mut().find(|pending| pending.current.serial == serial)
+        {
+            cx.current = Current { open_calls: current.open_calls - 1, ..*current };
+            work.take(part, outcome, cx);
+            *current = cx.current;
+            self.account(&mut cx.shared.buffers);
+        }
+    }
+
+    /// Runs the requests in progress and starts the next ones.
+    ///
+    /// # Errors
+    /// The connection has ended. Call `close` next.
+    pub fn advance(&mut self, cx: &mut Cx<'_>) -> Result<(), Close> {
+        let now = cx.core.env.now;
+        self.wake_at = Tick::MAX;
+        for index in 0..self.pending.len() {
+            self.run(index, cx);
+        }
+        loop {
+            while let Some(done) = self.pending.pop_front_if(|pending| pending.step.is_done()) {
+                self.respond(done, cx)?;
+            }
+            if self.closing.is_some() || cx.shared.draining || !self.start_next(cx)? {
+                break;
+            }
+        }
+        if self.input.is_empty() {
+            // Frees the buffer, which the last frame may share.
+            self.input = BytesMut::new();
+        }
+        self.account(&mut cx.shared.buffers);
+        let (why, deadline) = self.deadline(cx.core.env);
+        // A producer with `acks=0` may close right after sending, so its requests still run.
+        let produces = self.pending.iter().all(|pending| pending.header.api == ApiKey::Produce);
+        let has_frame = self.frame_len().is_some_and(|len| len <= self.input.len());
+        let abandoned = self.at_eof && (!produces || self.pending.is_empty() && !has_frame);
+        if abandoned || cx.shared.draining && self.pending.is_empty() {
+            self.closing.get_or_insert((Close::Normal, now + LINGER));
+        }
+        match &self.closing {
+            Some((why, until)) if now >= *until || self.output.is_empty() && !self.is_blocked => {
+                return Err(why.clone());
+            }
+            Some((_, until)) => self.wake_at = *until,
+            None if now >= deadline => return Err(why),
+            None => {}
+        }
+        let requests = self.pending.iter().filter(|pending| !pending.step.is_done());
+        self.wake_at = requests.map(|pending| pending.current.wake_at).fold(self.wake_at, Tick::min);
+        self.wake_at = if self.closing.is_some() { self.wake_at } else { self.wake_at.min(deadline) };
+        Ok(())
+    }
+
+    /// Releases what the connection holds.
+    pub fn close(&mut self, why: Close, cx: &mut Cx<'_>) {
+        for pending in self.pending.drain(..) {
+            if let Step::Work(mut work) = pending.step {
+                work.abandon(cx);
+            }
+        }
+        self.login.end(cx);
+        cx.shared.buffers.held -= self.accounted_bytes;
+        cx.shared.buffers.forget(self.key);
+        cx.shared.calls.budget.forget(self.key);
+        let why = match why {
+            Close::Normal => return,
+            Close::Refused(why) => why.to_owned(),
+            Close::Invalid(error) => error.to_string(),
+        };
+        cx.core.env.counters.add(Counter::KafkaClosed, 1);
+        // Anyone can cause these, so only a sample is logged.
+        let closed = cx.core.env.counters.get(Counter::KafkaClosed);
+        if closed <= 100 || closed.is_multiple_of(100) {
+            log!(WARN, client = %self.ip(), closed, "closed a Kafka connection: {why}");
+        }
+    }
+
+    /// Returns whether the connection is now closing.
+    pub fn close_if_revoked(&mut self, keys: &Keys) -> bool {
+        self.close_if(self.login.is_revoked(keys), "its token was revoked")
+    }
+
+    /// Returns whether the connection is now closing.
+    pub fn evict_if_stalled(&mut self, now: Tick) -> bool {
+        let waits_for_client =
+            self.is_blocked || self.pending.iter().all(|pending| pending.header.api == ApiKey::Fetch);
+        let stalled = waits_for_client
+            && (self.admitted_bytes > 0 || self.accounted_bytes > 4 * FREE_INPUT_BYTES + self.input_bytes())
+            && now >= self.progress_at + STALL_MAX;
+        self.close_if(stalled, "it held memory that other clients need, without making progress")
+    }
+
+    /// Charges what it holds now to the budget.
+    pub fn account(&mut self, budget: &mut Budget) {
+        let pending: usize =
+            self.pending.iter().map(|pending| pending.bytes + pending.step.held_bytes()).sum();
+        let bytes = self.input_bytes() + pending + self.output_bytes();
+        budget.held = budget.held + bytes - std::mem::replace(&mut self.accounted_bytes, bytes);
+    }
+
+    fn close_if(&mut self, closes: bool, why: &'static str) -> bool {
+        if closes {
+            self.closing = Some((Close::Refused(why), Tick::ZERO));
+        }
+        closes
+    }
+
+    fn deadline(&self, env: &Env) -> (Close, Tick) {
+        let idle_at =
+            if self.pending.is_empty() || self.is_blocked { self.progress_at + IDLE_MAX } else { Tick::MAX };
+        match self.login.expires_at(env) {
+            None => {
+                (Close::Refused("it did not log in in time"), self.opened_at + env.limits.kafka.auth_timeout)
+            }
+            Some(at) if at < idle_at => (Close::Refused("its token expired"), at),
+            Some(_) => (Close::Normal, idle_at),
+        }
+    }
+
+    fn wanted_bytes(&self) -> usize {
+        if self.closing.is_some() {
+            0
+        } else {
+            (self.admitted_bytes + self.free_bytes).saturating_sub(self.input.len())
+        }
+    }
+
+    /// The part of the input that the budget pays for: an admitted frame, or what was read ahead.
+    fn input_bytes(&self) -> usize {
+        // A read may overshoot by a TLS record.
+        self.admitted_bytes.max(self.input.len().saturating_sub(self.free_bytes + FREE_INPUT_BYTES))
+    }
+
+    fn output_bytes(&self) -> usize {
+        self.output.iter().map(Bytes::len).sum()
+    }
+
+    /// The length of the first frame of the input, including its length field.
+    fn frame_len(&self) -> Option<usize> {
+        self.input.first_chunk().map(|len| LENGTH_BYTES + u32::from_be_bytes(*len) as usize)
+    }
+
+    /// Starts the next request if it has arrived and may run. Returns whether it did.
+    fn start_next(&mut self, cx: &mut Cx<'_>) -> Result<bool, Close> {
+        let (env, Some(len)) = (cx.core.env, self.frame_len()) else { return Ok(false) };
+        let is_produce = self.input.get(LENGTH_BYTES..LENGTH_BYTES + 2) == Some(&[0, 0]);
+        let overlaps = |last: &Pending| is_produce && last.header.api == ApiKey::Produce;
+        if !self.pending.back().is_none_or(overlaps) {
+            return Ok(false);
+        }
+        let expires_at = self.login.expires_at(env);
+        if len - LENGTH_BYTES > expires_at.map_or(FRAME_BYTES_BEFORE_LOGIN_MAX, |_| FRAME_BYTES_MAX) {
+            return Err(Close::Refused(match self.input[0] {
+                0x16 => "it uses TLS, but kafka_tls is off",
+                _ => "its request is larger than 8 MiB, or 64 KiB before login",
+            }));
+        }
+        let is_full = self.pending.len() >= PRODUCES_MAX || self.is_converting();
+        if is_full || expires_at.is_some_and(|at| at <= env.now) {
+            return Ok(false);
+        }
+        // A throttled tenant must not hold memory while it waits.
+        if is_produce && self.admitted_bytes == 0 && self.login.is_throttled(cx) {
+            (self.wake_at, self.progress_at) = (env.now + POLL, env.now);
+            return Ok(false);
+        }
+        // Strangers get no share of the budget, so they cannot exhaust it.
+        self.free_bytes = if expires_at.is_some() { FREE_INPUT_BYTES } else { len.max(FREE_INPUT_BYTES) };
+        let may_start = if expires_at.is_some() { self.has_memory(len, cx) } else { self.output.is_empty() };
+        if !may_start || self.input.len() < len {
+            return Ok(false);
+        }
+        let mut frame = self.input.split_to(len).freeze();
+        frame.advance(LENGTH_BYTES);
+        (self.admitted_bytes, self.progress_at, self.requests) = (0, env.now, self.requests + 1);
+        let (header, step, elements) = match kafka::decode(frame) {
+            Ok(Decoded { header, request, elements }) => (header, Step::Start(Box::new(request)), elements),
+            // The client retries with a version from the table.
+            Err(RequestError::Unsupported { api_key, correlation_id, .. })
+                if api_key == ApiKey::ApiVersions as i16 =>
+            {
+                let header = Header { api: ApiKey::ApiVersions, version: 0, correlation_id, client_id: None };
+                (header, Step::respond(kafka::api_versions(Some(ResponseError::UnsupportedVersion))), 0)
+            }
+            Err(error) => return Err(Close::Invalid(error)),
+        };
+        let current = Current::new(self.key, self.requests, env.now);
+        self.pending.push_back(Pending { header, current, bytes: len + elements * ELEMENT_BYTES, step });
+        self.run(self.pending.len() - 1, cx);
+        Ok(true)
+    }
+
+    /// Whether the memory limits allow the frame of `len` bytes. Reserves the memory of a large one.
+    fn has_memory(&mut self, len: usize, cx: &mut Cx<'_>) -> bool {
+        let buffers = &mut cx.shared.buffers;
+        self.account(buffers);
+        let output_bytes = self.output_bytes();
+        if output_bytes > OUTPUT_BYTES_MAX || output_bytes > 0 && !buffers.has_room() {
+            return false;
+        }
+        if len > FREE_INPUT_BYTES && self.admitted_bytes == 0 {
+            if !buffers.admits(self.key) {
+                return false;
+            }
+            (self.admitted_bytes, self.progress_at) = (len, cx.core.env.now);
+            if self.input.len() < len {
+                // Pages become resident only as bytes arrive. A read may overshoot by a TLS record.
+                self.input.reserve(len + 3 * FREE_INPUT_BYTES - self.input.len());
+            }
+        }
+        true
+    }
+
+    fn run(&mut self, index: usize, cx: &mut Cx<'_>) {
+        let Pending { header, current, step, .. } = &mut self.pending[index];
+        cx.current = Current { wake_at: Tick::MAX, ..*current };
+        *step = match std::mem::replace(step, Step::Close("")) {
+            Step::Start(request) => request::start(*request, header, &mut self.login, cx),
+            other => other,
+        };
+        if let Step::Work(work) = step
+            && let Some(done) = work.advance(cx)
+        {
+            work.abandon(cx);
+            *step = done;
+        }
+        *current = Current { is_first_run: false, ..cx.current };
+    }
+
+    fn respond(&mut self, done: Pending, cx: &mut Cx<'_>) -> Result<(), Close> {
+        self.progress_at = cx.core.env.now;
+        let response = match &done.step {
+            Step::Respond(response) | Step::Last(response, _) | Step::Unsent(response) => response,
+            Step::Close(why) => return Err(Close::Refused(why)),
+            Step::Start(_) | Step::Work(_) => unreachable!("the request is done"),
+        };
+        let error = errors::first(response);
+        cx.core.env.counters.add_kafka(request_cell(done.header.api, error));
+        match done.step {
+            Step::Unsent(_) if error == 0 => return Ok(()),
+            Step::Unsent(_) => return Err(Close::Refused("a produce with acks=0 failed")),
+            Step::Last(_, why) => self.closing = Some((Close::Refused(why), cx.core.env.now + LINGER)),
+            _ => {}
+        }
+        let frame = response.encode(&done.header).map_err(|error| {
+            log!(DEBUG, error, "cannot encode a Kafka response");
+            Close::Refused("the response does not fit the version of its request")
+        })?;
+        self.output.push_back(frame);
+        Ok(())
+    }
+}

@@ -1,0 +1,368 @@
+//! Requests about caches and counters (client-protocol 12), and what they are answered. Scope: functions of a session.
+//! Invariants: a key's right is checked before anything is looked up; every request that is handed on has a place in the
+//! stream's order of answers; a cache request is never answered with the message `not_leader`.
+//! Not here: the caches (`shard::cache`), where a request goes (`turn::pending`).
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use felix_wire::client::{
+    CacheCondition, CacheConditionResult, CacheOk, CacheShards, CacheShardsView, CacheValue, CounterValue,
+    Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, encode_value,
+};
+use felix_wire::control::Action as Right;
+use felix_wire::features::Features;
+use felix_wire::flags::Flags;
+use felix_wire::frame::{HEADER_LEN, whole_frame};
+use felix_wire::id::{Offset, RequestId};
+
+use super::group::{RecordTold, group_answer, write_polled, write_status};
+use super::lease::lease_answer;
+use super::log::{LogAnswer, write_log_answer, write_log_refusal};
+use super::refusal::Refusal;
+use super::stream::{CacheMemo, Stream};
+use super::{Cx, is_full, queue_request, write_error};
+use crate::access::{Granted, Principal};
+use crate::count::counters::Counter;
+use crate::logging::log;
+use crate::projection::cache::Condition;
+use crate::projection::producer::native_sequence;
+use crate::projection::record::KEY_BYTES_MAX;
+use crate::route::{ELSEWHERE, Place, Placing, place_or_forward};
+use crate::shard::cache::{KeyReply, Seen};
+use crate::shard::mail::Served;
+use crate::shard::request::{Reply, Request};
+use crate::snapshot::{StreamName, StreamRoute};
+
+/// Frames with larger payloads are not taken in place.
+const IN_PLACE_BYTES_MAX: usize = 32 << 10;
+
+/// How the answer of a request is written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answering {
+    /// With the names of the request again, where the form of the answer has them; `version`: the client reads it.
+    Value {
+        names: Option<Arc<(StreamName, Box<str>)>>,
+        request_id: Option<RequestId>,
+        version: bool,
+    },
+    Ok {
+        request_id: RequestId,
+    },
+    Condition {
+        request_id: RequestId,
+    },
+    /// `reads_reused`: the client reads that reason of a refused number.
+    Sum {
+        request_id: RequestId,
+        reads_reused: bool,
+    },
+    Polled {
+        request_id: RequestId,
+        told: RecordTold,
+    },
+    GroupStatus {
+        request_id: RequestId,
+        incarnation: felix_wire::id::Incarnation,
+    },
+    /// Of another request about a group.
+    Group {
+        request_id: RequestId,
+    },
+    /// Of a request about the members of a group.
+    Lease {
+        request_id: RequestId,
+    },
+    Log(LogAnswer),
+}
+
+impl Answering {
+    /// Whether the request may wait for long.
+    pub fn is_poll(&self) -> bool {
+        matches!(self, Answering::Polled { .. } | Answering::Lease { .. })
+    }
+}
+
+/// How the client reads an answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Wording {
+    /// Errors with their codes.
+    pub codes: bool,
+    pub form: Form,
+}
+
+/// Hands a request about a cache or counter on, or refuses it. Gives back what is none.
+pub(super) fn cache_request(
+    stream: &mut Stream,
+    principal: &Arc<Principal>,
+    message: &Message<'_>,
+    cx: &mut Cx<'_>,
+) -> bool {
+    let Some((request, value)) = KeyRequest::of(message) else { return false };
+    if stream.can_answer()
+        && let Err(refusal) = authorize(stream, principal, &request, value, cx)
+    {
+        write_error(stream, &refusal);
+    }
+    true
+}
+
+/// Takes the binary requests for the memoized cache from the start of `piece`, and returns how many there were.
+pub(super) fn take_in_place(
+    stream: &mut Stream,
+    principal: &Arc<Principal>,
+    piece: &mut Bytes,
+    cx: &mut Cx<'_>,
+) -> u64 {
+    let able = stream.can_answer() && stream.reader.knows(Flags::BINARY_MESSAGE);
+    let Some(mut memo) = stream.cache_memo.take_if(|memo| able && memo.holds(principal, cx.routes.version))
+    else {
+        return 0;
+    };
+    stream.asked.form = Form::Binary;
+    let (max, mut taken) = (stream.reader.max_payload().min(IN_PLACE_BYTES_MAX), 0);
+    while !is_full(stream, cx.limits)
+        && let Some((flags, payload)) = whole_frame(piece, max)
+        && Flags(flags) == Flags::BINARY_MESSAGE
+    {
+        let request = match memo.heads.read(payload) {
+            Some(request) => request,
+            None => match KeyRequest::read(payload) {
+                Some(Ok(request)) if memo.is_named(&request) => {
+                    memo.heads.learn(payload);
+                    request
+                }
+                _ => break,
+            },
+        };
+        let Some(granted) = memo.granted(&request) else { break };
+        if submit(stream, &request, None, granted.map(|()| &*memo.route), cx).is_err() {
+            break;
+        }
+        piece.advance(HEADER_LEN + payload.len());
+        taken += 1;
+    }
+    stream.cache_memo = Some(memo);
+    taken
+}
+
+fn authorize(
+    stream: &mut Stream,
+    principal: &Arc<Principal>,
+    request: &KeyRequest<'_>,
+    value: Option<&Bytes>,
+    cx: &mut Cx<'_>,
+) -> Result<(), Refusal> {
+    let name = (request.tenant, request.namespace, request.cache);
+    let right = if request.what.is_read() { Right::CacheRead } else { Right::CacheWrite };
+    let key = request.key.as_bytes();
+    let granted = principal.cache_key(right, name, key, ()).map_err(Refusal::forbidden)?;
+    // No request that is taken in place is so large.
+    if key.len() > KEY_BYTES_MAX {
+        return Err(Refusal::key_too_long());
+    }
+    let route = cx.routes.cache(name, cx.scratch).ok_or_else(|| Refusal::no_cache(cx.routes))?;
+    let is_known = |memo: &CacheMemo| memo.holds(principal, cx.routes.version) && memo.is_named(request);
+    if !stream.cache_memo.as_ref().is_some_and(is_known) {
+        let every_key = |right| principal.cache_prefix(right, name, b"", ()).ok();
+        stream.cache_memo = Some(CacheMemo {
+            routes_version: cx.routes.version,
+            principal: Arc::clone(principal),
+            route: Arc::clone(route),
+            reads: every_key(Right::CacheRead),
+            writes: every_key(Right::CacheWrite),
+            heads: KeyHeads::default(),
+        });
+    }
+    let decoded = value.filter(|_| stream.asked.form == Form::Json);
+    submit(stream, request, decoded, granted.map(|()| &**route), cx)
+}
+
+/// Writes the reply if the host has one now and no earlier request is pending. Returns false if nothing was done.
+#[inline]
+fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Place>, cx: &mut Cx<'_>) -> bool {
+    let Some(request_id) = request.request_id else { return false };
+    if !stream.asked.is_empty() || stream.asked.form != Form::Binary {
+        return false;
+    }
+    match cx.hosts.key_now(place, request, cx.env) {
+        // Large values take the queued path, which bounds unread replies.
+        Served::Now(KeyReply::Value(Seen { value, version }))
+            if value.is_none_or(|value| value.len() <= IN_PLACE_BYTES_MAX) =>
+        {
+            let versions = stream.features.contains(Features::CACHE_CONDITIONAL);
+            let version = version.filter(|_| versions).map(|version| version.0);
+            encode_value((request_id, version), value.map(|value| &**value), stream.answer_at_once());
+        }
+        Served::Now(KeyReply::Written) => {
+            Message::CacheOk(CacheOk { request_id }).encode_frame_as(Form::Binary, stream.answer_at_once());
+        }
+        _ => return false,
+    }
+    cx.counters.add(Counter::Asks, 1);
+    true
+}
+
+/// Routes a granted request, then replies now or queues it for its shard. `decoded` is a value that has its own buffer.
+#[inline]
+fn submit(
+    stream: &mut Stream,
+    request: &KeyRequest<'_>,
+    decoded: Option<&Bytes>,
+    route: Granted<&StreamRoute>,
+    cx: &mut Cx<'_>,
+) -> Result<(), Refusal> {
+    let by = Placing::Key { key: Some(request.key.as_bytes()), declared: None };
+    let place = route
+        .try_map(|route| place_or_forward(route, by, &cx.routes.cluster))
+        .map_err(|error| Refusal::from_route(&error))?;
+    if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
+        // A slice of the receive buffer would keep all of it alive.
+        let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
+        let (request, answering) = understood(request, value, route.get(), stream)?;
+        queue_request(stream, place, request, answering, cx);
+    }
+    Ok(())
+}
+
+/// What is asked of the shard, and how it is answered.
+fn understood(
+    request: &KeyRequest<'_>,
+    value: Bytes,
+    route: &StreamRoute,
+    stream: &Stream,
+) -> Result<(Request, Answering), Refusal> {
+    let key = Bytes::copy_from_slice(request.key.as_bytes());
+    let names =
+        || (stream.asked.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
+    let named = || request.request_id.ok_or_else(|| Refusal::invalid("the request id is missing"));
+    let told = |version| Answering::Value { names: names(), request_id: request.request_id, version };
+    Ok(match request.what {
+        KeyWhat::Get => {
+            (Request::CacheGet { key }, told(stream.features.contains(Features::CACHE_CONDITIONAL)))
+        }
+        KeyWhat::Put { ttl_ms } => {
+            let condition = Condition::Always;
+            (Request::CachePut { key, value, ttl_ms, condition }, Answering::Ok { request_id: named()? })
+        }
+        KeyWhat::Delete => (Request::CacheDelete { key, condition: Condition::Always }, told(false)),
+        KeyWhat::PutIf { ttl_ms, condition } => {
+            let condition = match condition {
+                CacheCondition::Absent => Condition::Absent,
+                CacheCondition::Version(version) => Condition::Version(Offset(version)),
+            };
+            (
+                Request::CachePut { key, value, ttl_ms, condition },
+                Answering::Condition { request_id: named()? },
+            )
+        }
+        KeyWhat::DeleteIf { version } => {
+            let condition = Condition::Version(Offset(version));
+            (Request::CacheDelete { key, condition }, Answering::Condition { request_id: named()? })
+        }
+        KeyWhat::Add { delta, producer_id, sequence } => {
+            let number = match (producer_id, sequence) {
+                (Some(producer), Some(sequence)) => Some((producer, native_sequence(sequence))),
+                (None, None) => None,
+                _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
+            };
+            let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
+            let answering = Answering::Sum { request_id: named()?, reads_reused };
+            (Request::CounterAdd { key, delta, number }, answering)
+        }
+        KeyWhat::CounterGet => {
+            (Request::CounterGet { key }, Answering::Sum { request_id: named()?, reads_reused: false })
+        }
+    })
+}
+
+/// Writes the refusal of a request.
+pub(super) fn write_refusal(answering: &Answering, refusal: &Refusal, wording: Wording, out: &mut BytesMut) {
+    if let Answering::Sum { request_id, reads_reused } = answering
+        && let Some(reason) = refusal.told_number(*reads_reused)
+    {
+        let (request_id, message) = (*request_id, refusal.message.as_ref().into());
+        let refused = PublishRefused { request_id, reason: reason.clone(), message };
+        Message::PublishRefused(refused).encode_frame_as(wording.form, out);
+        return;
+    }
+    if let Answering::Log(told) = answering {
+        return write_log_refusal(*told, refusal, wording.codes, out);
+    }
+    refusal.to_message(wording.codes).encode_frame_as(wording.form, out);
+}
+
+/// Writes the answer of a request.
+pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out: &mut BytesMut) {
+    let message = match (answering, reply) {
+        (_, Reply::Refused(why)) => return write_refusal(answering, &Refusal::of_ask(why), wording, out),
+        (
+            Answering::Value { names: None, request_id: Some(request_id), version: told },
+            Reply::Value { value, version },
+        ) if wording.form == Form::Binary => {
+            let version = version.filter(|_| *told).map(|version| version.0);
+            return encode_value((*request_id, version), value.as_deref(), out);
+        }
+        (Answering::Value { names, request_id, version: told }, Reply::Value { value, version }) => {
+            let [tenant_id, namespace, cache, key] = match names.as_deref() {
+                Some((name, key)) => [&*name.tenant, &*name.namespace, &*name.stream, &**key],
+                None => [""; 4],
+            };
+            Message::CacheValue(CacheValue {
+                tenant_id: Cow::Borrowed(tenant_id),
+                namespace: Cow::Borrowed(namespace),
+                cache: Cow::Borrowed(cache),
+                key: Cow::Borrowed(key),
+                value: value.clone(),
+                request_id: *request_id,
+                version: version.filter(|_| *told).map(|version| version.0),
+            })
+        }
+        (Answering::Ok { request_id }, Reply::Written) => {
+            Message::CacheOk(CacheOk { request_id: *request_id })
+        }
+        (Answering::Condition { request_id }, Reply::Condition { applied, version }) => {
+            let (applied, version) = (*applied, version.map(|version| version.0));
+            Message::CacheConditionResult(CacheConditionResult { applied, version, request_id: *request_id })
+        }
+        (Answering::Sum { request_id, .. }, Reply::Sum(value)) => {
+            Message::CounterValue(CounterValue { value: *value, request_id: *request_id })
+        }
+        (Answering::Polled { request_id, told }, Reply::Polled(records)) => {
+            return write_polled(records, (*request_id, *told), wording.form, out);
+        }
+        (Answering::GroupStatus { request_id, incarnation }, Reply::GroupStatus(shard)) => {
+            return write_status(*request_id, *incarnation, shard, out);
+        }
+        (Answering::Log(told), reply) if write_log_answer(*told, reply, out) => return,
+        (Answering::Lease { request_id }, Reply::Leases(_) | Reply::Members(_)) => {
+            let Some(message) = lease_answer(reply, *request_id) else { return };
+            message
+        }
+        (Answering::Group { request_id }, reply) if group_answer(reply, *request_id).is_some() => {
+            let Some(message) = group_answer(reply, *request_id) else { return };
+            message
+        }
+        (_, _) => {
+            log!(ERROR, "a shard's reply does not fit its request");
+            Refusal::internal().to_message(wording.codes).encode_frame_as(wording.form, out);
+            return;
+        }
+    };
+    message.encode_frame_as(wording.form, out);
+}
+
+/// The width of a cache; 0 when there is none.
+pub(super) fn cache_shards(stream: &mut Stream, principal: &Principal, m: &CacheShards<'_>, cx: &mut Cx<'_>) {
+    let name = (&*m.tenant_id, &*m.namespace, &*m.cache);
+    if let Err(missing) = principal.sees_cache(name, ()) {
+        return write_error(stream, &Refusal::forbidden(missing));
+    }
+    if !cx.routes.is_known() {
+        return write_error(stream, &Refusal::no_cache(cx.routes));
+    }
+    let shards = cx.routes.cache(name, cx.scratch).map_or(0, |route| route.shards());
+    Message::CacheShardsView(CacheShardsView { shards, request_id: m.request_id })
+        .encode_frame(stream.answers());
+}

@@ -1,0 +1,640 @@
+//! One shard of a cache and of the counters beside it, with its logs or in memory. Sans-io.
+//! Scope: one per shard and generation, on the core that owns it. Owns: both machines, their logs, the values being read.
+//! Invariants: a write is answered only from what its log has settled, in memory when it is made; nothing is served before
+//! the logs were read to their ends, and nothing at all when they say what cannot be.
+//! Not here: what a write does (`projection`), which core asks (`turn`).
+
+mod compact;
+mod list;
+mod now;
+mod replay;
+pub mod watch;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use felix_logstore::record::Batch;
+use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
+use slab::Slab;
+
+use super::ShardCx;
+use super::instance::Instance;
+use super::log::{Committed, Failure, NoClaim, ShardLog, Timeouts};
+use super::mail::{Ending, PageLoss};
+use super::request::{Parked, Reply, Request, RequestRefused};
+use super::standby::Projection;
+use crate::id::{LogRole, Requester, ShardId};
+use crate::logging::log;
+use crate::projection::cache::expiry::Expiry;
+use crate::projection::cache::{CacheCore, Condition, Delete, Found, Keeping, Newest, Put, WriteRefused};
+use crate::projection::counter::{self, AddRefused, CounterCore, NumberedAdd};
+use crate::projection::producer::Verdict;
+use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
+use replay::Replay;
+use watch::Watchers;
+
+pub use now::{KeyReply, Seen};
+
+/// A value is looked for again so often when the log lets go of it meanwhile.
+const LOOKS_MAX: u8 = 4;
+/// Part of the memory of a shard without logs that its counters may have.
+const COUNTERS_SHARE: usize = 4;
+
+/// A request that waits for a value to be read.
+#[derive(Debug)]
+struct Reading {
+    requester: Requester,
+    request: Request,
+    at: Offset,
+    version: Offset,
+    looks: u8,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct CacheShard {
+    instance: Instance,
+    cache: CacheCore,
+    counters: CounterCore,
+    /// Of the cache and of the counters.
+    logs: Option<[ShardLog; 2]>,
+    reads: Slab<Reading>,
+    watchers: Watchers,
+    replay: Replay,
+    /// The previous leader's last time. TTLs stand still until this broker's clock reaches it, so no expired value returns.
+    pub time_floor_ms: u64,
+
+    /// When its first page of keys was told, milliseconds since 1970.
+    listed_ms: Option<u64>,
+    scratch: Vec<u8>,
+}
+
+impl CacheShard {
+    /// A shard in memory, of `bytes_max` at most. Its offsets begin at `start`: above those of earlier lives, so that a watch
+    /// that goes on, or a condition on a version, does not take this life for one of them.
+    pub fn in_memory(id: ShardId, generation: Generation, bytes_max: usize, start: Offset) -> CacheShard {
+        let counters = counter::Keeping::Memory { bytes_max: bytes_max / COUNTERS_SHARE };
+        let cache = Keeping::Memory { bytes_max: bytes_max - bytes_max / COUNTERS_SHARE };
+        let (cache, counters) = (CacheCore::new(cache, start), CounterCore::new(counters, Offset(0)));
+        CacheShard::new(Instance { id, generation, number: 0 }, cache, counters, None)
+    }
+
+    /// A durable shard. Call `read_on` next.
+    pub fn over_logs(
+        cache_log: ShardLog,
+        counter_log: ShardLog,
+        store: &Store,
+        hot_bytes_max: usize,
+    ) -> CacheShard {
+        let cache = CacheCore::new(Keeping::Logged { hot_bytes_max }, cache_log.start(store));
+        let counters = CounterCore::new(counter::Keeping::Logged, counter_log.start(store));
+        CacheShard::new(cache_log.instance(), cache, counters, Some([cache_log, counter_log]))
+    }
+
+    /// Takes over from a standby, before `read_on`.
+    pub fn adopt(&mut self, projection: Projection) {
+        match (projection, &mut self.logs) {
+            (Projection::Cache(cache), Some([log, _])) => {
+                self.cache = *cache;
+                log.skip_replay();
+            }
+            (Projection::Counters(counters), Some([_, log])) => {
+                self.counters = *counters;
+                log.skip_replay();
+            }
+            _ => {}
+        }
+    }
+
+    fn new(
+        instance: Instance,
+        cache: CacheCore,
+        counters: CounterCore,
+        logs: Option<[ShardLog; 2]>,
+    ) -> CacheShard {
+        let (reads, watchers, replay) = (Slab::new(), Watchers::default(), Replay::default());
+        CacheShard {
+            instance,
+            cache,
+            counters,
+            logs,
+            reads,
+            watchers,
+            replay,
+            time_floor_ms: 0,
+            listed_ms: None,
+            scratch: Vec::new(),
+        }
+    }
+
+    /// Which opening of which shard this is.
+    pub fn instance(&self) -> &Instance {
+        &self.instance
+    }
+
+    /// Its logs, if it has any.
+    pub fn logs(&self) -> impl Iterator<Item = LogAt> {
+        self.logs.iter().flatten().map(ShardLog::at)
+    }
+
+    /// Follows its logs to another engine.
+    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+        self.logs.iter_mut().flatten().for_each(|log| log.relocate(to));
+    }
+
+    /// What its values in memory may take from now on, without logs its keys too.
+    pub fn set_memory(&mut self, bytes_max: usize) {
+        let counters = if self.logs.is_some() { 0 } else { bytes_max / COUNTERS_SHARE };
+        self.cache.set_bytes_max(bytes_max - counters);
+        self.counters.set_bytes_max(counters);
+    }
+
+    /// Keys with a value, and bytes in memory of all of it.
+    pub fn size(&self) -> (usize, usize) {
+        (self.cache.len(), self.cache.memory_bytes() + self.counters.memory_bytes())
+    }
+
+    /// Bytes in memory of keys that no bound of values holds: those that are in logs.
+    pub fn keys_memory_bytes(&self) -> usize {
+        let logged = self.logs.is_some();
+        if logged { self.cache.keys_memory_bytes() + self.counters.memory_bytes() } else { 0 }
+    }
+
+    /// Whether writes that would bring a key are refused from now on; what is in the logs is taken all the same.
+    pub fn set_keys_full(&mut self, full: bool) {
+        self.cache.set_keys_full(full && self.logs.is_some());
+        self.counters.set_keys_full(full && self.logs.is_some());
+    }
+
+    /// Whether nothing waits.
+    #[cfg(any(test, feature = "sim"))]
+    pub fn is_idle(&self) -> bool {
+        let logs = self.logs.iter().flatten().all(ShardLog::is_idle);
+        logs && self.reads.is_empty() && self.watchers.reads() == 0
+    }
+
+    /// Has the first pages of its logs read.
+    pub fn read_on(&self, cx: &mut ShardCx<'_>) {
+        self.logs.iter().flatten().for_each(|log| log.read_on(cx));
+    }
+
+    /// A request.
+    pub fn request(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        match request {
+            Request::CacheGet { .. } => self.get(requester, request, 0, cx),
+            Request::CounterGet { key } => {
+                let reply = Reply::Sum(self.counters.get(&key));
+                self.instance.reply(requester, reply, cx.out);
+            }
+            Request::Keys(keys) => {
+                let reply = self.list(&keys, cx);
+                self.instance.reply(requester, reply, cx.out);
+            }
+            Request::Group(_) | Request::Lease(_) | Request::Stream(_) => {
+                self.instance.give_back(requester, request, cx.out)
+            }
+            write => {
+                let log = self.log_mut(role_of(&write));
+                match log.filter(|log| log.is_backed_up()) {
+                    Some(log) => log.park(requester, write, cx),
+                    None => self.write_or_park(requester, write, None, cx),
+                }
+            }
+        }
+    }
+
+    /// Whether it is not served because of a log that cannot be read.
+    pub fn is_unread(&self) -> bool {
+        self.logs.iter().flatten().any(ShardLog::is_unread)
+    }
+
+    /// Why it cannot be served until a log is repaired.
+    pub fn broken(&self) -> Option<&Arc<str>> {
+        let [cache, counters] = self.logs.as_ref()?;
+        cache.broken().or(counters.broken())
+    }
+
+    fn log_mut(&mut self, role: LogRole) -> Option<&mut ShardLog> {
+        let [cache, counters] = self.logs.as_mut()?;
+        match role {
+            LogRole::Cache => Some(cache),
+            LogRole::Counters => Some(counters),
+            LogRole::Records | LogRole::Groups => None,
+        }
+    }
+
+    fn get(&mut self, requester: Requester, request: Request, looks: u8, cx: &mut ShardCx<'_>) {
+        let Request::CacheGet { key } = &request else { return };
+        let reply = match self.cache.get(key, cx.unix_ms) {
+            Found::Absent => Reply::Value { value: None, version: None },
+            Found::Claimed(Newest { version, value, after, .. }) => {
+                let value = value.filter(|_| version.is_some());
+                return self.reply_after(
+                    LogRole::Cache,
+                    after,
+                    requester,
+                    Reply::Value { value, version },
+                    cx,
+                );
+            }
+            Found::Here { value, version, .. } => {
+                Reply::Value { value: Some(value.clone()), version: Some(version) }
+            }
+            Found::InLog { at, version, .. } => {
+                return self.read_value(Reading { requester, request, at, version, looks }, cx);
+            }
+        };
+        self.instance.reply(requester, reply, cx.out);
+    }
+
+    /// Makes a write. The request comes back when the log has no room for it.
+    fn write(
+        &mut self,
+        requester: Requester,
+        request: Request,
+        known: Option<(Offset, Bytes)>,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<(), Request> {
+        let made = match request {
+            Request::CachePut { .. } => self.put(requester, request, cx),
+            Request::CacheDelete { ref key, condition } => {
+                match self.delete(requester, key, condition, known, cx) {
+                    Ok(None) => Ok(()),
+                    Ok(Some((at, version))) => {
+                        self.read_value(Reading { requester, request, at, version, looks: 0 }, cx);
+                        return Ok(());
+                    }
+                    Err(why) => Err((why, request)),
+                }
+            }
+            Request::CounterAdd { ref key, delta, number } => {
+                self.add(requester, key, delta, number, cx).map_err(|why| (why, request))
+            }
+            Request::CacheGet { .. }
+            | Request::CounterGet { .. }
+            | Request::Keys(_)
+            | Request::Group(_)
+            | Request::Lease(_)
+            | Request::Stream(_) => Ok(()),
+        };
+        match made {
+            Ok(()) => Ok(()),
+            Err((NotMade::Full, request)) => Err(request),
+            Err((NotMade::Gone, request)) => {
+                self.instance.give_back(requester, request, cx.out);
+                Ok(())
+            }
+            Err((NotMade::Refused(why), _)) => {
+                self.instance.refuse(requester, why, cx.out);
+                Ok(())
+            }
+        }
+    }
+
+    /// Puts a value. What was not made comes back with the reason, unless it was answered.
+    fn put(
+        &mut self,
+        requester: Requester,
+        request: Request,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<(), (NotMade, Request)> {
+        let Request::CachePut { key, value, ttl_ms, condition } = request else { return Ok(()) };
+        let decided = Expiry::after(cx.unix_ms, ttl_ms)
+            .map_err(|why| RequestRefused::Invalid(why.to_string().into()))
+            .and_then(|expiry| {
+                self.cache.put(key, value, expiry, condition, cx.unix_ms).map_err(RequestRefused::from)
+            });
+        let draft = match decided {
+            Ok(Put::Append(draft)) => draft,
+            Ok(Put::Unmet(unmet)) => {
+                let reply = Reply::Condition { applied: false, version: unmet.version };
+                self.reply_after(LogRole::Cache, unmet.after, requester, reply, cx);
+                return Ok(());
+            }
+            Err(why) => {
+                self.instance.refuse(requester, why, cx.out);
+                return Ok(());
+            }
+        };
+        let at = match &mut self.logs {
+            Some([log, _]) => {
+                self.scratch.clear();
+                draft.encode(&mut self.scratch);
+                match log.append(None, &self.scratch, cx) {
+                    Ok(at) => {
+                        self.cache.claimed(draft, at);
+                        at
+                    }
+                    Err(why) => {
+                        let (key, value) = draft.into_parts();
+                        let (key, value) = (key.into(), value.unwrap_or_default());
+                        return Err((why.into(), Request::CachePut { key, value, ttl_ms, condition }));
+                    }
+                }
+            }
+            None => self.cache.apply(draft, cx.unix_ms),
+        };
+        let reply = match condition {
+            Condition::Always => Reply::Written,
+            Condition::Absent | Condition::Version(_) => {
+                Reply::Condition { applied: true, version: Some(at) }
+            }
+        };
+        self.reply_after(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
+        Ok(())
+    }
+
+    /// Deletes a key, or says which record must be read first.
+    fn delete(
+        &mut self,
+        requester: Requester,
+        key: &Bytes,
+        condition: Condition,
+        known: Option<(Offset, Bytes)>,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<Option<(Offset, Offset)>, NotMade> {
+        let wanted = condition == Condition::Always;
+        let (draft, removed) = match self.cache.delete(key, condition, (wanted, known), cx.unix_ms)? {
+            Delete::Append { draft, removed } => (draft, removed),
+            Delete::Read { at, version } => return Ok(Some((at, version))),
+            Delete::Absent { after } => {
+                let reply = match wanted {
+                    true => Reply::Value { value: None, version: None },
+                    false => Reply::Condition { applied: false, version: None },
+                };
+                self.reply_after(LogRole::Cache, after, requester, reply, cx);
+                return Ok(None);
+            }
+            Delete::Unmet(unmet) => {
+                let reply = Reply::Condition { applied: false, version: unmet.version };
+                self.reply_after(LogRole::Cache, unmet.after, requester, reply, cx);
+                return Ok(None);
+            }
+        };
+        self.scratch.clear();
+        draft.encode(&mut self.scratch);
+        let at = match &mut self.logs {
+            Some([log, _]) => {
+                let at = log.append(None, &self.scratch, cx)?;
+                self.cache.claimed(draft, at);
+                at
+            }
+            None => self.cache.apply(draft, cx.unix_ms),
+        };
+        let reply = match wanted {
+            true => Reply::Value { value: removed, version: None },
+            false => Reply::Condition { applied: true, version: None },
+        };
+        self.reply_after(LogRole::Cache, Offset(at.0 + 1), requester, reply, cx);
+        Ok(None)
+    }
+
+    /// Adds to a counter; one that counts already is answered as the first time.
+    fn add(
+        &mut self,
+        requester: Requester,
+        key: &Bytes,
+        delta: i64,
+        number: Option<(ProducerId, Sequence)>,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<(), NotMade> {
+        let decided = match number {
+            None => self.counters.add(key, delta).map(NumberedAdd::Append),
+            Some(number) => self.counters.add_numbered(number, key, delta),
+        };
+        let draft = match decided {
+            Ok(NumberedAdd::Append(draft)) => draft,
+            Ok(NumberedAdd::Again { sum: None, .. }) => return Err(NotMade::number(NumberRefusal::Expired)),
+            Ok(NumberedAdd::Again { sum, after }) => {
+                self.reply_after(LogRole::Counters, after, requester, Reply::Sum(sum), cx);
+                return Ok(());
+            }
+            Err(AddRefused::Overflow { after, .. }) => {
+                let why = "the sum would overflow 64 bits; nothing was added".into();
+                let reply = Reply::Refused(RequestRefused::Invalid(why));
+                self.reply_after(LogRole::Counters, after, requester, reply, cx);
+                return Ok(());
+            }
+            Err(AddRefused::Number(why)) => return Err(NotMade::number(number_refusal(why))),
+            Err(why @ AddRefused::KeyTooLong) => {
+                return Err(NotMade::Refused(RequestRefused::Invalid(why.to_string().into())));
+            }
+            Err(why) => return Err(NotMade::Refused(RequestRefused::Limit(why.to_string().into()))),
+        };
+        let sum = draft.sum();
+        self.scratch.clear();
+        draft.encode(&mut self.scratch);
+        let after = match &mut self.logs {
+            Some([_, log]) => {
+                let at = log.append(draft.producer(), &self.scratch, cx)?;
+                self.counters.claimed(draft, at);
+                Offset(at.0 + 1)
+            }
+            None => {
+                self.counters.apply(draft);
+                Offset(0)
+            }
+        };
+        self.reply_after(LogRole::Counters, after, requester, Reply::Sum(Some(sum)), cx);
+        Ok(())
+    }
+
+    /// Replies when everything below `after` is committed, which in memory is at once.
+    fn reply_after(
+        &mut self,
+        role: LogRole,
+        after: Offset,
+        requester: Requester,
+        reply: Reply,
+        cx: &mut ShardCx<'_>,
+    ) {
+        match self.log_mut(role) {
+            Some(log) => log.reply_after(after, requester, reply, cx),
+            None => self.instance.reply(requester, reply, cx.out),
+        }
+    }
+
+    fn read_value(&mut self, reading: Reading, cx: &mut ShardCx<'_>) {
+        let Some([log, _]) = &self.logs else {
+            return self.instance.give_back(reading.requester, reading.request, cx.out);
+        };
+        let record = reading.at..Offset(reading.at.0 + 1);
+        log.read(PageReader::Value { slot: self.reads.insert(reading) }, record, 1, cx);
+    }
+
+    /// The page of a value was read; none when the log does not have it any more, or cannot give it.
+    pub fn value_page(&mut self, slot: usize, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
+        let Some(Reading { requester, request, at, version, looks }) = self.reads.try_remove(slot) else {
+            return;
+        };
+        let found = match read {
+            Ok(batches) => batches.iter().flat_map(Batch::records).find(|record| record.offset == at),
+            Err(PageLoss::TooOld(_)) => None,
+            Err(PageLoss::Damaged { .. } | PageLoss::Unreadable | PageLoss::Offline) => {
+                return self.instance.refuse(requester, RequestRefused::Unreadable, cx.out);
+            }
+        };
+        let Some(record) = found else {
+            // Compaction has moved it: its key says where to.
+            if looks >= LOOKS_MAX {
+                return self.instance.refuse(requester, RequestRefused::Overloaded, cx.out);
+            }
+            return match &request {
+                Request::CacheGet { .. } => self.get(requester, request, looks + 1, cx),
+                _ => self.write_or_park(requester, request, None, cx),
+            };
+        };
+        let (Request::CacheGet { key } | Request::CacheDelete { key, .. }) = &request else { return };
+        let value = match self.cache.read_back(key, at, &record.payload) {
+            Ok(value) => value,
+            Err(error) => {
+                log!(ERROR, %error, "cannot read a cache value from the log");
+                return self.instance.refuse(requester, RequestRefused::Unreadable, cx.out);
+            }
+        };
+        match request {
+            Request::CacheGet { .. } => {
+                let reply = Reply::Value { value: Some(value), version: Some(version) };
+                self.instance.reply(requester, reply, cx.out);
+            }
+            delete => self.write_or_park(requester, delete, Some((version, value)), cx),
+        }
+    }
+
+    fn write_or_park(
+        &mut self,
+        requester: Requester,
+        request: Request,
+        known: Option<(Offset, Bytes)>,
+        cx: &mut ShardCx<'_>,
+    ) {
+        if let Err(request) = self.write(requester, request, known, cx)
+            && let Some(log) = self.log_mut(role_of(&request))
+        {
+            log.park(requester, request, cx);
+        }
+    }
+
+    /// Applies the committed changes and replies to them.
+    pub fn committed(&mut self, role: LogRole, committed: Committed, cx: &mut ShardCx<'_>) {
+        if self.is_role_replaying(role) {
+            // It was settled before this shard began, which is reading that far: what is told is not taken yet.
+            return;
+        }
+        match role {
+            LogRole::Counters => self.counters.settle(committed.end),
+            LogRole::Cache | LogRole::Records | LogRole::Groups => {
+                self.cache.settle(committed.end, cx.unix_ms)
+            }
+        }
+        if let Some(log) = self.log_mut(role) {
+            log.commit(committed, cx.out);
+        }
+    }
+
+    /// One of its logs has room again: what waits for it goes on.
+    pub fn log_has_room(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
+        if let Some(log) = self.log_mut(role) {
+            log.set_full(false);
+        }
+        while let Some(Parked { asker: requester, ask: request, since }) =
+            self.log_mut(role).and_then(ShardLog::unpark)
+        {
+            if let Err(request) = self.write(requester, request, None, cx)
+                && let Some(log) = self.log_mut(role)
+            {
+                log.park_first(Parked { asker: requester, ask: request, since });
+            }
+        }
+    }
+
+    /// One of its logs takes no more.
+    pub fn log_stopped(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
+        match role {
+            LogRole::Counters => self.counters.stop(),
+            LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.stop(),
+        };
+        if let Some(log) = self.log_mut(role) {
+            log.stop(Failure::Stopped, cx);
+        }
+    }
+
+    /// Fails requests that have waited too long, and removes expired values.
+    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+        self.logs.iter_mut().flatten().for_each(|log| log.handle_timeout(timeouts, cx));
+        if !self.is_replaying() && self.cache.next_sweep_ms().is_some_and(|at| at <= cx.unix_ms) {
+            self.cache.sweep(cx.unix_ms);
+        }
+    }
+
+    /// Replies to everything that waits. Drop the shard afterwards.
+    pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
+        self.end_watches(why, cx);
+        self.logs.iter_mut().flatten().for_each(|log| log.stop(Failure::Closed(why), cx));
+        for reading in self.reads.drain() {
+            self.instance.give_back(reading.requester, reading.request, cx.out);
+        }
+    }
+}
+
+/// Why a write was not made.
+enum NotMade {
+    Full,
+    Gone,
+    Refused(RequestRefused),
+}
+
+impl From<NoClaim> for NotMade {
+    fn from(why: NoClaim) -> NotMade {
+        match why {
+            NoClaim::Full => NotMade::Full,
+            NoClaim::Gone => NotMade::Gone,
+            NoClaim::Refused(why) => NotMade::Refused(RequestRefused::NotWritten(why)),
+        }
+    }
+}
+
+impl From<WriteRefused> for RequestRefused {
+    fn from(why: WriteRefused) -> RequestRefused {
+        let text = why.to_string().into();
+        match why {
+            WriteRefused::KeyTooLong => RequestRefused::Invalid(text),
+            WriteRefused::ValueTooLarge { .. } | WriteRefused::TooManyKeys | WriteRefused::NoRoomForKeys => {
+                RequestRefused::Limit(text)
+            }
+        }
+    }
+}
+
+impl From<WriteRefused> for NotMade {
+    fn from(why: WriteRefused) -> NotMade {
+        NotMade::Refused(why.into())
+    }
+}
+
+impl NotMade {
+    fn number(why: NumberRefusal) -> NotMade {
+        NotMade::Refused(RequestRefused::NotWritten(NotWritten::Number(why)))
+    }
+}
+
+fn number_refusal(why: Verdict) -> NumberRefusal {
+    match why {
+        Verdict::Gap { expected } => NumberRefusal::Gap { expected },
+        Verdict::Expired => NumberRefusal::Expired,
+        Verdict::Reused => NumberRefusal::Reused,
+        // The first two are no refusals.
+        Verdict::Append | Verdict::Duplicate { .. } | Verdict::Unknown => NumberRefusal::Unknown,
+    }
+}
+
+/// The log that a request writes to.
+fn role_of(request: &Request) -> LogRole {
+    match request {
+        Request::CacheGet { .. } | Request::CachePut { .. } | Request::CacheDelete { .. } => LogRole::Cache,
+        // Nobody keeps leases in a log.
+        Request::Group(_) | Request::Lease(_) => LogRole::Groups,
+        Request::Stream(_) => LogRole::Records,
+        Request::CounterAdd { .. } | Request::CounterGet { .. } | Request::Keys(_) => LogRole::Counters,
+    }
+}

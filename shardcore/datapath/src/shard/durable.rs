@@ -1,0 +1,268 @@
+//! The writes of a durable stream shard, from append to commit. Scope: part of [`Shard`].
+//! Invariants: records become readable only when committed, in offset order.
+//! Not here: holding their acks (`log`).
+
+use std::num::NonZeroU32;
+use std::ops::Range;
+
+use bytes::Bytes;
+use felix_logstore::record::{Batch, BatchKind, Record};
+use felix_wire::client::{Records, RecordsBuilder};
+use felix_wire::id::{Offset, ProducerId, Sequence};
+
+use super::log::{BatchInfo, Committed, Failure, NoClaim, ShardLog, Writer};
+use super::mail::{PageLoss, Reader, ShardOutput};
+use super::numbers::Numbers;
+use super::standby::Projection;
+use super::{Shard, ShardCx};
+use crate::count::load::append_work;
+use crate::logging::log;
+use crate::projection::commit::record::event_of;
+use crate::projection::producer::OwnIds;
+use crate::projection::stream::ring::{Page, Ring, RingLimits, Slot};
+use crate::store::history::Summary;
+use crate::store::{PageFor, PageReader, Store};
+
+/// The largest record of which two fit a shared batch.
+const SHARED_RECORD_BYTES_MAX: usize = felix_logstore::limits::GROWN_BYTES_MAX / 2 - 64;
+
+/// A batch to write.
+#[derive(Debug, Clone)]
+pub struct Write {
+    /// What readers see.
+    pub records: Records,
+    /// The record of an atomic commit, which is stored in place of its event in `records`.
+    pub commit: Option<Bytes>,
+    pub producer: Option<(ProducerId, Sequence)>,
+}
+
+/// A batch that is appended but not committed.
+#[derive(Debug)]
+pub struct Claimed {
+    offsets: Range<Offset>,
+    appended_ms: u64,
+    kept: Kept,
+    commit: Option<Bytes>,
+}
+
+/// The records of a batch, for the subscribers that the shard has when it is committed.
+#[derive(Debug)]
+enum Kept {
+    Sent(Records),
+    /// Without subscribers only the log's copy is kept. The next frame then reuses this frame's memory while it is still
+    /// in the CPU cache.
+    Stored(Batch),
+}
+
+/// Offsets that recovery skipped and that no record will ever have.
+#[derive(Debug)]
+pub(super) struct Gap {
+    pub offsets: Range<Offset>,
+    /// Where the records before it end. This is below the gap if earlier starts skipped offsets too.
+    pub records_end: Offset,
+}
+
+impl Shard {
+    /// The shard of a durable stream. Call `load` next.
+    pub fn open_logged(log: ShardLog, store: &Store, limits: RingLimits, own_ids: OwnIds) -> Option<Shard> {
+        let (instance, stored, next) = (log.instance(), store.log(log.at())?, log.next(store));
+        Some(Shard {
+            instance,
+            ring: Ring::new(next, limits),
+            // A truncation may have replaced what a replica found at startup.
+            numbers: Numbers::in_log(
+                if stored.is_replicated() { Offset(0) } else { stored.found_end() },
+                own_ids,
+            ),
+            gap: Some(Gap { offsets: log.committed_end()..next, records_end: stored.records_end() }),
+            log: Some(log),
+            ..Shard::open(instance.id, instance.generation, limits)
+        })
+    }
+
+    /// Takes over from a standby, which leaves `load` nothing to do.
+    pub fn adopt(&mut self, projection: Projection) {
+        if let (Projection::Producers { producers, records_end }, Some(gap)) = (projection, &mut self.gap) {
+            self.numbers.adopt(producers);
+            gap.records_end = gap.records_end.min(records_end);
+        }
+    }
+
+    /// Where reading continues if `from` lies in the gap.
+    pub fn after_gap(&self, from: Offset) -> Option<Offset> {
+        self.gap.as_ref().filter(|gap| gap.offsets.contains(&from)).map(|gap| gap.offsets.end)
+    }
+
+    /// Appends a batch to the log and returns its first offset. Readers see it, and `writer` gets its ack, once it is
+    /// committed.
+    pub(super) fn append_to_log(
+        &mut self,
+        writer: Writer,
+        write: &Write,
+        cx: &mut ShardCx<'_>,
+    ) -> Result<Offset, NoClaim> {
+        let log = self.log.as_mut().ok_or(NoClaim::Gone)?;
+        let Write { records, commit, producer } = write;
+        let (count, annotated) = (records.count() as usize, records.is_annotated() && commit.is_none());
+        let info =
+            |kind, payload_bytes| BatchInfo { kind, count, payload_bytes, producer: *producer, annotated };
+        let stored = |batch: Batch| (batch.head().base, Some(batch));
+        let (base, batch) = match (commit, records.iter().next()) {
+            (Some(commit), _) => stored(log.append_batch(
+                info(BatchKind::Commit, commit.len()),
+                std::iter::once(&commit[..]),
+                cx,
+            )?),
+            // Small single records share a batch, which saves a header and most of the work for each.
+            (None, Some(record)) if count == 1 && record.len() <= SHARED_RECORD_BYTES_MAX => {
+                let append = if annotated { ShardLog::append_annotated } else { ShardLog::append };
+                (append(log, *producer, record, cx)?, None)
+            }
+            _ => stored(log.append_batch(
+                info(BatchKind::Data, records.payload_bytes()),
+                records.iter(),
+                cx,
+            )?),
+        };
+        let offsets = base..Offset(base.0 + count as u64);
+        log.ack_after(offsets.clone(), writer, cx);
+        let kept =
+            batch.filter(|_| !self.has_readers(cx)).map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
+        self.appended += append_work(records);
+        self.claimed.push_back(Claimed { offsets, appended_ms: cx.unix_ms, kept, commit: commit.clone() });
+        Ok(base)
+    }
+
+    /// Passes over the offsets below `end`, whose records only the object store has. Call it until the shard ends there,
+    /// and admit no reader meanwhile.
+    pub fn skip_to(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
+        let Some((log, store)) = self.log.as_mut().zip(cx.store.as_deref_mut()) else { return };
+        let count = end.0.saturating_sub(log.next(store).0).min(u32::MAX.into()) as usize;
+        let skip =
+            BatchInfo { kind: BatchKind::Skip, count, payload_bytes: 0, producer: None, annotated: false };
+        // Recovery recognizes a log without records by the missing time.
+        let mut cx = ShardCx { unix_ms: 0, store: Some(store), out: cx.out, ..*cx };
+        if let Ok(batch) = log.append_batch(skip, std::iter::empty(), &mut cx) {
+            let offsets = batch.head().base..batch.head().end();
+            self.claimed.push_back(Claimed {
+                offsets,
+                appended_ms: 0,
+                kept: Kept::Stored(batch),
+                commit: None,
+            });
+        }
+    }
+
+    /// Learns where the records end from the object store, if the local log has none or has lost its last ones. Readers
+    /// would otherwise wait for records at the unused offsets that a history can end with, or stop too early.
+    pub fn follow_history(&mut self, remote: Summary, local_start: Offset) {
+        if let Some(Gap { offsets, .. }) = &mut self.gap {
+            offsets.start = offsets.start.max(remote.records_end).min(offsets.end);
+        }
+        let is_empty = self.records_end() <= local_start && local_start <= remote.end;
+        if is_empty || self.records_end() < remote.records_end {
+            let end = self.ring.end();
+            let unread =
+                self.gap.as_ref().filter(|gap| gap.offsets.end == end).map_or(end, |gap| gap.offsets.start);
+            self.gap = Some(Gap { offsets: unread..end, records_end: remote.records_end.min(end) });
+        }
+    }
+
+    /// Makes the committed batches readable and acknowledges them.
+    pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
+        let bytes_max = cx.free_bytes + self.ring.bytes();
+        while let Some(Claimed { offsets, appended_ms, kept, commit }) =
+            self.claimed.pop_front_if(|claimed| claimed.offsets.end <= committed.end)
+        {
+            let Some(count) = NonZeroU32::new((offsets.end.0 - offsets.start.0) as u32) else { continue };
+            // Later subscribers, and those that miss an evicted batch, read the log.
+            let base = if !self.has_readers(cx) {
+                self.ring.pass(count)
+            } else {
+                let records = match kept {
+                    Kept::Sent(records) => records,
+                    Kept::Stored(batch) => records_of(&batch),
+                };
+                let (bytes, pin) = (records.encoded_len(), self.pin());
+                self.ring.make_room(bytes, pin);
+                while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
+                let claim = self.ring.claim(count);
+                let base = self.ring.append(claim, records, pin).base();
+                self.ring.stamp(appended_ms);
+                base
+            };
+            assert_eq!(base, offsets.start, "the ring follows the log");
+            if let Some((commit, requests)) = commit.as_ref().zip(self.requests.as_mut()) {
+                requests.state.committed(commit, base);
+            }
+        }
+        if let Some(log) = &mut self.log {
+            log.commit(committed, cx.out);
+        }
+        self.wake_fetches(cx);
+    }
+
+    fn has_readers(&self, cx: &ShardCx<'_>) -> bool {
+        !self.links.is_empty() || cx.now < self.fetched_until
+    }
+
+    /// Takes a page that this shard requested from its log.
+    pub fn page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+        match page.reader {
+            PageReader::Subscription { to, token } => {
+                let output = match read {
+                    Ok(batches) => ShardOutput::Page {
+                        reader: Reader::CatchUp(token),
+                        page: page_of(batches, page.from),
+                    },
+                    Err(why) => ShardOutput::PageLost { token, why },
+                };
+                self.instance.send(to, output, cx.out);
+            }
+            PageReader::Numbers => self.producers_page(read, cx),
+            _ => self.request_page(page, read, cx),
+        }
+    }
+
+    /// Fails every write that is not committed.
+    pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
+        self.claimed.clear();
+        if let Some(log) = &mut self.log {
+            log.stop(failure, cx);
+        }
+    }
+}
+
+/// The records of batches as a page that ends at `next` or where the last batch does.
+pub fn page_of(batches: &[Batch], from: Offset) -> Page {
+    let mut page = Page { slots: Vec::with_capacity(batches.len()), next: from };
+    for batch in batches {
+        let head = batch.head();
+        page.next = page.next.max(head.end());
+        if !matches!(head.kind, BatchKind::Data | BatchKind::Commit) {
+            continue;
+        }
+        page.slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records: records_of(batch) });
+    }
+    page
+}
+
+/// What readers see of a data or commit batch.
+fn records_of(batch: &Batch) -> Records {
+    let mut run = RecordsBuilder::with_capacity(batch.bytes().len());
+    for record in batch.records() {
+        match batch.head().kind {
+            BatchKind::Commit => run.push(&event_seen(&record)),
+            _ => run.push(&record.payload),
+        }
+    }
+    if batch.head().annotated { run.finish_annotated() } else { run.finish() }
+}
+
+/// What readers see of a commit. One that cannot be read, though its checksum is right, keeps its place and is empty.
+fn event_seen(record: &Record) -> Bytes {
+    event_of(&record.payload).unwrap_or_else(|fault| {
+        log!(ERROR, offset = %record.offset, %fault, "the event of a commit cannot be read");
+        Bytes::new()
+    })
+}

@@ -1,0 +1,340 @@
+//! Numbered publishes of one shard: what is known of their producers, and how that comes out of the log. Sans-io.
+//! Scope: one per shard. Owns: the producers' state, and the reading of it.
+//! Invariants: no numbered publish is decided before everything the log held when the shard was opened has been
+//! replayed or restored from a snapshot;
+//! a second copy of a publish is answered when the first one is settled, and never appended; where the log is damaged,
+//! nothing is appended for a producer that may have batches there.
+//! Not here: the rules of the numbers (`projection::producer`).
+
+use std::num::NonZeroU32;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_logstore::engine::Snapshot;
+use felix_logstore::record::Batch;
+use felix_runtime::clock::Tick;
+use felix_runtime::planted::{self, Defect};
+use felix_wire::client::Records;
+use felix_wire::id::{Offset, ProducerId, Sequence};
+
+use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Strangers, Verdict};
+use crate::store::{NotWritten, NumberRefusal};
+
+/// How far the producers of a shard are known.
+#[derive(Debug)]
+enum State {
+    /// Loading has not started.
+    Unread,
+    /// Being read from the log, from `at` up to `until`.
+    Reading {
+        producers: Box<ProducerCore>,
+        at: Offset,
+        until: Offset,
+    },
+    Known(Box<ProducerCore>),
+    /// The log could not be read; it is tried again from this moment on.
+    Lost {
+        again: Tick,
+    },
+}
+
+/// A log that could not be read is not read again before.
+const READ_AGAIN: Duration = Duration::from_secs(1);
+
+/// Whose batches may be among damaged ones.
+#[derive(Debug)]
+struct Damage {
+    /// Every damaged range ends here or before.
+    end: Offset,
+    /// What is below was in the log before this process began.
+    found_end: Offset,
+    own_ids: OwnIds,
+}
+
+impl Damage {
+    /// Whether everything that counts of the producer is known: its newest batch lies behind the damage, or there is none
+    /// and its id is younger than what is damaged.
+    fn spares(&self, producers: &ProducerCore, producer: ProducerId) -> bool {
+        match producers.newest_of(producer) {
+            Some(newest) => newest >= self.end,
+            None => self.end <= self.found_end && self.own_ids.has(producer),
+        }
+    }
+}
+
+/// What a number is of.
+#[derive(Debug, Clone, Copy)]
+pub enum Content<'a> {
+    Records(&'a Records),
+    /// The record of a commit.
+    Commit(&'a Bytes),
+}
+
+impl Content<'_> {
+    fn count(self) -> Option<NonZeroU32> {
+        match self {
+            Content::Records(records) => NonZeroU32::new(records.count()),
+            Content::Commit(_) => Some(NonZeroU32::MIN),
+        }
+    }
+
+    fn digest(self) -> Digest {
+        match self {
+            Content::Records(records) if records.is_annotated() => Digest::of_entries(records.entries()),
+            Content::Records(records) => Digest::of(records),
+            Content::Commit(record) => Digest::of([record]),
+        }
+    }
+}
+
+/// A numbered write.
+#[derive(Debug, Clone, Copy)]
+pub struct Sent<'a> {
+    pub producer: Option<(ProducerId, Sequence)>,
+    pub content: Content<'a>,
+}
+
+/// What to do with a publish.
+#[derive(Debug)]
+pub enum Numbering {
+    /// Append it; it is this batch of its producer.
+    Append(Numbered),
+    /// The log has to be read first, starting with its snapshot.
+    Read,
+    /// It is being read.
+    Wait,
+    /// It is there, from this offset on.
+    Settled(Offset),
+    /// A retry of the uncommitted batch at these offsets.
+    InFlight(Range<Offset>),
+    Refused(NotWritten),
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct Numbers {
+    state: State,
+    /// Of a shard with a log; its end is 0 when nothing is damaged.
+    damage: Option<Damage>,
+    strangers: Strangers,
+}
+
+impl Numbers {
+    /// Of a shard in memory, where nobody can have published before.
+    pub fn in_memory() -> Numbers {
+        Numbers {
+            state: State::Known(Box::new(ProducerCore::new())),
+            damage: None,
+            strangers: Strangers::default(),
+        }
+    }
+
+    /// Of a shard with a log, which has to be loaded. What is below `found_end` was in it before this process gave
+    /// its first id.
+    pub fn in_log(found_end: Offset, own_ids: OwnIds) -> Numbers {
+        if planted::is(Defect::ProducersForgotten) {
+            return Numbers::in_memory();
+        }
+        let damage = Damage { end: Offset(0), found_end, own_ids };
+        Numbers { state: State::Unread, damage: Some(damage), strangers: Strangers::default() }
+    }
+
+    /// Takes the producers that a standby kept current.
+    pub fn adopt(&mut self, producers: Box<ProducerCore>) {
+        if !self.is_loaded() {
+            self.state = State::Known(producers);
+        }
+    }
+
+    /// Decides an idempotent write. `readable` runs from the start of the shard to its committed end.
+    pub fn check(&mut self, now: Tick, job: Sent<'_>, readable: Range<Offset>) -> Numbering {
+        let (Some((producer, sequence)), Some(count)) = (job.producer, job.content.count()) else {
+            return Numbering::Refused(NotWritten::Number(NumberRefusal::Unknown));
+        };
+        let producers = match &self.state {
+            State::Known(producers) => producers,
+            State::Reading { .. } => return Numbering::Wait,
+            State::Lost { again } if now < *again => return Numbering::Refused(NotWritten::Unreadable),
+            State::Unread | State::Lost { .. } => {
+                if self.begin_load(readable.start, readable.end) {
+                    return Numbering::Read;
+                }
+                return self.check(now, job, readable);
+            }
+        };
+        let sent = Numbered::new((producer, sequence), count, || job.content.digest());
+        let mut verdict = producers.check(&sent, readable.end);
+        if verdict == Verdict::Unknown && sent.is_kafka() && self.strangers.is_oldest_unacked(&sent) {
+            verdict = Verdict::Append;
+        }
+        // What the shard has can be answered, and so can what is older than that.
+        let open = matches!(verdict, Verdict::Append | Verdict::Gap { .. } | Verdict::Unknown);
+        if let Some(damage) = self.damage.as_ref().filter(|damage| open && damage.end > Offset(0))
+            && !damage.spares(producers, producer)
+        {
+            return Numbering::Refused(NotWritten::Damaged { next: damage.end });
+        }
+        match verdict {
+            Verdict::Append => Numbering::Append(sent),
+            Verdict::Duplicate { base, settled: true, .. } => Numbering::Settled(base),
+            Verdict::Duplicate { base, end, .. } => Numbering::InFlight(base..end),
+            Verdict::Gap { expected } => {
+                Numbering::Refused(NotWritten::Number(NumberRefusal::Gap { expected }))
+            }
+            Verdict::Expired => Numbering::Refused(NotWritten::Number(NumberRefusal::Expired)),
+            Verdict::Reused => Numbering::Refused(NotWritten::Number(NumberRefusal::Reused)),
+            Verdict::Unknown => Numbering::Refused(NotWritten::Number(NumberRefusal::Unknown)),
+        }
+    }
+
+    /// Starts loading from a log that holds `start..end`. Returns whether there is anything to read.
+    pub fn begin_load(&mut self, start: Offset, end: Offset) -> bool {
+        if matches!(self.state, State::Unread | State::Lost { .. }) {
+            self.state = State::Reading { producers: Box::default(), at: start, until: end };
+        }
+        self.take_page(&[], start).is_some()
+    }
+
+    /// Whether idempotent publishes are waiting for the log to be read.
+    pub fn is_loading(&self) -> bool {
+        matches!(self.state, State::Reading { .. })
+    }
+
+    /// Whether the producers are known, so that a snapshot can be taken.
+    pub fn is_loaded(&self) -> bool {
+        matches!(self.state, State::Known(_))
+    }
+
+    /// A snapshot at `end`, the end of all claims.
+    pub fn snapshot(&self, end: Offset) -> Option<Snapshot> {
+        let State::Known(producers) = &self.state else { return None };
+        Some(encode_snapshot(producers, self.damage.as_ref()?.end, end))
+    }
+
+    /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
+    pub fn restore(&mut self, snapshot: Option<&Snapshot>, start: Offset) -> Option<(Offset, Offset)> {
+        if let (State::Reading { producers, at, .. }, Some(damage)) = (&mut self.state, &mut self.damage)
+            && let Some(snapshot) = snapshot
+            && let Some((restored, damage_end)) = decode_snapshot(snapshot)
+        {
+            (*producers, *at, damage.end) = (restored, snapshot.end, damage_end);
+            self.forget_below(start);
+        }
+        self.take_page(&[], start)
+    }
+
+    /// Offsets from `base` on were claimed for the batch.
+    pub fn claimed(&mut self, sent: &Numbered, base: Offset) {
+        if let State::Known(producers) = &mut self.state {
+            producers.claimed(sent, base);
+        }
+        if sent.is_kafka() {
+            self.strangers.forget(sent.producer);
+        }
+    }
+
+    /// A page of the log, which ends at `next`. Gives where the next one begins and the reading ends; none when the
+    /// producers are known.
+    pub fn take_page(&mut self, batches: &[Batch], next: Offset) -> Option<(Offset, Offset)> {
+        let State::Reading { producers, at, until } = &mut self.state else { return None };
+        for batch in batches.iter().filter(|batch| batch.head().base < *until) {
+            if let Some((numbered, base)) = Numbered::from_log(batch) {
+                producers.replay(&numbered, base);
+            }
+        }
+        *at = (*at).max(next);
+        if *at < *until {
+            return Some((*at, *until));
+        }
+        let known = std::mem::take(producers);
+        self.state = State::Known(known);
+        None
+    }
+
+    /// Retention has removed the beginning of what is being read; the reading goes on at `start`. None when nothing is
+    /// being read.
+    pub fn lost_until(&mut self, start: Offset) -> Option<(Offset, Offset)> {
+        self.take_page(&[], start)
+    }
+
+    /// What is being read is damaged up to `next`; the reading goes on there. None when nothing is being read.
+    pub fn damaged_until(&mut self, next: Offset) -> Option<(Offset, Offset)> {
+        if let (State::Reading { .. }, Some(damage)) = (&self.state, &mut self.damage) {
+            damage.end = damage.end.max(next);
+        }
+        self.take_page(&[], next)
+    }
+
+    /// The log could not be read: numbered publishes are refused, others go on. After a while it is tried again.
+    pub fn reading_failed(&mut self, now: Tick) {
+        if matches!(self.state, State::Reading { .. }) {
+            self.state = State::Lost { again: now + READ_AGAIN };
+        }
+    }
+
+    /// Nothing below `start` is held any more.
+    pub fn forget_below(&mut self, start: Offset) {
+        if let Some(damage) = self.damage.as_mut().filter(|damage| damage.end <= start) {
+            damage.end = Offset(0);
+        }
+        if let State::Known(producers) | State::Reading { producers, .. } = &mut self.state {
+            producers.forget_below(start);
+        }
+    }
+}
+
+/// A snapshot at `end`: the end of the damaged ranges (8 bytes), then the producers.
+pub fn encode_snapshot(producers: &ProducerCore, damage_end: Offset, end: Offset) -> Snapshot {
+    let mut body = damage_end.0.to_le_bytes().to_vec();
+    producers.encode(end, &mut body);
+    Snapshot { end, body: body.into() }
+}
+
+/// The producers of a snapshot, and the end of the damaged ranges.
+pub fn decode_snapshot(snapshot: &Snapshot) -> Option<(Box<ProducerCore>, Offset)> {
+    let (damage_end, body) = snapshot.body.split_first_chunk()?;
+    let (producers, _) = ProducerCore::decode(body).ok().filter(|(_, end)| *end == snapshot.end)?;
+    Some((Box::new(producers), Offset(u64::from_le_bytes(*damage_end))))
+}
+
+#[cfg(test)]
+mod tests {
+    use felix_wire::client::RecordsBuilder;
+
+    use super::*;
+
+    #[test]
+    fn the_golden_snapshot_is_restored_and_written_unchanged() {
+        let dump = include_str!("../../../../logstore/tests/golden/v1-producers.txt");
+        let digits = dump.split_whitespace().last().unwrap();
+        let bytes =
+            (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
+        let snapshot = Snapshot { end: Offset(60), body: bytes.skip(64).collect() };
+        let mut numbers = Numbers::in_log(snapshot.end, OwnIds::new(5, 1));
+        assert!(numbers.begin_load(Offset(0), snapshot.end));
+        assert_eq!(numbers.restore(Some(&snapshot), Offset(0)), None);
+        assert_eq!(numbers.snapshot(snapshot.end), Some(snapshot));
+    }
+
+    #[test]
+    fn a_log_that_could_not_be_read_is_read_again_after_a_while() {
+        let mut records = RecordsBuilder::with_capacity(16);
+        records.push(b"a");
+        let producer = Some((ProducerId(7), Sequence(0)));
+        let records = records.finish();
+
+        let job = Sent { content: Content::Records(&records), producer };
+        let held = (Offset(0), Offset(9));
+        let mut numbers = Numbers::in_log(Offset(9), OwnIds::new(5, 1));
+        let ask = |numbers: &mut Numbers, at| numbers.check(at, job, held.0..held.1);
+        assert!(matches!(ask(&mut numbers, Tick::ZERO), Numbering::Read));
+        assert_eq!(numbers.restore(None, Offset(0)), Some(held));
+        numbers.reading_failed(Tick::ZERO);
+        let refused = ask(&mut numbers, Tick::ZERO + READ_AGAIN / 2);
+        assert!(matches!(refused, Numbering::Refused(NotWritten::Unreadable)), "{refused:?}");
+        let again = ask(&mut numbers, Tick::ZERO + READ_AGAIN);
+        assert!(matches!(again, Numbering::Read), "{again:?}");
+        assert_eq!(numbers.restore(None, Offset(0)), Some(held));
+    }
+}

@@ -1,0 +1,303 @@
+//! The state written by atomic commits, as a shard keeps it: loaded from a snapshot and the log at the first commit or read,
+//! kept up to date from then on, and dropped when idle. Sans-io. Scope: one per shard. Owns: the machine of the state.
+//! Invariants: a value is told only when everything that is settled was taken; where the log is damaged, a key is told only
+//! when it was put behind the damage.
+//! Not here: what a commit does to keys (`projection::commit`), commits on their way (`super`).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_logstore::engine::Snapshot;
+use felix_logstore::record::Batch;
+use felix_logstore::sidecar::SNAPSHOT_BYTES_MAX;
+use felix_runtime::clock::Tick;
+use felix_wire::id::Offset;
+
+use super::Step;
+use crate::logging::log;
+use crate::projection::commit::{Found, StateCore};
+use crate::shard::mail::PageLoss;
+use crate::shard::request::{Reply, RequestRefused};
+
+/// Bytes of the log read at once.
+pub(super) const PAGE_BYTES: usize = 4 << 20;
+/// Values that a shard keeps in memory; the others are read from the log.
+const HOT_BYTES_MAX: usize = 1 << 20;
+/// State that nobody has asked for so long leaves memory.
+const REST_AFTER: Duration = Duration::from_secs(600);
+/// A log that could not be read is not read again before.
+const READ_AGAIN: Duration = Duration::from_secs(1);
+/// State that there was no memory for is not read again before.
+const ROOM_AGAIN: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+enum Known {
+    /// Nobody has asked.
+    #[default]
+    No,
+    /// Being read from the log; `at` is where the next page begins.
+    Reading {
+        core: Box<StateCore>,
+        at: Offset,
+    },
+    Yes(Box<StateCore>),
+    /// Not now: the log could not be read, or there is no memory. It may be read from then on.
+    Lost {
+        again: Tick,
+        why: RequestRefused,
+    },
+    /// It cannot be kept.
+    Refused(RequestRefused),
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct ShardState {
+    known: Known,
+    /// Every damaged range lies between these offsets.
+    damage: Option<(Offset, Offset)>,
+    /// The last commit or read.
+    used: Tick,
+    last_read: Option<Tick>,
+}
+
+/// What came of looking for a key.
+#[derive(Debug)]
+pub(super) enum Looked {
+    Done(Reply),
+    /// Loading has to be started, with the snapshot.
+    Begin,
+    /// It is being read.
+    Wait,
+    /// The value is in the log.
+    InLog(StateRead),
+}
+
+impl ShardState {
+    /// Looks for a key. `held`: where the log begins, and where what is settled ends.
+    pub(super) fn get(&mut self, key: &Bytes, held: (Offset, Offset), now: Tick) -> Looked {
+        self.used = now;
+        self.last_read = Some(now);
+        let core = match &mut self.known {
+            Known::Yes(core) => core,
+            Known::Reading { .. } => return Looked::Wait,
+            Known::Lost { again, why } if now < *again => return Looked::Done(Reply::Refused(why.clone())),
+            Known::Refused(why) => return Looked::Done(Reply::Refused(why.clone())),
+            Known::No | Known::Lost { .. } => {
+                return if self.begin_load(held) { Looked::Begin } else { self.get(key, held, now) };
+            }
+        };
+        let damage = self.damage;
+        let sure = |at: Offset| damage.is_none_or(|(_, next)| at >= next);
+        let unsure = || {
+            let (from, next) = damage.unwrap_or_default();
+            Looked::Done(Reply::Refused(RequestRefused::Damaged { from, next }))
+        };
+        match core.get(key) {
+            // It may have been put where the log is damaged.
+            Found::Absent { .. } if damage.is_some() => unsure(),
+            Found::Absent { as_of } => Looked::Done(Reply::State { value: None, version: None, as_of }),
+            Found::Here { version, .. } | Found::InLog { version, .. } if !sure(version) => unsure(),
+            Found::Here { value, version, as_of } => {
+                let (value, version) = (Some(value.clone()), Some(version));
+                Looked::Done(Reply::State { value, version, as_of })
+            }
+            Found::InLog { version, as_of } => Looked::InLog(StateRead { key: key.clone(), version, as_of }),
+        }
+    }
+
+    /// Returns whether there is anything to read.
+    fn begin_load(&mut self, (start, end): (Offset, Offset)) -> bool {
+        let core = Box::new(StateCore::new(HOT_BYTES_MAX, start));
+        self.damage = None;
+        self.known = if start < end { Known::Reading { core, at: start } } else { Known::Yes(core) };
+        start < end
+    }
+
+    /// A commit was claimed. Returns whether loading has to be started.
+    pub(super) fn track(&mut self, held: (Offset, Offset), now: Tick) -> bool {
+        self.used = now;
+        matches!(self.known, Known::No) && self.begin_load(held)
+    }
+
+    /// Skips the part of the log that a snapshot covers, if it can be decoded. Returns the range left to read.
+    pub(super) fn restore(
+        &mut self,
+        snapshot: Option<&Snapshot>,
+        (start, end): (Offset, Offset),
+    ) -> Option<(Offset, Offset)> {
+        let Known::Reading { core, at } = &mut self.known else { return None };
+        if let Some(snapshot) = snapshot
+            && let Some(restored) = StateCore::decode(&snapshot.body, HOT_BYTES_MAX, start..snapshot.end)
+        {
+            (**core, *at) = (restored, snapshot.end);
+        }
+        Some((*at, end))
+    }
+
+    /// The state, if it is complete and fits a snapshot.
+    pub(super) fn savable(&self) -> Option<&StateCore> {
+        match &self.known {
+            Known::Yes(core) if self.damage.is_none() && core.encoded_len() <= SNAPSHOT_BYTES_MAX => {
+                Some(core)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a client has read it recently.
+    pub(super) fn is_read(&self, now: Tick) -> bool {
+        self.last_read.is_some_and(|read| now < read + REST_AFTER)
+    }
+
+    /// The page of the log from `from` on, or why there is none; `end` is where what is settled ends now. Gives what is to be read next.
+    pub(super) fn take_page(
+        &mut self,
+        from: Offset,
+        read: Result<&[Batch], PageLoss>,
+        end: Offset,
+        now: Tick,
+    ) -> Option<(Offset, Offset)> {
+        let Known::Reading { core, at } = &mut self.known else { return None };
+        // Another one was asked for by a reading that was given up.
+        if from != *at {
+            return None;
+        }
+        match read {
+            Ok(batches) => {
+                for batch in batches {
+                    if let Err(why) = take(core, batch) {
+                        self.refuse(why);
+                        return None;
+                    }
+                }
+                // No batch at all: there is none up to the end, where offsets without records may follow.
+                *at = batches.last().map_or(end, |batch| batch.head().end()).max(*at);
+            }
+            Err(PageLoss::TooOld(start)) => {
+                core.log_starts(start);
+                *at = start.max(*at);
+            }
+            Err(PageLoss::Damaged { from, next }) => {
+                let known = self.damage.unwrap_or((from, next));
+                self.damage = Some((known.0.min(from), known.1.max(next)));
+                *at = next.max(*at);
+            }
+            Err(loss) => {
+                self.known = Known::Lost { again: now + READ_AGAIN, why: loss.into() };
+                return None;
+            }
+        }
+        if *at < end {
+            return Some((*at, end));
+        }
+        if let Known::Reading { core, .. } = std::mem::take(&mut self.known) {
+            self.known = Known::Yes(core);
+        }
+        None
+    }
+
+    /// A commit is settled. What is being read from the log comes from there.
+    pub fn committed(&mut self, record: &Bytes, at: Offset) {
+        let Known::Yes(core) = &mut self.known else { return };
+        if !core.has_room(record.len()) {
+            return self.refuse(too_many());
+        }
+        core.claimed(record.clone(), at);
+        if let Err(error) = core.settle(Offset(at.0 + 1)) {
+            self.refuse(RequestRefused::Broken(error.to_string().into()));
+        }
+    }
+
+    /// Nothing below `start` is held any more.
+    pub fn log_starts(&mut self, start: Offset) {
+        self.damage = self.damage.filter(|(_, next)| *next > start);
+        if let Known::Yes(core) | Known::Reading { core, .. } = &mut self.known {
+            core.log_starts(start);
+        }
+    }
+
+    /// Lets it go when nobody has asked for long.
+    pub(super) fn rest(&mut self, now: Tick) {
+        if matches!(self.known, Known::Yes(_)) && self.used + REST_AFTER <= now {
+            self.known = Known::No;
+        }
+    }
+
+    /// Bytes of memory that it takes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        match &self.known {
+            Known::Yes(core) | Known::Reading { core, .. } => core.memory_bytes(),
+            Known::No | Known::Lost { .. } | Known::Refused(_) => 0,
+        }
+    }
+
+    /// There is no memory for it: it goes, and is not read again for a while.
+    pub(super) fn give_up(&mut self, now: Tick) {
+        let why = RequestRefused::Limit(
+            "the shard's commit state exceeds its memory budget; raise key_memory_percent".into(),
+        );
+        // State that was loaded only for its snapshot must not delay the first reader.
+        let again = if self.is_read(now) { now + ROOM_AGAIN } else { now };
+        self.known = Known::Lost { again, why };
+    }
+
+    fn refuse(&mut self, why: RequestRefused) {
+        log!(ERROR, ?why, "cannot serve a shard's commit state");
+        self.known = Known::Refused(why);
+    }
+}
+
+fn take(core: &mut StateCore, batch: &Batch) -> Result<(), RequestRefused> {
+    if !core.has_room(batch.bytes().len()) {
+        return Err(too_many());
+    }
+    core.replay(batch).map_err(|error| RequestRefused::Broken(error.to_string().into()))
+}
+
+fn too_many() -> RequestRefused {
+    RequestRefused::Limit("the shard's commit state has too many keys".into())
+}
+
+/// The value of a key, on its way from the log.
+#[derive(Debug)]
+pub(super) struct StateRead {
+    key: Bytes,
+    version: Offset,
+    as_of: Option<Offset>,
+}
+
+impl StateRead {
+    pub(super) fn step(&self) -> Step {
+        Step::Read { from: self.version, until: Offset(self.version.0 + 1), bytes_max: 1 }
+    }
+
+    pub(super) fn take(&self, read: Result<&[Batch], PageLoss>, state: &mut ShardState) -> Step {
+        let (version, as_of) = (self.version, self.as_of);
+        let gone = Reply::State { value: None, version: None, as_of };
+        let batches = match read {
+            Ok(batches) => batches,
+            Err(PageLoss::TooOld(_)) => return Step::Done(gone),
+            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
+        };
+        let mut records = batches.iter().flat_map(Batch::records);
+        let record = records.find(|record| record.offset == version);
+        let value = match (&mut state.known, record) {
+            (Known::Yes(core), Some(record)) => core.read_back(&self.key, version, &record.payload).ok(),
+            // It was let go meanwhile; the record says the same.
+            (_, Some(record)) => {
+                let mut core = StateCore::new(0, version);
+                core.read_back(&self.key, version, &record.payload).ok()
+            }
+            (_, None) => None,
+        };
+        Step::Done(match value {
+            // It must not hold on to the batch.
+            Some(value) => {
+                let (value, version) = (Some(Bytes::copy_from_slice(&value)), Some(version));
+                Reply::State { value, version, as_of }
+            }
+            None => Reply::Refused(RequestRefused::Unreadable),
+        })
+    }
+}

@@ -1,0 +1,244 @@
+//! Hands each input of a core to the part that owns it, and collects the outputs. Scope: part of [`Core`].
+
+use felix_runtime::clock::Tick;
+use felix_runtime::mailbox::MAILBOX_SLOTS;
+use felix_runtime::quic::{ConnKey, Quic, QuicEvent, Transmits};
+use felix_wire::id::CoreId;
+
+use super::Core;
+use crate::count::counters::Counter;
+use crate::kafka::{CallToken, Outcome};
+use crate::logging::log;
+use crate::session::Action;
+use crate::shard::mail::{FromShard, ShardOutput};
+use crate::snapshot::{FromCore, LogOrder, ToCore};
+use crate::turn::context::{Context, Datagram, Mail};
+
+impl Core {
+    /// Takes a datagram, or forwards it to the core that owns its connection.
+    pub fn handle_datagram(&mut self, now: Tick, datagram: Datagram) {
+        let Context { env, clients, outbox, .. } = &mut self.cx;
+        env.counters.add(Counter::Datagrams, 1);
+        let Some(owner) =
+            Quic::core_of_datagram(&datagram.data, env.cores).filter(|core| *core != env.core.0)
+        else {
+            let Datagram { remote, local_ip, ecn, data } = datagram;
+            clients.quic().handle_datagram(now, remote, local_ip, ecn, data);
+            return;
+        };
+        env.counters.add(Counter::StrayDatagrams, 1);
+        // A full outbox drops the datagram, as the network would.
+        if let Some(outbox) =
+            outbox.get_mut(usize::from(owner)).filter(|outbox| outbox.len() < MAILBOX_SLOTS as usize)
+        {
+            outbox.push_back(Mail::Stray(datagram));
+        }
+    }
+
+    /// Takes a message from another core.
+    pub fn handle_mail(&mut self, now: Tick, from: CoreId, mail: Mail) {
+        self.cx.env.now = now;
+        match mail {
+            Mail::Stray(Datagram { remote, local_ip, ecn, data }) => {
+                self.cx.clients.quic().handle_datagram(now, remote, local_ip, ecn, data);
+            }
+            Mail::ToShard(to) => self.cx.hosts.handle(from, to, &self.cx.env),
+            Mail::FromShard(output) => self.handle_output(output),
+            Mail::Unreachable(addr) => {
+                self.cx.peers.iter_mut().for_each(|peers| peers.handle_unreachable(addr))
+            }
+            Mail::Move(id, mail) => self.handle_move_mail(id, mail),
+            Mail::Kafka(mail) => self.cx.kafka(|kafka| kafka.handle_mail(mail)),
+            Mail::List(mail) => self.listings.handle(from, mail, &self.readers, &mut self.cx),
+        }
+        self.deliver();
+    }
+
+    /// Takes a message from the admin thread. Returns false when the core must stop.
+    pub fn handle_admin(&mut self, now: Tick, message: ToCore) -> bool {
+        let Context { env, clients, hosts, peers, kafka, .. } = &mut self.cx;
+        env.now = now;
+        match message {
+            ToCore::Routes(routes) if routes.version >= env.routes.version => {
+                clients.announce_leaders(&env.routes, &routes);
+                if peers.is_none()
+                    && env.core.0 == 0
+                    && env.routes.cluster.replicas.is_empty()
+                    && !routes.cluster.replicas.is_empty()
+                {
+                    log!(
+                        ERROR,
+                        "this broker holds replicas but cannot replicate; set peer_cert, peer_key and peer_ca"
+                    );
+                }
+                env.routes = routes;
+                clients.retry_auth(hosts, env);
+                hosts.apply_routes(env);
+                peers.iter_mut().for_each(|peers| peers.apply_routes(env));
+                self.deliver();
+                self.reroute();
+            }
+            // Stale routes are ignored. The loop has the disks, so it opens the store.
+            ToCore::Routes(_) | ToCore::Volumes(_) => {}
+            ToCore::Topic { token, outcome } => {
+                self.cx.kafka(|kafka| kafka.complete(CallToken(token), Outcome::Topic(outcome)));
+            }
+            ToCore::Keys(keys) => {
+                kafka.iter_mut().for_each(|kafka| kafka.apply_revocations(&keys));
+                clients.set_keys(keys);
+                clients.retry_auth(hosts, env);
+                self.retry_forwards();
+            }
+            ToCore::Allowances(allowances) => clients.tenants().quotas.set(allowances),
+            ToCore::Logs(orders) => orders.into_iter().for_each(|order| match order {
+                LogOrder::Move(id, order) => self.handle_move_order(id, order),
+                order => self.cx.hosts.apply_order(order, &self.cx.env),
+            }),
+            ToCore::Measure => self.measure(),
+            ToCore::Tls(tls) => {
+                if let Err(error) = clients.quic().set_server_tls(&tls) {
+                    log!(ERROR, %error, "cannot use the new certificate; keeping the old one");
+                }
+            }
+            ToCore::PeerTls(tls) => {
+                if let Some(Err(error)) = peers.as_mut().map(|peers| peers.set_tls(tls)) {
+                    log!(ERROR, %error, "cannot use the new peer certificate; keeping the old one");
+                }
+            }
+            ToCore::Drain => self.begin_drain(),
+            ToCore::Stop => {
+                clients.close_all(env);
+                peers.iter_mut().for_each(|peers| peers.stop(env));
+                return false;
+            }
+        }
+        self.deliver();
+        true
+    }
+
+    /// Fills `batch` with datagrams to send.
+    pub fn poll_transmit(&mut self, now: Tick, batch: &mut Transmits) -> usize {
+        self.cx.clients.quic().poll_transmit(now, batch)
+    }
+
+    /// The next message for another core.
+    pub fn poll_mail(&mut self, to: CoreId) -> Option<Mail> {
+        self.cx.outbox.get_mut(usize::from(to.0))?.pop_front()
+    }
+
+    /// Puts back a message that found its mailbox full.
+    pub fn give_back(&mut self, to: CoreId, mail: Mail) {
+        if let Some(outbox) = self.cx.outbox.get_mut(usize::from(to.0)) {
+            outbox.push_front(mail);
+        }
+    }
+
+    /// Whether any mail is unsent.
+    pub fn has_mail(&self) -> bool {
+        self.cx.outbox.iter().any(|outbox| !outbox.is_empty())
+    }
+
+    /// The next message for the admin thread.
+    pub fn poll_admin(&mut self) -> Option<FromCore> {
+        self.cx
+            .hosts
+            .poll_admin()
+            .or_else(|| self.cx.clients.poll_admin(&self.cx.env))
+            .or_else(|| self.cx.peers.as_mut()?.poll_report().map(FromCore::Peer))
+            .or_else(|| self.moves.reports.pop_front())
+            .or_else(|| self.meter.sample.take().map(FromCore::Load))
+            .or_else(|| self.poll_drained())
+    }
+
+    pub(super) fn handle_quic_events(&mut self) {
+        self.cx.clients.quic().handle_timeouts(self.cx.env.now);
+        while let Some((conn, event)) = self.cx.clients.quic().poll_event() {
+            let cx = &mut self.cx;
+            match event {
+                QuicEvent::Connected => cx.clients.connected(conn, &cx.env),
+                QuicEvent::StreamOpened { stream, dir } => {
+                    cx.session(conn, |session, cx| session.opened(stream, dir, cx));
+                }
+                QuicEvent::Readable { stream } => cx.clients.make_ready(conn, stream),
+                QuicEvent::Writable { stream } => match self.readers.of_stream(conn, stream) {
+                    Some(token) => self.readers.wake(token),
+                    None => cx.clients.touch(conn, stream),
+                },
+                QuicEvent::Stopped { stream, .. } => {
+                    if let Some(token) = self.readers.of_stream(conn, stream) {
+                        self.readers.end(token, cx);
+                    } else if cx.session(conn, |session, cx| session.stopped(stream, cx)) == Some(true) {
+                        self.requests.cancel(conn, Some(stream), cx);
+                    }
+                }
+                QuicEvent::Closed { .. } => {
+                    if cx.clients.closed(conn) {
+                        self.readers.end_connection(conn, cx);
+                        self.requests.cancel(conn, None, cx);
+                    } else {
+                        cx.env.counters.add(Counter::HandshakeFailures, 1);
+                    }
+                }
+                QuicEvent::Finished { .. } | QuicEvent::StreamsAvailable { .. } => {}
+            }
+            self.deliver();
+        }
+    }
+
+    /// Carries out a session's action.
+    pub(super) fn carry_out(&mut self, conn: ConnKey, action: Action) {
+        let cx = &mut self.cx;
+        match action {
+            Action::Publish(publish) => self.publishes.publish(conn, publish, cx),
+            Action::PublishRun(run) => self.publishes.publish_run(conn, run, cx),
+            Action::Ask(request) => self.requests.send(conn, *request, cx),
+            Action::Subscribe(request) => self.readers.subscribe(conn, *request, cx),
+            Action::Watch(request) => self.readers.watch(conn, *request, cx),
+            Action::List(request) => self.listings.list(conn, *request, &self.readers, cx),
+            Action::NeedKeys { .. } | Action::Close { .. } => cx.clients.control(conn, action, &cx.env),
+        }
+    }
+
+    /// Hands out what the local shards have sent, until nothing more comes of it.
+    pub(super) fn deliver(&mut self) {
+        while !self.cx.hosts.outputs().is_empty() {
+            let mut outputs = std::mem::replace(self.cx.hosts.outputs(), std::mem::take(&mut self.outputs));
+            for (core, output) in outputs.drain(..) {
+                self.cx.hosts.count_output(&output);
+                if core == self.cx.env.core {
+                    self.handle_output(output);
+                } else {
+                    self.cx.post(core, Mail::FromShard(output));
+                }
+            }
+            self.outputs = outputs;
+        }
+    }
+
+    fn handle_output(&mut self, output: FromShard) {
+        let cx = &mut self.cx;
+        match output.what {
+            ShardOutput::Published { .. }
+            | ShardOutput::Bounced { .. }
+            | ShardOutput::Refused { .. }
+            | ShardOutput::Unknown { .. }
+            | ShardOutput::Room => self.publishes.handle(output, cx),
+            ShardOutput::Answered { token, reply } if let Some(call) = CallToken::of(token) => {
+                cx.kafka(|kafka| kafka.complete(call, Outcome::Reply(reply)));
+            }
+            ShardOutput::AskBack { token, ask } if let Some(call) = CallToken::of(token) => {
+                let now = cx.env.now;
+                cx.kafka(|kafka| kafka.returned(call, ask, now));
+            }
+            ShardOutput::Answered { token, reply } => self.requests.complete(token, &reply, cx),
+            ShardOutput::AskBack { token, ask } => self.requests.returned(token, ask),
+            ShardOutput::Watch { token, told } => self.readers.handle_watch(token, told, cx),
+            ShardOutput::Subscribed { .. }
+            | ShardOutput::SubscribeRefused { .. }
+            | ShardOutput::SubscribeMoved { .. }
+            | ShardOutput::Page { .. }
+            | ShardOutput::PageLost { .. }
+            | ShardOutput::Ended { .. } => self.readers.handle(output, cx),
+        }
+    }
+}

@@ -1,0 +1,386 @@
+//! The one loop of a core: socket, disks, mailboxes and clock around `Core`. Scope: one per core thread.
+//! Invariants: nothing waits inside a turn; one wait per core; what found no room in a mailbox goes first next time; a core
+//! with logs ends only when they are closed, or had their time.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_runtime::clock::{Clock, Tick, Timeline};
+use felix_runtime::counters::CounterWriter;
+use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, Interest, spawn_core};
+use felix_runtime::failpoint::{self, Phase};
+use felix_runtime::mailbox::{CoreReceiver, Full, LaneError, LaneSender, Mailboxes};
+use felix_runtime::quic::{Quic, QuicError, QuicSettings, Transmits};
+use felix_runtime::tcp::Tcp;
+use felix_runtime::udp::{DEFAULT_PINNED_BYTES, PortSocket, RecvDatagram, UdpIo};
+use felix_runtime::waker::CoreWaker;
+use felix_wire::id::CoreId;
+
+use super::core::{Core, CoreParts, Datagram, Mail};
+use super::counters::CoreCounters;
+use super::disks::{CoreStorage, Disks, wait_unserved};
+use crate::count::load::Stage;
+use crate::host::tier::{FromTier, ToTier};
+use crate::logging::log;
+use crate::peer::{self, PeerParts, PeerTls};
+use crate::snapshot::{CoreLimits, FromCore, ToCore};
+
+/// Messages taken from other cores before the machines run.
+const MAIL_BATCH: usize = 1_024;
+/// Bytes read from other brokers before a turn. It exceeds the clients' share, so that replication keeps up with them.
+const PEER_RECEIVE_BYTES: usize = 2 << 20;
+/// Trains in one send batch.
+const TRANSMITS: usize = 64;
+/// How long logs may take to write down what has to be when the core ends.
+const CLOSE_MAX: Duration = Duration::from_secs(10);
+/// With messages that found no room, the mailbox is tried again this often.
+const MAIL_RETRY: Duration = Duration::from_micros(200);
+
+/// Everything a core is started with.
+pub struct CoreArgs {
+    pub core: CoreId,
+    pub cores: u16,
+    /// The processor to stay on.
+    pub cpu: Option<usize>,
+    pub spin: Duration,
+    pub socket: PortSocket,
+    pub quic: QuicSettings,
+    pub tls: Arc<rustls::ServerConfig>,
+    pub limits: Arc<CoreLimits>,
+    pub clock: Clock,
+    pub timeline: Timeline,
+    pub waker: CoreWaker,
+    pub mailboxes: Mailboxes<Mail>,
+    pub from_admin: CoreReceiver<ToCore>,
+    pub to_admin: LaneSender<FromCore>,
+    pub counters: CounterWriter,
+    /// Random per process.
+    pub boot: u64,
+    /// Where its logs are, if it is to have any.
+    pub storage: Option<CoreStorage>,
+    pub peers: Option<PeerListener>,
+    pub kafka: Option<KafkaListener>,
+    pub tier: TierLanes,
+}
+
+/// A core's lanes to and from the tier thread.
+pub struct TierLanes {
+    pub to: LaneSender<(CoreId, ToTier)>,
+    pub from: CoreReceiver<FromTier>,
+}
+
+/// A core's socket for Kafka clients.
+pub struct KafkaListener {
+    pub socket: std::net::TcpListener,
+    /// Connections use TLS with the QUIC listener's certificate.
+    pub tls: bool,
+}
+
+/// A core's socket for other brokers, which queues ICMP errors, and its certificates.
+pub struct PeerListener {
+    pub socket: PortSocket,
+    pub tls: PeerTls,
+}
+
+/// Why a core did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum CoreStart {
+    #[error(transparent)]
+    Executor(#[from] ExecutorError),
+    #[error(transparent)]
+    Quic(#[from] QuicError),
+    #[error("cannot start the Kafka listener: {0}")]
+    Kafka(#[from] std::io::Error),
+}
+
+/// Starts the core's thread. It ends after `ToCore::Stop`.
+///
+/// # Errors
+/// When the QUIC settings or the certificate cannot be used, or the thread or its ring is not to be had.
+pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
+    let addr = args.socket.local_addr();
+    let spec = CoreSpec {
+        index: args.core.0,
+        cpu: args.cpu,
+        spin: args.spin,
+        name: "felix-core".to_owned(),
+        pinned_bytes: DEFAULT_PINNED_BYTES,
+        clock: args.clock,
+        waker: args.waker,
+    };
+    let zero = args.clock.instant(Tick::ZERO);
+    let mut peers = None;
+    if let Some(PeerListener { socket, tls }) = args.peers {
+        let quic = Quic::new(peer::quic_settings(args.quic.clone()), Some(tls.server.clone()), zero)?;
+        peers = Some((socket, PeerParts { quic, tls }));
+    }
+    let kafka = args.kafka.map(|listener| (listener.socket, listener.tls.then(|| Arc::clone(&args.tls))));
+    let kafka = kafka.map(|(socket, tls)| Tcp::new(socket, tls.as_deref())).transpose()?;
+    let quic = Quic::new(args.quic, Some(args.tls), zero)?;
+    let parts = CoreParts {
+        id: args.core,
+        cores: args.cores,
+        boot: args.boot,
+        limits: args.limits,
+        counters: CoreCounters::new(args.counters),
+        quic,
+    };
+    let links = Links {
+        mailboxes: args.mailboxes,
+        from_admin: args.from_admin,
+        to_admin: args.to_admin,
+        unsent: VecDeque::new(),
+        core: args.core,
+        tier: args.tier,
+        unsent_to_tier: None,
+        kafka,
+        ready: Some(FromCore::Ready { core: args.core, addr }),
+    };
+    let core = args.core;
+    let storage = args.storage;
+    Ok(spawn_core(spec, args.socket, move |io| async move {
+        let mut links = links;
+        let mut io = io;
+        let mut disks = None;
+        if let Some(storage) = storage {
+            match Disks::open(storage, core, &mut io) {
+                Ok((open, recovered)) => {
+                    disks = Some(open);
+                    if let Some(recovered) = recovered {
+                        links.tell(FromCore::Recovered(recovered));
+                    }
+                }
+                Err(why) => links.tell(FromCore::StoreFailed { core, why }),
+            }
+        }
+        let mut core = Core::new(parts);
+        *core.timeline_mut() = args.timeline;
+        if let Some((socket, parts)) = peers {
+            io.set_peer_udp(Some(UdpIo::new(socket, DEFAULT_PINNED_BYTES)));
+            core.enable_peers(parts);
+        }
+        run(core, io, links, disks);
+    })?)
+}
+
+/// The core's ends of everything that is not a UDP socket.
+struct Links {
+    mailboxes: Mailboxes<Mail>,
+    from_admin: CoreReceiver<ToCore>,
+    to_admin: LaneSender<FromCore>,
+    unsent: VecDeque<FromCore>,
+    core: CoreId,
+    tier: TierLanes,
+    unsent_to_tier: Option<ToTier>,
+    kafka: Option<Tcp>,
+    /// Sent once the core has loaded its shards.
+    ready: Option<FromCore>,
+}
+
+impl Links {
+    fn tell(&mut self, message: FromCore) {
+        self.unsent.push_back(message);
+        self.flush();
+    }
+
+    fn flush(&mut self) {
+        while let Some(message) = self.unsent.pop_front() {
+            if let Err(LaneError::Full(message)) = self.to_admin.try_send(message) {
+                self.unsent.push_front(message);
+                return;
+            }
+        }
+    }
+
+    /// Takes what other threads sent. False when the core is to end.
+    fn receive(&mut self, core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>, now: Tick) -> bool {
+        while let Some(message) = self.from_admin.try_recv() {
+            if let ToCore::Measure = message {
+                let peer_drops = io.peer_udp().map_or(0, |udp| udp.kernel_drops());
+                core.set_udp_drops(u64::from(io.udp.kernel_drops()) + u64::from(peer_drops));
+            }
+            if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
+                if let Err(why) = disks.open_store(core, volumes, now) {
+                    let failed = FromCore::StoreFailed { core: disks.core, why: why.to_owned() };
+                    self.tell(failed);
+                }
+                continue;
+            }
+            if let (ToCore::Tls(tls), Some(kafka)) = (&message, &mut self.kafka) {
+                kafka.replace_tls(tls);
+            }
+            if !core.handle_admin(now, message) {
+                return false;
+            }
+        }
+        while let Some(message) = self.tier.from.try_recv() {
+            core.handle_tier(now, message);
+        }
+        for _ in 0..MAIL_BATCH {
+            let Some((from, mail)) = self.mailboxes.recv() else { break };
+            core.handle_mail(now, CoreId(from), mail);
+        }
+        true
+    }
+
+    /// Sends what the core has for other threads.
+    fn send(&mut self, core: &mut Core) {
+        for to in 0..self.mailboxes.cores() {
+            while let Some(mail) = core.poll_mail(CoreId(to)) {
+                if let Err(Full(mail)) = self.mailboxes.try_send(to, mail) {
+                    core.give_back(CoreId(to), mail);
+                    break;
+                }
+            }
+        }
+        self.mailboxes.flush();
+        while let Some(message) = self.unsent_to_tier.take().or_else(|| core.poll_tier()) {
+            if let Err(LaneError::Full((_, message))) = self.tier.to.try_send((self.core, message)) {
+                self.unsent_to_tier = Some(message);
+                break;
+            }
+        }
+        self.unsent.extend(self.ready.take_if(|_| core.is_loaded()));
+        self.flush();
+        while self.unsent.is_empty() {
+            let Some(message) = core.poll_admin() else { break };
+            self.tell(message);
+        }
+    }
+}
+
+fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks>) {
+    let mut batch = Unsent { clients: Transmits::new(TRANSMITS), peers: Transmits::new(TRANSMITS) };
+    let mut waiting_since = None;
+    if let Some(kafka) = &links.kafka {
+        io.watch(kafka.events(), Interest::Read);
+        core.enable_kafka();
+    }
+    loop {
+        let now = io.now();
+        waiting_since.take().into_iter().for_each(|since| core.count_wait(now.saturating_since(since)));
+        let datagrams = io.udp.counts().recv_datagrams;
+        let received = io.udp.recv(core.receive_bytes(), |datagram| {
+            let RecvDatagram { remote, local_ip, ecn, data } = datagram;
+            core.handle_datagram(now, Datagram { remote, local_ip, ecn, data });
+        });
+        let drained = received.as_ref().map_or(true, |r| r.drained) & receive_peers(&mut core, &mut io, now);
+        let unix_ms = io.clock().track(core.timeline_mut());
+        core.set_time(unix_ms);
+        let timed = io.udp.counts().recv_datagrams > datagrams && core.timings().is_due(Stage::Receive);
+        let mut lap = timed.then_some(now);
+        time(Stage::Receive, &mut lap, &mut core, &io);
+        let goes_on = links.receive(&mut core, &mut io, &mut disks, now);
+        let mut more = links.kafka.as_mut().is_some_and(|kafka| core.receive_kafka(now, kafka));
+        more |= turn(&mut core, &mut io, &mut disks);
+        time(Stage::Process, &mut lap, &mut core, &io);
+        let sent_all = transmit(&mut core, &mut io, &mut batch);
+        more |= links.kafka.as_mut().is_some_and(|kafka| core.send_kafka(kafka));
+        time(Stage::Send, &mut lap, &mut core, &io);
+        links.send(&mut core);
+        if !goes_on {
+            transmit(&mut core, &mut io, &mut batch);
+            io.set_peer_udp(None);
+            links.kafka = None;
+            return close(core, io, disks);
+        }
+        if more || !drained {
+            continue;
+        }
+        let mut until = core.next_timeout();
+        if core.has_mail() || !links.unsent.is_empty() || links.unsent_to_tier.is_some() || !sent_all {
+            let retry = io.now() + MAIL_RETRY;
+            until = Some(until.map_or(retry, |at| at.min(retry)));
+        }
+        waiting_since = Some(io.now());
+        io.wait(until);
+    }
+}
+
+/// Records the time since `lap` began and starts the next, if this turn is timed.
+#[inline]
+fn time(stage: Stage, lap: &mut Option<Tick>, core: &mut Core, io: &CoreIo) {
+    if let Some(began) = lap {
+        let now = io.now();
+        core.timings().add(stage, now.saturating_since(std::mem::replace(began, now)));
+    }
+}
+
+/// Reads the peer socket, if there is one. Returns whether it is empty.
+fn receive_peers(core: &mut Core, io: &mut CoreIo, now: Tick) -> bool {
+    let Some(udp) = io.peer_udp() else { return true };
+    let received = udp.recv(PEER_RECEIVE_BYTES, |RecvDatagram { remote, local_ip, ecn, data }| {
+        core.handle_peer_datagram(now, Datagram { remote, local_ip, ecn, data });
+    });
+    udp.take_unreachable(|addr| core.handle_peer_unreachable(addr));
+    received.map_or(true, |received| received.drained)
+}
+
+/// One turn of the core with what the disks have answered, and what it asks of them. True when there is more to do.
+fn turn(core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>) -> bool {
+    let now = io.now();
+    let answered = disks.as_mut().is_some_and(|disks| disks.answers(core, now));
+    let unix_ms = io.clock().track(core.timeline_mut());
+    let more = core.turn(now, unix_ms);
+    if answered {
+        // What became durable is settled, and nobody has been told.
+        failpoint::hit("settled");
+    }
+    let asked = disks.as_mut().is_some_and(|disks| disks.ask(core));
+    more || answered && asked
+}
+
+/// The logs are closed, then the files.
+fn close(mut core: Core, mut io: CoreIo, mut disks: Option<Disks>) {
+    failpoint::enter(Phase::Stop);
+    core.close_store();
+    let until = io.now() + CLOSE_MAX;
+    while !core.is_store_closed() && io.now() < until {
+        turn(&mut core, &mut io, &mut disks);
+        if core.is_store_closed() {
+            break;
+        }
+        let timeout = core.next_timeout().map_or(until, |at| at.min(until));
+        wait_unserved(&mut io, timeout);
+    }
+    if !core.is_store_closed() {
+        log!(ERROR, "the logs were not closed in time; the next start will recover them as after a crash");
+    }
+    if let Some(disks) = disks {
+        disks.close();
+    }
+}
+
+/// The datagrams that each socket has not taken yet.
+struct Unsent {
+    clients: Transmits,
+    peers: Transmits,
+}
+
+/// Sends on both sockets. Returns whether nothing is left.
+fn transmit(core: &mut Core, io: &mut CoreIo, unsent: &mut Unsent) -> bool {
+    let clock = io.clock();
+    let clients = send(&mut io.udp, &mut unsent.clients, |batch| core.poll_transmit(clock.now(), batch));
+    let Some(udp) = io.peer_udp() else { return clients };
+    send(udp, &mut unsent.peers, |batch| core.poll_peer_transmit(clock.now(), batch)) && clients
+}
+
+/// Sends until nothing is left or the socket is full. Returns whether nothing is left.
+fn send(udp: &mut UdpIo, batch: &mut Transmits, mut fill: impl FnMut(&mut Transmits) -> usize) -> bool {
+    loop {
+        if batch.is_empty() {
+            fill(batch);
+        }
+        if batch.is_empty() {
+            return true;
+        }
+        failpoint::hit("before.send");
+        let outcome = udp.send(batch.iter());
+        failpoint::hit("after.send");
+        batch.advance(outcome.taken);
+        if outcome.blocked {
+            return false;
+        }
+    }
+}
