@@ -2,11 +2,11 @@
 //! modules this crate re-exports.
 
 pub mod node;
-#[cfg(any(test, feature = "sim"))]
-pub mod sim;
 mod tier;
 
 pub use felix_datapath::*;
+#[cfg(feature = "sim")]
+pub use felix_simulator as sim;
 
 // Released paths.
 pub use shard::membership as lease;

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use felix_runtime::clock::Clock;
 use felix_sdk::{Cache, Client, Counters, KeyMapping, RequestError, shard_for};
-use felix_shardcore::sim::register::{
+use felix_simulator::register::{
     Entry, KeyAsk, KeyHistory, KeyTold, Outcome, SumAsk, SumHistory, SumTold, check_key, check_sums,
 };
 

@@ -1,0 +1,212 @@
+//! Turns a durable plan into one for a cluster: several brokers that replicate every shard, and the faults between them.
+//! Invariants: faults leave a way to recover without an operator, so at most one broker loses its disk; acknowledged
+//! writes can be lost only in plans whose histories can judge that.
+
+use std::time::Duration;
+
+use felix_logstore::id::Fsync;
+use felix_runtime::clock::Tick;
+use felix_runtime::sim::SimRng;
+
+use crate::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
+use crate::plan::{Happening, Plan, before, chance, on};
+use crate::storage_plan::{End, StorageHappening};
+
+const MS: Duration = Duration::from_millis(1);
+/// Longer than health may take to notice.
+const LONG_OUTAGE: Duration = Duration::from_secs(10);
+
+/// What happens to one broker of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterFault {
+    Restart {
+        how: End,
+        down: Duration,
+    },
+    /// It restarts with empty volumes.
+    Wipe,
+    /// All of its cores stop.
+    Pause(Duration),
+    /// Its datagrams no longer reach that peer.
+    Cut {
+        to: u8,
+    },
+    /// It loses the control plane, but not its clients.
+    CutControl,
+    /// Undoes every cut to and from it.
+    Reconnect,
+    /// The control plane makes it the leader of about half of the shards, for no reason.
+    Appoint,
+    /// Its assignments name no replica until it reconnects, as if the control plane had lost them.
+    Unassign,
+    /// For about half of the shards that it follows: it starts over with new files, loses its vote, or is handed the lead.
+    Rebuild,
+    Demote,
+    HandOver,
+    /// Its volumes are copied.
+    Snapshot,
+    /// It restarts from that copy.
+    RollBack,
+    /// A second machine starts from that copy under the same name. The original keeps running without the control plane.
+    Clone,
+    /// The original is switched off, and the clone restarts at its address.
+    EndOriginal,
+    /// The control plane saves its assignments, or goes back to them. The broker does not matter.
+    Backup,
+    Restore,
+}
+
+/// Adds brokers and their faults, and spreads the workload over a longer run.
+pub fn add(plan: &mut Plan) {
+    let mut rng = SimRng::new(plan.seed ^ 0xc105_fe11);
+    let rng = &mut rng;
+    plan.brokers = [3, 3, 3, 3, 3, 3, 2, 5][rng.below(8) as usize];
+    plan.cores = plan.cores.min(2);
+    plan.heal_at += MS * rng.below(8_000) as u32;
+    let outage_at = matches!(plan.seed % 16, 13 | 14).then_some(plan.heal_at);
+    plan.heal_at += outage_at.map_or(Duration::ZERO, |_| LONG_OUTAGE);
+    plan.happenings.retain(|(_, what)| !matches!(what, Happening::Move { .. } | Happening::MoveCache { .. }));
+    let length = plan.heal_at.saturating_since(Tick::ZERO);
+    for client in &mut plan.clients {
+        for publisher in &mut client.publishers {
+            // Idempotent publishes are not forwarded, so one stream can follow only one leader.
+            publisher.only =
+                publisher.numbered.then(|| rng.below(u64::from(plan.shards[publisher.stream])) as u32);
+            if chance(rng, 75) {
+                publisher.pace = length / publisher.publishes;
+            }
+        }
+        if let Some(&asker @ AskerPlan { errand: ErrandPlan::Cache(cache), .. }) = client.askers.first() {
+            client.askers.push(AskerPlan {
+                errand: ErrandPlan::Cache(CachePlan { reads_only: true, ..cache }),
+                ..asker
+            });
+        }
+        for asker in &mut client.askers {
+            // Large enough for the leader to compact, and to overtake a follower that was down.
+            if let (ErrandPlan::Cache(cache), 15) = (&mut asker.errand, plan.seed % 16)
+                && plan.send_window >= 1 << 20
+            {
+                cache.value_max = 150_000;
+            }
+            asker.requests *= 2;
+            asker.pace = length / asker.requests;
+        }
+    }
+    let victim = rng.below(u64::from(plan.brokers)) as u8;
+    for _ in 0..1 + rng.below(5) {
+        add_incident(plan, victim, rng);
+    }
+    let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
+    for _ in 0..rng.below(5) {
+        let (broker, fault) = match rng.below(3) {
+            0 if synced && plan.brokers > 2 => (victim, ClusterFault::Rebuild),
+            1 if synced => (victim, ClusterFault::Demote),
+            _ => (rng.below(u64::from(plan.brokers)) as u8, ClusterFault::HandOver),
+        };
+        plan.happenings.push((before(rng, plan.heal_at), Happening::Cluster { broker, fault }));
+    }
+    add_old_copies(plan, victim, synced);
+    outage_at.into_iter().for_each(|at| add_long_outage(plan, at, synced));
+    // Only stream histories can judge the loss of acknowledged writes.
+    plan.leased = plan.seed % 16 == 6 || plan.seed.is_multiple_of(32);
+    if may_suspend_votes(plan) {
+        use ClusterFault::{Clone, Demote, Rebuild, RollBack, Wipe};
+        let costs_a_vote = |fault| matches!(fault, Wipe | Rebuild | Demote | RollBack | Clone);
+        plan.happenings
+            .retain(|(_, what)| !matches!(*what, Happening::Cluster { fault, .. } if costs_a_vote(fault)));
+    }
+    plan.happenings.sort_by_key(|(at, _)| *at);
+}
+
+/// Keeps one broker down, paused or cut off until the faults end. The others may lose power meanwhile.
+fn add_long_outage(plan: &mut Plan, at: Tick, synced: bool) {
+    let broker = (plan.seed / 64 % u64::from(plan.brokers)) as u8;
+    let others = (0..plan.brokers).filter(move |other| *other != broker);
+    let dead = (broker, ClusterFault::Restart { how: End::Kill, down: LONG_OUTAGE });
+    let faults: Vec<_> = match plan.seed / 16 % 4 {
+        0 if synced || plan.asks.is_none() => {
+            let power_cut = ClusterFault::Restart { how: End::Power, down: MS * 100 };
+            others.map(|other| (other, power_cut)).chain([dead]).collect()
+        }
+        1 => others.map(|other| (other, ClusterFault::Cut { to: broker })).collect(),
+        2 => vec![(broker, ClusterFault::Pause(LONG_OUTAGE))],
+        _ => vec![dead],
+    };
+    plan.happenings
+        .extend(faults.into_iter().map(|(broker, fault)| (at, Happening::Cluster { broker, fault })));
+    plan.happenings.push((plan.heal_at, Happening::Cluster { broker, fault: ClusterFault::Reconnect }));
+}
+
+/// Brings back an old copy of the victim's volumes, or of the catalog, in a quarter of the plans.
+fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool) {
+    let rng = &mut SimRng::new(plan.seed ^ 0x01d_c0b1e5);
+    let mut times: [Tick; 3] = std::array::from_fn(|_| before(rng, plan.heal_at));
+    times.sort();
+    let faults: &[ClusterFault] = match plan.seed / 2 % 8 {
+        0 | 1 if !synced || plan.brokers == 2 || chance(rng, 25) => {
+            &[ClusterFault::Backup, ClusterFault::Restore]
+        }
+        0 => &[ClusterFault::Snapshot, ClusterFault::RollBack],
+        1 => &[ClusterFault::Snapshot, ClusterFault::Clone, ClusterFault::EndOriginal],
+        _ => &[],
+    };
+    let happening = |fault: &ClusterFault| Happening::Cluster { broker: victim, fault: *fault };
+    plan.happenings.extend(times.into_iter().zip(faults.iter().map(happening)));
+}
+
+/// A failed sync, or a power loss that tears a slot header, suspends a vote. With a wiped disk, that can leave no majority.
+fn may_suspend_votes(plan: &Plan) -> bool {
+    let suspends = |what: &StorageHappening| match what {
+        StorageHappening::Faults(faults) => faults.write_error_ppm + faults.sync_error_ppm > 0,
+        _ => matches!(what, StorageHappening::Restart { how: End::Power, .. }),
+    };
+    plan.has(|what| {
+        matches!(what, Happening::Cluster { fault: ClusterFault::Restart { how: End::Power, .. }, .. })
+    }) || plan
+        .storage
+        .as_ref()
+        .is_some_and(|storage| storage.has(suspends) || storage.last == Some(End::Power))
+}
+
+/// Only `victim` loses data, except in a blackout.
+fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
+    let (at, broker) = (before(rng, plan.heal_at), rng.below(u64::from(plan.brokers)) as u8);
+    let down = (MS * (30 << rng.below(9))).min(plan.heal_at.saturating_since(at));
+    let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
+    let others = (0..plan.brokers).filter(move |other| *other != broker);
+    let mut add = |at, broker, fault| plan.happenings.push((at, Happening::Cluster { broker, fault }));
+    match rng.below(10) {
+        0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
+        2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),
+        1 | 2 if synced || plan.asks.is_none() => {
+            for lost in others.chain(on(rng).then_some(broker)) {
+                add(at, lost, ClusterFault::Restart { how: End::Power, down: rng.duration(down) });
+            }
+        }
+
+        1..=3 => add(at, broker, ClusterFault::Restart { how: End::Kill, down }),
+        4 => add(at, broker, ClusterFault::Pause(down)),
+        5 if on(rng) => add(at, broker, ClusterFault::Appoint),
+        5 => {
+            for other in others {
+                add(at, other, ClusterFault::Unassign);
+                add(at + down, other, ClusterFault::Reconnect);
+            }
+        }
+        kind => {
+            for other in others {
+                for (from, to) in [(broker, other), (other, broker)] {
+                    if kind > 6 || on(rng) {
+                        add(at, from, ClusterFault::Cut { to });
+                    }
+                }
+            }
+            if kind > 7 {
+                add(at, broker, ClusterFault::CutControl);
+                add(at, (broker + 1) % plan.brokers, ClusterFault::Appoint);
+            }
+            add((at + down * 4).min(plan.heal_at), broker, ClusterFault::Reconnect);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The deterministic simulator: brokers, clients and the network in one thread and in virtual time.
+//! Scope: a run is one `u64` seed, which decides everything; the same seed has the same history, down to sizes and times.
+//! The machines are those of the broker; the driver around them (`broker`) stands in for `turn::run`, the admin thread and
+//! the mailboxes, and the clients speak real frames over the real QUIC machine.
+//! Not here: sockets, threads, glommio.
+
+// A workspace build unifies features, so this crate must not enable `sim` in the others unless it was asked to.
+#![cfg(feature = "sim")]
+
+pub mod ask_plan;
+mod asks;
+mod broker;
+mod catalog;
+mod check;
+mod client;
+pub mod cluster_plan;
+mod control;
+mod disks;
+mod health;
+mod history;
+mod log_check;
+mod numbered;
+pub mod pins;
+pub mod plan;
+mod publisher;
+mod replica_check;
+pub mod rough;
+mod scenario;
+mod storage;
+pub mod storage_plan;
+mod subscriber;
+mod trace;
+mod wall;
+mod watcher;
+mod world;
+
+pub use self::health::{Faults, Judge, judge_health_with};
+pub use self::history::register;
+pub use plan::{Kind, Plan};
+pub use world::{Failure, Report, World};
+
+/// Seeds that failed once. They are run for ever.
+pub fn regressions(kind: Kind) -> impl Iterator<Item = u64> {
+    let text = match kind {
+        Kind::Memory => include_str!("regressions.txt"),
+        Kind::Durable => include_str!("regressions_durable.txt"),
+        Kind::Cluster => include_str!("regressions_cluster.txt"),
+        Kind::Asks => include_str!("regressions_asks.txt"),
+    };
+    let words = text.lines().filter_map(|line| line.split_whitespace().next());
+    words.filter(|word| !word.starts_with('#')).filter_map(|word| word.parse().ok())
+}
+
+/// Runs one seed.
+///
+/// # Errors
+/// The first thing that is not as it must be.
+pub fn run(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
+    World::new(Plan::of(seed, kind)).run().map_err(Box::new)
+}
+
+/// Runs one durable seed as it was before reads that go wrong were drawn.
+///
+/// # Errors
+/// The first thing that is not as it must be.
+pub fn run_with_sound_reads(seed: u64) -> Result<Report, Box<Failure>> {
+    World::new(Plan::of(seed, Kind::Durable).with_sound_reads()).run().map_err(Box::new)
+}
+
+/// Runs one seed. Every 50th seed runs twice to check determinism.
+///
+/// # Errors
+/// As `run`, or that the runs differ.
+pub fn check(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
+    check_brokers(seed, kind, 1)
+}
+
+/// Like [`check`], with several brokers on one network.
+///
+/// # Errors
+/// As `check`.
+pub fn check_brokers(seed: u64, kind: Kind, brokers: u8) -> Result<Report, Box<Failure>> {
+    let run = || World::with_plans(Plan::several(seed, kind, brokers)).run();
+    let report = run()?;
+    if seed.is_multiple_of(50) {
+        let again = run()?;
+        if (again.hash, again.happened) != (report.hash, report.happened) {
+            let what = format!("two runs differ: {} and {} things happened", report.happened, again.happened);
+            let failure = Failure { seed, at: felix_runtime::clock::Tick::ZERO, what, last: Vec::new() };
+            return Err(Box::new(failure));
+        }
+    }
+    Ok(report)
+}

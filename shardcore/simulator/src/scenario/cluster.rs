@@ -1,0 +1,200 @@
+//! The cluster part of a scenario: carries reports and assignments, injects faults, and checks that replicas converge.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use felix_replica::LOGS;
+use felix_runtime::clock::Tick;
+use felix_runtime::sim::SimNet;
+use felix_wire::id::{Offset, ShardIndex};
+
+use super::Scenario;
+use crate::broker::{Broker, Machine};
+use crate::cluster_plan::ClusterFault;
+use crate::control::Control;
+use crate::plan::on;
+use crate::storage::Storage;
+use crate::storage_plan::End;
+use felix_datapath::cluster::{Phase, ReplicaReport};
+use felix_datapath::count::counters::Counter;
+use felix_datapath::id::ShardId;
+
+/// How often brokers may exchange news with the control plane.
+const CONTROL_EVERY: Duration = Duration::from_millis(25);
+/// How soon after the last fault every replica must know all that was committed before.
+const AGREE_WITHIN: Duration = Duration::from_secs(5);
+
+/// A period without faults.
+pub(super) struct Healing {
+    since: Tick,
+    /// The highest commit offsets at its start.
+    committed: BTreeMap<ShardId, [Offset; LOGS]>,
+}
+
+impl Scenario {
+    /// Checks that groups stay within their records, that health is right, and that replicas agree soon after the last fault.
+    pub(super) fn check_cluster(&mut self) -> Result<(), String> {
+        if self.count(Counter::GroupRewinds) > 0 {
+            return Err("a group referred to offsets past the end of its records".to_owned());
+        }
+        if let Some(control) = &self.control {
+            self.health.run(control, &mut self.brokers, self.now)?;
+        }
+        let faulty = self.brokers.iter().any(|broker| !broker.is_up() || broker.has_stopped_log());
+        if self.now < self.plan.heal_at || faulty {
+            self.healing = None;
+            return Ok(());
+        }
+        let (shards, brokers) = (self.shards(), &self.brokers);
+        let reports = |shard| brokers.iter().map(move |broker| broker.member.reports.replicas.get(&shard));
+        let highest = |shard| {
+            std::array::from_fn(|log| {
+                reports(shard).flatten().map(|report| report.committed[log]).max().unwrap_or_default()
+            })
+        };
+        let healing = self.healing.get_or_insert_with(|| Healing {
+            since: self.now,
+            committed: shards.iter().map(|shard| (*shard, highest(*shard))).collect(),
+        });
+        healing.committed.retain(|shard, target| {
+            let agrees = |report: &ReplicaReport| (0..LOGS).all(|log| report.committed[log] >= target[log]);
+            shards.contains(shard) && !reports(*shard).all(|report| report.is_some_and(agrees))
+        });
+        match healing.committed.first_key_value() {
+            Some((shard, target)) if self.now > healing.since + AGREE_WITHIN => Err(format!(
+                "replicas have not reached {target:?} {AGREE_WITHIN:?} after healing: {:?}",
+                Vec::from_iter(reports(*shard))
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// The broker that a fault of the underlying plan hits.
+    pub(super) fn victim(&mut self) -> usize {
+        if self.control.is_some() { self.shared.rng.below(self.brokers.len() as u64) as usize } else { 0 }
+    }
+
+    pub(super) fn run_control(&mut self) {
+        for broker in self.brokers.iter_mut().chain(&mut self.original) {
+            if std::mem::take(&mut broker.member.changed_phase) {
+                self.shared.histories.void_claims(self.now);
+            }
+        }
+        if self.next_control.take_if(|at| *at <= self.now).is_none() {
+            return;
+        }
+        self.next_control = Some(self.now + CONTROL_EVERY);
+        let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+        for broker in self.brokers.iter_mut().filter(|_| on(&mut self.shared.rng)) {
+            broker.exchange(control, self.now);
+        }
+        shards.into_iter().for_each(|shard| control.decide(shard, self.now, &mut self.shared.rng));
+    }
+
+    pub(super) fn inject(&mut self, index: usize, fault: ClusterFault, net: &mut SimNet) {
+        // Cuts apply to the usual addresses, whoever has them.
+        let usual = |broker: &Broker| Machine { is_clone: false, ..broker.machine };
+        let (now, machine) = (self.now, usual(&self.brokers[index]));
+        match fault {
+            ClusterFault::Restart { how, down } => self.restart(index, how, down),
+            ClusterFault::Wipe => self.brokers[index].replace_disks(now, None),
+            ClusterFault::Snapshot => {
+                self.snapshot = self.brokers[index].storage.as_mut().map(Storage::snapshot)
+            }
+            ClusterFault::RollBack | ClusterFault::Clone => {
+                let (broker, Some(image)) = (&mut self.brokers[index], self.snapshot.take()) else { return };
+                self.shared.trace.note(now, "starts from a snapshot", [index as u64, 0, 0]);
+                self.rollbacks += 1;
+                if fault == ClusterFault::Clone && broker.is_up() {
+                    self.original = Some(broker.clone_from_image(image));
+                } else {
+                    broker.replace_disks(now, Some(image));
+                }
+            }
+            ClusterFault::EndOriginal => {
+                if self.original.take().is_some() {
+                    self.restart(index, End::Kill, Duration::ZERO);
+                    self.brokers[index].machine = machine;
+                }
+            }
+            ClusterFault::Backup => self
+                .control
+                .iter_mut()
+                .for_each(|control| control.backup.clone_from(&control.view.assignments)),
+            ClusterFault::Restore => self.control.iter_mut().for_each(Control::restore),
+            ClusterFault::Pause(time) => {
+                (0..=self.plan.cores).for_each(|core| self.brokers[index].pause(core, now + time))
+            }
+            ClusterFault::Cut { to } => {
+                net.cut(machine.peer_addr(), usual(&self.brokers[usize::from(to)]).peer_addr())
+            }
+            ClusterFault::CutControl => self.brokers[index].member.cut_off = true,
+            ClusterFault::Unassign => self.brokers[index].member.unassigned = true,
+            ClusterFault::Reconnect => {
+                self.brokers[index].member.unassigned = false;
+                self.brokers[index].member.cut_off = false;
+                for other in &self.brokers {
+                    net.heal(machine.peer_addr(), usual(other).peer_addr());
+                    net.heal(usual(other).peer_addr(), machine.peer_addr());
+                }
+            }
+            ClusterFault::Appoint | ClusterFault::Rebuild | ClusterFault::Demote | ClusterFault::HandOver => {
+                let (shards, Some(control)) = (self.shards(), &mut self.control) else { return };
+                for shard in shards.into_iter().filter(|_| on(&mut self.shared.rng)) {
+                    match fault {
+                        ClusterFault::Appoint => control.appoint(shard, &machine.node_id(), now),
+                        _ => control.operate(shard, &machine.node_id(), fault),
+                    }
+                }
+            }
+        }
+    }
+
+    /// A shard whose leader is not serving, or whose replicas do not all hold and know what it has committed.
+    pub(super) fn unconverged(&self) -> Option<String> {
+        let view = &self.control.as_ref()?.view;
+        self.shards().into_iter().find_map(|shard| {
+            let assignment = view.assignments.get(&shard);
+            let reports: Vec<_> =
+                self.brokers.iter().filter_map(|broker| broker.member.reports.replicas.get(&shard)).collect();
+            let converged = reports.len() == self.brokers.len()
+                && reports.iter().filter(|report| report.phase == Phase::Serving).count() == 1
+                && reports.iter().all(|report| {
+                    Some(report.term) == assignment.map(|assignment| assignment.ballot.term)
+                        && matches!(report.phase, Phase::Serving | Phase::Following)
+                        && report.intact
+                        && assignment.is_some_and(|own| {
+                            own.voters.iter().any(|voter| Some(voter.replica) == report.replica)
+                        })
+                        && [report.ends, report.committed] == [reports[0].ends; 2]
+                });
+            (!converged).then(|| format!("replicas have not converged: {reports:?} under {assignment:?}"))
+        })
+    }
+
+    pub(super) fn met_cluster(&self) -> Option<Vec<(&'static str, u64)>> {
+        Some(vec![
+            ("failovers", self.control.as_ref()?.failovers),
+            ("handovers", self.control.as_ref()?.handovers),
+            ("voter changes", self.control.as_ref()?.voter_changes),
+            ("voters recovered", self.control.as_ref()?.recoveries),
+            ("rollbacks and clones", self.rollbacks),
+            ("outages that health must name", self.health.long_outages),
+            ("leases", u64::from(self.plan.leased)),
+            ("quorum timeouts", self.count(Counter::QuorumTimeouts)),
+            ("a majority lost power", self.count(Counter::QuorumLostPower)),
+            ("compacted segments", self.count(Counter::LogCompactedSegments)),
+            ("outcome unknown", self.count(Counter::PublishesUnknown)),
+            ("resumed subscriptions", self.shared.model.went_on),
+        ])
+    }
+
+    fn shards(&self) -> Vec<ShardId> {
+        let routes = self.brokers[0].catalog.routes();
+        routes
+            .flat_map(|route| {
+                (0..route.shards()).map(move |shard| ShardId { stream: route.uid, shard: ShardIndex(shard) })
+            })
+            .collect()
+    }
+}

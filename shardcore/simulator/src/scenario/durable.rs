@@ -1,0 +1,322 @@
+//! The durable part of a scenario: restarts, recreated streams, disk faults, and the final probes of every log.
+//! Invariants: after healing nothing is made worse; a log that has failed is served again by another process; then every
+//! shard takes writes, and every log is read from its beginning.
+//! Not here: what is drawn (`storage_plan`), what a log must hold (`log_check`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use felix_logstore::id::Fsync;
+use felix_runtime::clock::Tick;
+
+use super::Scenario;
+use crate::ask_plan::last_askers;
+use crate::catalog::Change;
+use crate::client::Client;
+use crate::log_check::{self, Facts, Life};
+use crate::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
+use crate::storage_plan::{End, ReadFaults, StorageHappening};
+use felix_datapath::count::counters::Counter;
+use felix_datapath::id::Resource;
+
+/// Processes that may be needed after healing because a log had failed.
+const RESTARTS_MAX: u32 = 4;
+/// Publishes to every shard when all is over.
+const PROBES: u32 = 2;
+/// Downtime of a restart after healing.
+pub const DOWN: Duration = Duration::from_millis(5);
+
+/// What has happened that explains refusals and losses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Excuses {
+    /// The streams are durable.
+    pub durable: bool,
+    /// Brokers may redirect, and lose their peers.
+    pub cluster: bool,
+    /// A process has ended.
+    pub restarted: bool,
+    /// Disks have failed or had no space: logs may refuse writes.
+    pub refused: bool,
+    /// Opening files has failed: logs may not be readable for a while.
+    pub unreadable: bool,
+    /// Logs have failed, moved or ended: of some writes nobody may know the outcome.
+    pub unsettled: bool,
+    /// Acked records may be lost: power failed before a sync, or a leader acknowledges alone.
+    pub lossy: bool,
+    /// Retention removes records.
+    pub retention: bool,
+}
+
+/// Progress through a storage plan.
+#[derive(Debug, Default)]
+pub struct Durable {
+    next: usize,
+    /// Every life of every stream.
+    pub lives: Vec<Vec<Life>>,
+    /// When acked records may have been lost.
+    pub losses: Vec<Tick>,
+    lost_power: BTreeSet<usize>,
+    /// Restarts because a log had failed.
+    pub failure_restarts: u32,
+    pub restarts: u64,
+    before_probes: Option<Replies>,
+}
+
+#[derive(Debug)]
+struct Replies {
+    acked: u64,
+    refused: u64,
+}
+
+impl Durable {
+    /// Before anything has happened.
+    pub fn new(plan: &Plan) -> Durable {
+        let first = Life { number: 1, created: Tick::ZERO, agreed: None };
+        Durable { lives: vec![vec![first]; plan.shards.len()], ..Durable::default() }
+    }
+}
+
+impl Excuses {
+    /// What the plan explains from the beginning.
+    pub fn new(plan: &Plan) -> Excuses {
+        let Some(storage) = &plan.storage else { return Excuses::default() };
+        let retention = storage.retention.bytes.is_some() || storage.retention.age_ms.is_some();
+        let cluster = plan.brokers > 1;
+        Excuses {
+            durable: true,
+            retention,
+            cluster,
+            restarted: cluster,
+            unsettled: cluster,
+            lossy: plan.leased,
+            ..Excuses::default()
+        }
+    }
+}
+
+impl Scenario {
+    /// When the next thing of the storage plan happens.
+    pub(super) fn next_storage(&self) -> Option<Tick> {
+        let storage = self.plan.storage.as_ref()?;
+        storage.happenings.get(self.durable.next).map(|(at, _)| *at)
+    }
+
+    /// Lets happen what the storage plan has for now.
+    pub(super) fn happen_storage(&mut self) {
+        while self.next_storage().is_some_and(|at| at <= self.now) {
+            let Some(storage) = &self.plan.storage else { return };
+            let (_, what) = storage.happenings[self.durable.next];
+            self.durable.next += 1;
+            self.happen_to_storage(what);
+        }
+    }
+
+    fn happen_to_storage(&mut self, what: StorageHappening) {
+        let (victim, now, shared) = (self.victim(), self.now, &mut self.shared);
+        let Some(storage) = &mut self.brokers[victim].storage else { return };
+        match what {
+            StorageHappening::Restart { how, down } => self.restart(victim, how, down),
+            StorageHappening::Delete { stream } => self.delete(stream),
+            StorageHappening::Create { stream } => {
+                if self.change(Resource::Stream, stream, Change::Recreate) {
+                    let number = self.brokers[0].catalog.streams[stream].incarnation;
+                    self.shared.trace.note(now, "create", [stream as u64, number, 0]);
+                    self.durable.lives[stream].push(Life { number, created: now, agreed: None });
+                }
+            }
+            StorageHappening::Size { bytes } => {
+                shared.trace.note(now, "volume size", [bytes, 0, 0]);
+                shared.excuses.refused = true;
+                storage.resize(bytes);
+            }
+            StorageHappening::Faults(faults) => {
+                let errors = faults.write_error_ppm + faults.sync_error_ppm + faults.other_error_ppm;
+                shared.trace.note(now, "disk faults", [u64::from(errors), u64::from(faults.stall_ppm), 0]);
+                shared.excuses.refused |= errors > 0;
+                shared.excuses.unreadable |= faults.other_error_ppm > 0;
+                shared.excuses.unsettled |= errors > 0;
+                storage.set_faults(faults);
+            }
+            StorageHappening::Reads(reads) => {
+                let of = [reads.error_ppm, reads.short_ppm, reads.flip_ppm].map(u64::from);
+                shared.trace.note(now, "read faults", of);
+                let wrong = reads.error_ppm + reads.flip_ppm > 0;
+                shared.excuses.unreadable |= wrong;
+                shared.excuses.refused |= wrong;
+                storage.set_reads(reads);
+            }
+        }
+    }
+
+    pub(super) fn restart(&mut self, index: usize, how: End, down: Duration) {
+        if !self.brokers[index].end(self.now, how, down) {
+            return;
+        }
+        self.healing = None;
+        let shared = &mut self.shared;
+        shared.trace.note(self.now, "process ends", [how as u64, down.as_micros() as u64, index as u64]);
+        shared.excuses.restarted = true;
+        shared.excuses.unsettled |= how == End::Stop;
+        self.durable.restarts += 1;
+        self.durable.lost_power.extend((how == End::Power).then_some(index));
+        // A loss is excused only once the brokers that never lost power are no majority.
+        if how == End::Power && 2 * self.durable.lost_power.len() >= self.brokers.len() {
+            self.durable.losses.push(self.now);
+            let synced = self.plan.storage.as_ref().is_none_or(|storage| storage.policy == Fsync::OnCommit);
+            shared.excuses.lossy |= !synced;
+        }
+    }
+
+    /// Every core knows of every stream.
+    pub(super) fn lives_agreed(&mut self) {
+        for life in self.durable.lives.iter_mut().filter_map(|lives| lives.last_mut()) {
+            life.agreed.get_or_insert(self.now);
+        }
+    }
+
+    /// Performs the plan's final restart, if it has one.
+    pub fn restart_last(&mut self) -> bool {
+        let last = self.plan.storage.as_ref().and_then(|storage| storage.last);
+        let victim = self.victim();
+        last.inspect(|how| self.restart(victim, *how, DOWN)).is_some()
+    }
+
+    /// Restarts a broker whose log has failed, as an operator would.
+    pub fn restart_if_stuck(&mut self) -> Result<(), String> {
+        let stuck = self.shared.excuses.unreadable && self.clients.iter().any(Client::is_stuck);
+        let failed: Vec<_> =
+            (0..self.brokers.len()).filter(|index| stuck || self.brokers[*index].has_stopped_log()).collect();
+        if !failed.is_empty() {
+            self.durable.failure_restarts += 1;
+            if self.durable.failure_restarts > RESTARTS_MAX {
+                return Err("a log fails on a sound disk".to_owned());
+            }
+            self.clients.iter_mut().for_each(Client::unstick);
+            failed.into_iter().for_each(|index| self.restart(index, End::Kill, DOWN));
+        }
+        Ok(())
+    }
+
+    /// The shards of the streams that are there.
+    fn there(&self) -> Vec<(usize, u32)> {
+        self.plan.all_shards().filter(|(stream, _)| !self.brokers[0].catalog.streams[*stream].gone).collect()
+    }
+
+    fn probe(&mut self, plan: ClientPlan) {
+        self.plan.clients.push(ClientPlan { ours: true, renews: true, ..plan });
+        let index = self.clients.len();
+        let mut client = Client::new(index, &self.plan, self.brokers[0].machine, &mut self.shared.rng);
+        client.probes = true;
+        self.clients.push(client);
+    }
+
+    /// Starts a client that publishes to every shard.
+    pub fn write_to_all(&mut self) -> bool {
+        let publisher =
+            |(stream, shard)| PublisherPlan { stream, only: Some(shard), ..PublisherPlan::plain(PROBES) };
+        let publishers = self.there().into_iter().map(publisher).collect();
+        self.durable.before_probes =
+            Some(Replies { acked: self.shared.model.acked, refused: self.shared.model.refused });
+        self.probe(ClientPlan { publishers, ..ClientPlan::idle() });
+        true
+    }
+
+    /// If `write_to_all` has just run, checks that all its publishes were acked.
+    pub fn check_probe_writes(&mut self) -> Result<(), String> {
+        let Some(before) = self.durable.before_probes.take() else { return Ok(()) };
+        let acked = self.shared.model.acked - before.acked;
+        let refused = self.shared.model.refused - before.refused;
+        let owed = u64::from(PROBES) * self.there().len() as u64;
+        if (acked, refused) != (owed, 0) {
+            return Err(format!(
+                "of {owed} publishes to healed shards {acked} were acked, {refused} refused"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Starts a client that reads every key and counter and drains every group.
+    pub fn request_all(&mut self) -> bool {
+        let Some(asks) = &self.plan.asks else { return false };
+        let askers = last_askers(asks, &self.brokers[0].catalog.caches, &self.there(), self.now);
+        self.probe(ClientPlan { askers, ..ClientPlan::idle() });
+        true
+    }
+
+    /// Starts a client that reads every log from its beginning.
+    pub fn read_all(&mut self) -> bool {
+        let subscriber = |(stream, shard)| SubscriberPlan {
+            stream,
+            shard,
+            begins: self.now,
+            earliest: true,
+            stalled: (Tick::MAX, Tick::MAX),
+            keeps: true,
+        };
+        let subscribers = self.there().into_iter().map(subscriber).collect();
+        self.probe(ClientPlan { subscribers, ..ClientPlan::idle() });
+        true
+    }
+
+    /// Whether a run with such a plan can meet it at all.
+    pub(super) fn may_meet(&self, what: &str) -> bool {
+        let in_memory = ["block", "drain", "dropped for a subscriber", "expired"];
+        // What a plan of requests leaves out, and what so few publishes do not meet.
+        let streams = ["delete", "started too old", "stream came back", "retention", "overloaded"];
+        let durable = self.plan.storage.is_none() || !in_memory.contains(&what);
+        durable && (self.plan.asks.is_none() || !streams.contains(&what))
+    }
+
+    /// What a run with durable streams met, by name.
+    pub(super) fn met_durable(&self) -> Vec<(&'static str, u64)> {
+        let Some(storage) = &self.plan.storage else { return Vec::new() };
+        let ends = |end| {
+            let ends = |what: &StorageHappening| matches!(what, StorageHappening::Restart { how, .. } if *how == end);
+            u64::from(storage.has(ends) || storage.last == Some(end))
+        };
+        let reads = |wrong: fn(&ReadFaults) -> bool| {
+            u64::from(storage.has(|what| matches!(what, StorageHappening::Reads(reads) if wrong(reads))))
+        };
+        let numbered = storage.numbered.iter().flatten().filter(|numbered| **numbered).count();
+        let asked = if self.plan.asks.is_some() { self.shared.histories.met() } else { Vec::new() };
+        let met = vec![
+            ("stopped", ends(End::Stop)),
+            ("killed", ends(End::Kill)),
+            ("power lost", ends(End::Power)),
+            ("restarts", self.durable.restarts),
+            ("acks before the sync", u64::from(storage.policy != Fsync::OnCommit)),
+            ("stream came back", self.brokers[0].catalog.streams.iter().map(|s| s.incarnation - 1).sum()),
+            ("disk too small", u64::from(storage.has(|what| matches!(what, StorageHappening::Size { .. })))),
+            ("reads failed", reads(|reads| reads.error_ppm > 0)),
+            ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
+            ("a log failed", u64::from(self.durable.failure_restarts)),
+            ("retention", u64::from(self.shared.excuses.retention)),
+            ("numbered publisher", numbered as u64),
+            ("outcome unknown", self.count(Counter::PublishesUnknown)),
+            ("offsets without records", self.shared.model.skipped),
+        ];
+        met.into_iter().chain(asked).collect()
+    }
+
+    pub(super) fn check_logs(&self) -> Result<(), String> {
+        let model = &self.shared.model;
+        if let Some((id, reader)) = model.readers().find(|(_, reader)| reader.gaps > 0) {
+            let (gap, shard) = (reader.gap_at, reader.shard);
+            return Err(format!("reader {id} of {shard:?} was not given what lies in {gap:?}"));
+        }
+        let Some(storage) = &self.plan.storage else { return Ok(()) };
+        let facts = Facts {
+            now: self.now,
+            early_acks: storage.policy != Fsync::OnCommit || self.plan.leased,
+            retention: storage.retention,
+            losses: &self.durable.losses,
+            lives: &self.durable.lives,
+        };
+        let looked = log_check::check(model, &facts)?;
+        let there = self.there().len();
+        if looked != there {
+            return Err(format!("{looked} logs of {there} were read"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,7 @@
+//! The integration tests of this crate, linked as one binary to keep builds short.
+
+#![cfg(feature = "sim")]
+
+mod cost;
+mod seeds;
+mod session;

@@ -1,0 +1,347 @@
+//! Seeds that every run of the tests takes.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use felix_runtime::clock::Tick;
+use felix_runtime::planted::{Defect, plant};
+use felix_runtime::sim::Faults;
+
+use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
+use felix_simulator::ask_plan::{AskerPlan, CachePlan, ErrandPlan};
+use felix_simulator::cluster_plan::ClusterFault;
+use felix_simulator::plan::{ClientPlan, Happening, PublisherPlan, SubscriberPlan};
+use felix_simulator::storage_plan::{End, StorageHappening};
+use felix_simulator::*;
+
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().and_then(|text| text.parse().ok())
+}
+
+/// How many seeds to run: as many as `variable` says, else `full` in `make test-long` and a sample of those otherwise.
+fn seeds(variable: &str, full: u64) -> u64 {
+    number(variable).unwrap_or(if number("FELIX_TEST_LONG") == Some(1) { full } else { full * 2 / 5 })
+}
+
+fn fail(failure: &Failure, kind: &str) -> ! {
+    for line in &failure.last {
+        eprintln!("{line}");
+    }
+    panic!("{failure}; replay it with felix-sim --replay {}{kind}", failure.seed);
+}
+
+/// Runs seeds, and sees that each kind of thing happens in some when there are `enough`.
+fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
+    let started = Instant::now();
+    let mut met = std::collections::BTreeMap::new();
+    for seed in 0..seeds {
+        match check(seed, kind) {
+            Ok(report) => {
+                for (what, count) in report.met {
+                    *met.entry(what).or_insert(0) += count;
+                }
+            }
+            Err(failure) => fail(&failure, kind.flag()),
+        }
+    }
+    println!("{seeds} seeds in {:?}: {met:?}", started.elapsed());
+    if seeds >= enough {
+        met.retain(|what, _| kind != Kind::Asks || !NOT_ASKED.contains(what));
+        for (what, count) in met {
+            assert!(count > 0, "no seed met: {what}");
+        }
+    }
+}
+
+/// What plans of requests do not bring about: their streams are neither removed nor short of room, their tokens are good.
+const NOT_ASKED: [&str; 4] = ["auth refused", "offsets without records", "retention", "stream came back"];
+
+#[test]
+fn every_seed_keeps_what_was_acked_in_order_and_comes_to_rest() {
+    run_seeds(seeds("FELIX_SIM_SEEDS", 500), Kind::Memory, 100);
+}
+
+#[test]
+fn every_durable_seed_keeps_what_was_acked_through_restarts_and_failing_disks() {
+    run_seeds(seeds("FELIX_SIM_DURABLE_SEEDS", 300), Kind::Durable, 300);
+}
+
+#[test]
+fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
+    run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Asks, 200);
+}
+
+#[test]
+fn irregular_workloads_keep_every_guarantee() {
+    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 5 };
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+        for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
+            if let Err(failure) = check(seed, kind) {
+                fail(&failure, kind.flag());
+            }
+        }
+    }
+}
+
+#[test]
+fn moves_between_cores_keep_every_guarantee() {
+    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 8 };
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+        let mut moves = 0;
+        for seed in pins::FIRST_SEED..pins::FIRST_SEED + seeds {
+            moves += check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).core_moves;
+        }
+        assert!(moves > seeds, "only {moves} shards moved in {kind:?}");
+    }
+}
+
+#[test]
+fn seeds_that_failed_once_do_not_fail_again() {
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+        for seed in regressions(kind) {
+            if let Err(failure) = run(seed, kind) {
+                fail(&failure, kind.flag());
+            }
+        }
+    }
+    // Reads that go wrong were not drawn when the first of these were found.
+    for seed in regressions(Kind::Durable) {
+        if let Err(failure) = run_with_sound_reads(seed) {
+            fail(&failure, " --durable --sound-reads");
+        }
+    }
+}
+
+/// One of these seeds finds each planted defect. A range that begins later than 0 saves time: the first that finds a failed
+/// write that is ignored is 234.
+const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
+    (Defect::AckBeforeSync, Kind::Durable, 0..10),
+    (Defect::SpillNotSynced, Kind::Durable, 0..10),
+    (Defect::FailedWriteIgnored, Kind::Durable, 230..240),
+    (Defect::LastRoundDropped, Kind::Durable, 10..20),
+    (Defect::CeilingIgnored, Kind::Durable, 0..10),
+    (Defect::ProducersForgotten, Kind::Durable, 0..10),
+    (Defect::UnsettledServed, Kind::Durable, 0..20),
+    (Defect::NamesakeLog, Kind::Durable, 0..20),
+    (Defect::GapUntold, Kind::Durable, 0..10),
+    (Defect::AnswerBeforeSettled, Kind::Asks, 0..20),
+    (Defect::DeleteForgotten, Kind::Asks, 0..10),
+    (Defect::LifeForgotten, Kind::Asks, 0..20),
+    (Defect::AddCountedTwice, Kind::Asks, 30..40),
+    (Defect::AckForgotten, Kind::Asks, 0..10),
+    (Defect::ClaimNotHeld, Kind::Asks, 0..10),
+    (Defect::NamesakeLog, Kind::Asks, 30..40),
+    (Defect::WatchGap, Kind::Asks, 130..140),
+    (Defect::ValueNotListed, Kind::Asks, 0..40),
+    (Defect::SeekForgotten, Kind::Asks, 0..40),
+    (Defect::ClockStepTrusted, Kind::Durable, 1_000_000..1_000_060),
+    (Defect::ClockStepTrusted, Kind::Asks, 1_000_020..1_000_120),
+    (Defect::CommitHalf, Kind::Asks, 0..40),
+];
+
+#[test]
+fn every_planted_defect_is_found_within_its_seeds() {
+    assert!(Defect::ALL.iter().all(|defect| FOUND_BY.iter().any(|(planted, ..)| planted == defect)));
+    for (defect, kind, seeds) in FOUND_BY {
+        plant(Some(defect));
+        // A defect may also break what the broker itself asserts.
+        let fails = |seed| !matches!(std::panic::catch_unwind(|| run(seed, kind)), Ok(Ok(_)));
+        let found = seeds.clone().find(|seed| fails(*seed));
+        plant(None);
+        println!("{defect:?} is found by seed {found:?}");
+        assert!(found.is_some(), "{defect:?} is not found by any of {seeds:?}");
+    }
+}
+
+#[test]
+fn every_cluster_seed_keeps_what_was_acked_through_failovers() {
+    run_seeds(seeds("FELIX_SIM_CLUSTER_SEEDS", 60), Kind::Cluster, 300);
+}
+
+#[test]
+fn every_planted_cluster_defect_is_found() {
+    for defect in Defect::CLUSTER.into_iter().chain([Defect::ProducersForgotten, Defect::NamesakeLog]) {
+        let plan = |seed| {
+            if defect == Defect::ReadNotConfirmed {
+                isolated_broker(seed)
+            } else {
+                Plan::of(seed, Kind::Cluster)
+            }
+        };
+        plant(Some(defect));
+        let found = (0..300)
+            .find(|seed| !matches!(std::panic::catch_unwind(|| World::new(plan(*seed)).run()), Ok(Ok(_))));
+        plant(None);
+        let seed = found.unwrap_or_else(|| panic!("{defect:?} is not found"));
+        println!("{defect:?} is found by seed {seed}");
+        World::new(plan(seed)).run().unwrap();
+    }
+}
+
+/// One writer and many readers of a cache, while a broker keeps only its clients. Random plans rarely leave a deposed
+/// leader a key without a pending write.
+fn isolated_broker(seed: u64) -> Plan {
+    let (mut plan, at) = (Plan::of(2 * seed + 1, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
+    let asker = |index| AskerPlan {
+        errand: ErrandPlan::Cache(CachePlan {
+            cache: 0,
+            keys: 1,
+            value_max: 20,
+            ttl_ppm: 0,
+            reads_only: index > 0,
+            reads_all: false,
+        }),
+        begins: at(800),
+        requests: 40,
+        depth: 1,
+        pace: MS * 200,
+        last: false,
+    };
+    plan.clients = vec![ClientPlan { askers: (0..7).map(asker).collect(), ..ClientPlan::idle() }];
+    (plan.brokers, plan.heal_at) = (3, at(8_000));
+    plan.storage.as_mut().unwrap().happenings.clear();
+    let faults = [
+        (1_500, ClusterFault::Cut { to: 1 }),
+        (1_500, ClusterFault::Cut { to: 2 }),
+        (1_500, ClusterFault::CutControl),
+        (8_000, ClusterFault::Reconnect),
+    ];
+    plan.happenings = faults.map(|(ms, fault)| (at(ms), Happening::Cluster { broker: 0, fault })).into();
+    plan
+}
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Two shards on two cores with tiny rings, a subscriber of shard 0 that never reads before `heal_at`, and `publishers`
+/// on one connection.
+fn stalled_shard(publishers: Vec<PublisherPlan>) -> Plan {
+    let subscriber = |shard, stalled| SubscriberPlan {
+        stream: 0,
+        shard,
+        begins: Tick::ZERO,
+        earliest: false,
+        stalled,
+        keeps: false,
+    };
+    let heal_at = Tick::ZERO + MS * 6_000;
+    let never = (Tick::MAX, Tick::MAX);
+    let client = |publishers, subscribers| ClientPlan { publishers, subscribers, ..ClientPlan::idle() };
+    let subscribers = vec![subscriber(0, (Tick::ZERO, heal_at)), subscriber(1, never)];
+    let limits = CoreLimits {
+        slow_subscriber: SlowSubscriber::Block,
+        ring_bytes_max: 4_000,
+        subscriber_queue_frames: 4,
+        stream_window: 16 << 10,
+        ..CoreLimits::default()
+    };
+    Plan {
+        cores: 2,
+        limits,
+        send_window: 16 << 10,
+        faults: Faults::none(MS * 5),
+        mail_delay: MS,
+        mail_slots: 64,
+        shards: vec![2],
+        ..Plan::plain(vec![client(publishers, Vec::new()), client(Vec::new(), subscribers)], heal_at)
+    }
+}
+
+fn publisher(only: Option<u32>, acked: u32, publishes: u32) -> PublisherPlan {
+    PublisherPlan {
+        only,
+        acked,
+        payload_max: 400,
+        depth: 16,
+        pace: MS / 10,
+        ..PublisherPlan::plain(publishes)
+    }
+}
+
+#[test]
+fn one_stalled_shard_does_not_hold_up_the_other_streams_of_its_connection() {
+    for acked in [100, 0] {
+        let plan = stalled_shard(vec![publisher(Some(0), acked, 4_000), publisher(Some(1), 100, 400)]);
+        let mut world = World::new(plan);
+        world.until(Tick::ZERO + MS * 5_000).unwrap();
+        let client = &world.scenarios[0].clients[0];
+        assert_ne!(client.publishers[0].open().0, 0, "the shard that nobody reads is not stalled");
+        assert_eq!(client.publishers[1].open(), (0, 0), "acked {acked}: the other shard's stream waits");
+        if let Err(failure) = world.run() {
+            fail(&failure, "");
+        }
+    }
+}
+
+#[test]
+fn a_stream_whose_publishes_are_parked_is_read_on_for_other_shards() {
+    // Not acked, so that nothing is refused in time: what is parked stays within the stream's window.
+    let mut mixed = publisher(None, 0, 200);
+    mixed.depth = 200;
+    let mut world = World::new(stalled_shard(vec![mixed]));
+    world.until(Tick::ZERO + MS * 5_000).unwrap();
+    let records = |shard| {
+        let (_, reader) =
+            world.scenarios[0].shared.model.readers().find(|(_, r)| r.shard == (0, shard)).unwrap();
+        reader.records
+    };
+    assert!(records(1) > 80 && records(0) == 0, "{} and {}", records(1), records(0));
+    if let Err(failure) = world.run() {
+        fail(&failure, "");
+    }
+}
+
+/// Six held streams with as much unread as a stream may have would fill the connection's window one and a half times.
+#[test]
+fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
+    let mut publishers: Vec<_> = (0..6).map(|_| publisher(Some(0), 0, 4_000)).collect();
+    publishers.push(PublisherPlan { pace: MS * 5, ..publisher(Some(1), 0, 400) });
+    let mut plan = stalled_shard(publishers);
+    plan.limits.conn_window_before_auth = 32 << 10;
+    plan.limits.conn_window = 64 << 10;
+    plan.limits.parked_bytes_per_stream = 8 << 10;
+    let mut world = World::new(plan);
+    world.until(Tick::ZERO + MS * 5_000).unwrap();
+    let client = &world.scenarios[0].clients[0];
+    for stalled in &client.publishers[..6] {
+        assert_ne!(stalled.open().0, 0, "the shard that nobody reads is not stalled");
+    }
+    assert_eq!(client.publishers[6].open(), (0, 0), "the other shard's stream waits");
+    if let Err(failure) = world.run() {
+        fail(&failure, "");
+    }
+}
+
+#[test]
+fn brokers_that_share_a_network_keep_every_guarantee() {
+    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+        for seed in [0, 3, 6] {
+            if let Err(failure) = felix_simulator::check_brokers(seed, kind, 3) {
+                fail(&failure, &format!("{} --brokers 3", kind.flag()));
+            }
+        }
+    }
+}
+
+#[test]
+fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
+    let at = |ms| Tick::ZERO + MS * ms;
+    for seed in [0, 2, 4, 6] {
+        let mut plans = Plan::several(seed, Kind::Asks, 2);
+        let kill = (at(3_000), StorageHappening::Restart { how: End::Kill, down: MS * 2_000 });
+        for (plan, happenings) in plans.iter_mut().zip([vec![kill], Vec::new()]) {
+            let publishers = vec![PublisherPlan { pace: MS * 100, ..PublisherPlan::plain(1_000) }];
+            plan.clients.push(ClientPlan { publishers, ..ClientPlan::idle() });
+            plan.storage.as_mut().unwrap().happenings = happenings;
+            plan.heal_at = at(20_000);
+        }
+        let mut world = World::with_plans(plans);
+        let [killed, still_down, recovered] = [3_900, 4_900, 19_000].map(|ms| {
+            world.until(at(ms)).unwrap();
+            assert_eq!([0, 1].map(|index| world.scenarios[index].brokers[0].is_up()), [ms > 5_000, true]);
+            [0, 1].map(|index| world.scenarios[index].shared.model.acked)
+        });
+        assert!(killed[0] > 0 && recovered[0] > still_down[0], "seed {seed}: {killed:?}, {recovered:?}");
+        assert!(still_down[1] > killed[1], "seed {seed}: the survivor acked nothing during the outage");
+        world.run().unwrap();
+    }
+}

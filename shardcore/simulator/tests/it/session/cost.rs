@@ -1,0 +1,135 @@
+//! What an idle connection takes of memory, and what a request about a cache in memory costs the broker's machines, counted as `cost` counts publishes.
+//! In the count: everything that runs in a core, with QUIC and TLS. Not in it: the client and the network.
+
+use felix_wire::client::{CacheGet, CachePut, Form};
+use felix_wire::features::Features;
+
+use super::forms::stream_of;
+use super::*;
+use crate::cost::instructions::{Counted, FLOOR, case, count, say};
+use crate::cost::{held_bytes, is_alone, so_far};
+
+/// Requests that are written together, and how often.
+const TOGETHER: u64 = 64;
+const TIMES: u64 = 20;
+/// Bytes of a value.
+const VALUE_BYTES: usize = 256;
+const KEYS: u64 = 256;
+
+/// Whether they are puts; allocations for a request at most; instructions for one at most, 3 % above what was counted.
+const CEILINGS: [(bool, f64, f64); 2] = [
+    // 0.13 and 4,467.
+    (false, 0.5, 4_600.0),
+    // 1.17 and 4,382.
+    (true, 1.5, 4_500.0),
+];
+
+fn request(puts: bool, number: u64) -> Message<'static> {
+    let (tenant_id, namespace, cache) = (TENANT.into(), NAMESPACE.into(), "s".into());
+    let (key, request_id) = (format!("key-{}", number % KEYS).into(), Some(RequestId(number + 1)));
+    if puts {
+        let (value, ttl_ms) = (vec![number as u8; VALUE_BYTES].into(), None);
+        Message::CachePut(CachePut { tenant_id, namespace, cache, key, value, request_id, ttl_ms })
+    } else {
+        Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id })
+    }
+}
+
+/// A connection on which all keys were written and read.
+fn warm() -> (Pair, StreamId) {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
+    for puts in [true, true, false] {
+        ask(&mut pair, stream, puts, 2 * KEYS / TOGETHER);
+    }
+    (pair, stream)
+}
+
+fn ask(pair: &mut Pair, stream: StreamId, puts: bool, times: u64) {
+    for time in 0..times {
+        let mut out = BytesMut::new();
+        for number in time * TOGETHER..(time + 1) * TOGETHER {
+            request(puts, number).encode_frame_as(Form::Binary, &mut out);
+        }
+        pair.write(stream, &out);
+        for _ in 0..TOGETHER {
+            let answer = pair.next(stream).or_else(|| {
+                pair.run(MS * 20);
+                pair.next(stream)
+            });
+            assert!(answer.is_some(), "every request is answered");
+        }
+    }
+}
+
+/// Gives how many requests were answered. Callgrind finds it by its name.
+#[inline(never)]
+fn measured(pair: &mut Pair, stream: StreamId, puts: bool) -> u64 {
+    ask(pair, stream, puts, TIMES);
+    TIMES * TOGETHER
+}
+
+#[test]
+fn a_request_allocates_no_more_than_its_ceiling() {
+    if !is_alone("session::cost::a_request_allocates_no_more_than_its_ceiling") {
+        return;
+    }
+    for (puts, max, _) in CEILINGS {
+        let (mut pair, stream) = warm();
+        let before = so_far().0;
+        let requests = measured(&mut pair, stream, puts);
+        let each = (so_far().0 - before) as f64 / requests as f64;
+        println!("puts {puts}: {each:.2} allocations for each of {requests} requests");
+        assert!(each <= max, "puts {puts}: {each:.2} allocations for a request, and not {max}");
+    }
+}
+
+#[test]
+fn a_request_takes_no_more_instructions_than_its_ceiling() {
+    if let Some(case) = case() {
+        let (mut pair, stream) = warm();
+        return say(&[measured(&mut pair, stream, CEILINGS[case].0)]);
+    }
+    let mut wrong = Vec::new();
+    for (case, (puts, _, max)) in CEILINGS.into_iter().enumerate() {
+        let name = "session::cost::a_request_takes_no_more_instructions_than_its_ceiling";
+        let Counted { instructions, figures: [requests] } = count(name, case);
+        let each = instructions as f64 / requests as f64;
+        println!("puts {puts}: {each:.0} instructions for each of {requests} requests");
+        if !(max * FLOOR..=max).contains(&each) {
+            wrong
+                .push(format!("puts {puts}: {each:.0} instructions, and not {:.0} to {max:.0}", max * FLOOR));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}; the bounds are those of the profile ci");
+}
+
+/// Bytes of memory that both ends of a connection take at most that has authenticated and does nothing. Some 7 % above what was
+/// counted; the client's half is larger, as it lets the broker open 1,024 streams.
+const IDLE_BYTES_MAX: usize = 102_000;
+
+#[test]
+fn an_idle_connection_takes_no_more_memory_than_its_ceiling() {
+    if !is_alone("session::cost::an_idle_connection_takes_no_more_memory_than_its_ceiling") {
+        return;
+    }
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    let (token, tls) = (token("p", &BOTH), Arc::clone(&Credentials::get().client));
+    let connect = |pair: &mut Pair, count: usize| {
+        let before = held_bytes();
+        for _ in 0..count {
+            pair.conn = pair.quic.connect(pair.now, Arc::clone(&tls), addr(1), "localhost", None).unwrap();
+            pair.run(MS * 10);
+            assert!(pair.closed.is_none());
+            pair.authed(&token);
+            // Streams have the same numbers on each connection.
+            pair.inbox.clear();
+        }
+        pair.run(MS * 5_000);
+        (held_bytes() - before) / count
+    };
+    connect(&mut pair, 28);
+    let each = connect(&mut pair, 100);
+    println!("{each} B for an idle connection");
+    assert!((IDLE_BYTES_MAX / 4 * 3..=IDLE_BYTES_MAX).contains(&each), "{each} B, and not {IDLE_BYTES_MAX}");
+}
