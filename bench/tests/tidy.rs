@@ -2,7 +2,7 @@
 //! Each exception names its rule, its file and its reason; one that is not needed any more is a failure too, so the list
 //! only shrinks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -15,45 +15,39 @@ const EDGES: &[(&str, &[&str])] = &[
     ("runtime", &["wire"]),
     ("logstore", &["wire", "runtime"]),
     ("replica", &["wire", "runtime"]),
-    ("shardcore", &["wire", "runtime", "logstore", "replica"]),
+    ("shardcore/projection", &["wire", "runtime", "logstore"]),
+    ("shardcore/datapath", &["wire", "runtime", "logstore", "replica", "projection"]),
+    ("shardcore/simulator", &["wire", "runtime", "logstore", "replica", "datapath"]),
+    // Only the binary `felix-sim` uses the last two. `.ci/release-features` keeps them out of the broker.
+    ("shardcore", &["wire", "runtime", "logstore", "replica", "datapath", "simulator", "ctrl"]),
     ("ctrl", &["wire"]),
     ("sdk", &["wire"]),
     ("bench", &["sdk", "wire", "runtime"]),
 ];
 
-/// Edges beyond those, allowed when the dependency is optional.
-const OPTIONAL_EDGES: &[(&str, &str)] = &[
-    // The simulator drives the pure modules of the control plane.
-    ("shardcore", "ctrl"),
+const DATAPATH: &str = "shardcore/datapath/src/";
+
+/// The top-level modules of a crate. Each may import only those before it, which rules out cycles.
+const MODULE_ORDER: &[(&str, &str)] = &[
+    (
+        DATAPATH,
+        "projection logging id quota count store cluster snapshot admin env access route shard host session kafka peer turn fixtures lib",
+    ),
+    ("shardcore/src/", "tier node bin lib"),
 ];
 
-/// The top-level modules of shardcore. Each may import only those before it, which rules out cycles.
-const MODULE_ORDER: &str = "hash id quota count projection store cluster snapshot env access route shard host session kafka peer turn tier node sim bin lib";
-
-/// Code that makes a decision, and the only file of shardcore that may contain it.
+/// Code that makes a decision, and the only file of the data path that may contain it.
 const DECISIONS: &[(&str, &str)] = &[
     ("Committed { end", "host/commit.rs"),
     (".settled_end()", "host/commit.rs"),
     ("::settled_end", "host/commit.rs"),
     ("Admission::", "host/serve.rs"),
+    ("tracing::event!", "logging.rs"),
 ];
 
-/// Parts of shardcore that get time and bytes as arguments. In `turn`, the one loop and its disks are apart.
-const SANS_IO: &[&str] = &[
-    "shardcore/src/host/",
-    "shardcore/src/session/",
-    "shardcore/src/kafka/",
-    "shardcore/src/shard/",
-    "shardcore/src/projection/",
-    "shardcore/src/access.rs",
-    "shardcore/src/access/",
-    "shardcore/src/quota.rs",
-    "shardcore/src/route.rs",
-    "shardcore/src/route/",
-    "shardcore/src/turn/",
-];
-const NOT_SANS_IO: &[&str] =
-    &["shardcore/src/turn/run.rs", "shardcore/src/turn/run/", "shardcore/src/turn/disks.rs"];
+/// Parts of the broker that get time and bytes as arguments, except for the event loop and its disks.
+const SANS_IO: &[&str] = &["shardcore/projection/src/", DATAPATH];
+const NOT_SANS_IO: &[&str] = &["turn/run", "turn/disks.rs", "fixtures/"];
 
 /// What such a part must not name. Addresses are plain values and may be named.
 const IO_NAMES: &[&str] = &[
@@ -127,10 +121,17 @@ fn root() -> PathBuf {
 
 fn sources() -> Vec<Source> {
     let mut found = Vec::new();
-    for (name, _) in EDGES {
+    for (name, _) in EDGES.iter().filter(|(name, _)| !name.contains('/')) {
         collect(&root().join(name), name, &mut found);
     }
     assert!(found.len() > EDGES.len(), "the sources were found");
+    found
+}
+
+/// The sources whose paths start with `prefix`. A rule that matches no file would pass without checking anything.
+fn sources_in(prefix: &str) -> Vec<Source> {
+    let found: Vec<_> = sources().into_iter().filter(|source| source.path.starts_with(prefix)).collect();
+    assert!(!found.is_empty(), "no source is in {prefix}");
     found
 }
 
@@ -292,7 +293,7 @@ fn glommio_is_in_runtime_only() {
         .map(|source| (source.path, "names glommio".to_owned()))
         .collect();
     for (name, manifest) in manifests() {
-        if name != "runtime" && dependencies(&manifest).contains_key("glommio") {
+        if name != "runtime" && dependencies(&manifest).contains("glommio") {
             found.push((format!("{name}/Cargo.toml"), "depends on glommio".to_owned()));
         }
     }
@@ -304,10 +305,9 @@ fn crates_depend_on_those_below_them_only() {
     let mut found = Vec::new();
     for (name, manifest) in manifests() {
         let allowed = EDGES.iter().find(|(of, _)| *of == name).map_or(&[][..], |(_, to)| to);
-        for (dependency, optional) in dependencies(&manifest) {
+        for dependency in dependencies(&manifest) {
             let Some(to) = dependency.strip_prefix("felix-") else { continue };
-            let extra = optional && OPTIONAL_EDGES.contains(&(name.as_str(), to));
-            if !allowed.contains(&to) && !extra {
+            if !allowed.contains(&to) {
                 found.push((format!("{name}/Cargo.toml"), format!("depends on {to}")));
             }
         }
@@ -317,21 +317,24 @@ fn crates_depend_on_those_below_them_only() {
 
 #[test]
 fn modules_of_the_broker_import_only_those_below_them() {
-    let rank = |path: &str| {
-        let module = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
-        MODULE_ORDER.split(' ').position(|name| Some(name) == module)
-    };
     let mut found = Vec::new();
-    for source in sources() {
-        let Some(path) = source.path.strip_prefix("shardcore/src/") else { continue };
-        let own = rank(path).unwrap_or_else(|| panic!("add the module of {path} to MODULE_ORDER"));
-        let root = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
-        for import in source.shipped().replace(&root, "crate::").split("crate::").skip(1) {
-            if rank(import).is_none_or(|imported| imported > own) {
-                found.push((
-                    source.path.clone(),
-                    format!("imports {}", import.lines().next().unwrap_or_default()),
-                ));
+    // The process re-exports the data path, so its modules come first.
+    let mut below = Vec::new();
+    for (prefix, order) in MODULE_ORDER {
+        below.extend(order.split(' '));
+        let rank = |path: &str| {
+            let module = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+            below.iter().rposition(|name| Some(*name) == module)
+        };
+        for source in sources_in(prefix) {
+            let path = &source.path[prefix.len()..];
+            let own = rank(path).unwrap_or_else(|| panic!("add the module of {path} to MODULE_ORDER"));
+            let root = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
+            for import in source.shipped().replace(&root, "crate::").split("crate::").skip(1) {
+                if rank(import).is_none_or(|imported| imported > own) {
+                    let import = import.lines().next().unwrap_or_default();
+                    found.push((source.path.clone(), format!("imports {import}")));
+                }
             }
         }
     }
@@ -340,12 +343,28 @@ fn modules_of_the_broker_import_only_those_below_them() {
 
 #[test]
 fn commits_and_admission_are_each_decided_in_one_file() {
+    for (_, file) in DECISIONS {
+        sources_in(&format!("{DATAPATH}{file}"));
+    }
+    let callers = ["session/", "turn/"].map(|module| format!("{DATAPATH}{module}"));
+    let callers: Vec<_> =
+        callers.iter().flat_map(|prefix| sources_in(prefix)).map(|source| source.path).collect();
     let mut found = Vec::new();
-    for source in sources() {
-        let Some(path) = source.path.strip_prefix("shardcore/src/") else { continue };
+    for source in sources_in("shardcore/") {
+        let path = source.path.strip_prefix(DATAPATH);
         let mut banned: Vec<&str> =
-            DECISIONS.iter().filter(|(_, file)| *file != path).map(|(code, _)| *code).collect();
-        if path.starts_with("session/") || path.starts_with("turn/") {
+            DECISIONS.iter().filter(|(_, file)| Some(*file) != path).map(|(code, _)| *code).collect();
+        if path.is_some() {
+            // These would log under the name of their own crate.
+            banned.extend([
+                "tracing::error!",
+                "tracing::warn!",
+                "tracing::info!",
+                "tracing::debug!",
+                "use tracing",
+            ]);
+        }
+        if callers.contains(&source.path) {
             banned.extend(["CacheShard", "GroupShard", "ShardCx", "ShardLog"]);
         }
         banned.retain(|code| !lines_with(source.shipped(), code).is_empty());
@@ -356,12 +375,12 @@ fn commits_and_admission_are_each_decided_in_one_file() {
 
 #[test]
 fn machines_of_the_broker_do_no_io() {
-    let sans_io = |path: &str| {
-        SANS_IO.iter().any(|part| path.starts_with(part))
-            && !NOT_SANS_IO.iter().any(|part| path.starts_with(part))
-    };
+    let exempt = NOT_SANS_IO.iter().flat_map(|part| sources_in(&format!("{DATAPATH}{part}")));
+    let exempt: Vec<_> = exempt.map(|source| source.path).collect();
     let mut found = Vec::new();
-    for source in sources().into_iter().filter(|source| sans_io(&source.path)) {
+    for source in
+        SANS_IO.iter().flat_map(|part| sources_in(part)).filter(|source| !exempt.contains(&source.path))
+    {
         for name in IO_NAMES {
             let lines = lines_with(source.shipped(), name);
             if !lines.is_empty() {
@@ -434,22 +453,16 @@ fn manifests() -> Vec<(String, toml::Table)> {
         .collect()
 }
 
-/// Dependencies of a crate (not those of its tests), and whether each is optional.
-fn dependencies(manifest: &toml::Table) -> BTreeMap<String, bool> {
-    let mut found = BTreeMap::new();
-    let mut take = |table: &toml::Table| {
-        if let Some(dependencies) = table.get("dependencies").and_then(toml::Value::as_table) {
-            for (name, value) in dependencies {
-                let optional = value.get("optional").and_then(toml::Value::as_bool).unwrap_or(false);
-                found.insert(name.clone(), optional);
-            }
-        }
-    };
-    take(manifest);
-    if let Some(targets) = manifest.get("target").and_then(toml::Value::as_table) {
-        targets.values().filter_map(toml::Value::as_table).for_each(&mut take);
-    }
-    found
+/// Dependencies of a crate, without those of its tests.
+fn dependencies(manifest: &toml::Table) -> BTreeSet<String> {
+    let targets =
+        manifest.get("target").and_then(toml::Value::as_table).into_iter().flat_map(toml::Table::values);
+    let tables = targets.filter_map(toml::Value::as_table).chain([manifest]);
+    tables
+        .filter_map(|table| table.get("dependencies")?.as_table())
+        .flat_map(toml::Table::keys)
+        .cloned()
+        .collect()
 }
 
 #[test]
