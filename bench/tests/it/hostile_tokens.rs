@@ -19,8 +19,6 @@ const UNAUTHENTICATED: u16 = 1;
 const FORBIDDEN: u16 = 2;
 /// Leeway of the broker, seconds.
 const LEEWAY_S: u64 = 5;
-/// What the broker's timers and a busy machine may add.
-const LATE_MAX: Duration = Duration::from_secs(5);
 
 async fn answer_to(client: &Raw, tenant: &str, token: &str) -> Value {
     let mut line = client.open().await;
@@ -154,15 +152,22 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
     assert_eq!(told.len(), 1, "{told:?}");
 }
 
-/// Publishes one numbered record every few milliseconds until the broker refuses; what was acked, and the refusal.
-async fn publish_until_refused(line: &mut Line) -> (u64, u16, SystemTime) {
-    let mut number = 0_u64;
+/// How a run of publishes ended.
+struct Refused {
+    acked: u64,
+    code: u16,
+    /// When the last accepted publish was sent. A slow machine cannot make this later than the broker allows.
+    last_accepted: SystemTime,
+}
+
+async fn publish_until_refused(line: &mut Line) -> Refused {
+    let (mut acked, mut last_accepted) = (0_u64, UNIX_EPOCH);
     loop {
-        let ack = line.publish(NAME, number + 1, &[&number.to_be_bytes()]).await;
-        if let Some(code) = ack.code {
-            return (number, code, SystemTime::now());
+        let sent = SystemTime::now();
+        if let Some(code) = line.publish(NAME, acked + 1, &[&acked.to_be_bytes()]).await.code {
+            return Refused { acked, code, last_accepted };
         }
-        number += 1;
+        (acked, last_accepted) = (acked + 1, sent);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -194,38 +199,36 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
                 }
                 Event::Message(message) => {
                     assert!(matches!(events.next().await, Event::End));
-                    return (next, message, SystemTime::now());
+                    return (next, message);
                 }
                 Event::End => panic!("ended without a word after {next}"),
             }
         }
     });
-    let (acked, code, refused_at) = publish_until_refused(&mut line).await;
+    let Refused { acked, code, last_accepted } = publish_until_refused(&mut line).await;
     assert_eq!(code, UNAUTHENTICATED);
-    assert!(acked > 10 && refused_at >= at(exp), "served until it ran out");
-    assert!(refused_at < end + LATE_MAX, "{:?} late", refused_at.duration_since(end));
-    // Records of others go on, and are not delivered to the one whose token ran out.
+    assert!(acked > 10 && SystemTime::now() >= end, "served until the leeway ended");
+    assert!(last_accepted < end, "accepted {:?} late", last_accepted.duration_since(end));
+    // Subscriptions end at the next sweep, within 50 ms. Records published after that must not reach the reader.
+    tokio::time::sleep(Duration::from_millis(500)).await;
     for id in 1..=5 {
         assert_eq!(steady.publish(NAME, id, &[b"later"]).await.code, None);
     }
-    let (delivered, last, ended_at) = reading.await.unwrap();
+    let (delivered, last) = reading.await.unwrap();
     assert_eq!(last["type"], "shard_moved", "{last}");
     assert_eq!(last["resume_from"], delivered, "it names the next offset");
-    assert!(ended_at < end + LATE_MAX, "{:?} late", ended_at.duration_since(end));
+    assert!(delivered <= acked, "{} records were delivered after the expiry", delivered - acked);
     for client in [&reader, &writer] {
         let error = client.closed().await;
         assert_eq!(application_close(&error), Some((1, "credentials expired".to_owned())), "{error:?}");
     }
-    assert!(SystemTime::now() < end + Duration::from_secs(2) + LATE_MAX, "closed two seconds later");
     // Where it ended it goes on, with a new token.
     let again = issuer.client().await;
     let token = issuer.signer.sign(&claims("short"));
     let start = json!({"offset": delivered});
     let (answer, events) = again.subscribe((TENANT, &token), (NAMESPACE, "s"), 0, start).await;
     assert_eq!(answer["start_offset"], delivered);
-    // Some of the later ones may have come before the reader was looked at.
-    let left = (acked + 5).checked_sub(delivered).expect("nothing is delivered that is not there");
-    events.unwrap().records(delivered, left as usize).await;
+    events.unwrap().records(delivered, (acked + 5 - delivered) as usize).await;
     assert_eq!(steady.publish(NAME, 6, &[b"x"]).await.code, None, "the other identity is not touched");
 }
 

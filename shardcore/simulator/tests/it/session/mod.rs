@@ -568,6 +568,22 @@ fn nothing_is_published_under_a_token_that_ran_out() {
 }
 
 #[test]
+fn a_subscription_ends_five_seconds_after_its_token_expires() {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    let stream = pair.authed(&Credentials::get().token("r", UNIX_S + 2));
+    pair.write(
+        stream,
+        &frame(0, br#"{"type":"subscribe","tenant_id":"acme","namespace":"sim","stream":"s"}"#),
+    );
+    let events = *pair.hear().last().unwrap();
+    let states = [6_990, 7_060, 8_990, 9_120].map(|ms| {
+        pair.run((Tick::ZERO + MS * ms).saturating_since(pair.now));
+        (pair.is_ended(events), pair.closed.is_some())
+    });
+    assert_eq!(states, [(false, false), (true, false), (true, false), (true, true)]);
+}
+
+#[test]
 fn a_keyed_publish_routed_by_another_width_is_refused_until_the_declaration_is_right() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = pair.publisher();
