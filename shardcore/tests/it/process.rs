@@ -34,7 +34,9 @@ async fn control_plane() -> SocketAddr {
         .route("/v1/{kind}/changes", get(nothing))
         .route("/v1/nodes", get(nothing).post(register))
         .route("/v1/nodes/{id}/heartbeat", post(heartbeat));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // No other process uses this loopback address, so no broker of another test calls a reused port here.
+    let host = std::net::Ipv4Addr::from(0x7f40_0000 | std::process::id());
+    let listener = tokio::net::TcpListener::bind((host, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
     addr

@@ -1,16 +1,21 @@
 //! Against a listener that answers what the test wrote.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::thread::JoinHandle;
 
 use serde_json::{Value, json};
 
 use super::*;
 
+/// A loopback address that only this process uses. On 127.0.0.1, another test may still be calling a port that was reused.
+fn own_address() -> SocketAddr {
+    (Ipv4Addr::from(0x7f40_0000 | std::process::id()), 0).into()
+}
+
 /// A server that answers one request per entry, each on its own connection, and tells the request lines it saw.
 fn server(answers: Vec<(u16, Value)>) -> (Api, JoinHandle<Vec<String>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(own_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let thread = std::thread::spawn(move || {
         let mut seen = Vec::new();
@@ -111,7 +116,7 @@ fn refusals_have_the_status_of_their_kind_and_the_servers_message() {
 
 #[test]
 fn nobody_listening_is_unreachable_and_an_answer_that_never_comes_to_a_write_is_unknown() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(own_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let api = Api::bearer(&url, Secret::Text("t".to_owned())).unwrap();
     let thread = std::thread::spawn(move || drop(listener.accept().unwrap()));

@@ -2,6 +2,7 @@
 //! when the test fails; nothing touches the home folder.
 
 use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -53,6 +54,11 @@ impl Done {
         assert_eq!(self.status, status, "{self:?}");
         assert!(self.stderr.contains(words), "{self:?}");
     }
+}
+
+/// A loopback address that only this process uses. On 127.0.0.1, another test may still be calling a port that was reused.
+pub fn own_address() -> SocketAddr {
+    (Ipv4Addr::from(0x7f40_0000 | std::process::id()), 0).into()
 }
 
 /// `felix` with an environment of its own.
