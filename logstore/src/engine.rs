@@ -1,9 +1,9 @@
 //! Writes the logs of one core to one volume. Scope: one per (core, volume), on the core that owns it.
-//! Owns: the logs, the commit file, the pool of segment files, the memory bound, what is poisoned.
-//! Invariants: at most one round is in flight; a log has pieces in flight on one of the two ways only, so they settle in
-//! order; an operation that failed is never tried again on the same file; nothing here waits.
-//! Not here: carrying out operations: the caller takes them from [`Engine::poll_op`] and gives answers to
-//! [`Engine::complete`]; recovery, which ends before an engine begins.
+//! Owns: the logs, the commit file, the pool of segment files, the memory limit, and which files are poisoned.
+//! Invariants: at most one round is in flight; a log never has pieces in a round and in direct writes at once, so they
+//! settle in order; a failed operation is never retried on the same file; nothing here blocks.
+//! Not here: executing operations (the caller takes them from [`Engine::poll_op`] and passes their completions to
+//! [`Engine::complete`]); recovery, which finishes before an engine starts.
 
 mod changes;
 mod commit;
@@ -57,49 +57,49 @@ use scripts::Ended;
 pub use sidecars::Snapshot;
 use slots::{Slots, Ways};
 
-/// One log may hold this part of the memory: one whose segment does not answer leaves the rest to the others.
+/// One log may use at most this fraction (1/n) of the memory, so that a stalled log leaves the rest to the others.
 const LOG_MEMORY_SHARE: usize = 2;
 
-/// A log with what the engine does for it.
+/// A log and the engine's state for it.
 struct Shard {
     log: Log,
     /// Its directory is durable.
     made: bool,
-    /// A segment is being made.
+    /// A segment file is being created.
     making_segment: bool,
-    /// The last attempt to make one failed for lack of space; another is made when there is space.
+    /// The last attempt to create a segment failed for lack of space. It is retried when there is space.
     starved: bool,
-    /// The next one may be made of what is kept free: what is written to it lets others go.
+    /// The next segment may use the disk reserve, because its records will free older segments.
     frees: bool,
     /// A copy of another replica's batch waits for room, and may use this part of the reserve.
     copy_waits: Option<space::Reserve>,
     /// `Event::Synced` is due when the log is durable up to here.
     sync_to: Option<Offset>,
-    /// Bytes of a batch that found no room in a segment.
+    /// The size of a batch that did not fit in a segment.
     need_bytes: usize,
-    /// Bytes of a batch that found none in memory.
+    /// The size of a batch that did not fit in memory.
     memory_need: usize,
-    /// Somebody waits for `Event::Room`.
+    /// A caller is waiting for `Event::Room`.
     wants_room: bool,
     /// In the queue of logs with batches to submit.
     queued: bool,
-    /// Its last piece gathered several batches and went straight to the segment: the next is given time to do so too.
+    /// Its last piece was a direct write of several batches, so the next piece gets time to gather batches too.
     gathers: bool,
-    /// A ceiling is on its way.
+    /// A mark that raises the ceiling is in flight.
     ceiling_asked: bool,
     flushing: bool,
     /// A sealed segment is being truncated.
     trimming: bool,
-    /// A change that waits until nothing of the log is in flight.
+    /// A change that waits until the log has nothing in flight.
     change: Option<changes::Change>,
     told_stopped: bool,
-    /// A segment it gave up, for its next one.
+    /// A retired segment file, kept for reuse as the log's next segment.
     kept: pool::Kept,
     /// The recovery slot or another core's slots may name it, so its end must be remembered.
     known_elsewhere: bool,
 }
 
-/// A mark to be written with the next round, and what follows when it is durable.
+/// A mark to write in the next round, and the action to take once it is durable.
 struct Note {
     mark: Mark,
     then: NoteThen,
@@ -115,7 +115,7 @@ enum NoteThen {
     Released { log: LogId },
 }
 
-/// The engine. See the module.
+/// The storage engine of one core and volume: a state machine that emits disk operations and events.
 pub struct Engine {
     config: EngineConfig,
     desk: Desk,
@@ -127,18 +127,18 @@ pub struct Engine {
     slots: Slots,
     round: Option<commit::RoundInFlight>,
     next_round: u64,
-    /// Logs of the round before, for the next one's list.
+    /// Logs in the previous round, whose durable ends the next round confirms.
     prior: Vec<LogId>,
     notes: VecDeque<Note>,
-    /// Logs whose durable end no round names yet.
+    /// Logs whose durable end is not yet recorded in a round.
     unmarked: BTreeSet<LogId>,
-    /// Logs to be looked at in the next turn.
+    /// Logs to visit in the next turn.
     due: BTreeSet<LogId>,
-    /// Logs to be looked at when the round in flight is over.
+    /// Logs to visit when the round in flight completes.
     due_after_round: BTreeSet<LogId>,
-    /// Logs with batches to submit, in the order in which they came.
+    /// Logs with batches to submit, in arrival order.
     ready: VecDeque<LogId>,
-    /// Marks of logs that are gone, as long as an older slot may name them.
+    /// Marks of deleted and released logs, kept while an older slot may still name them.
     tombstones: Vec<changes::Tombstone>,
     spills: spill::Spills,
     reads: reads::Reads,
@@ -147,7 +147,7 @@ pub struct Engine {
     memory_bytes: usize,
     /// A claim waits for memory that the open slot may hold.
     memory_wanted: bool,
-    /// Pieces on their way straight to segments.
+    /// Direct writes to segments that are in flight.
     directs: Directs,
     pool: pool::Pool,
     space_ok: bool,
@@ -156,14 +156,14 @@ pub struct Engine {
     sweeps: u64,
     next_flush: Tick,
     flushes: flush::Flushes,
-    /// Logs with `Fsync::Periodic` that have settled more than is durable, as far as is known.
+    /// Logs with `Fsync::Periodic` that may have settled records which are not yet durable.
     behind: BTreeSet<LogId>,
-    /// Logs of which somebody waits for room.
+    /// Logs for which a caller is waiting for room.
     room_waits: BTreeSet<LogId>,
     /// Replicated logs with claims since `poll_appended` last returned them.
     unshipped: BTreeSet<LogId>,
     last_settle: Tick,
-    /// When it was last called with a time.
+    /// The latest time that the caller passed in.
     now: Tick,
     waits: waits::Waits,
     closing: stop::Closing,
@@ -173,10 +173,10 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// An engine without logs. Its slots are made by its first operations.
+    /// Creates an engine without logs. Its first operations create its slots.
     ///
     /// # Errors
-    /// Says which bound does not fit the others.
+    /// Describes the invalid limit in `config`.
     pub fn new(config: EngineConfig, pool: BufPool, now: Tick) -> Result<Engine, &'static str> {
         config.check()?;
         let desk = Desk::new(config.first_token, pool, config.reservations.clone());
@@ -230,13 +230,13 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Makes a log that never was. `Created` or `CreateFailed` follows; claims are refused until then.
-    /// None when the key is there already, or the engine has as many logs as its slots can name.
+    /// Creates a new log. `Created` or `CreateFailed` follows; claims are refused until then. Returns `None` if the key
+    /// already exists, the engine is closing, or it has as many logs as its slots can mark.
     pub fn create(&mut self, key: ShardKey, config: LogConfig) -> Option<LogId> {
         let log = self.insert(Log::new(key, config), false)?;
         let (desk, dir) = (self.desk.clone(), names::shard(self.config.volume, key));
         if let Some(shard) = self.logs.get_mut(&log) {
-            // No segment is made before the directory is there.
+            // Blocks the creation of segments until the directory exists.
             shard.making_segment = true;
         }
         self.scripts.start(async move {
@@ -246,8 +246,8 @@ impl Engine {
         Some(log)
     }
 
-    /// Takes over a log that recovery found or another core released. Its segments are opened when they are needed.
-    /// None as for [`Engine::create`].
+    /// Takes over a log that recovery found or another core released. Its segments are opened on demand. Returns `None`
+    /// in the same cases as [`Engine::create`].
     pub fn adopt(&mut self, log: Log) -> Option<LogId> {
         let id = self.insert(log, true)?;
         let mark = self.logs.get(&id)?.log.mark(MarkKind::State);
@@ -258,7 +258,7 @@ impl Engine {
     }
 
     fn insert(&mut self, log: Log, known_elsewhere: bool) -> Option<LogId> {
-        // A log that returns takes the place of its own tombstone.
+        // A log that returns to this engine replaces its own tombstone.
         let own = |mark: &Mark| mark.kind == MarkKind::Released && mark.key == log.key();
         let others = self.tombstones.iter().filter(|tombstone| !own(&tombstone.mark)).count();
         let full = self.logs.len() + others >= self.config.logs_max();
@@ -302,14 +302,14 @@ impl Engine {
         self.by_key.get(&key).copied()
     }
 
-    /// A log as it stands.
+    /// The current state of a log.
     #[must_use]
     pub fn log(&self, log: LogId) -> Option<&Log> {
         self.logs.get(&log).map(|shard| &shard.log)
     }
 
-    /// Whether a log is on its way out of this engine: it was released or deleted, and `Released` or `Deleted` follows. It is found
-    /// until then, and nothing may begin that relies on it. A log that stopped is not released.
+    /// Whether a log is being released or deleted, so that `Released` or `Deleted` follows. Lookups still find the log
+    /// until then, but no new work may rely on it. A stopped log is not released.
     #[must_use]
     pub fn is_leaving(&self, log: LogId) -> bool {
         self.logs.get(&log).is_some_and(changes::is_leaving)
@@ -323,10 +323,10 @@ impl Engine {
         }
     }
 
-    /// Takes the next `count` offsets of `log` for a batch with `payload_bytes` in all.
+    /// Claims the next `count` offsets of `log` for a batch whose payloads total `payload_bytes`.
     ///
     /// # Errors
-    /// Nothing was taken. After `NoRoom` an `Event::Room` says when to try again.
+    /// No offsets were claimed. After `NoRoom`, an `Event::Room` signals when to retry.
     pub fn claim(
         &mut self,
         log: LogId,
@@ -337,8 +337,8 @@ impl Engine {
         self.claim_if(self.has_space(), log, kind, (count, payload_bytes))
     }
 
-    /// The same for data that lets older segments go once it is durable. It is not refused for want of space: then it may
-    /// have a segment of half of what is kept free. What is claimed so must not be more than what goes.
+    /// Claims offsets for data that frees older segments once it is durable. Low space does not refuse the claim: its
+    /// segment may use up to half of the disk reserve. The caller must not claim more than the data frees.
     ///
     /// # Errors
     /// As [`Engine::claim`].
@@ -393,11 +393,11 @@ impl Engine {
             shard.wants_room = true;
             shard.memory_need = need;
             if coming {
-                // Its segment is made meanwhile.
+                // The log's segment is created while it waits for a slot.
                 shard.need_bytes = need;
             }
             self.room_waits.insert(log);
-            // What waits in the open slot would wait for ever if nothing more came.
+            // Without further writes, data in the open slot would stay in memory forever.
             self.memory_wanted |= !stalled;
             self.due.insert(log);
             return Err(ClaimError::NoRoom);
@@ -414,8 +414,8 @@ impl Engine {
         claim
     }
 
-    /// Appends the batch of a claim; it is on its way after the next [`Engine::poll`]. Gives the batch, whose bytes are those
-    /// on disk. None when the log is gone: then nothing of it will ever be there.
+    /// Appends the batch for a claim; the next [`Engine::poll`] submits it. Returns the batch as encoded on disk, or
+    /// `None` if the log no longer exists, in which case nothing is written.
     pub fn append<'a>(
         &mut self,
         log: LogId,
@@ -429,14 +429,14 @@ impl Engine {
         Some(batch)
     }
 
-    /// Has the next claim of `log` begin a new segment, so that the one that serves can be let go of some day.
+    /// Starts a new segment at the next claim of `log`, so that the active segment can eventually be retired.
     pub fn roll(&mut self, log: LogId) {
         self.with(log, Log::roll);
         self.due.insert(log);
     }
 
-    /// Makes durable what `log` has settled, whatever its policy: its durable end tells when. Nothing more happens while that
-    /// is under way.
+    /// Flushes the settled records of `log`, regardless of its policy; its durable end advances on completion. Does
+    /// nothing while a flush of the log is in flight.
     pub fn make_durable(&mut self, log: LogId) {
         let Some(shard) = self.logs.get(&log) else { return };
         let behind = shard.log.durable_end() < shard.log.settled_end();
@@ -445,7 +445,7 @@ impl Engine {
         }
     }
 
-    /// Runs `change` on a log and keeps the count of memory.
+    /// Runs `change` on a log and updates the memory accounting.
     fn with<T>(&mut self, log: LogId, change: impl FnOnce(&mut Log) -> T) -> Option<T> {
         let shard = self.logs.get_mut(&log)?;
         let before = shard.log.memory_bytes();
@@ -454,7 +454,7 @@ impl Engine {
         Some(out)
     }
 
-    /// Does everything that can be done now. To be called after claims, appends and answers, and at [`Engine::next_timeout`].
+    /// Does all work that is ready. Call it after claims, appends and completions, and at [`Engine::next_timeout`].
     pub fn poll(&mut self, now: Tick) {
         self.now = now;
         self.scripts.retry_starved();
@@ -481,8 +481,8 @@ impl Engine {
         self.tell_room();
     }
 
-    /// A claim waits for memory: the open slot is closed, so that what it holds goes to its segments and leaves memory. When
-    /// nothing more was written it would stay there.
+    /// Closes the open slot if a claim is waiting for memory, so that the slot's data spills to segments and leaves
+    /// memory. Without further writes, the slot would never fill up.
     fn free_memory(&mut self) {
         if !self.memory_wanted || self.round.is_some() {
             return;
@@ -498,19 +498,20 @@ impl Engine {
         }
     }
 
-    /// The next operation to carry out.
+    /// The next disk operation to execute.
     pub fn poll_op(&mut self) -> Option<(Token, Op)> {
         let (token, op) = self.desk.poll_op()?;
         self.waits.asked(self.now, token, &op);
         Some((token, op))
     }
 
-    /// The next thing to tell.
+    /// The next event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// Takes an answer. [`Engine::poll`] is due afterwards. False when the token is not of this engine.
+    /// Handles a completed operation; call [`Engine::poll`] afterwards. Returns false if the token belongs to another
+    /// component.
     pub fn complete(&mut self, now: Tick, done: Done) -> bool {
         self.now = now;
         self.waits.answered(done.token);
@@ -527,31 +528,31 @@ impl Engine {
             (can_write && !self.unmarked.is_empty()).then(|| self.last_settle + self.config.idle_after);
         let extra = self.extra_slot_due().filter(|due| *due > self.now);
         let flush = (self.flushes.is_free() && !self.behind.is_empty()).then_some(self.next_flush);
-        // While the volume has not answered there is nothing to do about its space.
+        // No space check is scheduled while another is in flight.
         let space = (!self.space.is_asking()).then_some(self.next_space);
         let of_parts = [self.pool.next_timeout(), self.directs.next_timeout(), self.waits.next_timeout()];
         [space, idle, flush, extra].into_iter().chain(of_parts).flatten().min()
     }
 
-    /// Bytes of all logs in memory on their way to segments.
+    /// Bytes of all logs that are held in memory until they reach their segments.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    /// What it has done so far.
+    /// The engine's counters.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// How long its writes took, and how much went together.
+    /// Histograms of write latencies and write sizes.
     #[must_use]
     pub fn latencies(&self) -> &Latencies {
         &self.latencies
     }
 
-    /// Where it stands.
+    /// The engine's gauges.
     #[must_use]
     pub fn gauges(&self) -> Gauges {
         let slots = self.slots.gauges();
@@ -568,13 +569,13 @@ impl Engine {
         }
     }
 
-    /// Whether the volume has space for writes, as far as is known, and a slot they can go to.
+    /// Whether the volume had space for writes at the last check, and a slot exists or is being created for them.
     #[must_use]
     pub fn has_space(&self) -> bool {
         self.space_ok && self.slots.ways() != Ways::Nowhere
     }
 
-    /// Logs that have failed and take no writes until the process has started again. Looks at every log.
+    /// The number of failed logs, which refuse writes until the process restarts. Scans every log.
     #[must_use]
     pub fn stopped_logs(&self) -> usize {
         self.logs
@@ -583,7 +584,7 @@ impl Engine {
             .count()
     }
 
-    /// Segments of all logs and the bytes of their files. Looks at every log.
+    /// The number of segments of all logs, and their total file size. Scans every log.
     #[must_use]
     pub fn disk_use(&self) -> (u64, u64) {
         let of_log =
@@ -597,13 +598,13 @@ impl Engine {
         self.events.push_back(Event::DiskTrouble { what, error });
     }
 
-    /// Whether anything is under way.
+    /// Whether no work is in flight or pending.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.scripts.is_empty() && self.ready.is_empty() && self.notes.is_empty() && self.due.is_empty()
     }
 
-    /// A number for the next use of a file. Splitmix over the entropy of the start: two uses have different ones.
+    /// The epoch for the next use of a file. SplitMix64, seeded with the startup entropy, never repeats a value.
     fn take_epoch(&mut self) -> Epoch {
         self.next_epoch = self.next_epoch.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.next_epoch;
@@ -662,7 +663,7 @@ impl Engine {
         }
     }
 
-    /// A log failed: its claims are refused, what it had in flight is in doubt.
+    /// Stops a failed log. Its claims are refused, and the outcome of its writes in flight is unknown.
     fn stop_log(&mut self, log: LogId, reason: StopReason) {
         if reason == StopReason::SegmentFailed {
             self.slots.pin(log);
@@ -682,7 +683,7 @@ impl Engine {
         }
     }
 
-    /// Tells those who wait that there is room, when there is, or that they would be refused now.
+    /// Sends `Event::Room` for each waiting log whose claim would now either succeed or be refused for lack of space.
     fn tell_room(&mut self) {
         let max = self.config.memory_bytes_max;
         let refused = !self.has_space();

@@ -1,7 +1,7 @@
-//! Changes of a log that are not appends: start offset, cut, deletion, release.
+//! Changes to a log other than appends: moving the start, cutting, deleting and releasing.
 //! Scope: part of [`Engine`].
-//! Invariants: the mark that says so is durable before the change is answered, and before any file goes; a segment is retired
-//! only when nobody writes to it any more; one with readers is unlinked, not used again.
+//! Invariants: a change's mark is durable before the change is reported and before any file is removed; a segment is
+//! retired only after all writes to it have completed; a segment with readers is unlinked, never reused.
 //! Not here: which segments are too old (`retention`).
 
 use felix_runtime::clock::Timeline;
@@ -19,12 +19,12 @@ use crate::retention;
 use crate::script::Handles;
 use crate::segment::format::SegmentEnd;
 
-/// A change under way.
+/// A change in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     /// Waits until everything appended is settled. With a `start_term` it is a reset.
     Cut { at: Offset, start_term: Option<Generation> },
-    /// The place of the cut is being looked for, or its mark written.
+    /// The cut point is being located, or its mark is being written.
     Cutting,
     /// Waits until nothing is in flight.
     Delete,
@@ -34,7 +34,7 @@ pub(super) enum Change {
     Leaving,
 }
 
-/// Whether a log will be gone.
+/// Whether a log is being deleted or released.
 pub(super) fn is_leaving(shard: &Shard) -> bool {
     matches!(shard.change, Some(Change::Leaving | Change::Delete | Change::Release))
 }
@@ -43,16 +43,16 @@ pub(super) fn is_leaving(shard: &Shard) -> bool {
 #[derive(Debug)]
 pub(super) struct Tombstone {
     pub mark: Mark,
-    /// Slots of others may name it, for as long as the process lives.
+    /// Slots of other cores or of recovery may name the log, so keep the tombstone until the process exits.
     keep: bool,
-    /// Its files are gone, durably.
+    /// Its files have been durably removed.
     removed: bool,
 }
 
 impl Engine {
-    /// Makes `start` the first offset that can be read. `StartMoved` follows when that is durable; whole segments below it go.
-    /// It never moves back, and never behind the durable end: what is asked beyond that is cut down to it.
-    /// The start of a replicated log stays: see [`Engine::trim`].
+    /// Makes `start` the first readable offset. `StartMoved` follows once that is durable, and segments entirely below
+    /// it are retired. The start never moves back, and is clamped to the durable end. This does not move the start of a
+    /// replicated log: see [`Engine::trim`].
     pub fn move_start(&mut self, log: LogId, start: Offset) {
         let Some(shard) = self.logs.get(&log) else { return };
         let start = start.min(shard.log.durable_end());
@@ -65,8 +65,8 @@ impl Engine {
         self.notes.push_back(Note { mark, then: NoteThen::Start { log, start } });
     }
 
-    /// Moves the start of `log` as its retention says, at `now_ms` since 1970, removing nothing at or above `below`.
-    /// True when something goes.
+    /// Applies the retention policy of `log` at Unix time `now_ms`, removing nothing at or above `below`. Returns true
+    /// if the start will move.
     pub fn retain(&mut self, log: LogId, now_ms: u64, below: Offset) -> bool {
         self.retain_on(&Timeline::default(), log, now_ms, below)
     }
@@ -103,19 +103,19 @@ impl Engine {
         found.filter(|start| *start > shard.log.start())
     }
 
-    /// Cuts `log` so that it ends at `at`, a border of batches. Takes no claims until `Cut` or `CutFailed`; what was settled
-    /// above is gone then.
+    /// Truncates `log` at `at`, which must be a batch boundary, discarding even settled records above it. Claims are
+    /// refused until `Cut` or `CutFailed`.
     pub fn cut(&mut self, log: LogId, at: Offset) {
         self.begin_change(log, Change::Cut { at, start_term: None });
     }
 
-    /// Deletes `log` with all its files. `Deleted` follows when that is durable; what is in flight is dropped.
+    /// Deletes `log` and its files, dropping writes in flight. `Deleted` follows once the deletion is durable.
     pub fn delete(&mut self, log: LogId) {
         self.begin_change(log, Change::Delete);
     }
 
-    /// Brings all bytes of `log` to its segments and gives it away in `Released`, with its lineage raised. Reads under way
-    /// should have ended.
+    /// Writes all data of `log` to its segments, then hands the log over in `Released` with a higher lineage. The
+    /// caller should let reads in flight finish first.
     pub fn release(&mut self, log: LogId) {
         self.begin_change(log, Change::Release);
     }
@@ -150,7 +150,7 @@ impl Engine {
             {
                 self.begin_cut(log, at, start_term)
             }
-            // What stopped stays until the process has started again.
+            // A stopped log stays in this engine until the process restarts.
             Change::Release if stopped => {
                 if let Some(shard) = self.logs.get_mut(&log) {
                     shard.change = None;
@@ -209,7 +209,7 @@ impl Engine {
             ReadPlan::File(plan) => {
                 let desk = self.desk.clone();
                 let path = names::segment(self.config.volume, key, plan.segment);
-                // The newest time of the whole segment: it may keep records longer, never shorter.
+                // Uses the newest time of the whole segment, which can only delay retention.
                 let newest_ms = shard.log.newest_in(plan.segment);
                 self.scripts.start(async move {
                     let point = super::page::find_cut(&desk, plan, path, at, newest_ms).await;
@@ -237,7 +237,7 @@ impl Engine {
         }
     }
 
-    /// The round with a note is durable.
+    /// Completes a note whose round is durable.
     pub(super) fn note_durable(&mut self, note: NoteThen) {
         match note {
             NoteThen::Nothing => {}
@@ -262,7 +262,7 @@ impl Engine {
         }
     }
 
-    /// The round with a note failed: whether it is there is unknown, so the note is written again. It says the same.
+    /// Queues a note again after its round failed. The first copy may be on disk, but repeating it is harmless.
     pub(super) fn note_failed(&mut self, then: NoteThen) {
         let log = match &then {
             NoteThen::Nothing => return,
@@ -292,7 +292,7 @@ impl Engine {
         let mut files = Vec::new();
         let mut paths = Vec::new();
         if let Some(shard) = self.logs.get_mut(&log) {
-            // A deletion may have been ordered meanwhile.
+            // A deletion may have been requested in the meantime.
             shard.change.take_if(|change| *change == Change::Cutting);
             let key = shard.log.key();
             for seq in off.sealed.iter().map(|sealed| sealed.seq).chain(off.open.iter().map(|open| open.seq))
@@ -366,7 +366,7 @@ impl Engine {
         }
     }
 
-    /// A new slot begins, and with it a list of what there is: what nobody can ask about any more is left out.
+    /// Drops the tombstones that recovery can no longer need. Called when a slot opens, before it marks every log.
     pub(super) fn drop_tombstones(&mut self) {
         self.tombstones.retain(|tombstone| tombstone.keep || !tombstone.removed);
     }
@@ -402,18 +402,18 @@ impl Engine {
     /// Closes handles of sealed segments that hold all their bytes, and retires segments below the start.
     pub(super) fn close_idle_files(&mut self, log: LogId) {
         let Some(shard) = self.logs.get(&log) else { return };
-        // A read may be under way through the handle it was written through.
+        // A read in flight may be using the segment's write handle.
         let read = |sealed: &Sealed| sealed.files.is_some() && self.reads.is_read(log, sealed.seq);
         let idle = |sealed: &&Sealed| {
             !shard.log.has_runs_of(sealed.seq) && !self.spill_uses(log, sealed.seq) && !read(sealed)
         };
-        // Only from the oldest on, so that those with handles stay the newest.
+        // Close oldest first, so that the segments with handles are always the newest.
         let with_files: Vec<&Sealed> = shard.log.sealed_with_files().collect();
         let closable: Vec<_> =
             with_files.into_iter().rev().take_while(idle).map(|sealed| sealed.seq).collect();
-        // A cut under way may end in a segment that would be retired.
+        // A cut in progress may end in a segment that would be retired.
         let kept = shard.change.is_some() || shard.trimming;
-        // What a slot holds of a retired segment is not needed any more; only writes under way are waited for.
+        // A slot's data for a retired segment is no longer needed, so wait only for operations in flight.
         let free = |sealed: &&Sealed| !self.spill_uses(log, sealed.seq) && !read(sealed);
         let retired = if kept { 0 } else { shard.log.retired().take_while(free).count() };
         for seq in closable {

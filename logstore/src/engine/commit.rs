@@ -1,6 +1,6 @@
-//! Which way pieces go, and the rounds of the commit file. Scope: part of [`Engine`].
-//! Invariants: one round in flight; rounds are numbered without gaps and each names up to where the logs of the one before
-//! were durable; an answer that is an error settles nothing and stops exactly the logs that had bytes in it.
+//! Routes pieces to direct writes or to rounds of the commit file, and writes both. Scope: part of [`Engine`].
+//! Invariants: one round is in flight; rounds have consecutive numbers, and each records the durable ends of the logs
+//! in the previous round; a failed write settles nothing and stops exactly the logs that had data in it.
 //! Not here: slots (`slots`).
 
 use felix_runtime::clock::Tick;
@@ -18,18 +18,18 @@ use crate::id::{Fsync, RoundNumber};
 use crate::limits::{BLOCK, DEEP_BYTES, DIRECT_BYTES, DIRECT_BYTES_BEHIND, MARKS_SHARE, PIECE_BYTES_MAX};
 use crate::log::{Piece, PieceId, StopReason};
 
-/// Bytes of one round, so that it does not wait for a buffer that is larger than others need.
+/// The size limit of a round, so that a round does not wait for an unusually large buffer.
 const ROUND_BYTES_MAX: u64 = 4 << 20;
 
-/// Small writes to one segment in flight at once: what comes meanwhile gathers to larger ones.
+/// Small writes in flight per segment. Batches that arrive meanwhile are merged into larger writes.
 const SMALL_DEPTH: usize = 2;
 
-/// What a round says beside its pieces.
+/// The metadata of a round, apart from its pieces.
 struct Lists {
     prior: Vec<Prior>,
-    /// With the log each is of; none for one that is gone.
+    /// Each mark with its log, or with `None` for a tombstone.
     marks: Vec<(Option<LogId>, Mark)>,
-    /// So many of the notes that wait.
+    /// How many of the queued notes to include.
     notes: usize,
 }
 
@@ -45,13 +45,13 @@ pub(super) struct RoundInFlight {
     marked: Vec<LogId>,
 }
 
-/// The answer of a write: as it is, but for the defect that ignores it.
+/// The result of a write, unless the planted defect that ignores failures is active.
 fn planted_result(result: Result<(), DiskError>) -> Result<(), DiskError> {
     if planted::is(Defect::FailedWriteIgnored) { Ok(()) } else { result }
 }
 
 impl Engine {
-    /// Submits what can be submitted.
+    /// Submits the batches of all ready logs.
     pub(super) fn submit(&mut self, now: Tick) {
         let able = self.take_ready();
         self.directs.look_again();
@@ -82,7 +82,7 @@ impl Engine {
         if self.round.is_none() {
             packed = self.write_round(packed, now);
         }
-        // Those that found no place in this round are the first of the next.
+        // Logs that did not fit in this round go first in the next.
         for log in packed.into_iter().rev() {
             self.requeue(log, true);
         }
@@ -96,7 +96,7 @@ impl Engine {
         shard.gathers
     }
 
-    /// The logs that can submit, in their order; none of them is queued any more.
+    /// Drains the ready queue and returns, in order, the logs that have batches to submit.
     fn take_ready(&mut self) -> Vec<LogId> {
         let mut able = Vec::with_capacity(self.ready.len());
         while let Some(log) = self.ready.pop_front() {
@@ -116,7 +116,7 @@ impl Engine {
         if first { self.ready.push_front(log) } else { self.ready.push_back(log) }
     }
 
-    /// Writes the next piece of a log straight to its segment. False when there is no buffer for it now.
+    /// Writes the next piece of a log directly to its segment. Returns false if no buffer is available.
     fn write_direct(&mut self, log: LogId, now: Tick) -> bool {
         let Some(shard) = self.logs.get_mut(&log) else { return false };
         // A large batch on its own needs no copy. Once the disk falls behind, fewer and larger writes matter more.
@@ -198,8 +198,8 @@ impl Engine {
         }
     }
 
-    /// Writes a round with pieces of `logs`, the notes that wait and the marks that are due. Gives back the logs that
-    /// found no place.
+    /// Writes a round with pieces of `logs`, the queued notes and the marks that are due. Returns the logs that did not
+    /// fit.
     fn write_round(&mut self, logs: Vec<LogId>, now: Tick) -> Vec<LogId> {
         let idle =
             !self.unmarked.is_empty() && now.saturating_since(self.last_settle) >= self.config.idle_after;
@@ -252,7 +252,7 @@ impl Engine {
         unusable || slot.at + need > self.config.slot_bytes || slot.at > share.max(2 * BLOCK)
     }
 
-    /// As many logs as fit `room` bytes, with the bytes of their pieces; the others.
+    /// Splits `logs` into those whose pieces fit in `room` bytes, with the piece sizes, and the rest.
     fn choose(&self, logs: Vec<LogId>, room: usize) -> (Vec<(LogId, usize)>, Vec<LogId>) {
         let (mut taken, mut rest) = (Vec::new(), Vec::new());
         let mut used = 0;
@@ -268,7 +268,7 @@ impl Engine {
         (taken, rest)
     }
 
-    /// The marks the next round has to carry: of every log in the first of a slot, of those that moved when idle.
+    /// The marks for the next round: of every log in a slot's first round, or of the logs that advanced when idle.
     fn due_marks(&self, idle: bool) -> Vec<(Option<LogId>, Mark)> {
         if self.slots.owes_marks {
             let made = self.logs.iter().filter(|(_, shard)| shard.made);
@@ -394,7 +394,8 @@ impl Engine {
         self.free_slots();
     }
 
-    /// The slot is sealed for ever; the logs that had bytes in the round stop; the others go on in the next slot.
+    /// Abandons the slot permanently and stops the logs that had data in the round. Other logs continue in the next
+    /// slot.
     fn round_failed(&mut self, round: RoundInFlight, error: DiskError) {
         self.trouble("a commit round", error);
         for (log, piece) in round.pieces {

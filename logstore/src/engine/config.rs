@@ -1,6 +1,6 @@
-//! What an engine is to be like. Scope: values.
+//! The configuration of an engine. Scope: values.
 //! Invariants: [`EngineConfig::check`] has passed before an engine uses it.
-//! Not here: what a log is to be like (`log::LogConfig`).
+//! Not here: the configuration of a log (`log::LogConfig`).
 
 use std::time::Duration;
 
@@ -17,49 +17,49 @@ use crate::limits::{BATCH_BYTES_MAX, MARKS_SHARE, SEGMENT_BYTES_MIN, SLOT_BYTES_
 pub struct EngineConfig {
     pub volume: VolumeId,
     pub core: CoreId,
-    /// From recovery: higher than any before on the volume.
+    /// Chosen by recovery; higher than any earlier run on the volume.
     pub run: Run,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// Random; another one at every start.
+    /// A random seed that differs at every start.
     pub entropy: u64,
-    /// Tokens from here on are the engine's.
+    /// The engine uses tokens from this value upwards.
     pub first_token: u64,
-    /// Files the commit file consists of.
+    /// The number of slot files in the commit file.
     pub slots: usize,
     pub slot_bytes: u64,
     /// Writes the commit file through the page cache. Logs that settle before a sync then do not wait for the drive,
     /// while synced rounds get slower.
     pub buffered: bool,
-    /// Bytes of all logs that may be in memory on their way to segments.
+    /// The limit on bytes that all logs together hold in memory until they reach their segments.
     pub memory_bytes_max: usize,
-    /// Writes to one segment in flight at once; of small ones two, so that those behind them gather.
+    /// Direct writes in flight per segment. Small writes are limited to two, so that later batches are merged.
     pub direct_depth: usize,
-    /// From one flush to the next, of logs with `Fsync::Periodic`.
+    /// The flush interval of logs with `Fsync::Periodic`.
     pub flush_every: Duration,
-    /// A core that settled nothing for that long writes down every end.
+    /// After settling nothing for this long, the engine records the durable end of every log.
     pub idle_after: Duration,
     /// Writes are refused when the volume has less space than this.
     pub space_low_bytes: u64,
-    /// And go on when it has this much.
+    /// Writes resume when the volume has this much space.
     pub space_high_bytes: u64,
     pub space_every: Duration,
-    /// The same for all engines of the volume.
+    /// Shared by all engines of the volume.
     pub reservations: Reservations,
-    /// Segment files kept for their next use, or one per log where there are more logs.
+    /// The limit on segment files kept for reuse. It rises to one per log if there are more logs.
     pub pool_files_max: usize,
     /// Of these, this many are zero-filled in the background while a large log is being written and the volume has room.
     /// They match that log's segments, up to `pool_fill_bytes`.
     pub pool_fill: usize,
     pub pool_fill_bytes: u64,
-    /// Sealed segments open for reading at once.
+    /// The limit on sealed segments that are open for reading.
     pub read_files_max: usize,
-    /// Reads at once.
+    /// The limit on concurrent reads.
     pub reads_max: usize,
 }
 
 impl EngineConfig {
-    /// Settings for a core of a volume, with the sizes of a broker.
+    /// A broker's default settings for one core and volume.
     #[must_use]
     pub fn new(volume: VolumeId, core: CoreId, run: Run, boot: [u8; 16], entropy: u64) -> EngineConfig {
         EngineConfig {
@@ -88,16 +88,16 @@ impl EngineConfig {
         }
     }
 
-    /// Logs one engine can hold: their marks must fit a part of a slot.
+    /// The most logs that one engine can hold. Their marks must fit in a fixed share of a slot.
     #[must_use]
     pub fn logs_max(&self) -> usize {
         usize::try_from(self.slot_bytes / MARKS_SHARE).unwrap_or(usize::MAX) / MARK_BYTES
     }
 
-    /// Whether the bounds fit each other.
+    /// Validates the limits.
     ///
     /// # Errors
-    /// Says which does not.
+    /// Describes the invalid limit.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.slots < SLOTS_MIN || self.slot_bytes < SLOT_BYTES_MIN {
             return Err("an engine needs at least 4 slots of 1 MiB");

@@ -1,40 +1,40 @@
-//! Figures of an engine. Scope: plain numbers, one set per engine.
+//! Counters and gauges of an engine. Scope: plain numbers, one set per engine.
 //! Invariants: totals only rise.
-//! Not here: where they are shown.
+//! Not here: exporting them as metrics.
 
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 
-/// What an engine has done and where it stands.
+/// The counters of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Rounds of the commit file that were answered well, and their bytes.
+    /// Rounds of the commit file that were written successfully, and their bytes.
     pub rounds: u64,
     pub round_bytes: u64,
     /// Pieces in those rounds.
     pub round_pieces: u64,
-    /// Time from the asking for a round to its answer, in all.
+    /// Total time from submitting a round to its completion.
     pub round_time: Duration,
-    /// The same for pieces written straight to segments.
+    /// Count, bytes and total time of pieces written directly to segments.
     pub direct: u64,
     pub direct_bytes: u64,
     pub direct_time: Duration,
-    /// Bytes brought from slots to segments.
+    /// Bytes copied from slots to segments.
     pub spilled_bytes: u64,
     /// Flushes of logs that settle before they are durable.
     pub flushes: u64,
-    /// Segments that were given up by retention.
+    /// Segments retired by retention.
     pub retired: u64,
     /// Bytes of their files.
     pub retired_bytes: u64,
     /// Operations that failed.
     pub troubles: u64,
-    /// Operations that were not answered within 5 s; they may have been later.
+    /// Operations that did not complete within 5 s. They may have completed later.
     pub unanswered: u64,
-    /// How often the volume has told how many bytes are free.
+    /// Successful checks of the volume's free space.
     pub space_asked: u64,
-    /// Bytes free on the volume, when it was last asked.
+    /// Free bytes on the volume at the last check.
     pub free_bytes: u64,
 }
 
@@ -53,27 +53,27 @@ impl Counts {
     }
 }
 
-/// Where an engine stands.
+/// The current state of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Gauges {
     pub logs: usize,
-    /// Bytes in memory on their way to segments.
+    /// Bytes held in memory until they reach their segments.
     pub memory_bytes: usize,
     pub slots: usize,
-    /// Slots that rounds could go to next.
+    /// Slots that are ready to be opened.
     pub slots_ready: usize,
-    /// Slots set aside for good.
+    /// Slots set aside permanently.
     pub slots_aside: usize,
-    /// Bytes of all slots, and how many of them are in use: rounds that are still needed.
+    /// The total size of all slots, and the bytes taken by rounds that are still needed.
     pub commit_bytes: u64,
     pub commit_used_bytes: u64,
     /// Bytes used of the open slot.
     pub slot_used_bytes: u64,
-    /// Files waiting for their next use as segments, and their bytes.
+    /// Files kept for reuse as segments, and their bytes.
     pub pooled: usize,
     pub pool_bytes: u64,
-    /// Reads under way.
+    /// Reads in flight.
     pub reads: usize,
-    /// Operations that have not been answered for at least 5 s.
+    /// Operations that have been in flight for at least 5 s.
     pub unanswered: usize,
 }

@@ -1,6 +1,5 @@
-//! Writes straight to segments that are on their way. Scope: one per engine.
-//! Invariants: a write that the disk does not answer for long counts no more when it is asked whether there are enough, so
-//! one slow file holds nobody else up.
+//! Tracks the direct writes to segments that are in flight. Scope: one per engine.
+//! Invariants: a slow write stops counting towards the limit on writes in flight, so one slow file delays no other log.
 //! Not here: writing (`commit`).
 //!
 //! With `on_commit` each write syncs itself, so kernel workers pay for the sync; plain writes with one shared `fdatasync`
@@ -12,24 +11,24 @@ use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 
-/// Small writes wait while so many others are on their way: more do not make a disk faster, and what comes meanwhile
-/// gathers to fewer and larger ones.
+/// Small writes wait while this many writes are in flight. More would not speed up the disk, and batches that arrive
+/// meanwhile are merged into fewer, larger writes.
 const ENOUGH: usize = 8;
-/// A write that takes longer is not waited for.
+/// A write that takes longer than this no longer counts towards the limit.
 const SLOW_AFTER: Duration = Duration::from_millis(10);
 
-/// So long the first batches of a log whose writes gather wait for the next ones, which its writers are sending: in the
-/// commit file they would be written twice.
+/// How long a gathering log waits for the further batches that its writers are sending. Going through the commit file
+/// instead would write the first batches twice.
 const GATHER: Duration = Duration::from_micros(300);
 
-/// See the module.
+/// The direct writes in flight, and the deadlines of the writes that are held back.
 #[derive(Debug, Default)]
 pub(super) struct Directs {
-    /// When each was asked for, in that order.
+    /// The submission time of each write, oldest first.
     asked: VecDeque<Tick>,
-    /// A write waits for others to end.
+    /// A write is waiting for others to complete.
     waits: bool,
-    /// When the first of the logs that gather has waited long enough.
+    /// The earliest deadline of the gathering logs.
     gathered: Option<Tick>,
 }
 
@@ -38,7 +37,7 @@ impl Directs {
         self.asked.push_back(now);
     }
 
-    /// One that was asked for at `asked` is answered.
+    /// Records the completion of the write that was submitted at `asked`.
     pub fn end(&mut self, asked: Tick) {
         if let Some(at) = self.asked.iter().position(|tick| *tick == asked) {
             self.asked.remove(at);
@@ -49,7 +48,7 @@ impl Directs {
         self.asked.is_empty()
     }
 
-    /// Whether a small write has to wait; then it is due again when one of those on their way ends or is slow.
+    /// Whether a small write must wait. If so, retry it when a write in flight completes or becomes slow.
     pub fn are_enough(&mut self, now: Tick) -> bool {
         let fresh = self.asked.iter().rev().take_while(|asked| now.saturating_since(**asked) < SLOW_AFTER);
         let enough = fresh.count() >= ENOUGH;
@@ -57,8 +56,8 @@ impl Directs {
         enough
     }
 
-    /// Whether a log that gathers goes on waiting, with the oldest batch from `oldest`; then it is due again when it has
-    /// waited long enough.
+    /// Whether a gathering log, whose oldest batch dates from `oldest`, should keep waiting. If so, this sets a timeout
+    /// for the end of the wait.
     pub fn gathers(&mut self, oldest: Tick, now: Tick) -> bool {
         let until = oldest + GATHER;
         if now >= until {
@@ -68,13 +67,13 @@ impl Directs {
         true
     }
 
-    /// Nobody waits, until `are_enough` or `gathers` says so again.
+    /// Clears all waits, until `are_enough` or `gathers` registers them again.
     pub fn look_again(&mut self) {
         self.waits = false;
         self.gathered = None;
     }
 
-    /// When those that wait are to be looked at if no write ends before.
+    /// When to retry the waiting writes if no write completes first.
     pub fn next_timeout(&self) -> Option<Tick> {
         let nth = self.asked.len().checked_sub(ENOUGH).filter(|_| self.waits);
         let slow = nth.and_then(|nth| self.asked.get(nth)).map(|asked| *asked + SLOW_AFTER);

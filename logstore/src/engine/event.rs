@@ -1,4 +1,4 @@
-//! What an engine tells, and what it can be asked. Scope: values.
+//! The events of an engine, and the ids and errors that they carry. Scope: values.
 //! Not here: claims (`log`).
 
 use std::time::Duration;
@@ -11,22 +11,22 @@ use crate::id::{SegmentSeq, ShardKey};
 use crate::log::{CutError, Log, StopReason};
 use crate::record::{Batch, BatchFault};
 
-/// One log of an engine. Never given twice by one engine.
+/// Identifies a log within an engine, which never reuses an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId(pub u64);
 
-/// The caller's name for a read.
+/// The caller's id for a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// What happened.
+/// A result or notification from the engine.
 #[derive(Debug)]
 pub enum Event {
     /// The log exists durably. Only after `Engine::create`.
     Created {
         log: LogId,
     },
-    /// It could not be made; nothing of it stays.
+    /// The log could not be created, and nothing of it remains.
     CreateFailed {
         log: LogId,
         error: DiskError,
@@ -36,18 +36,17 @@ pub enum Event {
         log: LogId,
         end: Offset,
     },
-    /// A claim that was refused with `NoRoom` is to be tried again: there is room, or another answer.
+    /// Retry the claim that failed with `NoRoom`: it will now succeed or fail with another error.
     Room {
         log: LogId,
     },
-    /// The log takes no writes until the process has started again. Whether batches from `unknown_from` on are there is
-    /// unknown.
+    /// The log refuses writes until the process restarts. Batches from `unknown_from` on may or may not be stored.
     Stopped {
         log: LogId,
         reason: StopReason,
         unknown_from: Offset,
     },
-    /// Batches from the one that holds the offset on, at least one, or none at the end.
+    /// Batches starting with the one that holds the requested offset. Empty only at the end of the readable range.
     Page {
         read: ReadId,
         log: LogId,
@@ -87,7 +86,7 @@ pub enum Event {
         log: LogId,
         error: CutError,
     },
-    /// The log is gone, durably; its files go next.
+    /// The deletion is durable. The log's files are removed next.
     Deleted {
         log: LogId,
         key: ShardKey,
@@ -97,17 +96,17 @@ pub enum Event {
         log: LogId,
         machine: Box<Log>,
     },
-    /// Writes are refused for lack of space, or go on.
+    /// Writes were suspended for lack of space, or have resumed.
     Space {
         writes: bool,
     },
-    /// A write or sync of the commit file or behind it failed; logged once, here.
+    /// A disk operation on the commit file or in the background failed. This is the only report of it, for logging.
     DiskTrouble {
         what: &'static str,
         error: DiskError,
     },
-    /// The disk has not answered `count` operations of this kind for at least 5 s, one of them for `oldest`. Told again every
-    /// 30 s while that is so; they may still end well.
+    /// `count` disk operations of this kind have been in flight for at least 5 s, the oldest for `oldest`. Repeated
+    /// every 30 s while that lasts. The operations may still succeed.
     Unanswered {
         kind: &'static str,
         count: usize,
@@ -144,20 +143,20 @@ impl Event {
     }
 }
 
-/// Why a read gave nothing.
+/// Why a read failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("no such log here")]
     Unknown,
-    /// As many reads as allowed are under way.
+    /// The limit on concurrent reads is reached.
     #[error("too many reads at once")]
     Busy,
     #[error("the log begins at {start}")]
     TooOld { start: Offset },
     #[error("the log ends at {end}")]
     InFuture { end: Offset },
-    /// Bytes that were durable are not what was written: offsets `from..next` cannot be read. Reads over them fail, others
-    /// go on, from `next` too.
+    /// Durable data is corrupt, so offsets `from..next` cannot be read. Reads of other offsets, including `next`, still
+    /// work.
     #[error("offsets {from}..{next} cannot be read: segment {segment:?} is damaged at byte {byte}: {fault}")]
     Damaged { from: Offset, next: Offset, segment: SegmentSeq, byte: u64, fault: BatchFault },
     #[error("segment {segment:?} cannot be read: {error}")]

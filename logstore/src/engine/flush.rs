@@ -1,9 +1,9 @@
-//! Making durable what was settled without a sync: slots first, then the segments of each log. Scope: part of [`Engine`].
-//! Owns: which logs wait for slots to be synced, which for their segments.
-//! Invariants: a log is durable up to a point when every file that may hold bytes below it was synced after they were
-//! written; a failed sync stops the logs with bytes in that file and no others; a file that is slow to sync holds up no
-//! log but its own.
-//! Not here: when a log needs it (`tend`, `changes`, `stop`).
+//! Flushes records that settled without a sync: first the slots, then each log's segments. Scope: part of [`Engine`].
+//! Owns: which logs are waiting for a sync of the slots, and which for a sync of their segments.
+//! Invariants: a log is durable up to a point once every file that may hold earlier data was synced after that data was
+//! written; a failed sync stops only the logs with data in that file; a segment that is slow to sync delays only its
+//! own log.
+//! Not here: when a log needs a flush (`tend`, `changes`, `stop`).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,17 +16,17 @@ use super::{Engine, LogId};
 use crate::id::Fsync;
 use crate::log::{Point, StopReason};
 
-/// Logs whose segments are synced at once.
+/// The limit on logs whose segments are synced concurrently.
 const LOGS_AT_ONCE: usize = 16;
 
-/// Flushes under way.
+/// Flushes in progress.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
     /// The slots of a flush are being synced.
     slots: bool,
-    /// Logs that need a flush after that: what it would find clean may be in it.
+    /// Logs that must wait for that sync before they flush: a slot that is still being synced already looks clean.
     waits: BTreeSet<LogId>,
-    /// Logs whose slots are synced, and what is left to sync of them.
+    /// Logs whose slots are synced, with the segment files that remain to be synced.
     queue: VecDeque<(LogId, Point, Vec<FileId>)>,
     syncing: usize,
     /// Logs that `Engine::sync` waits for. They are flushed together, to share one sync of the slots.
@@ -34,7 +34,7 @@ pub(super) struct Flushes {
 }
 
 impl Flushes {
-    /// Whether a flush may begin at once.
+    /// Whether a flush can start now.
     pub fn is_free(&self) -> bool {
         !self.slots
     }
@@ -59,7 +59,7 @@ impl Engine {
         }
     }
 
-    /// Makes durable what `logs` have settled: syncs the slots and segments that were written without.
+    /// Makes the settled records of `logs` durable by syncing the slots and segments that have unsynced writes.
     pub(super) fn flush(&mut self, logs: Vec<LogId>) {
         if self.flushes.slots {
             self.flushes.waits.extend(logs);
@@ -69,7 +69,7 @@ impl Engine {
         for log in logs {
             let Some(shard) = self.logs.get_mut(&log) else { continue };
             if shard.flushing {
-                // It may have settled more since: the next one takes it.
+                // The log may have settled more since its flush began. The next flush covers that.
                 self.behind.insert(log);
                 continue;
             }
@@ -112,8 +112,8 @@ impl Engine {
         self.flush_segments(logs);
     }
 
-    /// A failed sync is never tried again: the slot is sealed for ever, and the logs stop that may have bytes in it which
-    /// were to become durable by it.
+    /// A failed sync is never retried. Abandons the slot permanently, and stops the logs that relied on this sync for
+    /// durability.
     fn slot_sync_failed(&mut self, index: usize, error: DiskError) {
         self.trouble("a flush of the commit file", error);
         let behind = |log: &LogId| {
@@ -132,7 +132,7 @@ impl Engine {
         }
     }
 
-    /// What `logs` have in slots is durable up to their points; now their segments.
+    /// Syncs the segments of `logs`, once their data in slots is durable up to the given points.
     fn flush_segments(&mut self, logs: Vec<(LogId, Point)>) {
         for (log, point) in logs {
             let Some(shard) = self.logs.get_mut(&log) else { continue };

@@ -1,18 +1,18 @@
-//! How long things take and how much goes together. Scope: plain numbers, one set per engine.
-//! Invariants: totals only rise; nothing is allocated to count.
-//! Not here: totals of other things (`counts`), where they are shown.
+//! Histograms of latencies and write sizes. Scope: plain numbers, one set per engine.
+//! Invariants: totals only rise; recording a value does not allocate.
+//! Not here: other counters (`counts`), exporting metrics.
 
 use std::time::Duration;
 
 /// Buckets of a [`Histogram`].
 pub const BUCKETS: usize = 40;
 
-/// Values by their power of two: bucket 0 counts zeros, bucket `n` the values from 2^(n-1) up to below 2^n, the last one
-/// everything above as well.
+/// A power-of-two histogram. Bucket 0 counts zeros, and bucket `n` counts values from 2^(n-1) to below 2^n. The last
+/// bucket also counts all larger values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Histogram {
     pub buckets: [u64; BUCKETS],
-    /// Of all values.
+    /// The number of values recorded.
     pub count: u64,
     pub sum: u64,
 }
@@ -24,7 +24,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts `value` so many times.
+    /// Records `value` `times` times.
     pub fn add(&mut self, value: u64, times: u64) {
         let bucket = (u64::BITS - value.leading_zeros()) as usize;
         self.buckets[bucket.min(BUCKETS - 1)] += times;
@@ -38,7 +38,7 @@ impl Histogram {
         (bucket + 1 < BUCKETS).then(|| 1 << bucket)
     }
 
-    /// A value that `part` of the values (0 to 1) are below, at most twice too large. 0 without values.
+    /// An upper bound on the `part` quantile (0 to 1), at most twice the true value. Returns 0 if there are no values.
     #[must_use]
     pub fn quantile(&self, part: f64) -> u64 {
         let rank = (part.clamp(0.0, 1.0) * self.count as f64).ceil() as u64;
@@ -56,13 +56,13 @@ impl Histogram {
 /// Histograms of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Latencies {
-    /// Microseconds from the turn that appended a batch to its settling, per batch.
+    /// Microseconds from the turn that appended a batch until the batch settled, per batch.
     pub settle_us: Histogram,
-    /// Microseconds of a write that is durable when it is answered, or of a sync.
+    /// Microseconds taken by a sync, or by a write that is durable on completion.
     pub sync_us: Histogram,
-    /// Batches that became settled by one write: a round, or a piece straight to its segment.
+    /// Batches settled per write, which is either a round or a direct write to a segment.
     pub write_batches: Histogram,
-    /// Bytes of such a write.
+    /// Bytes per write.
     pub write_bytes: Histogram,
 }
 

@@ -1,9 +1,9 @@
 //! Reading a page of a segment. Scope: functions; each owns what it needs.
 //! Owns: the window of the segment that is in memory.
-//! Invariants: the batches of a page follow each other without a gap, from the one that holds the offset wanted on; damage
-//! before it is passed over by the next whole batch, damage at it is an error that names the range, after a second look at the
-//! disk; an index is never trusted.
-//! Not here: where an offset is (`log`), who reads (`reads`).
+//! Invariants: a page holds consecutive batches, starting with the batch that contains the requested offset; damage
+//! before that offset is skipped by finding the next intact batch; damage at it is reread once, then reported with its
+//! range; an index is never trusted.
+//! Not here: locating an offset (`log`), tracking readers (`reads`).
 
 use bytes::Bytes;
 use felix_runtime::file::{DiskError, DiskPath, FileId, OpenFlags, OpenMode};
@@ -18,29 +18,29 @@ use crate::script::Desk;
 use crate::segment::format::SegmentEnd;
 use crate::segment::walk::{Resync, Search, Step, Walk};
 
-/// Bytes asked for at once while looking for an offset.
+/// Bytes per read while searching for an offset.
 const WINDOW_BYTES: usize = 256 << 10;
 
-/// What a read of a segment brought.
+/// The result of reading a segment.
 pub(super) struct Page {
     pub segment: SegmentSeq,
     pub batches: Vec<Batch>,
     pub error: Option<PageError>,
-    /// Batches passed on the way, for the index.
+    /// The base offset and position of each batch encountered, for the index.
     pub seen: Vec<(Offset, u64)>,
-    /// Where the batch behind the last one begins, or the padding before it.
+    /// Where the next batch, or the padding before it, begins.
     pub next: Option<(Offset, u64)>,
-    /// The hint was wrong: the index is to be forgotten.
+    /// The hint was wrong, so the index must be discarded.
     pub bad_hint: bool,
-    /// A handle that was opened for it.
+    /// A handle that was opened for this read.
     pub opened: Option<FileId>,
-    /// The entries of the index file mapped for it; `Some(None)` if that file was unusable.
+    /// The entries of the index file mapped for this read; `Some(None)` if that file was unusable.
     pub mapped: Option<Option<Bytes>>,
 }
 
 /// Why a page has no batches.
 pub(super) enum PageError {
-    /// Offsets `from..next` cannot be read; the first fault of them is at `byte`.
+    /// Offsets `from..next` cannot be read. The first fault is at `byte`.
     Damaged {
         from: Offset,
         next: Offset,
@@ -56,8 +56,8 @@ impl From<DiskError> for PageError {
     }
 }
 
-/// Reads batches from the one that holds the offset wanted on, up to `bytes_max` (at least one batch), the plan's limit or
-/// the next damage.
+/// Reads batches, starting with the one that holds the requested offset, until `bytes_max` (but at least one batch),
+/// the plan's limit or the next damage.
 pub(super) async fn read_page(desk: &Desk, plan: FilePlan, path: DiskPath, bytes_max: usize) -> Page {
     let mut page = Page {
         segment: plan.segment,
@@ -98,24 +98,24 @@ async fn fill_page(
     reader.read(page).await
 }
 
-/// What a walk comes to next.
+/// The result of one step of a walk.
 enum Next {
-    /// And where it begins.
+    /// A batch and its position.
     Batch(Batch, u64),
-    /// The batch that is due is more than the page has room for.
+    /// The next batch does not fit in the page.
     Full,
-    /// What stands where a batch should, and at which byte.
+    /// The position and fault of the bytes found instead of a batch.
     Stop(u64, BatchFault),
 }
 
-/// One read of a stretch of a segment.
+/// The state of one read of a segment.
 struct Reader<'a> {
     desk: &'a Desk,
     plan: FilePlan,
     file: FileId,
     /// The page has a batch.
     begun: bool,
-    /// Bytes it may still take.
+    /// Bytes that the page may still take.
     left: usize,
     window: Bytes,
     window_at: u64,
@@ -125,7 +125,7 @@ impl Reader<'_> {
     async fn read(&mut self, page: &mut Page) -> Result<(), PageError> {
         let FilePlan { hint, base, base_byte, wanted, .. } = self.plan;
         let mut walk = self.walk(hint);
-        // What is below is read, or damaged and passed over.
+        // Everything before this position has been read, or skipped as damaged.
         let mut read_to = walk.byte;
         let mut is_hint = hint.1 != base_byte;
         let mut looked_again = false;
@@ -152,16 +152,16 @@ impl Reader<'_> {
                 Next::Stop(byte, fault) => (byte, fault),
             };
             if !page.batches.is_empty() {
-                // What was read before the damage is good; the next read meets it.
+                // The batches before the damage are valid. The next read reports the damage.
                 return Ok(());
             }
             if !std::mem::replace(&mut looked_again, true) {
-                // Bytes may have come wrong from a disk that has them right.
+                // The data may be intact on disk and corrupted in transit, so read it again.
                 (walk, self.window) = (before, Bytes::new());
                 continue;
             }
             if std::mem::take(&mut is_hint) {
-                // What the index points at is wrong, or the bytes are. From the beginning it shows.
+                // Either the index or the data is wrong. Walking from the start of the segment shows which.
                 page.bad_hint = true;
                 page.seen.clear();
                 walk = self.walk((base, base_byte));
@@ -186,7 +186,7 @@ impl Reader<'_> {
         Walk { epoch: self.plan.epoch, byte, due, limit: self.plan.limit_byte }
     }
 
-    /// The batch that is due, or what stands in its place.
+    /// Reads the next batch, or the fault found in its place.
     async fn next(&mut self, walk: &mut Walk) -> Result<Next, DiskError> {
         loop {
             match walk.step(&self.window, self.window_at) {
@@ -204,7 +204,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The first whole batch from `byte` on, behind batches that end at `due`: its base and byte.
+    /// The base offset and position of the first intact batch at or after `byte`, given that earlier batches end at
+    /// `due`.
     async fn find_whole(&mut self, byte: u64, due: Offset) -> Result<Option<(Offset, u64)>, DiskError> {
         let FilePlan { epoch, end, limit_byte: limit, .. } = self.plan;
         let mut search = Resync { epoch, byte, due, end, limit };
@@ -217,12 +218,12 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a window of `ahead` bytes that has `need` bytes from `at` on, if the file has them. False when that brings no
-    /// more than is there.
+    /// Reads a window of `ahead` bytes that includes `need` bytes from `at`, if the file has them. Returns false if
+    /// this yields no new data.
     async fn fill(&mut self, at: u64, need: usize, ahead: usize) -> Result<bool, DiskError> {
         let from = at - at % BLOCK;
         let want = ((at - from) as usize + need).max(ahead);
-        // Not further than the last block that is known to be written.
+        // Do not read past the last block that is known to be written.
         let there = (self.plan.limit_byte.next_multiple_of(BLOCK) - from) as usize;
         let want = want.next_multiple_of(BLOCK as usize).min(there);
         let before = (self.window_at, self.window.len());
@@ -234,8 +235,8 @@ impl Reader<'_> {
     }
 }
 
-/// Finds the border of batches at offset `at`. `plan` is one for the offset before it, in a segment whose newest record is of
-/// `newest_ms`.
+/// Finds the batch boundary at offset `at`. `plan` locates the preceding offset, and `newest_ms` is the newest record
+/// time in that segment.
 pub(super) async fn find_cut(
     desk: &Desk,
     plan: FilePlan,

@@ -1,11 +1,11 @@
-//! Segment files that wait for their next use: retired ones, and ones that were written with zeros ahead of time.
+//! The pool of spare segment files: retired segments, and files that were zero-filled in advance.
 //! Scope: part of [`Engine`].
-//! Owns: the files of the pool, the one that is being filled, and what a log of full size keeps for its own next segment.
-//! Invariants: every block of a file of the pool was written before, so writing it again changes neither size nor extents;
-//! filling takes one small write at a time and leaves the disk to rounds and direct writes, but for a small share; a
-//! segment with readers is unlinked, not used again; the pool holds at most [`POOL_BYTES_MAX`], and after a sweep no more
-//! than the logs being written can use.
-//! Not here: which segments are retired (`log`), when one is made (`tend`).
+//! Owns: the pooled files, the file being filled, and the file that a full-sized log keeps for its own next segment.
+//! Invariants: every block of a pooled file has been written, so overwriting it changes neither its size nor its
+//! extents; filling issues one small write at a time, and is throttled during rounds and direct writes; a segment with
+//! readers is unlinked, never reused; the pool holds at most [`POOL_BYTES_MAX`], and after a sweep no more than the
+//! logs being written can use.
+//! Not here: which segments are retired (`log`), when a segment is created (`tend`).
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,26 +22,26 @@ use crate::names;
 use crate::script::{Desk, Handles};
 use crate::segment::size_class;
 
-/// Bytes in the pool of one engine.
+/// The size limit of one engine's pool.
 const POOL_BYTES_MAX: u64 = 1 << 30;
-/// From this size on, a segment is worth filling ahead.
+/// The smallest segment size that is worth prefilling.
 const LARGE_BYTES: u64 = 1 << 20;
-/// Bytes of one write of a fill.
+/// Bytes per write while filling.
 const FILL_BYTES: u64 = 256 << 10;
-/// While rounds or direct writes are in flight a fill makes one write in this time: 25 MB/s.
+/// The interval between fill writes while rounds or direct writes are in flight, which gives 25 MB/s.
 const FILL_EVERY: Duration = Duration::from_millis(10);
-/// How long a fill that failed is not tried again.
+/// The delay before retrying a failed fill.
 const FILL_AGAIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     files: Vec<(u64, DiskPath)>,
     next: u64,
-    /// On their way into it.
+    /// Files that are being added to the pool.
     coming: usize,
-    /// Its files are being removed, or the volume was not asked since.
+    /// The pool's files are being removed, or free space has not been checked since their removal.
     emptying: bool,
-    /// They are removed.
+    /// The removal has finished.
     emptied: bool,
     demand: Demand,
     fill: Option<Fill>,
@@ -72,28 +72,28 @@ struct Fill {
     size_bytes: u64,
     path: DiskPath,
     files: Option<Handles>,
-    /// Up to here it is written.
+    /// Bytes written so far.
     at: u64,
-    /// An operation is under way.
+    /// An operation is in flight.
     busy: bool,
     /// When the next write is due even if others are in flight.
     next: Tick,
     zeros: Option<SharedBuf>,
 }
 
-/// The last segment that a log gave up. It stays where it is, below the log's start, and becomes the next segment by one
-/// change of its name, where the way through the pool takes two and three directories that have to be synced.
+/// The segment that a log retired last. It stays in the log's directory, below the start, and becomes the next segment
+/// with one rename. Going through the pool would take two renames and three directory syncs.
 #[derive(Debug)]
 pub(super) enum Kept {
     None,
     /// Its handles are being closed.
     Coming,
-    /// With its size.
+    /// The file's size and path.
     There(u64, DiskPath),
 }
 
 impl Kept {
-    /// The file, which is somebody else's from now on.
+    /// Takes ownership of the file, if it is ready.
     pub fn take(&mut self) -> Option<(u64, DiskPath)> {
         match std::mem::replace(self, Kept::None) {
             Kept::There(size_bytes, path) => Some((size_bytes, path)),
@@ -130,24 +130,24 @@ impl Pool {
         Some(self.files.swap_remove(at))
     }
 
-    /// Makes room for a file of that size in a full pool by giving up the smallest, if that is smaller: what small logs left
-    /// behind as they grew is of no use to large ones, and must not be what the pool is full of.
+    /// Makes room for a file of `size_bytes` in a full pool by evicting the smallest file, if that is smaller.
+    /// Otherwise the pool could fill up with files that growing logs left behind, which are useless to large logs.
     fn give_up_smaller(&mut self, size_bytes: u64) -> Option<DiskPath> {
         let (at, (smallest, _)) = self.files.iter().enumerate().min_by_key(|(_, (size, _))| *size)?;
         (*smallest < size_bytes).then(|| self.files.swap_remove(at).1)
     }
 
-    /// The volume is asked how much is free. True when its answer counts what was removed.
+    /// Called when a space check starts. Returns true if its result will reflect the removal of the pool's files.
     pub fn asked(&self) -> bool {
         self.emptied
     }
 
-    /// It has said so.
+    /// Called when a space check that reflects the removal has completed.
     pub fn told(&mut self) {
         (self.emptying, self.emptied) = (false, false);
     }
 
-    /// When the fill is due, if there is one that waits.
+    /// When the next fill write is due, if a fill is waiting.
     pub fn next_timeout(&self) -> Option<Tick> {
         self.fill.as_ref().filter(|fill| !fill.busy).map(|fill| fill.next)
     }
@@ -201,7 +201,7 @@ impl Engine {
         }
     }
 
-    /// Removes a file without making that durable: when it is found again it is removed again.
+    /// Removes a file without syncing the directory. If the file reappears after a crash, it is removed again.
     pub(super) fn tidy(&mut self, path: DiskPath) {
         let desk = self.desk.clone();
         self.scripts.start(async move {
@@ -214,7 +214,7 @@ impl Engine {
         match self.logs.get_mut(&log) {
             Some(shard) if self.closing == Closing::No => shard.kept = Kept::There(size_bytes, path),
             Some(shard) => shard.kept = Kept::None,
-            // Deleted meanwhile, with its directory, or gone to another core, which knows nothing of it.
+            // The log was deleted with its directory, or moved to another core, which does not know of this file.
             None => self.tidy(path),
         }
         self.ask_again();
@@ -222,7 +222,7 @@ impl Engine {
 
     pub(super) fn retire(&mut self, log: LogId, sealed: &Sealed) {
         let Some(shard) = self.logs.get(&log) else { return };
-        // One that still grows has no use for what it leaves behind.
+        // A log whose segments are still growing cannot reuse the retired file.
         let keeps = matches!(shard.kept, Kept::None)
             && shard.log.open().next().is_some()
             && self.usable_sizes(shard.log.ideal_segment_bytes(), 0).contains(&sealed.size_bytes)
@@ -235,9 +235,9 @@ impl Engine {
         if !read {
             self.reads.forget(log, sealed.seq, &mut files);
         }
-        // One that is being read keeps its bytes, without a name, until the last handle is closed. On a volume that is nearly
-        // full others want the space more.
-        // Logs that are written evenly come to their next segments at the same time, and retire one each.
+        // A segment that is being read is unlinked, and keeps its data until the last handle closes. On a nearly full
+        // volume, the space is freed too. The pool allows one file per log, because evenly written logs roll at the
+        // same time and each retires a segment.
         let most = self.config.pool_files_max.max(self.logs.len());
         let whole = sealed.size_bytes >= SEGMENT_BYTES_MIN && sealed.size_bytes.is_power_of_two();
         let useful = whole && !read && self.is_roomy();
@@ -293,14 +293,14 @@ impl Engine {
         self.ask_again();
     }
 
-    /// Something of the pool came to rest: when a log waits for what the pool gives back, it goes on.
+    /// Schedules a space check after a pool operation completes, if a log is waiting for the space that the pool frees.
     fn ask_again(&mut self) {
         if self.space.is_waited_for() {
             self.next_space = self.now;
         }
     }
 
-    /// Begins to fill a file for the pool, or writes a little more of it.
+    /// Starts filling a file for the pool, or writes its next chunk.
     pub(super) fn tend_fill(&mut self, now: Tick) {
         if self.closing != Closing::No {
             self.drop_fill();
@@ -319,7 +319,7 @@ impl Engine {
                     return;
                 }
                 if fill.zeros.is_none() {
-                    // No buffer now: the next try is a moment later.
+                    // No buffer is available; retry shortly.
                     let Ok(mut buffer) = self.desk.pool().take(FILL_BYTES.min(bytes) as usize) else {
                         return;
                     };
@@ -327,7 +327,7 @@ impl Engine {
                     fill.zeros = Some(buffer.freeze());
                 }
                 let Some(zeros) = fill.zeros.clone() else { return };
-                // The last write may go over one before: what is there are zeros.
+                // The last write may overlap the previous one, which is harmless because both write zeros.
                 let at = fill.at.min(bytes - zeros.len() as u64);
                 fill.at = at + zeros.len() as u64;
                 fill.busy = true;
@@ -351,7 +351,7 @@ impl Engine {
         if early || there + pool.filled >= config.pool_fill || !self.is_roomy() {
             return;
         }
-        // What is filled ahead must not be what makes the volume full.
+        // Prefilling must not fill up the volume.
         let kept = config.space_high_bytes.saturating_add(3 * bytes);
         if self.space.above(0).is_none() || !self.space.try_take(bytes, kept) {
             return;
@@ -407,14 +407,14 @@ impl Engine {
         self.pooled(path, size_bytes, result);
     }
 
-    /// What was in the pool is removed: how much that is, the volume says.
+    /// The pool's files have been removed. Schedules a space check to learn how much that freed.
     pub(super) fn pool_emptied(&mut self) {
         self.pool.emptied = true;
         self.next_space = self.now;
     }
 
-    /// The volume comes near its marks: what waits for its next use is given back. True when there is any of that, now or on its
-    /// way: the volume is asked again when it is gone.
+    /// Removes all spare files because the volume is near its space limits. Returns true if there are any, including
+    /// files still being added; free space is then checked again after their removal.
     pub(super) fn empty_pool(&mut self) -> bool {
         if self.pool.emptying {
             return true;
@@ -423,7 +423,7 @@ impl Engine {
         let mut paths: Vec<DiskPath> = self.pool.files.drain(..).map(|(_, path)| path).collect();
         paths.extend(self.logs.values_mut().filter_map(|shard| shard.kept.take()).map(|(_, path)| path));
         if paths.is_empty() && !filling {
-            // What is under way is given back after the next answer of the volume.
+            // Files with operations in flight are removed after the next space check.
             let keeping = self.logs.values().any(|shard| matches!(shard.kept, Kept::Coming));
             return self.pool.fill.is_some() || self.pool.coming > 0 || keeping;
         }
@@ -443,7 +443,7 @@ impl Engine {
         true
     }
 
-    /// Gives up the file that is being filled, if nothing is under way on it.
+    /// Discards the file being filled, unless it has an operation in flight.
     fn drop_fill(&mut self) {
         if self.pool.fill.as_ref().is_none_or(|fill| fill.busy) {
             return;

@@ -1,7 +1,7 @@
 //! Reading pages. Scope: part of [`Engine`].
-//! Owns: handles of sealed segments opened for reading, and who reads which segment.
-//! Invariants: a segment that is being read is neither closed nor used again; at most a bounded number of reads and handles.
-//! Not here: where an offset is (`log`), the walk itself (`scripts`).
+//! Owns: the read handles of sealed segments, and the number of readers of each segment.
+//! Invariants: a segment that is being read is neither closed nor reused; the numbers of reads and handles are bounded.
+//! Not here: locating an offset (`log`), the walk itself (`page`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,11 +22,11 @@ pub(super) struct Reads {
     files: BTreeMap<(LogId, SegmentSeq), (FileId, u64)>,
     under_way: usize,
     clock: u64,
-    /// Where pages that were read end: a reader that goes on begins right there, however coarse the index is.
+    /// Where recent pages ended, so that a sequential reader resumes exactly there, however coarse the index is.
     ends: VecDeque<PageEnd>,
 }
 
-/// One past the last batch of a page: an offset and its byte. A hint like those of the index.
+/// The offset and position just past the last batch of a page. Like an index entry, it is only a hint.
 #[derive(Debug, Clone, Copy)]
 struct PageEnd {
     log: LogId,
@@ -34,7 +34,7 @@ struct PageEnd {
     at: (Offset, u64),
 }
 
-/// Ends of pages that are kept; the oldest goes.
+/// The number of page ends to keep; the oldest is dropped first.
 const PAGE_ENDS_MAX: usize = 64;
 
 impl Reads {
@@ -42,7 +42,7 @@ impl Reads {
         self.users.contains_key(&(log, segment))
     }
 
-    /// Gives up the handle of a segment; it is added to `files`, to be closed.
+    /// Moves the handle of a segment to `files`, for the caller to close.
     pub fn forget(&mut self, log: LogId, segment: SegmentSeq, files: &mut Vec<FileId>) {
         files.extend(self.files.remove(&(log, segment)).map(|(file, _)| file));
     }
@@ -59,7 +59,7 @@ impl Reads {
         self.under_way
     }
 
-    /// The plan beginning where a page before it ended, when one did.
+    /// Starts `plan` where an earlier page ended, if one ended at the requested offset.
     fn go_on(&self, log: LogId, plan: &mut FilePlan) {
         let ends_here = |end: &&PageEnd| {
             end.log == log
@@ -79,12 +79,12 @@ impl Reads {
         self.ends.push_back(end);
     }
 
-    /// All handles.
+    /// Removes and returns all handles.
     pub fn take_all(&mut self) -> Vec<FileId> {
         std::mem::take(&mut self.files).into_values().map(|(file, _)| file).collect()
     }
 
-    /// A handle that nobody uses and that was not used for the longest time, when there are more than `max`.
+    /// Evicts the least recently used idle handle, if there are more than `max` handles.
     fn evict(&mut self, max: usize) -> Option<FileId> {
         if self.files.len() <= max {
             return None;
@@ -106,8 +106,8 @@ impl Reads {
 }
 
 impl Engine {
-    /// Reads batches of `log` from the one that holds `from` on, of what is settled and begins below `until`: about
-    /// `bytes_max`, one batch at least. `Page` or `ReadFailed` follows, at once for what is in memory.
+    /// Reads settled batches of `log` that begin below `until`, starting with the batch that holds `from`. Reads about
+    /// `bytes_max`, and at least one batch. `Page` or `ReadFailed` follows, immediately for data in memory.
     pub fn read(&mut self, read: ReadId, log: LogId, from: Offset, until: Offset, bytes_max: usize) {
         let Some(shard) = self.logs.get(&log) else {
             self.events.push_back(Event::ReadFailed { read, log, error: ReadError::Unknown });
@@ -198,7 +198,7 @@ impl Engine {
                 };
                 Event::ReadFailed { read, log, error }
             }
-            // What was read before an error is good; the next read meets it.
+            // The batches before an error are valid. The next read reports the error.
             _ => Event::Page { read, log, batches },
         };
         self.events.push_back(event);
@@ -219,7 +219,7 @@ impl Engine {
         self.close_read_files(close);
     }
 
-    /// The last read of a segment that was retired meanwhile is over: its handle goes.
+    /// Closes the handle of a segment that was retired during reads, once the last read has finished.
     fn drop_retired(&mut self, log: LogId, segment: SegmentSeq) {
         let there = self.logs.get(&log).is_some_and(|shard| shard.log.has_segment(segment));
         if !there && !self.reads.is_read(log, segment) {

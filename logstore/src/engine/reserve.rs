@@ -1,42 +1,42 @@
-//! Bytes of a volume that engines have taken for files, and failures that concern them all. Scope: one per volume, shared by
-//! the engines of all cores.
-//! Owns: counts that only rise.
-//! Invariants: what was free when an engine asked, less everything taken that was not surely on the disk by then, is never
-//! more than what is free; two engines never take the same bytes.
-//! Not here: asking the volume, what is done when there is too little (`space`).
+//! Disk space that engines have reserved for files, and failures that affect all engines. Scope: one per volume, shared
+//! by the engines of all cores.
+//! Owns: monotonic counters.
+//! Invariants: the free space at an engine's last check, minus all reservations that may not have been on disk by then,
+//! never exceeds the actual free space; two engines never reserve the same bytes.
+//! Not here: checking free space, handling a shortage (`space`).
 //!
-//! It is shared memory, which cores else have none of: the free space of a volume is shared by them whatever we do, and a
-//! core that had to ask another one before it makes a file would wait for it inside a turn.
+//! This is shared memory, which cores otherwise avoid. They inevitably share a volume's free space, and a core that had
+//! to consult another before creating a file would block inside a turn.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// See the module. Clones are the same.
+/// The space reservations of one volume. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
 pub struct Reservations(Arc<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// Bytes taken, ever.
+    /// Total bytes ever reserved.
     taken: AtomicU64,
-    /// Of those, bytes whose file was made, or given up.
+    /// The part of `taken` whose files have been created or abandoned.
     made: AtomicU64,
-    /// Syncs of directories that failed, ever.
+    /// Total failed directory syncs.
     dirs_failed: AtomicU64,
 }
 
 impl Reservations {
-    /// What was made before now: an answer of the volume to a question asked later counts it.
+    /// Total bytes of files created or abandoned so far. Any later space check reflects them.
     pub(super) fn made(&self) -> u64 {
         self.0.made.load(SeqCst)
     }
 
-    /// Bytes that an answer may not count, when `made` had been made before it was asked for.
+    /// Reserved bytes that a space check may not reflect, given the value of `made` before the check.
     pub(super) fn unseen(&self, made: u64) -> u64 {
         self.0.taken.load(SeqCst).wrapping_sub(made)
     }
 
-    /// Takes `bytes` if `fits` says so of the bytes unseen with them.
+    /// Reserves `bytes` if `fits` accepts the unseen bytes, including these.
     pub(super) fn try_take(&self, bytes: u64, made: u64, fits: impl Fn(u64) -> bool) -> bool {
         let with = |taken: u64| {
             let taken = taken.wrapping_add(bytes);
@@ -45,23 +45,23 @@ impl Reservations {
         self.0.taken.fetch_update(SeqCst, SeqCst, with).is_ok()
     }
 
-    /// Takes `bytes` that must be had.
+    /// Reserves `bytes` unconditionally.
     pub(super) fn take(&self, bytes: u64) {
         self.0.taken.fetch_add(bytes, SeqCst);
     }
 
-    /// Syncs of directories that failed so far. When one fails, what others have made in that directory may be forgotten
-    /// although a later sync ends well.
+    /// The number of failed directory syncs so far. A failed sync can lose entries that others created in that
+    /// directory, even if a later sync succeeds.
     pub(crate) fn dirs_failed(&self) -> u64 {
         self.0.dirs_failed.load(SeqCst)
     }
 
-    /// A sync of a directory failed.
+    /// Records a failed directory sync.
     pub(crate) fn dir_failed(&self) {
         self.0.dirs_failed.fetch_add(1, SeqCst);
     }
 
-    /// A file of `bytes` that were taken is there, or will never be.
+    /// Records that the file for a reservation of `bytes` has been created or abandoned.
     pub(super) fn settle(&self, bytes: u64) {
         self.0.made.fetch_add(bytes, SeqCst);
     }

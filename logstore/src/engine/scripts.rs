@@ -1,6 +1,7 @@
-//! The scripts of an engine: what takes several disk operations. Scope: functions; each owns what it needs.
-//! Invariants: a name is durable before anything relies on it; a head is durable before the segment or slot serves.
-//! Not here: when they are started, what follows from their ends.
+//! The engine's scripts: tasks that take several disk operations. Scope: functions; each owns what it needs.
+//! Invariants: a file name is durable before anything relies on it; a header is durable before its segment or slot is
+//! used.
+//! Not here: when scripts start, and how their results are handled.
 
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
@@ -25,16 +26,16 @@ pub(super) struct Written {
     pub asked: Tick,
 }
 
-/// A segment file that was to be made.
+/// The result of creating a segment file.
 pub(super) struct Made {
     pub seq: SegmentSeq,
     pub size_bytes: u64,
-    /// Of the volume's free space.
+    /// Bytes reserved from the volume's free space.
     pub taken_bytes: u64,
     pub files: Result<Handles, DiskError>,
 }
 
-/// What a script came to.
+/// The result of a script.
 pub(super) enum Ended {
     SlotMade {
         index: usize,
@@ -100,7 +101,7 @@ pub(super) enum Ended {
     },
     Space {
         free_bytes: Result<u64, DiskError>,
-        /// What had been made when it was asked.
+        /// The value of `Reservations::made` when the check began.
         made: u64,
     },
     Trimmed {
@@ -125,7 +126,7 @@ pub(super) enum Ended {
         size_bytes: u64,
         result: Result<(), DiskError>,
     },
-    /// A segment that was given up has no handle any more.
+    /// The handles of a retired segment have been closed.
     Kept {
         log: LogId,
         path: DiskPath,
@@ -153,8 +154,8 @@ pub(super) enum Ended {
     AllClosed,
 }
 
-/// Makes the directory of a log. When that fails none stays, so that the next try makes a new one; one that stayed all the same
-/// is made again.
+/// Creates the directory of a log. On failure it is removed, so that a retry creates a new one. A directory that
+/// remained anyway is recreated.
 pub(super) async fn make_log(desk: &Desk, dir: DiskPath) -> Result<(), DiskError> {
     let since = desk.before_name();
     desk.make_dir_again(dir.clone()).await?;
@@ -174,7 +175,7 @@ async fn open_or_remove(desk: &Desk, path: &DiskPath, flags: OpenFlags) -> Resul
     opened
 }
 
-/// Makes the file of a slot.
+/// Creates the file of a slot.
 pub(super) async fn make_slot(
     desk: &Desk,
     path: DiskPath,
@@ -193,14 +194,14 @@ pub(super) async fn make_slot(
         Ok(()) => Ok(files),
         Err(error) => {
             desk.close_both(files).await;
-            // What it got of the space is wanted elsewhere, and the name for the next try.
+            // Free the space for other uses, and the name for a retry.
             let _ = desk.unlink(path).await;
             Err(error)
         }
     }
 }
 
-/// Makes a segment file, from `pooled` if there is one. The name is durable afterwards.
+/// Creates a segment file, reusing `pooled` if given. Its name is durable on return.
 pub(super) async fn make_segment(
     desk: &Desk,
     pooled: Option<DiskPath>,
@@ -233,7 +234,7 @@ pub(super) async fn make_segment(
     Ok(files)
 }
 
-/// Puts the bytes of a run, padded with zeros, into its segment.
+/// Writes the bytes of a run, padded with zeros, to its segment.
 pub(super) async fn spill(desk: &Desk, file: FileId, byte: u64, bytes: Vec<Bytes>) -> Result<(), DiskError> {
     const CHUNK: usize = 512 << 10;
     let mut at = byte;
@@ -257,7 +258,7 @@ pub(super) async fn spill(desk: &Desk, file: FileId, byte: u64, bytes: Vec<Bytes
     Ok(())
 }
 
-/// Syncs files one after the other; the first failure ends it.
+/// Syncs files in order, stopping at the first failure.
 pub(super) async fn sync_all(desk: &Desk, files: Vec<FileId>) -> Result<(), DiskError> {
     for file in files {
         desk.sync(file).await?;
@@ -265,7 +266,7 @@ pub(super) async fn sync_all(desk: &Desk, files: Vec<FileId>) -> Result<(), Disk
     Ok(())
 }
 
-/// Removes a log's directory with what is in it. What fails is left for recovery, which finds the log deleted.
+/// Removes a log's directory and its contents. After a failure, recovery sees the deletion mark and removes the rest.
 pub(super) async fn remove_log(desk: &Desk, dir: DiskPath, files: Vec<Handles>) -> Result<(), DiskError> {
     for handles in files {
         desk.close_both(handles).await;
@@ -279,14 +280,14 @@ pub(super) async fn remove_log(desk: &Desk, dir: DiskPath, files: Vec<Handles>) 
     desk.sync_dir(dir.parent()).await
 }
 
-/// Moves a retired segment into the pool. Its old name is gone durably before it counts as pooled.
+/// Moves a retired segment into the pool. The removal of its old name is durable before it counts as pooled.
 pub(super) async fn pool_segment(desk: &Desk, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {
     desk.rename(from.clone(), to.clone()).await?;
     desk.sync_dir(from.parent()).await?;
     desk.sync_dir(to.parent()).await
 }
 
-/// Makes a file for the pool, to be filled.
+/// Creates a pool file for zero-filling.
 pub(super) async fn begin_fill(desk: &Desk, path: DiskPath, bytes: u64) -> Result<Handles, DiskError> {
     let files = open_or_remove(desk, &path, OpenFlags::plain(OpenMode::CreateNew)).await?;
     if let Err(error) = desk.presize(files.plain, bytes).await {

@@ -1,7 +1,7 @@
-//! The batch before an offset in a stretch of a segment that nothing is known of. Scope: functions of one read.
-//! Invariants: what is found is a hint, checked by the walk from it like one of the index; every probe halves the stretch, so
-//! an offset deep in a large segment costs a few small reads instead of a walk over all before it.
-//! Not here: the walk (`scripts`), keeping what was found (`reads`).
+//! Binary search for the batch before an offset, in an unindexed range of a segment. Scope: functions of one read.
+//! Invariants: the result is only a hint, which the walk verifies like an index entry; every probe halves the range, so
+//! an offset deep in a large segment costs a few small reads instead of a scan from the start.
+//! Not here: the walk (`page`), remembering the results (`reads`).
 
 use bytes::Bytes;
 use felix_runtime::file::{DiskError, FileId};
@@ -12,14 +12,15 @@ use crate::log::FilePlan;
 use crate::record::{BATCH_HEAD_BYTES, BATCH_MAGIC, BatchFault, decode};
 use crate::script::Desk;
 
-/// A stretch of at most so many bytes is walked.
+/// A range of at most this many bytes is walked instead of searched.
 const WALK_BYTES: u64 = 512 << 10;
-/// Bytes of a probe; where no batch begins in them it goes on with
+/// The size of the first read of a probe.
 const PROBE_BYTES: u64 = 32 << 10;
-/// as many at once.
+/// The size of a probe's further reads, if no batch begins in the first.
 const PROBE_ON_BYTES: u64 = 256 << 10;
 
-/// Batches between the plan's hint and the offset, each nearer to it: base and byte. None when the hint is near enough.
+/// The base offsets and positions of batches between the plan's hint and the requested offset, each nearer than the
+/// last. Empty if the hint is near enough.
 pub(super) async fn seek(
     desk: &Desk,
     plan: &FilePlan,
@@ -38,7 +39,7 @@ pub(super) async fn seek(
                 low = (base, byte);
                 found.push(low);
             }
-            // What is below the lower end is not part of the order: the walk decides.
+            // An offset at or below the lower bound is out of order, so leave it to the walk.
             Some((base, _)) if base <= low.0 => break,
             _ => high = middle,
         }
@@ -51,7 +52,7 @@ pub(super) fn is_near(plan: &FilePlan) -> bool {
     expected_bytes(plan) <= WALK_BYTES
 }
 
-/// How far behind the hint the offset is, if all offsets up to the end of the stretch took the same.
+/// Estimates the bytes from the hint to the requested offset, assuming that all records in the range have equal size.
 fn expected_bytes(plan: &FilePlan) -> u64 {
     let offsets = u128::from(plan.wanted.0.saturating_sub(plan.hint.0.0));
     let all = u128::from(plan.end.0.saturating_sub(plan.hint.0.0)).max(1);
@@ -59,7 +60,7 @@ fn expected_bytes(plan: &FilePlan) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// The first batch that begins in `from..to` (`from` is the beginning of a block), as far as its bytes are one.
+/// The first valid batch that begins in `from..to`. `from` must be block-aligned.
 async fn first_batch(
     desk: &Desk,
     plan: &FilePlan,
@@ -69,7 +70,7 @@ async fn first_batch(
     let mut at = from;
     let mut probe = PROBE_BYTES;
     while at < to {
-        // A head may begin right before the end of a window: windows overlap by a block.
+        // Windows overlap by a block, because a header may begin just before the end of a window.
         let want = (probe + BLOCK).min((plan.limit_byte - at).next_multiple_of(BLOCK)) as usize;
         let window = Bytes::from(desk.read_all(file, at, want).await?);
         let within = (to - at).min(probe).min(window.len() as u64) as usize;
@@ -91,7 +92,7 @@ async fn first_batch(
     Ok(None)
 }
 
-/// Base of the batch at `byte`, if there is one. `bytes` are those from there on that were read already.
+/// The base offset of the batch at `byte`, if there is one. `bytes` holds the data already read from that position.
 async fn batch_at(
     desk: &Desk,
     plan: &FilePlan,

@@ -1,7 +1,7 @@
-//! The slots of the commit file: making, opening, closing, freeing, setting aside. Scope: part of [`Engine`].
-//! Invariants: a slot is used again only when every piece in it is durable in its segment, by a sync before which none of that
-//! segment failed, and a later slot has a durable round, which repeats the mark of every log; a slot that failed is never
-//! written to again; while rounds have nowhere to go claims are refused.
+//! The lifecycle of commit file slots: creating, opening, closing, freeing, setting aside. Scope: part of [`Engine`].
+//! Invariants: a slot is reused only when every piece in it is durable in its segment, by a sync that no failure of
+//! that segment preceded, and a later slot has a durable round, which repeats the mark of every log; a failed slot is
+//! never written again; claims are refused while no slot can take rounds.
 //! Not here: rounds (`commit`), moving pieces to segments (`spill`).
 
 use std::collections::{BTreeSet, VecDeque};
@@ -20,22 +20,22 @@ use crate::script::Handles;
 /// Failed slots are replaced until an engine has this many files, so that a failing disk is not filled with them.
 const SLOT_FILES_MAX: usize = 32;
 
-/// How far a slot is.
+/// The stage of a slot in its lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotState {
-    /// Its file is being made.
+    /// Its file is being created.
     Making,
     /// Nothing in it is needed.
     Free,
-    /// Its head is being written.
+    /// Its header is being written.
     Opening,
-    /// Its head is durable; it takes rounds when the open one is full.
+    /// Its header is durable, and it takes over when the open slot is full.
     Standing,
     /// It takes rounds.
     Open,
-    /// Full; its pieces go to segments.
+    /// Full; its pieces are being copied to segments.
     Closed,
-    /// All in segments; waits for a round of a later slot.
+    /// All pieces are in segments; it waits for a durable round in a later slot.
     Spilled,
     /// Never to be used again.
     Aside,
@@ -47,7 +47,7 @@ pub(super) struct Slot {
     pub state: SlotState,
     pub files: Option<Handles>,
     pub epoch: Epoch,
-    /// Number of this use.
+    /// The use number, which rises each time any slot is prepared for rounds.
     pub number: u64,
     /// Where the next round goes.
     pub at: u64,
@@ -56,30 +56,31 @@ pub(super) struct Slot {
     pub logs: BTreeSet<LogId>,
     /// Rounds were written without a sync.
     pub dirty: bool,
-    /// Runs not spilled, and segments not synced.
+    /// Runs that remain to be spilled, and segments that remain to be synced.
     pub runs_left: usize,
     pub syncs: BTreeSet<(LogId, SegmentSeq)>,
     pub syncs_left: usize,
-    /// A piece of it could not be brought to its segment, or that segment failed before it was known to be durable there.
+    /// One of its pieces could not be copied to its segment, or that segment failed before the copy was known to be
+    /// durable.
     pub pinned: bool,
     /// A write to it failed.
     pub failed: bool,
     /// A round of this use is durable; the first repeats the mark of every log.
     pub marked: bool,
-    /// Its file could not be made before.
+    /// An earlier attempt to create its file failed.
     pub unmade: bool,
     /// Its header allows replica states.
     pub replicated: bool,
 }
 
-/// Where rounds can go.
+/// Whether a slot is available for rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ways {
-    /// To a slot that is there, now or when its pieces are in segments.
+    /// A slot is available now, or will be once its pieces are in segments.
     Ready,
-    /// To none before a file is made, which is under way.
+    /// None is available yet, but a slot file is being created.
     Coming,
-    /// To none: there is no slot, and none could be made.
+    /// None is available, and none could be created.
     Nowhere,
 }
 
@@ -102,9 +103,9 @@ pub(super) struct Slots {
     pub next_number: u64,
     /// The first round of the open slot is due even without pieces.
     pub owes_marks: bool,
-    /// Uses that were closed, oldest first.
+    /// Closed slots, oldest first.
     pub closed: VecDeque<usize>,
-    /// Slots that could not be made; tried again when there is space.
+    /// Slots that could not be created. They are retried when there is space.
     pub missing: Vec<usize>,
     /// The engine has had a replicated log or an annotated batch, so rounds go only to slots that allow them.
     pub replicated: bool,
@@ -119,7 +120,7 @@ impl Slots {
         self.all.iter().position(|slot| slot.state == state)
     }
 
-    /// Where the next rounds can go.
+    /// Whether a slot is available for the next rounds.
     pub fn ways(&self) -> Ways {
         let ready = |slot: &Slot| match slot.state {
             SlotState::Free | SlotState::Opening | SlotState::Standing | SlotState::Open => true,
@@ -136,7 +137,7 @@ impl Slots {
         }
     }
 
-    /// Whether a later use has a durable round, so that what the use `number` says of logs is not needed any more.
+    /// Whether a later use has a durable round, which supersedes the marks of use `number`.
     fn is_followed(&self, number: u64) -> bool {
         self.all.iter().any(|slot| slot.marked && slot.number > number)
     }
@@ -146,7 +147,7 @@ impl Slots {
         self.open().is_some_and(|open| self.all[open].marked)
     }
 
-    /// There is none to follow the open one.
+    /// Whether no slot is ready, or being prepared, to follow the open slot.
     pub fn is_short(&self) -> bool {
         let ready = |slot: &Slot| {
             matches!(
@@ -157,8 +158,8 @@ impl Slots {
         !self.all.iter().any(ready)
     }
 
-    /// A segment of `log` failed. What was written to it before and not synced may be gone, and a later sync that goes well
-    /// does not tell: every slot with bytes of the log that are not known to be durable in their segment keeps them.
+    /// Pins every slot with data of `log` that is not known to be durable in its segment. Called when a segment fails:
+    /// its unsynced writes may be lost, and a later successful sync would not reveal that.
     pub fn pin(&mut self, log: LogId) {
         let unsynced = |slot: &&mut Slot| matches!(slot.state, SlotState::Open | SlotState::Closed);
         for slot in self.all.iter_mut().filter(unsynced).filter(|slot| slot.logs.contains(&log)) {
@@ -166,7 +167,7 @@ impl Slots {
         }
     }
 
-    /// Slots that are neither free nor about to be.
+    /// Whether more slots are waiting to be freed than are ready for use.
     pub fn behind(&self) -> bool {
         let waiting = |slot: &&Slot| matches!(slot.state, SlotState::Closed | SlotState::Spilled);
         let ready =
@@ -187,7 +188,7 @@ impl Slots {
         }
     }
 
-    /// The slots with rounds that were written without a sync; they count as clean from here on.
+    /// Returns the slots that have unsynced rounds, and marks them clean.
     pub fn take_dirty(&mut self) -> Vec<(usize, FileId)> {
         let dirty = self.all.iter_mut().enumerate().filter(|(_, slot)| slot.dirty);
         let files = dirty.filter_map(|(index, slot)| {
@@ -199,7 +200,7 @@ impl Slots {
 }
 
 impl Engine {
-    /// Begins to make one more slot, whose bytes are taken.
+    /// Starts creating another slot. The caller has reserved its space.
     pub(super) fn make_slot(&mut self) {
         let index = self.slots.next_index;
         self.slots.next_index += 1;
@@ -256,8 +257,8 @@ impl Engine {
         self.stand_slot();
     }
 
-    /// Tries again to make what is missing. Without any slot nothing can be deleted, so the first one is made also on a
-    /// volume that is nearly full.
+    /// Retries creating the missing slots. Nothing can be deleted without a slot, so the first one is created even on a
+    /// nearly full volume.
     pub(super) fn slots_retry(&mut self) {
         let bytes = self.config.slot_bytes;
         while let Some(index) = self.slots.missing.last().copied() {
@@ -271,7 +272,7 @@ impl Engine {
         }
     }
 
-    /// Keeps one slot ready behind the open one.
+    /// Keeps one slot ready to follow the open slot.
     pub(super) fn stand_slot(&mut self) {
         let ahead = |slot: &Slot| matches!(slot.state, SlotState::Opening | SlotState::Standing);
         if self.slots.all.iter().any(ahead) {
@@ -320,7 +321,7 @@ impl Engine {
         }
     }
 
-    /// Lets the standing slot take rounds. False when there is none.
+    /// Opens the standing slot for rounds. Returns false if no usable slot is standing.
     pub(super) fn open_standing(&mut self) -> bool {
         let Some(index) = self.slots.find(SlotState::Standing) else { return false };
         let slot = &mut self.slots.all[index];
@@ -342,7 +343,7 @@ impl Engine {
         true
     }
 
-    /// The open slot takes no more rounds: its pieces go to segments, and the next pieces begin on blocks of their own.
+    /// Closes the open slot and queues its pieces for copying to segments. Later pieces begin on new blocks.
     pub(super) fn close_slot(&mut self) {
         let Some(index) = self.slots.open() else { return };
         let number = self.slots.all[index].number;
@@ -355,7 +356,8 @@ impl Engine {
         self.queue_spills(index);
     }
 
-    /// A slot that failed, or holds what cannot be spilled: it keeps its bytes under another name and gets a successor.
+    /// Sets aside a slot that failed or holds data that cannot be spilled. Its file is kept under another name, and a
+    /// new slot replaces it.
     pub(super) fn set_aside(&mut self, index: usize) {
         let slot = &mut self.slots.all[index];
         if slot.state == SlotState::Aside {
@@ -366,7 +368,7 @@ impl Engine {
         let (from, to) = (names::slot(volume, run, core, name), names::slot_aside(volume, run, core, name));
         let desk = self.desk.clone();
         self.scripts.start(async move {
-            // The name is for people: recovery reads every slot, whatever it is called.
+            // The name is only for operators: recovery reads every slot regardless of its name.
             let _ = desk.rename(from.clone(), to).await;
             let _ = desk.sync_dir(from.parent()).await;
             Ended::Tidied
@@ -380,7 +382,7 @@ impl Engine {
         }
     }
 
-    /// Frees slots whose bytes are all in segments, once a later slot has said where every log stands.
+    /// Frees slots whose data is all in segments, once a later slot has marked every log.
     pub(super) fn free_slots(&mut self) {
         for index in 0..self.slots.all.len() {
             let slot = &self.slots.all[index];

@@ -1,8 +1,8 @@
-//! Free bytes of the volume, and what is asked from time to time. Scope: part of [`Engine`].
-//! Owns: how much space there is, as far as is known, and whether claims may go on.
-//! Invariants: a file is made only when the volume stays above the lower mark with it and with all that other cores are
-//! making, so claims are refused before the disk is full; what was claimed has its space already.
-//! Not here: making files (`tend`, `slots`), the pool (`pool`).
+//! Free space of the volume, and the periodic space check. Scope: part of [`Engine`].
+//! Owns: the last known free space, and whether claims are allowed.
+//! Invariants: a file is created only if the volume stays above the low mark, counting the files that other cores are
+//! creating, so claims are refused before the disk is full; a granted claim already has its space.
+//! Not here: creating files (`tend`, `slots`), the pool (`pool`).
 
 use std::time::Duration;
 
@@ -17,39 +17,39 @@ use crate::segment::size_class;
 /// How long the engine reports itself unwritable after it failed to create a file. Longer than the pause between retries.
 const UNWRITABLE_FOR: Duration = Duration::from_secs(5);
 
-/// What is known of the volume.
+/// What the engine knows about the volume's free space.
 #[derive(Debug)]
 pub(super) struct Space {
     reservations: Reservations,
     free: Free,
     asking: bool,
-    /// Logs that want a segment wait for the next answer.
+    /// Logs that need a segment are waiting for the next space check.
     waiting: bool,
-    /// The pool was emptied before the volume was asked.
+    /// The pool was emptied before the check in flight began.
     without_pool: bool,
     /// When creating a log or a segment last failed.
     pub create_failed: Option<Tick>,
 }
 
-/// What the volume said last.
+/// The result of the last space check.
 #[derive(Debug, Clone, Copy)]
 enum Free {
-    /// It was not asked yet.
+    /// No check has completed yet.
     Unasked,
-    /// It does not say.
+    /// Every check so far has failed.
     Unknown,
-    /// Bytes that were free, and what had been made before that was asked.
+    /// The free bytes, and the value of `Reservations::made` before the check.
     Bytes { free: u64, made: u64 },
 }
 
-/// What there is for a segment.
+/// The result of reserving space for a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SegmentSpace {
-    /// So many bytes, which are taken.
+    /// This many bytes were reserved.
     Taken(u64),
-    /// It is not known yet.
+    /// Wait for the next space check.
     Wait,
-    /// Not enough.
+    /// There is not enough space.
     Nothing,
 }
 
@@ -74,23 +74,23 @@ impl Space {
         }
     }
 
-    /// Whether logs wait for the next answer.
+    /// Whether logs are waiting for the next space check.
     pub fn is_waited_for(&self) -> bool {
         self.waiting
     }
 
-    /// Whether an answer is on its way: until then there is no time at which to ask.
+    /// Whether a space check is in flight. No other is scheduled until it completes.
     pub fn is_asking(&self) -> bool {
         self.asking
     }
 
-    /// Bytes left above `kept`, as far as is known.
+    /// The estimated free bytes in excess of `kept`, if free space is known.
     pub fn above(&self, kept: u64) -> Option<u64> {
         let Free::Bytes { free, made } = self.free else { return None };
         Some(free.saturating_sub(self.reservations.unseen(made)).saturating_sub(kept))
     }
 
-    /// Takes `bytes` for a file, if the volume keeps `kept` with them. [`Space::settle`] must follow.
+    /// Reserves `bytes` for a file if at least `kept` bytes stay free. [`Space::settle`] must follow.
     pub fn try_take(&self, bytes: u64, kept: u64) -> bool {
         match self.free {
             Free::Bytes { free, made } => {
@@ -104,12 +104,12 @@ impl Space {
         }
     }
 
-    /// Takes `bytes` for a file that must be made. [`Space::settle`] must follow.
+    /// Reserves `bytes` for a file unconditionally. [`Space::settle`] must follow.
     pub fn take(&self, bytes: u64) {
         self.reservations.take(bytes);
     }
 
-    /// The file for which `bytes` were taken is there, or was given up.
+    /// Records that the file for a reservation of `bytes` has been created or abandoned.
     pub fn settle(&self, bytes: u64) {
         self.reservations.settle(bytes);
     }
@@ -178,13 +178,13 @@ impl Engine {
                 self.due.insert(*log);
             }
         }
-        // Below the upper mark nothing is kept for later: other cores may need it before they refuse.
+        // Below the high mark, keep no spare files: other cores may need the space to avoid refusing writes.
         if !self.is_roomy() {
             self.empty_pool();
         }
     }
 
-    /// Whether the volume has so much space that files may be kept for their next use.
+    /// Whether the volume has enough space to keep files for reuse.
     pub(super) fn is_roomy(&self) -> bool {
         self.space_ok && self.space.above(self.config.space_high_bytes).is_none_or(|above| above > 0)
     }
@@ -195,9 +195,9 @@ impl Engine {
         }
     }
 
-    /// Takes space for a segment of `wanted` bytes, or for the smallest that holds `need`. When neither leaves the volume
-    /// above its lower mark, the pool is given back; when there is nothing in it, claims are refused until the volume has its
-    /// upper mark again. The smallest segment may then still come out of the `reserve`.
+    /// Reserves space for a segment of `wanted` bytes, or else for the smallest that holds `need`. If neither leaves
+    /// the volume above its low mark, the pool is emptied. If the pool is already empty, claims are refused until the
+    /// volume is back at its high mark, but the smallest segment may still come out of the `reserve`.
     pub(super) fn space_for_segment(
         &mut self,
         wanted: u64,
@@ -229,7 +229,7 @@ impl Engine {
         SegmentSpace::Nothing
     }
 
-    /// No segment could be made for the log: its claims are refused as for want of space until the next try.
+    /// No segment could be created for the log, so its claims fail with `NoSpace` until the next attempt.
     pub(super) fn starve(&mut self, log: LogId) {
         if let Some(shard) = self.logs.get_mut(&log) {
             shard.starved = true;

@@ -1,7 +1,7 @@
-//! Bringing pieces from closed slots to their segments. Scope: part of [`Engine`].
-//! Invariants: oldest slot first; a bounded number of writes and of syncs at once, one of each log, so that a file that is slow
-//! to answer takes no more than its own share; memory of a run is let go when its write is answered, its slot when the
-//! segments are synced.
+//! Copies pieces from closed slots to their segments. Scope: part of [`Engine`].
+//! Invariants: the oldest slot goes first; writes and syncs in flight are bounded, with one per log, so a slow file
+//! takes only its own share; a run's memory is freed when its write completes, and its slot when the segments are
+//! synced.
 //! Not here: which slot is used next (`slots`).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,30 +17,31 @@ use super::{Engine, LogId};
 use crate::id::{Place, SegmentSeq};
 use crate::log::{RunId, StopReason};
 
-/// Writes behind the commit file at once.
+/// The limit on concurrent writes from slots to segments.
 const WRITES_MAX: usize = 4;
-/// Syncs of segments at once.
+/// The limit on concurrent syncs of segments.
 const SYNCS_MAX: usize = 4;
-/// A log whose segment does not answer for this long takes no claims and gets no piece into a slot until it does.
+/// A log whose spill has been in flight this long is stalled: it gets no claims and no place in a round until the
+/// operation completes.
 const STALL_AFTER: Duration = Duration::from_secs(1);
-/// The same while no slot is ready, and
+/// The stall threshold while no slot is ready to follow the open slot.
 const STALL_AFTER_SHORT: Duration = Duration::from_millis(20);
-/// when one more slot is made in place of one that such a log keeps.
+/// How long a stalled log may hold up a slot before an extra slot is created.
 const EXTRA_SLOT_AFTER: Duration = Duration::from_millis(100);
 
-/// What is to be brought to segments.
+/// The writes and syncs that move data from slots to segments.
 #[derive(Debug, Default)]
 pub(super) struct Spills {
     runs: VecDeque<(usize, LogId, RunId)>,
     syncs: VecDeque<(usize, LogId, SegmentSeq)>,
     writing: usize,
     syncing: usize,
-    /// Logs with a write or sync under way, and since when.
+    /// Logs with a write or sync in flight, and when it started.
     busy: BTreeMap<LogId, Tick>,
 }
 
 impl Spills {
-    /// The first of `queue` whose log has nothing under way.
+    /// Takes the first entry of `queue` whose log has nothing in flight.
     fn next<T>(
         busy: &BTreeMap<LogId, Tick>,
         queue: &mut VecDeque<(usize, LogId, T)>,
@@ -51,7 +52,7 @@ impl Spills {
 }
 
 impl Engine {
-    /// Queues everything a slot that was just closed holds.
+    /// Queues the runs of a slot that was just closed.
     pub(super) fn queue_spills(&mut self, index: usize) {
         let slot = &mut self.slots.all[index];
         let mut runs = Vec::new();
@@ -68,7 +69,7 @@ impl Engine {
         self.maybe_sync(index);
     }
 
-    /// Starts as many writes and syncs as may be under way.
+    /// Starts writes and syncs, up to the concurrency limits.
     pub(super) fn spill(&mut self) {
         while self.spills.writing < WRITES_MAX {
             let Some((slot, log, run)) = Spills::next(&self.spills.busy, &mut self.spills.runs) else {
@@ -81,7 +82,7 @@ impl Engine {
                 Some((file, Place { segment: bytes.segment, byte: bytes.byte }, bytes.bytes()))
             });
             let Some((file, Place { segment, byte }, bytes)) = found else {
-                // The log is gone or was cut: nobody needs the run any more.
+                // The log was removed or cut, so the run is no longer needed.
                 self.run_done(slot);
                 continue;
             };
@@ -130,7 +131,7 @@ impl Engine {
                 self.with(log, |log| log.run_written(run));
                 self.counts.spilled_bytes += (before - self.memory_bytes) as u64;
             }
-            // Deleting or cutting a log closes its files under the writes.
+            // Deleting or cutting a log closes its files even while writes are in flight.
             Err(_) if !self.log(log).is_some_and(|log| log.has_segment(segment)) => {}
             Err(error) => self.spill_failed(slot, log, error),
         }
@@ -183,8 +184,8 @@ impl Engine {
         }
     }
 
-    /// The segment is poisoned, and with it its log; the slot keeps what could not be brought over. Those of other slots that were
-    /// brought to it and not synced are pinned as the log stops.
+    /// Poisons the segment and stops its log. The slot is pinned, to keep the data that could not be copied. Stopping
+    /// the log also pins other slots whose data was copied to the segment but not synced.
     fn spill_failed(&mut self, slot: usize, log: LogId, error: DiskError) {
         self.trouble("copying from the commit file to a segment", error);
         self.slots.all[slot].pinned = true;
@@ -209,14 +210,14 @@ impl Engine {
         self.slots.all.iter().any(|slot| slot.syncs.contains(&(log, segment)))
     }
 
-    /// Whether the segment of a log has not answered for so long that what the log writes would only pile up.
+    /// Whether a log's spill has been in flight so long that further writes would only pile up.
     pub(super) fn is_stalled(&self, log: LogId) -> bool {
         let Some(since) = self.spills.busy.get(&log) else { return false };
         let after = if self.slots.is_short() { STALL_AFTER_SHORT } else { STALL_AFTER };
         self.now.saturating_since(*since) >= after
     }
 
-    /// When one more slot is due, in place of one that a log keeps whose segment does not answer.
+    /// When to create an extra slot, to replace one that a stalled log is holding up.
     pub(super) fn extra_slot_due(&self) -> Option<Tick> {
         let most = 2 * self.config.slots;
         let live = self.slots.all.iter().filter(|slot| slot.state != SlotState::Aside).count();

@@ -1,6 +1,6 @@
-//! An orderly stop. Scope: part of [`Engine`].
-//! Invariants: the last round is written when everything is settled, durable and in segments; it says so, so that the next
-//! start neither skips offsets nor takes damage for a torn tail.
+//! Graceful shutdown. Scope: part of [`Engine`].
+//! Invariants: the last round is written once everything is settled, durable and in segments; it is flagged as clean,
+//! so that the next start neither skips offsets nor mistakes damage for a torn tail.
 //! Not here: what stops claims earlier (`shardcore`).
 
 use super::scripts::Ended;
@@ -8,23 +8,23 @@ use super::slots::{SlotState, Ways};
 use super::{Engine, Event, LogId};
 use crate::script::Handles;
 
-/// How far a stop is.
+/// The stage of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Closing {
     No,
-    /// Until everything is settled and durable.
+    /// Waiting until everything is settled and durable.
     Settling,
-    /// Until it is in segments.
+    /// Waiting until everything is in segments.
     Spilling,
-    /// Until the last round is durable.
+    /// Waiting until the last round is durable.
     LastRound,
-    /// Until the files are closed.
+    /// Waiting until the files are closed.
     Files,
     Done,
 }
 
 impl Engine {
-    /// Takes no more claims; writes everything down and closes all files. `Closed` follows.
+    /// Refuses further claims, writes all pending data and closes all files. `Closed` follows.
     pub fn close(&mut self) {
         if self.closing == Closing::No {
             self.closing = Closing::Settling;
@@ -74,7 +74,7 @@ impl Engine {
     fn close_settling(&mut self) {
         let live = |shard: &&super::Shard| shard.log.stopped().is_none();
         let settled = self.logs.values().filter(live).all(|shard| shard.log.is_settled() && !shard.trimming);
-        // Without a slot no note will ever be written, and none was answered.
+        // Without a slot, queued notes can never be written. None of them was acknowledged, so do not wait.
         let noting = !self.notes.is_empty() && self.slots.ways() != Ways::Nowhere;
         if self.round.is_some() || !settled || noting || self.reads.under_way() > 0 {
             return;

@@ -1,5 +1,6 @@
-//! What each log needs in a turn: segments, heads, seals, ceilings. Scope: part of [`Engine`].
-//! Invariants: a segment's head is written when everything before it is durable, and the log waits for it.
+//! The per-turn upkeep of each log: segments, headers, seals, ceilings. Scope: part of [`Engine`].
+//! Invariants: a segment's header is written only once everything before it is durable, and the log waits for that
+//! write.
 //! Not here: pieces (`commit`), flushes (`flush`), whether there is space for a segment (`space`).
 
 use felix_runtime::clock::Tick;
@@ -82,7 +83,7 @@ impl Engine {
         if shard.making_segment || shard.starved || shard.change.is_some() {
             return;
         }
-        // A log that nobody writes to needs no segment ahead.
+        // An idle log needs no spare segment.
         let asked = shard.wants_room || shard.log.skips_to().is_some() || shard.log.wants_successor();
         let idle = shard.log.open().next().is_none() && !asked;
         // A replica in use does, or a failover would create a file for the start record of every shard.
@@ -142,7 +143,7 @@ impl Engine {
         match files {
             Ok(files) => shard.log.add_segment(seq, epoch, size_bytes, files),
             Err(error) => {
-                // Nothing was promised: the next try has another number, when space is asked about again.
+                // Nothing relies on this file yet. The retry, after the next space check, uses a new number.
                 self.starve(log);
                 self.space.create_failed = Some(self.now);
                 self.trouble("creating a segment", error);

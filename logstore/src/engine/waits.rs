@@ -1,8 +1,8 @@
-//! Operations that the disk does not answer. Scope: one per engine.
-//! Owns: when each operation was handed out, and what was told of those that take too long.
-//! Invariants: of each kind of operation it is told once when the oldest has waited for 5 s, and again every 30 s while it
-//! waits, however many there are; time is an argument.
-//! Not here: what waits for them (`commit`, `spill`), answering whoever publishes (`shardcore`).
+//! Detects overdue disk operations. Scope: one per engine.
+//! Owns: the start time of each operation, and which overdue operations were reported.
+//! Invariants: each kind of operation is reported once when its oldest has waited 5 s, and again every 30 s while it
+//! waits, however many are overdue; the caller supplies the time.
+//! Not here: the code that waits for them (`commit`, `spill`), replying to publishers (`shardcore`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,23 +13,23 @@ use felix_runtime::file::{Op, Token};
 
 use super::{Engine, Event};
 
-/// A disk that answers at all answers sooner.
+/// A working disk completes any operation sooner than this.
 pub const UNANSWERED_AFTER: Duration = Duration::from_secs(5);
-/// From one word about the same kind to the next.
+/// The interval between reports about the same kind of operation.
 const TOLD_EVERY: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// The disk operations in flight, with their start times.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
-    /// In the order of asking: tokens rise with time.
+    /// In submission order, because tokens rise over time.
     asked: BTreeMap<Token, (Tick, &'static str)>,
-    /// The last that was counted as taking too long.
+    /// The last operation that was counted as overdue.
     counted: Option<Token>,
-    /// When the next word is due, by kind.
+    /// When the next report is due, by kind.
     told: BTreeMap<&'static str, Tick>,
 }
 
-/// Operations of one kind that take too long.
+/// The overdue operations of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Overdue {
     pub kind: &'static str,
@@ -38,12 +38,12 @@ pub(super) struct Overdue {
 }
 
 impl Waits {
-    /// An operation is handed out.
+    /// Records the start of an operation.
     pub fn asked(&mut self, now: Tick, token: Token, op: &Op) {
         self.asked.insert(token, (now, op.what()));
     }
 
-    /// It was answered.
+    /// Records the completion of an operation.
     pub fn answered(&mut self, token: Token) {
         self.asked.remove(&token);
     }
@@ -54,12 +54,12 @@ impl Waits {
         all.take_while(move |(_, since, _)| *since + UNANSWERED_AFTER <= now)
     }
 
-    /// How many there are.
+    /// The number of overdue operations.
     pub fn count(&self, now: Tick) -> usize {
         self.overdue(now).count()
     }
 
-    /// When there may be something to tell.
+    /// When the next report may be due.
     pub fn next_timeout(&self) -> Option<Tick> {
         let from = self.counted.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.asked.range((from, Bound::Unbounded)).next();
@@ -67,7 +67,7 @@ impl Waits {
         due.into_iter().chain(self.told.values().copied()).min()
     }
 
-    /// What is to be told now, and how many take too long that did not before.
+    /// The reports that are due now, and the number of newly overdue operations.
     pub fn look(&mut self, now: Tick) -> (Vec<Overdue>, u64) {
         if self.next_timeout().is_none_or(|due| due > now) {
             return (Vec::new(), 0);
@@ -94,7 +94,7 @@ impl Waits {
 }
 
 impl Engine {
-    /// Tells what the disk does not answer.
+    /// Reports overdue operations.
     pub(super) fn tend_waits(&mut self, now: Tick) {
         let (due, more) = self.waits.look(now);
         self.counts.unanswered += more;

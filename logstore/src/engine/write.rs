@@ -1,7 +1,7 @@
-//! Records that are appended one by one. Scope: part of [`Engine`].
-//! Invariants: what a claim would be refused for is refused here too; a record that finds a batch of its log still waiting
-//! to be submitted joins it, so that many cost little more than one.
-//! Not here: taking batches to the disk (`commit`).
+//! Appends single records. Scope: part of [`Engine`].
+//! Invariants: a record is refused whenever a claim would be; a record joins a batch of its log that is still waiting
+//! to be submitted, so that many records cost little more than one.
+//! Not here: writing batches to disk (`commit`).
 
 use std::num::NonZeroU32;
 
@@ -13,8 +13,9 @@ use crate::log::{AppendMeta, ClaimError};
 use crate::record::BatchKind;
 
 impl Engine {
-    /// Appends one record to `log`, with the batch's own time: to the batch before it while that waits and is small, else as a
-    /// batch that others may join. It is on its way after the next [`Engine::poll`]. Gives its offset.
+    /// Appends one record to `log`, with the timestamp of its batch, and returns its offset. The record joins the
+    /// previous batch if that is small and not yet submitted; otherwise it starts a batch that others may join. The
+    /// next [`Engine::poll`] submits it.
     ///
     /// # Errors
     /// Nothing was appended; as [`Engine::claim`].
