@@ -1,14 +1,14 @@
-//! The one checksum of the log: CRC-32C. Scope: functions.
-//! Invariants: every checksum of a file starts from the seed of that use of the file, so bytes of an earlier use do not
-//! fit.
-//! Not here: what is covered (each format says so).
+//! The log's only checksum, CRC-32C. Scope: functions.
+//! Invariants: every checksum in a file is seeded with the file's epoch, so stale bytes from an earlier use do not
+//! validate.
+//! Not here: which bytes a checksum covers (each format defines that).
 
-/// Random number of one use of a file. The next use of the same file has another.
+/// A random number that identifies one use of a file. A recycled file gets a new epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Epoch(pub u64);
 
 impl Epoch {
-    /// What checksums of this use start from.
+    /// The initial value of checksums in this epoch.
     #[must_use]
     pub fn seed(self) -> u32 {
         crc32c::crc32c(&self.0.to_le_bytes())

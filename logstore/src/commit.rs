@@ -1,8 +1,8 @@
 //! The commit file of a core: slots of rounds. Scope: values and functions over their bytes.
-//! Owns: the layout of a slot's head, of a round, of marks (`docs/log-format.md`).
-//! Invariants: rounds start on a block and are numbered without gaps; each says up to where the shards of the round before
-//! were durable; a piece carries its place, so replaying it is a positional write that may be repeated.
-//! Not here: when a round is written, when a slot is free again (`engine`), what recovery makes of them (`recovery`).
+//! Owns: the layouts of slot headers, rounds and marks (`docs/log-format.md`).
+//! Invariants: rounds are block-aligned and have consecutive numbers; each records the durable ends of the shards in
+//! the previous round; a piece carries its position, so replaying it is idempotent.
+//! Not here: when a round is written or a slot is freed (`engine`), how recovery interprets them (`recovery`).
 
 pub mod mark;
 pub mod replica_state;

@@ -1,6 +1,6 @@
-//! Carries operations between a disk and an engine or a recovery. Scope: one per engine or recovery.
-//! Owns: the operation that the disk had no room for.
-//! Invariants: operations are handed over in the order in which they were made; every answer reaches whoever asked.
+//! Passes operations between a disk and an engine or a recovery. Scope: one per engine or recovery.
+//! Owns: the operation that did not fit in the disk's queue.
+//! Invariants: operations are submitted in the order of their creation; every completion reaches its requester.
 //! Not here: when to call it (the core's turn), the disk.
 
 use felix_runtime::clock::Tick;
@@ -9,15 +9,15 @@ use felix_runtime::file::{Disk, Done, Full, Op, Token};
 use crate::engine::Engine;
 use crate::recovery::{Recovered, Recovery, RecoveryError};
 
-/// See the module.
+/// Connects an engine or a recovery to a disk.
 #[derive(Debug, Default)]
 pub struct Driver {
     held: Option<(Token, Op)>,
 }
 
 impl Driver {
-    /// Hands answers to the engine, lets it do what it can, and hands its operations to the disk, until nothing moves.
-    /// Answers to tokens of others come back.
+    /// Passes completions to the engine, polls it and submits its operations, until there is no more progress. Returns
+    /// the completions whose tokens are not the engine's.
     pub fn turn(&mut self, disk: &mut impl Disk, engine: &mut Engine, now: Tick) -> Vec<Done> {
         let mut others = Vec::new();
         loop {
@@ -34,7 +34,7 @@ impl Driver {
         }
     }
 
-    /// The same for a recovery; gives what it came to when it is over.
+    /// Drives a recovery in the same way. Returns its result once it has finished.
     pub fn recover(
         &mut self,
         disk: &mut impl Disk,
@@ -53,7 +53,7 @@ impl Driver {
         }
     }
 
-    /// Hands over operations until there is none or no room. True when any was taken.
+    /// Submits operations until none is left or the disk's queue is full. Returns true if any was accepted.
     fn submit(&mut self, disk: &mut impl Disk, mut next: impl FnMut() -> Option<(Token, Op)>) -> bool {
         let mut any = false;
         while let Some((token, op)) = self.held.take().or_else(&mut next) {

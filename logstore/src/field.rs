@@ -1,4 +1,4 @@
-//! Little-endian numbers out of and into bytes. Scope: values.
+//! Reads and writes little-endian integers. Scope: values.
 //! Invariants: reading past the end gives `None`, never a panic.
 //! Not here: what the numbers mean.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -45,7 +45,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Writes numbers one after the other, up to the end of `out`.
+/// Appends numbers to the end of `out`.
 pub struct Writer<'a> {
     out: &'a mut Vec<u8>,
 }
@@ -86,7 +86,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Puts `crc` into the four bytes at `at`.
+/// Overwrites the four bytes at `at` with `value`.
 pub fn patch_u32(bytes: &mut [u8], at: usize, value: u32) {
     if let Some(field) = bytes.get_mut(at..at + 4) {
         field.copy_from_slice(&value.to_le_bytes());

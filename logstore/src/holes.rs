@@ -8,7 +8,7 @@ use felix_wire::id::Offset;
 
 use crate::record::{BatchHead, BatchKind};
 
-/// See the module.
+/// A sorted set of offset ranges that hold no records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Holes(Vec<Range<Offset>>);
 

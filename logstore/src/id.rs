@@ -1,12 +1,13 @@
-//! Who and where: a shard's log, a segment, a place in it. Scope: values.
-//! Invariants: a segment number is used once in the life of a log; a place is given once.
+//! Identifiers of logs, segments and positions. Scope: values.
+//! Invariants: a log never reuses a segment number; a position is assigned only once.
 //! Not here: paths (`names`).
 
 use std::fmt;
 
 use felix_wire::id::Incarnation;
 
-/// One log: a shard of one life of a stream. `name` is a hash, so that no text of a client reaches the disk.
+/// Identifies a log: a shard of one incarnation of a stream. `name` is a hash, so that no client-supplied text appears
+/// in paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardKey {
     pub name: u128,
@@ -19,15 +20,15 @@ impl fmt::Display for ShardKey {
     }
 }
 
-/// Number of a segment in its log, from 1. Rises; never used again, also not after a truncation.
+/// The number of a segment in its log, rising from 1. Never reused, even after a truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentSeq(pub u64);
 
-/// Which stretch of a log's life bytes belong to: rises at every open, move and truncation.
+/// The period of a log's history in which bytes were written. It rises at every open, move and truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lineage(pub u64);
 
-/// Number of a process's use of a volume. Rises.
+/// Counts the processes that have used a volume, in rising order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Run(pub u64);
 
@@ -35,7 +36,7 @@ pub struct Run(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RoundNumber(pub u64);
 
-/// A byte of a segment.
+/// A byte position in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
     pub segment: SegmentSeq,
@@ -50,7 +51,7 @@ pub enum Fsync {
     OnCommit,
     /// Written; durable within the engine's interval.
     Periodic,
-    /// Written; durable when the engine has another reason to sync.
+    /// Written; durable only when the engine syncs for another reason.
     None,
 }
 

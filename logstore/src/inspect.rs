@@ -1,8 +1,9 @@
-//! Looks at the volume of a stopped broker: what is there, and what is wrong where. Scope: one call per volume.
+//! Inspects the volume of a stopped broker and reports its contents and any damage. Scope: one call per volume.
 //! Owns: the report and the meaning of a finding.
-//! Invariants: nothing is ever written; a volume in use is refused; what recovery would cut off or repair is no damage, and
-//! what it would refuse is; payloads are neither kept nor shown. In memory are one batch (16 MiB) at a time, the heads of the
-//! rounds of all slots as recovery keeps them, a row per shard and segment, and bounded numbers of batch rows and findings.
+//! Invariants: nothing is written; a volume in use is refused; anything that recovery would truncate or repair is not
+//! damage, and anything that it would refuse is; payloads are neither kept nor shown. Memory holds one batch (16 MiB)
+//! at a time, the round headers of all slots (as in recovery), a row per shard and segment, and bounded numbers of
+//! batch rows and findings.
 //! Not here: repairing (`repair`), printing. Reads block: this is a tool for a stopped broker, never called on a core.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -33,15 +34,15 @@ pub use finding::{Finding, Severity, What};
 use files::{Tree, VOLUME};
 use finding::Sink;
 
-/// Findings that are kept; all are counted. Each is a line that somebody reads.
+/// The most findings that a report keeps, since a person has to read them. All findings are counted.
 pub const FINDINGS_MAX: usize = 1_000;
-/// Batch rows one call gives at most, so that a report stays below some 20 MiB.
+/// The most batch rows per call, which keeps a report below about 20 MiB.
 pub const BATCH_ROWS_MAX: usize = 100_000;
 
-/// What to look at. The default is everything but the rows of batches.
+/// What to inspect. The default covers everything, without batch rows.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Only shards whose directory name begins so; everything when empty.
+    /// Inspects only shards whose directory name has this prefix; all shards if it is empty.
     pub shard_prefix: String,
     pub batches: Option<BatchRange>,
 }
@@ -49,13 +50,13 @@ pub struct Options {
 /// Which batches get a row each.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchRange {
-    /// The batch that holds it is the first.
+    /// Rows start with the batch that holds this offset.
     pub from: Offset,
     /// Rows over all shards, at most [`BATCH_ROWS_MAX`].
     pub limit: usize,
 }
 
-/// Why there is no report.
+/// Why an inspection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
     #[error("a broker is using this directory ({path} is locked)")]
@@ -76,17 +77,17 @@ pub struct Report {
     /// The highest run that has a slot; 0 when there is none.
     pub run: u64,
     pub slots: Vec<SlotRow>,
-    /// By key.
+    /// Sorted by key.
     pub shards: Vec<ShardRow>,
     pub batches: Vec<BatchRow>,
-    /// Files that wait for their next use, and their bytes.
+    /// Spare files in the pool, and their bytes.
     pub pool_files: u64,
     pub pool_bytes: u64,
-    /// The first [`FINDINGS_MAX`], in the order in which they were met: slots first, then shard by shard.
+    /// The first [`FINDINGS_MAX`] findings, in order of discovery: slots first, then shard by shard.
     pub findings: Vec<Finding>,
-    /// All findings that are damage, also those not kept.
+    /// The number of findings that are damage, including those not kept.
     pub damage: u64,
-    /// All others.
+    /// The number of other findings.
     pub notes: u64,
 }
 
@@ -101,10 +102,10 @@ impl Report {
 /// A slot of the commit file.
 #[derive(Debug, Clone)]
 pub struct SlotRow {
-    /// Its path below the directory.
+    /// Its path, relative to the volume.
     pub file: String,
     pub bytes: u64,
-    /// None when it was never used or its head is gone.
+    /// `None` if the slot was never used or its header is unreadable.
     pub head: Option<SlotUse>,
     /// Rounds that can be read.
     pub rounds: u64,
@@ -114,15 +115,15 @@ pub struct SlotRow {
     pub live_rounds: u64,
     pub marks: u64,
     pub pieces: u64,
-    /// The last readable round is the last of an orderly stop.
+    /// The last readable round is the last round of a graceful shutdown.
     pub clean: bool,
 }
 
-/// Whose use of a slot it is.
+/// Identifies one use of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotUse {
     pub run: Run,
-    /// None for the slot that recovery leaves.
+    /// `None` for the slot that recovery writes.
     pub core: Option<CoreId>,
     pub number: u64,
     pub epoch: Epoch,
@@ -131,13 +132,13 @@ pub struct SlotUse {
 /// How a shard would come up at the next start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShardState {
-    /// Whole.
+    /// Intact.
     Sound,
-    /// Whole; bytes that never were durable will be cut off its end.
+    /// Intact, apart from a tail that was never durable and will be truncated.
     Torn,
     /// Served, but a part of it cannot be read.
     Damaged,
-    /// Not served: a start refuses it.
+    /// Not served: recovery refuses it.
     Refused,
     /// Deleted; its files are removed at the next start.
     Deleted,
@@ -152,9 +153,9 @@ pub struct ShardRow {
     pub lineage: Lineage,
     /// The first offset that can be read.
     pub start: Offset,
-    /// One past the last.
+    /// One past the last offset.
     pub end: Offset,
-    /// Batches and records of the segments that are the log, pieces that are only in slots included.
+    /// Batches and records in the log's live segments, including pieces that are only in slots.
     pub batches: u64,
     pub records: u64,
     /// Bytes of all its files.
@@ -166,7 +167,7 @@ pub struct ShardRow {
 }
 
 impl ShardRow {
-    /// Segments that are the log.
+    /// The number of live segments.
     #[must_use]
     pub fn segment_count(&self) -> usize {
         self.segments
@@ -176,18 +177,18 @@ impl ShardRow {
     }
 }
 
-/// What a segment file is to its log.
+/// The role of a segment file in its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentRole {
-    /// A part whose end is known.
+    /// A live segment whose end is known.
     Sealed,
-    /// The last part; its end is found by reading.
+    /// The last live segment; its end is found by scanning.
     Newest,
     /// All of it is below the start offset.
     Retired,
-    /// Cut off the log, or of a use that never began.
+    /// Removed from the log by a truncation, or prepared and never used.
     LeftOver,
-    /// Its head is damaged.
+    /// Its header is damaged.
     Headless,
 }
 
@@ -198,7 +199,7 @@ pub struct SegmentRow {
     pub role: SegmentRole,
     /// Length of the file.
     pub bytes: u64,
-    /// Offset of the first batch, and one past the last that can be read; both 0 without a head.
+    /// The first offset, and one past the last readable offset; both 0 without a header.
     pub base: Offset,
     pub end: Offset,
     /// One past the last batch that can be read.
@@ -208,7 +209,7 @@ pub struct SegmentRow {
     pub records: u64,
     /// Milliseconds since 1970; 0 when nothing was read.
     pub newest_ms: u64,
-    /// Places in it that cannot be read.
+    /// The number of unreadable regions.
     pub damage: u64,
 }
 
@@ -234,10 +235,10 @@ pub struct BatchRow {
     pub producer: Option<(ProducerId, Sequence)>,
 }
 
-/// Looks at the volume in `root`, whose broker must have stopped. Reads every batch of the shards chosen.
+/// Inspects the volume in `root`, whose broker must be stopped. Reads every batch of the selected shards.
 ///
 /// # Errors
-/// The directory is none of ours, is in use, or cannot be read. Damage is in the report.
+/// The directory is not a volume, is in use, or cannot be read. Damage is not an error; it appears in the report.
 pub fn inspect(root: &Path, options: &Options) -> Result<Report, InspectError> {
     survey(&Tree::open(root)?, options).map(|survey| survey.report)
 }
@@ -280,7 +281,7 @@ pub(crate) fn survey(tree: &Tree, options: &Options) -> Result<Survey, InspectEr
     Ok(Survey { report, evidence, slots: reads, missing })
 }
 
-/// Names what is not of ours at the top and among the slots.
+/// Reports foreign files at the top level of the volume, and a missing lock file.
 fn name_strangers(tree: &Tree, sink: &mut Sink<'_>) -> Result<(), InspectError> {
     let ours = [names::LOCK, names::LABEL, names::SLOTS, names::POOL, names::SHARDS];
     for entry in tree.list(&DiskPath::root(VOLUME))? {
@@ -310,7 +311,7 @@ fn find_shards(tree: &Tree, sink: &mut Sink<'_>) -> Result<Vec<ShardKey>, Inspec
     Ok(keys)
 }
 
-/// Files of the pool and their bytes. What is in them is of no use any more.
+/// The number and total size of the pool's files. Their contents are irrelevant.
 fn pool(tree: &Tree) -> Result<(u64, u64), InspectError> {
     let dir = names::top(VOLUME, names::POOL);
     let (mut files, mut bytes) = (0, 0);
@@ -323,7 +324,7 @@ fn pool(tree: &Tree) -> Result<(u64, u64), InspectError> {
     Ok((files, bytes))
 }
 
-/// The core of a slot; none for the slot that recovery leaves.
+/// The core of a slot, or `None` for the slot that recovery writes.
 fn core_of(core: CoreId) -> Option<CoreId> {
     (core != RECOVERY_CORE).then_some(core)
 }

@@ -1,9 +1,9 @@
-//! One append-only log per shard, on disk. Knows offsets and bytes, and nothing of streams, queues or caches.
+//! One append-only log per shard, on disk. Deals in offsets and bytes, not streams, queues or caches.
 //! Scope: an engine per core and volume, a log per shard, a recovery per volume and start.
-//! Owns: the format of everything on disk (`docs/log-format.md`), the order in which it is written and made durable.
-//! Invariants: an acknowledgement is made only from the answer to a disk operation; a batch is there whole or not at all;
-//! an offset that was acknowledged or seen is never used twice; damage is told, never cut off as if it had not been there.
-//! Not here: carrying out disk operations (`felix_runtime::file`), who may read or write, replication.
+//! Owns: the on-disk format (`docs/log-format.md`), and the order in which data is written and made durable.
+//! Invariants: an acknowledgement follows only from a completed disk operation; a batch is stored entirely or not at
+//! all; an offset that was acknowledged or seen is never reused; damage is reported, never silently truncated.
+//! Not here: executing disk operations (`felix_runtime::file`), access control, replication.
 
 pub mod checksum;
 pub mod commit;

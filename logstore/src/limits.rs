@@ -1,21 +1,21 @@
-//! Every bound of the log, with its reason. Scope: constants.
-//! Not here: sizes that are configuration (`engine::Config`, `log::LogConfig`).
+//! The limits of the log, with their reasons. Scope: constants.
+//! Not here: configurable sizes (`engine::EngineConfig`, `log::LogConfig`).
 
 use felix_runtime::file::BLOCK_BYTES;
 
-/// The block as a length on disk.
+/// The block size, as a file length.
 pub const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Records of one batch, so that their count fits every place that adds one to it.
+/// The most records in one batch, low enough that arithmetic on the count cannot overflow.
 pub const BATCH_RECORDS_MAX: u32 = 65_536;
 
-/// Bytes of one batch, its head included: what a reader must be ready to hold at once.
+/// The most bytes in one batch, including its header. A reader must be able to hold this much at once.
 pub const BATCH_BYTES_MAX: u32 = 16 << 20;
 
-/// Bytes up to which a batch grows by records that are appended one by one: whoever wants one of them reads all.
+/// The size up to which singly appended records share a batch. Reading one record means reading its whole batch.
 pub const GROWN_BYTES_MAX: usize = 4 << 10;
 
-/// Batches begin on this many bytes, so that a search after damage need not look at every byte.
+/// The alignment of batches, so that a search after damage need not try every byte.
 pub const BATCH_ALIGN: usize = 8;
 
 /// The smallest segment; sizes double from here.
@@ -30,25 +30,25 @@ pub const SLOTS_MIN: usize = 4;
 /// The smallest slot.
 pub const SLOT_BYTES_MIN: u64 = 1 << 20;
 
-/// Part of a slot that the first round may take for the marks of all shards.
+/// The marks of all shards in a slot's first round may take this fraction (1/n) of the slot.
 pub const MARKS_SHARE: u64 = 4;
 
 /// Offsets from one ceiling to the next (streams that acknowledge before they sync).
 pub const CEILING_STEP: u64 = 65_536;
 
-/// A piece from here on is written straight to its segment instead of into the commit file.
+/// A piece of at least this size is written directly to its segment instead of to the commit file.
 pub const DIRECT_BYTES: usize = 64 << 10;
 
-/// The same while spilling is behind.
+/// The same threshold while spilling lags.
 pub const DIRECT_BYTES_BEHIND: usize = 16 << 10;
 
-/// A piece of so many bytes need not wait until fewer than two others of its log are on their way.
+/// A piece of at least this size is exempt from the limit of two small writes in flight per log.
 pub const DEEP_BYTES: usize = 128 << 10;
 
-/// What one piece takes at most, unless a single batch is larger.
+/// The size limit of a piece, unless a single batch is larger.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
-/// How far behind an unreadable batch recovery looks for one that shows that it had been durable: a whole batch and more.
+/// How far past an unreadable batch recovery searches for proof that it was durable. Exceeds the largest batch.
 pub const EVIDENCE_SEARCH_BYTES: u64 = 20 << 20;
 
 /// Bytes per entry of a sparse index.

@@ -1,9 +1,9 @@
-//! One append-only log: what is claimed, appended, submitted, settled, durable, and where each part of it is.
+//! One append-only log: which offsets are claimed, appended, submitted, settled and durable, and where their data is.
 //! Scope: one per shard, on the core that owns it; plain data, so it may move to another core.
 //! Owns: the offsets, the segments in order, the bytes that are not in a segment yet.
-//! Invariants: `start <= durable <= settled <= submitted <= appended <= claimed`; batches are submitted, settled and rolled in
-//! offset order; a place is given to a batch when it is submitted and never changes; a claim finds its space reserved.
-//! Not here: files and rounds (`engine`), what may be seen by whom.
+//! Invariants: `start <= durable <= settled <= submitted <= appended <= claimed`; batches are submitted, settled and
+//! rolled in offset order; a batch gets its position when it is submitted, and keeps it; a claim reserves its space.
+//! Not here: files and rounds (`engine`), which readers may see which records.
 
 mod claim;
 mod cut;
@@ -36,7 +36,7 @@ pub use plan::{FilePlan, ReadPlan};
 pub use segments::{HeadState, OpenSegment, Sealed};
 pub(crate) use sidecars::Extent;
 
-/// What a log is to be like. Kept by whoever opens it, not on disk.
+/// The configuration of a log. The caller supplies it when opening the log; it is not stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
     /// When an append counts as settled.
@@ -62,7 +62,7 @@ impl Default for LogConfig {
     }
 }
 
-/// Why a log takes no more writes until the process has started again.
+/// Why a log refuses writes until the process restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
     /// A write or sync of its segment failed.
@@ -76,7 +76,7 @@ pub enum StopReason {
     Closing,
 }
 
-/// A point of a log that a mark can name.
+/// A position in a log that a mark can record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Point {
     pub end: Offset,
@@ -94,14 +94,14 @@ pub struct Log {
     lineage: Lineage,
     lineage_base: Offset,
     start: Offset,
-    /// What is below was there when this process found the log.
+    /// The end of the log when this process opened it.
     found: Offset,
     claimed: Offset,
     appended: Offset,
     submitted: Offset,
     settled: Point,
     durable: Point,
-    /// Durable promise that no offset from here on was used; only for logs that settle before they are durable.
+    /// A durable promise that no offset from here on was used. Only for logs that settle before they are durable.
     ceiling: Offset,
     sealed: VecDeque<Sealed>,
     open: VecDeque<OpenSegment>,
@@ -116,24 +116,24 @@ pub struct Log {
     runs: VecDeque<RunBytes>,
     next_id: u64,
     memory_bytes: usize,
-    /// The next offset while those before it, from the end on, still have to be skipped by a batch.
+    /// The next usable offset, while the offsets from the end up to it still need a skip batch.
     skip_to: Option<Offset>,
-    /// What had to be skipped up to; until that is durable, marks say so.
+    /// The end of the offsets that had to be skipped. Marks record it, in case the skip is not yet durable.
     skip_floor: Offset,
     stop: Option<StopReason>,
     activity: sizing::Activity,
     replication: Option<Box<replicated::Replication>>,
 }
 
-/// A log as it stands after recovery: no segment is open.
+/// The state of a log after recovery, with no open segment.
 #[derive(Debug)]
 pub struct LogState {
     pub key: ShardKey,
-    /// The lineage for what is appended next; higher than any before.
+    /// The lineage of the next append; higher than all earlier ones.
     pub lineage: Lineage,
     pub start: Offset,
     pub end: Offset,
-    /// The next offset; above `end` when those between may have been seen.
+    /// The next offset; above `end` if clients may have seen the offsets in between.
     pub next: Offset,
     pub ceiling: Offset,
     pub policy: Fsync,
@@ -141,7 +141,7 @@ pub struct LogState {
     pub segments: Vec<SealedState>,
     pub holes: Holes,
     pub sidecars: Sidecars,
-    /// Higher than the number of any segment there ever was.
+    /// Higher than every segment number used so far.
     pub next_seq: SegmentSeq,
     /// Present if the log is replicated.
     pub replica: Option<ReplicaState>,
@@ -169,7 +169,7 @@ impl LogState {
     }
 }
 
-/// A segment that nothing is appended to any more.
+/// The recovered state of a sealed segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SealedState {
     pub epoch: crate::checksum::Epoch,
@@ -180,7 +180,7 @@ pub struct SealedState {
 }
 
 impl Log {
-    /// An empty log of a shard that never was.
+    /// Creates the empty log of a new shard.
     #[must_use]
     pub fn new(key: ShardKey, config: LogConfig) -> Log {
         let policy = config.policy;
@@ -203,7 +203,7 @@ impl Log {
         )
     }
 
-    /// The log that recovery found. Offsets from `end` to `next` are the caller's to skip.
+    /// Creates a log from its recovered state. The caller must skip the offsets from `end` to `next`.
     #[must_use]
     pub fn from_state(state: LogState, config: LogConfig) -> Log {
         let sealed: VecDeque<Sealed> = state.segments.iter().map(Sealed::from_state).collect();
@@ -260,7 +260,7 @@ impl Log {
         &self.config
     }
 
-    /// Changes what can change while it is open: rolling and retention.
+    /// Updates rolling and retention. The fsync policy cannot change while the log is open.
     pub fn set_config(&mut self, config: LogConfig) {
         let policy = self.config.policy;
         self.config = LogConfig { policy, ..config };
@@ -293,7 +293,8 @@ impl Log {
         }
     }
 
-    /// End of what earlier processes wrote; 0 in a log of this one. It stays when the log moves to another core.
+    /// The end of the records that earlier processes wrote; 0 if this process created the log. Moving to another core
+    /// does not change it.
     #[must_use]
     pub fn found_end(&self) -> Offset {
         self.found
@@ -311,7 +312,7 @@ impl Log {
         self.settled.end
     }
 
-    /// One past the last offset that a power loss cannot take.
+    /// One past the last offset that survives a power loss.
     #[must_use]
     pub fn durable_end(&self) -> Offset {
         self.durable.end
@@ -329,13 +330,13 @@ impl Log {
         self.memory_bytes
     }
 
-    /// Why it takes no writes.
+    /// Why the log refuses writes, if it does.
     #[must_use]
     pub fn stopped(&self) -> Option<StopReason> {
         self.stop
     }
 
-    /// Takes no more writes. What was submitted may still settle; what was not is dropped.
+    /// Refuses further writes. Submitted batches may still settle; the others are dropped.
     pub fn stop(&mut self, reason: StopReason) {
         self.stop.get_or_insert(reason);
         let dropped: usize = self.pending.iter().map(|pending| pending.batch.len()).sum();
@@ -346,7 +347,7 @@ impl Log {
         }
     }
 
-    /// Bytes its segments and sidecars take on disk, whole files.
+    /// The total file size of its segments and sidecars.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         let sealed: u64 = self.sealed.iter().map(|sealed| sealed.size_bytes).sum();
@@ -355,13 +356,14 @@ impl Log {
             + self.sidecars.values().sum::<u64>()
     }
 
-    /// Offsets that were not used, as far as is known, and must not be: what [`Log::append_skip`] takes first of all.
+    /// The end of the offsets that have no known record but must not be used. [`Log::append_skip`] skips them before
+    /// any other append.
     #[must_use]
     pub fn skips_to(&self) -> Option<Offset> {
         self.skip_to
     }
 
-    /// What the commit file says of it now.
+    /// A mark that records the log's current state.
     #[must_use]
     pub fn mark(&self, kind: MarkKind) -> Mark {
         Mark {
@@ -388,7 +390,7 @@ impl Log {
         }
     }
 
-    /// The ceiling a log needs before it can go on for long; none while it has one that will do.
+    /// The new ceiling that the log will soon need, or `None` while the current ceiling is high enough.
     #[must_use]
     pub fn ceiling_wanted(&self) -> Option<Offset> {
         let needs = self.has_ceiling() && self.stop.is_none();
@@ -410,13 +412,13 @@ impl Log {
         }
     }
 
-    /// Everything appended is settled, and no head is being written.
+    /// Whether every claimed offset has settled.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.pending.is_empty() && self.in_flight.is_empty() && self.claimed == self.settled.end
     }
 
-    /// A place at the beginning of a segment's batches.
+    /// The position of a segment's first batch.
     fn first_place(segment: SegmentSeq) -> Place {
         Place { segment, byte: BLOCK }
     }

@@ -1,6 +1,6 @@
-//! What the files of a volume are called. Scope: functions.
-//! Invariants: a name says all that is needed to know whose file it is; no text of a client is in one.
-//! Not here: what is in them.
+//! The names of a volume's files. Scope: functions.
+//! Invariants: a name fully identifies the file's owner; names contain no client-supplied text.
+//! Not here: the contents of the files.
 
 use felix_runtime::file::{BadPath, DiskPath, VolumeId};
 use felix_wire::id::{CoreId, Incarnation};
@@ -8,22 +8,22 @@ use felix_wire::id::{CoreId, Incarnation};
 use crate::id::{Run, SegmentSeq, ShardKey};
 use crate::sidecar::Sidecar;
 
-/// The file whose lock says that a process uses the volume.
+/// The file that a process locks while it uses the volume.
 pub const LOCK: &str = "felix.lock";
 /// The file in which the broker keeps the ids of the volume and its cluster.
 pub const LABEL: &str = "volume.json";
 /// Directory of commit slots.
 pub const SLOTS: &str = "slots";
-/// Directory of segments that wait for their next use.
+/// Directory of spare segment files.
 pub const POOL: &str = "pool";
 /// Directory with a directory per log.
 pub const SHARDS: &str = "shards";
 /// Directory where a repair keeps the files it replaced.
 pub const SET_ASIDE: &str = "set-aside";
-/// Behind the name of a log whose directory is being made.
+/// The suffix of a log's directory while it is being recreated.
 const NEW: &str = ".new";
 
-/// Names are made of digits and dots only, so they are paths.
+/// Generated names use only safe characters, so they are always valid paths.
 fn path(volume: VolumeId, text: &str) -> DiskPath {
     let made: Result<DiskPath, BadPath> = DiskPath::new(volume, text);
     made.expect("a name made of letters and digits")
@@ -35,19 +35,19 @@ pub fn top(volume: VolumeId, name: &'static str) -> DiskPath {
     path(volume, name)
 }
 
-/// A slot of a core; `index` tells its slots apart.
+/// A slot of a core; `index` distinguishes the core's slots.
 #[must_use]
 pub fn slot(volume: VolumeId, run: Run, core: CoreId, index: u32) -> DiskPath {
     path(volume, &format!("{SLOTS}/r{:016x}-c{:04x}-{index:08x}.slot", run.0, core.0))
 }
 
-/// The name of a slot that can be neither freed nor used again.
+/// The name of a slot that can be neither freed nor reused.
 #[must_use]
 pub fn slot_aside(volume: VolumeId, run: Run, core: CoreId, index: u32) -> DiskPath {
     path(volume, &format!("{SLOTS}/r{:016x}-c{:04x}-{index:08x}.aside", run.0, core.0))
 }
 
-/// The slot that recovery leaves.
+/// The slot that recovery writes.
 #[must_use]
 pub fn recovered(volume: VolumeId, run: Run) -> DiskPath {
     path(volume, &format!("{SLOTS}/r{:016x}-recovered.slot", run.0))
@@ -72,13 +72,13 @@ pub fn shard(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}"))
 }
 
-/// A directory that is to become the one of a log.
+/// A temporary directory that will replace a log's directory.
 #[must_use]
 pub fn new_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}{NEW}"))
 }
 
-/// Whether a directory was to become one of a log.
+/// Whether `name` is such a temporary directory.
 #[must_use]
 pub fn is_new_shard(name: &str) -> bool {
     name.strip_suffix(NEW).is_some_and(|log| shard_of(log).is_some())

@@ -1,8 +1,8 @@
-//! A batch: the unit that is there whole or not at all. Scope: values.
+//! A batch: the unit of atomic writes. Scope: values.
 //! Owns: the layout of a batch and of the records in it (`docs/log-format.md`).
-//! Invariants: what [`decode`] accepts was written as one batch into this use of this segment, byte for byte; a batch takes
-//! a whole number of [`BATCH_ALIGN`] bytes; bytes from disk never panic.
-//! Not here: where a batch is, whether it may be seen.
+//! Invariants: anything that [`decode`] accepts was written, byte for byte, as one batch in this epoch of this segment;
+//! a batch's length is a multiple of [`BATCH_ALIGN`]; data from disk never causes a panic.
+//! Not here: a batch's position or visibility.
 
 mod decode;
 mod encode;
@@ -28,10 +28,10 @@ pub const BATCH_VERSION: u8 = 1;
 pub const BATCH_VERSION_ANNOTATED: u8 = 2;
 /// Bytes before the first record.
 pub const BATCH_HEAD_BYTES: usize = 96;
-/// Bytes before each record's payload: length, checksum, time after the batch's.
+/// Bytes before each record's payload: length, checksum, time delta.
 pub const RECORD_HEAD_BYTES: usize = 12;
 
-/// Where the head has its checksum.
+/// Position of the checksum in a batch header.
 const CHECKSUM_AT: usize = 20;
 /// Position of the epoch in a batch header.
 pub(crate) const EPOCH_AT: usize = 80;
@@ -39,13 +39,13 @@ pub(crate) const EPOCH_AT: usize = 80;
 /// What the offsets of a batch stand for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BatchKind {
-    /// Records of clients.
+    /// Client records.
     Data,
-    /// Offsets that no record will ever have. Its count is theirs; it has no records.
+    /// Offsets that will never have records. Its count is the number of offsets skipped.
     Skip,
     /// The first entry of a new leader's generation.
     GenerationStart,
-    /// Records of clients that each hold an event and changes of the shard's state, all or nothing.
+    /// Client records that each hold an event and changes to the shard's state, applied atomically.
     Commit,
 }
 
@@ -72,24 +72,24 @@ impl BatchKind {
 
 /// Bits of the flag field. Bits 8 to 11 are the codec; 0 is "not compressed", others are refused.
 mod flag {
-    /// A producer and its sequence are in the head.
+    /// The header holds a producer and its sequence.
     pub const PRODUCER: u16 = 1 << 2;
     /// Bits this version understands.
     pub const KNOWN: u16 = PRODUCER;
 }
 
-/// What the head of a batch says, apart from lengths and checksums.
+/// The header of a batch, without lengths and checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHead {
     pub kind: BatchKind,
     pub base: Offset,
-    /// Offsets it takes.
+    /// The number of offsets that it covers.
     pub count: u32,
     pub generation: Generation,
     pub lineage: Lineage,
-    /// End of what was durable when it was appended. At or below `base`.
+    /// The log's durable end when the batch was appended. At most `base`.
     pub durable_end: Offset,
-    /// Milliseconds since 1970; records give the difference.
+    /// Milliseconds since 1970; records store a delta from it.
     pub timestamp_ms: u64,
     pub producer: Option<(ProducerId, Sequence)>,
     /// Each payload is an [`Entry`] instead of a bare value.
@@ -117,7 +117,7 @@ impl BatchHead {
     }
 }
 
-/// A batch in memory: checked or made by us. Clones share the bytes.
+/// A batch in memory, either validated or encoded by this process. Clones share the bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     head: BatchHead,
@@ -126,19 +126,19 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// What its head says.
+    /// Its header.
     #[must_use]
     pub fn head(&self) -> &BatchHead {
         &self.head
     }
 
-    /// All of it as on disk.
+    /// The whole batch, encoded as on disk.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The checksum of its head, which covers the rest.
+    /// The checksum in its header, which covers the whole batch.
     #[must_use]
     pub fn checksum(&self) -> u32 {
         self.checksum
@@ -150,7 +150,7 @@ impl Batch {
         Records::new(self)
     }
 
-    /// The same without a share of its memory for each.
+    /// Its records in order, borrowing their payloads instead of reference-counting them.
     #[must_use]
     pub fn record_refs(&self) -> RecordRefs<'_> {
         RecordRefs::new(self)
@@ -168,7 +168,7 @@ impl Batch {
             .map(|record| (record.offset, self.head.event_time_ms(record.timestamp_ms, record.payload)))
     }
 
-    /// Checks `bytes`, which may go on behind the batch, and takes the batch out of them.
+    /// Validates and returns the batch at the start of `bytes`, ignoring trailing data.
     ///
     /// # Errors
     /// As [`decode`].
@@ -209,7 +209,7 @@ pub struct Record {
     pub payload: Bytes,
 }
 
-/// One record as it stands in its batch.
+/// A record borrowed from its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordRef<'a> {
     pub offset: Offset,
@@ -218,7 +218,7 @@ pub struct RecordRef<'a> {
     pub payload: &'a [u8],
 }
 
-/// Bytes of a batch of `records` records with `payload_bytes` in all.
+/// The encoded size of a batch of `records` records whose payloads total `payload_bytes`.
 #[must_use]
 pub fn encoded_len(records: usize, payload_bytes: usize) -> usize {
     (BATCH_HEAD_BYTES + records * RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)

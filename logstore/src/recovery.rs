@@ -1,10 +1,10 @@
-//! From what a volume holds to logs that can be written again. Scope: one per volume and start, before any engine.
-//! Owns: the order (locks, slots, pieces, judgement, then writing), and every refusal.
-//! Invariants: nothing is judged before every copy was looked at; what is known to have been durable and is not there is a
-//! refusal that names the log, the file and the byte; what is above may be cut off; a crash at any moment inside leaves what
-//! the next recovery needs; a second recovery finds the same; nothing is relied on that could only be read; one read that
-//! fails or brings a wrong bit changes nothing.
-//! Not here: writing to logs (`engine`). It never appends to a file of an earlier process and never uses one again.
+//! Recovers the files of a volume into writable logs. Scope: one per volume and start, before any engine.
+//! Owns: the order of the steps (locks, slots, pieces, validation, then writing), and every refusal.
+//! Invariants: nothing is judged before every copy has been read; missing data that is known to have been durable
+//! causes a refusal that names the log, the file and the byte; later data may be truncated; a crash at any point
+//! preserves what the next recovery needs; a second recovery gets the same result; data that is readable but may not be
+//! durable is never relied on; one failed or corrupted read changes nothing.
+//! Not here: writing to logs (`engine`). Recovery never appends to or reuses a file of an earlier process.
 
 mod doubt;
 pub(crate) mod evidence;
@@ -29,7 +29,7 @@ use crate::id::{Run, ShardKey};
 use crate::log::LogState;
 use crate::script::{Desk, Scripts};
 
-/// How long recovery waits for the locks of a process that is gone.
+/// How long recovery waits for the locks of a dead process.
 pub const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// Settings of one recovery.
@@ -38,9 +38,9 @@ pub struct RecoveryConfig {
     pub volume: VolumeId,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// Random; another one at every start.
+    /// A random seed that differs at every start.
     pub entropy: u64,
-    /// Tokens from here on are the recovery's.
+    /// The recovery uses tokens from this value upwards.
     pub first_token: u64,
     /// Usually [`LOCK_WAIT`].
     pub lock_wait: Duration,
@@ -51,13 +51,13 @@ pub struct RecoveryConfig {
 pub struct Recovered {
     /// The number of this process's use of the volume.
     pub run: Run,
-    /// Locked for as long as it is open; to be closed when everything else is.
+    /// The volume's lock, held while this file is open. Close it last.
     pub lock: FileId,
-    /// By key.
+    /// Sorted by key.
     pub logs: Vec<LogState>,
     /// Logs that cannot be served. Their files are left as they are.
     pub refused: Vec<Refused>,
-    /// Logs whose last bytes were cut off because they had not been durable: where they end now.
+    /// Logs whose tail was truncated because it was never durable, each with its new end.
     pub torn: Vec<(ShardKey, Offset)>,
 }
 
@@ -74,7 +74,7 @@ pub struct Refused {
 /// Why a log is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Offsets up to `durable` were acknowledged; what is readable ends at `found`.
+    /// Offsets up to `durable` were acknowledged, but the readable data ends at `found`.
     #[error("damaged: durable up to {durable}, readable up to {found}")]
     Damaged { found: Offset, durable: Offset },
     #[error("the segment is missing")]
@@ -93,7 +93,7 @@ pub enum Refusal {
 /// Why a volume cannot be used at all.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryError {
-    /// Another process uses the volume, or one that is gone still has writes in flight.
+    /// Another process is using the volume, or a dead process still has writes in flight.
     #[error("{path} is locked by another process")]
     Locked { path: DiskPath },
     #[error("{path}: unsupported slot version {version}")]
@@ -102,14 +102,14 @@ pub enum RecoveryError {
     Disk { path: DiskPath, error: DiskError },
 }
 
-/// A recovery under way. See the module.
+/// A recovery in progress: a state machine that emits disk operations and ends with the recovered logs.
 pub struct Recovery {
     desk: Desk,
     scripts: Scripts<Result<Recovered, RecoveryError>>,
 }
 
 impl Recovery {
-    /// Begins. `pool` must hold 8 MiB.
+    /// Starts a recovery. `pool` must hold 8 MiB.
     #[must_use]
     pub fn new(config: RecoveryConfig, pool: BufPool) -> Recovery {
         let desk = Desk::new(config.first_token, pool, Reservations::default());
@@ -119,18 +119,18 @@ impl Recovery {
         Recovery { desk, scripts }
     }
 
-    /// The next operation to carry out.
+    /// The next disk operation to execute.
     pub fn poll_op(&mut self) -> Option<(Token, Op)> {
         self.scripts.retry_starved();
         self.desk.poll_op()
     }
 
-    /// Takes an answer. False when the token is not of this recovery.
+    /// Handles a completed operation. Returns false if the token belongs to another component.
     pub fn complete(&mut self, done: Done) -> bool {
         self.scripts.answer(done)
     }
 
-    /// What it came to, once.
+    /// Returns the result, exactly once, when the recovery has finished.
     pub fn poll_result(&mut self) -> Option<Result<Recovered, RecoveryError>> {
         self.scripts.poll_ended()
     }

@@ -1,23 +1,25 @@
-//! Which sealed segments may go. Scope: a pure decision over their ends.
-//! Invariants: only whole segments, oldest first, wholly below the bound the caller names; the newest one stays.
+//! Decides which sealed segments retention may remove. Scope: a pure function of their ends.
+//! Invariants: only whole segments are removed, oldest first, and only those entirely below the caller's bound; the
+//! newest segment stays.
 //! Not here: the order of making the new start durable and removing files (`engine`).
 
 use felix_wire::id::Offset;
 
 use crate::segment::format::SegmentEnd;
 
-/// Bounds of one log. A bound that is not there does not hold.
+/// The retention limits of one log. `None` means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Retention {
-    /// Bytes of batches kept at least.
+    /// The minimum bytes of batches to keep.
     pub bytes: Option<u64>,
-    /// Milliseconds for which a record is kept at least.
+    /// The minimum time to keep a record, in milliseconds.
     pub age_ms: Option<u64>,
 }
 
-/// Of sealed segments, oldest first, with `active_bytes` in the open one: the new start offset, if one should move.
+/// The new start offset, if retention should move it. `sealed` is sorted oldest first, and the open segment holds
+/// `active_bytes`.
 ///
-/// Nothing at or above `below` goes. A segment without records goes with the one before it.
+/// Nothing at or above `below` is removed. A segment without records is removed with its predecessor.
 #[must_use]
 pub fn new_start(
     sealed: &[SegmentEnd],

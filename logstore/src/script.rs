@@ -1,10 +1,11 @@
-//! Work that takes several disk operations in turn, written as one function. Scope: one [`Desk`] and [`Scripts`] per engine
-//! or recovery.
-//! Owns: the operations that scripts asked for, and which script waits for which answer.
-//! Invariants: a script does nothing but ask for operations, get answers and compute; it reads no clock and opens nothing, so
-//! it is a state machine whose states the compiler names. Scripts run only inside [`Scripts::start`] and
-//! [`Scripts::answer`], in an order that follows from the answers alone.
-//! Not here: carrying operations out. Desk and scripts share state by `Rc`, because a script outlives the call that began it.
+//! Scripts: sequences of disk operations, written as async functions. Scope: one [`Desk`] and [`Scripts`] per engine or
+//! recovery.
+//! Owns: the operations that scripts requested, and which script waits for which completion.
+//! Invariants: a script only requests operations, receives their results and computes; it reads no clock and does no
+//! I/O itself, so it is a compiler-generated state machine. Scripts run only inside [`Scripts::start`],
+//! [`Scripts::answer`] and `retry_starved`, in a deterministic order.
+//! Not here: executing operations. The queue and the scripts share state through `Rc`, because a script outlives the
+//! call that started it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,15 +22,15 @@ use felix_runtime::file::{
 
 use crate::engine::Reservations;
 
-/// What a name gets that a failed sync of another one may have taken along.
+/// The errno for a new name that another failed directory sync may have lost.
 const EIO: i32 = 5;
-/// The most that is read at once.
+/// The size limit of one read.
 const READ_BYTES_MAX: usize = 2 << 20;
 
-/// Where scripts hand in operations. Clones are the same desk.
+/// The queue to which scripts submit disk operations. Clones share the queue.
 ///
-/// Shared by reference count, because every script keeps its desk while it waits and the engine hands in answers
-/// meanwhile; all are on one thread, and no borrow is held while a script is resumed.
+/// It is reference-counted, because each script holds it while waiting and the engine delivers completions meanwhile.
+/// Everything runs on one thread, and no borrow is held while a script is resumed.
 #[derive(Clone)]
 pub struct Desk {
     inner: Rc<RefCell<Inner>>,
@@ -37,7 +38,7 @@ pub struct Desk {
     volume: Reservations,
 }
 
-/// A moment before a name was made; see [`Desk::sync_name`].
+/// A point in time before a directory entry was created; see [`Desk::sync_name`].
 #[derive(Debug, Clone, Copy)]
 pub struct NameSince(u64);
 
@@ -57,7 +58,7 @@ struct Asked {
     waker: Option<Waker>,
 }
 
-/// The answer to one operation, some day.
+/// A future for the result of one operation.
 struct Ask {
     inner: Rc<RefCell<Inner>>,
     state: AskState,
@@ -100,7 +101,7 @@ impl Future for Ask {
     }
 }
 
-/// An answer of a kind that does not belong to the question: a disk that breaks its contract.
+/// The error for a result of the wrong kind, which means that the disk broke its contract.
 fn mismatch() -> DiskError {
     DiskError::Io { errno: 0 }
 }
@@ -113,7 +114,8 @@ fn done(outcome: Outcome) -> Result<(), DiskError> {
 }
 
 impl Desk {
-    /// A desk whose tokens begin at `first_token`, taking memory from `pool`. Desks of one volume share `volume`.
+    /// Creates a queue whose tokens start at `first_token` and whose buffers come from `pool`. All queues of one volume
+    /// share `volume`.
     #[must_use]
     pub fn new(first_token: u64, pool: BufPool, volume: Reservations) -> Desk {
         let inner = Inner {
@@ -126,7 +128,7 @@ impl Desk {
         Desk { inner: Rc::new(RefCell::new(inner)), pool, volume }
     }
 
-    /// The next operation to carry out.
+    /// The next disk operation to execute.
     pub fn poll_op(&self) -> Option<(Token, Op)> {
         self.inner.borrow_mut().handed_in.pop_front()
     }
@@ -137,12 +139,12 @@ impl Desk {
         &self.pool
     }
 
-    /// Hands in `op`; resolves with its answer.
+    /// Submits `op` and resolves with its result.
     pub async fn ask(&self, op: Op) -> Result<Outcome, DiskError> {
         Ask { inner: self.inner.clone(), state: AskState::New(op) }.await
     }
 
-    /// A buffer, as soon as the pool has it. Never resolves for more than the pool's bound.
+    /// Waits until the pool can provide a buffer. Never resolves if `bytes` exceeds the pool's limit.
     pub async fn buffer(&self, bytes: usize) -> AlignedBuf {
         self.memory(|pool| pool.take(bytes).ok()).await
     }
@@ -164,7 +166,7 @@ impl Desk {
         .await
     }
 
-    /// Opens `path`; gives the file and its length in bytes.
+    /// Opens `path`, and returns the file and its length in bytes.
     pub async fn open(&self, path: DiskPath, flags: OpenFlags) -> Result<(FileId, u64), DiskError> {
         match self.ask(Op::Open { path, flags }).await? {
             Outcome::Opened { file, len } => Ok((file, len)),
@@ -194,7 +196,7 @@ impl Desk {
         Ok(handles)
     }
 
-    /// Gives a file back. What a close fails with changes nothing for what was synced.
+    /// Closes a file. Errors are ignored, because they cannot affect synced data.
     pub async fn close(&self, file: FileId) {
         let _ = self.ask(Op::Close { file }).await;
     }
@@ -208,19 +210,19 @@ impl Desk {
         self.ask(Op::Lock { file, kind, wait }).await.and_then(done)
     }
 
-    /// Stores whole blocks.
+    /// Writes whole blocks.
     pub async fn write(&self, file: FileId, at: u64, data: SharedBuf) -> Result<(), DiskError> {
         self.ask(Op::Write { file, at, data }).await.and_then(done)
     }
 
-    /// Stores `bytes`, padded to whole blocks with zeros.
+    /// Writes `bytes`, padded to whole blocks with zeros.
     pub async fn write_bytes(&self, file: FileId, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let mut buffer = self.buffer(bytes.len()).await;
         buffer.push(bytes);
         self.write(file, at, buffer.freeze()).await
     }
 
-    /// Up to `bytes` from `at`; fewer only at the end of the file or when the disk gives fewer.
+    /// Reads up to `bytes` from `at`; fewer only at the end of the file or on a short read.
     pub async fn read(&self, file: FileId, at: u64, bytes: usize) -> Result<ReadBuf, DiskError> {
         let room = self.read_room(bytes).await;
         match self.ask(Op::Read { file, at, room }).await? {
@@ -229,11 +231,11 @@ impl Desk {
         }
     }
 
-    /// `bytes` (whole blocks) from `at` (a block's beginning), or all there are up to the end of the file.
+    /// Reads `bytes` from `at`, or up to the end of the file. Both must be block-aligned.
     pub async fn read_all(&self, file: FileId, at: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
         let mut out: Vec<u8> = Vec::with_capacity(bytes);
         while out.len() < bytes {
-            // A short read that ended inside a block is asked for again from that block's beginning.
+            // After a short read that ended inside a block, read again from the start of that block.
             let whole = out.len() - out.len() % felix_runtime::file::BLOCK_BYTES;
             let read = self.read(file, at + whole as u64, (bytes - whole).min(READ_BYTES_MAX)).await?;
             if read.is_empty()
@@ -251,7 +253,7 @@ impl Desk {
         Ok(out)
     }
 
-    /// Whether a file has nothing from byte `at` on.
+    /// Whether the file ends at or before byte `at`.
     async fn ends_at(&self, file: FileId, at: u64) -> Result<bool, DiskError> {
         match self.ask(Op::Len { file }).await? {
             Outcome::Len(len) => Ok(len <= at),
@@ -277,30 +279,30 @@ impl Desk {
 
     pub async fn sync_dir(&self, dir: DiskPath) -> Result<(), DiskError> {
         let result = self.ask(Op::SyncDir { dir }).await.and_then(done);
-        // One that is gone, with the log it was of, has nothing to store.
+        // A directory that was removed with its log has nothing to sync.
         if !matches!(result, Ok(()) | Err(DiskError::Missing)) {
             self.volume.dir_failed();
         }
         result
     }
 
-    /// To be asked before a name is made that [`Desk::sync_name`] makes durable.
+    /// Call this before creating a name that [`Desk::sync_name`] will make durable.
     #[must_use]
     pub fn before_name(&self) -> NameSince {
         NameSince(self.volume.dirs_failed())
     }
 
-    /// Makes the names in `dir` durable that were made since `since`.
+    /// Makes durable the names that were created in `dir` after `since`.
     ///
     /// # Errors
-    /// Also when the sync ends well and another one has failed meanwhile: that one may have been the one that had to store the
-    /// name, and no later one will.
+    /// Also fails if this sync succeeds but another has failed in the meantime. That sync may have been the one to
+    /// store the name, and no later sync will.
     pub async fn sync_name(&self, dir: DiskPath, since: NameSince) -> Result<(), DiskError> {
         self.sync_dir(dir).await?;
         if self.before_name().0 == since.0 { Ok(()) } else { Err(DiskError::Io { errno: EIO }) }
     }
 
-    /// Makes a directory, or finds that it is there.
+    /// Creates a directory unless it already exists.
     pub async fn make_dir(&self, path: DiskPath) -> Result<(), DiskError> {
         match self.ask(Op::MakeDir { path }).await {
             Ok(outcome) => done(outcome),
@@ -309,8 +311,8 @@ impl Desk {
         }
     }
 
-    /// Makes a directory, or makes it again when it is there and empty: the sync that had to store its name may have failed,
-    /// and no later one would.
+    /// Creates a directory, or recreates it if it exists and is empty. The sync that should have stored its name may
+    /// have failed, and no later sync would store it.
     pub async fn make_dir_again(&self, path: DiskPath) -> Result<(), DiskError> {
         match self.ask(Op::MakeDir { path: path.clone() }).await {
             Err(DiskError::Exists) => {}
@@ -331,7 +333,7 @@ impl Desk {
         self.ask(Op::Rename { from, to }).await.and_then(done)
     }
 
-    /// Removes a name, or finds that it is gone.
+    /// Removes a file. A missing file is not an error.
     pub async fn unlink(&self, path: DiskPath) -> Result<(), DiskError> {
         match self.ask(Op::Unlink { path }).await {
             Ok(outcome) => done(outcome),
@@ -340,7 +342,7 @@ impl Desk {
         }
     }
 
-    /// What is in a directory, by name; nothing if it is missing.
+    /// Lists a directory, sorted by name. A missing directory is empty.
     pub async fn list(&self, dir: DiskPath) -> Result<Vec<Entry>, DiskError> {
         match self.ask(Op::List { dir }).await {
             Ok(Outcome::Listed(entries)) => Ok(entries),
@@ -351,7 +353,7 @@ impl Desk {
     }
 }
 
-/// Both ways to write one file.
+/// The two write handles of a file: plain, and with a sync in each write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Handles {
     pub plain: FileId,
@@ -360,7 +362,7 @@ pub struct Handles {
 
 type Running<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// The scripts of one engine that are not over yet. `T` is what a script ends with.
+/// The running scripts of one engine or recovery. `T` is the result of a script.
 pub struct Scripts<T> {
     desk: Desk,
     next: u64,
@@ -382,7 +384,7 @@ impl<T> Scripts<T> {
         self.run(id);
     }
 
-    /// Hands an answer to the script that waits for it. False when the token is not of this desk.
+    /// Delivers a completion to the script that waits for it. Returns false if the token is not from this queue.
     pub fn answer(&mut self, answer: Done) -> bool {
         let script = {
             let mut inner = self.desk.inner.borrow_mut();
@@ -398,7 +400,7 @@ impl<T> Scripts<T> {
         true
     }
 
-    /// Runs the scripts that wait for memory: some may have been given back since the last answer.
+    /// Resumes the scripts that are waiting for memory, since some may have been freed.
     pub fn retry_starved(&mut self) {
         let starved = std::mem::take(&mut self.desk.inner.borrow_mut().starved);
         let due: BTreeSet<u64> = starved.iter().map(|(script, _)| *script).collect();
@@ -410,12 +412,12 @@ impl<T> Scripts<T> {
         }
     }
 
-    /// What the next script that is over ended with.
+    /// The result of the next finished script.
     pub fn poll_ended(&mut self) -> Option<T> {
         self.ended.pop_front()
     }
 
-    /// Scripts that are not over.
+    /// The number of running scripts.
     #[must_use]
     pub fn len(&self) -> usize {
         self.running.len()

@@ -1,8 +1,8 @@
 //! One file of a log. Scope: values and functions over its bytes.
-//! Owns: the layout of a segment's head, the search for a place by offset, the walk over its batches.
+//! Owns: the layout of a segment's header, the search for an offset's position, the walk over its batches.
 //! Invariants: a segment is never smaller than a batch, and no batch spans two; nothing past the end that its successor
 //! names is parsed.
-//! Not here: who may write into it (`log`), when a file is made, synced or removed (`engine`).
+//! Not here: who may write to it (`log`), when a file is created, synced or removed (`engine`).
 
 pub mod format;
 pub mod index;
@@ -15,7 +15,7 @@ use crate::limits::{BLOCK, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 /// Sizes are [`SEGMENT_BYTES_MIN`] times a power of two, at most `max`, but never too small for `need`.
 #[must_use]
 pub fn size_class(wanted: u64, need: u64, max: u64) -> u64 {
-    // The head of the segment, and the padding before and behind the batch.
+    // The segment's header, and the padding before and after the batch.
     let floor = need.saturating_add(3 * BLOCK);
     let mut size = SEGMENT_BYTES_MIN;
     while (size < wanted && size * 2 <= max) || (size < floor && size < SEGMENT_BYTES_MAX) {

@@ -1,6 +1,6 @@
-//! What a core says of one shard in a round: how far it is durable, or a change that is not in its bytes. Scope: values.
-//! Invariants: everything below `end` was durable when the round was written; a mark of a higher lineage overrules every
-//! lower one; among marks of one lineage the later round holds.
+//! A mark: a round's record of a shard's durable end, or of a change that its batches do not show. Scope: values.
+//! Invariants: everything below `end` was durable when the round was written; a mark of a higher lineage overrides all
+//! lower ones; within one lineage, the later round wins.
 //! Not here: pieces.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -16,13 +16,13 @@ pub const MARK_BYTES: usize = 104;
 /// Why the mark was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum MarkKind {
-    /// The state of the shard; nothing happened.
+    /// The shard's current state, without a change.
     State,
     /// The log was cut at `end`; bytes of lower lineages from there on are void.
     Truncated,
     /// The start offset moved.
     Start,
-    /// The shard is gone; its files may be removed.
+    /// The shard was deleted; its files may be removed.
     Deleted,
     /// The shard left this core with all its bytes in its segments.
     Released,
@@ -51,7 +51,7 @@ impl MarkKind {
     }
 }
 
-/// One mark.
+/// The state of one log, as recorded in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
     pub kind: MarkKind,
@@ -69,10 +69,11 @@ pub struct Mark {
     pub place: Place,
     /// Newest record time below `place` in its segment.
     pub newest_ms: u64,
-    /// Checksum of the head of the batch that ends at `place`; 0 when its segment is empty.
+    /// Checksum in the header of the batch that ends at `place`; 0 if its segment is empty.
     pub checksum: u32,
     pub policy: Fsync,
-    /// Offsets from `end` to this one may have been seen and were lost: they are never used. At most `end` otherwise.
+    /// Offsets from `end` up to this one were lost after clients may have seen them, so they are never reused. At most
+    /// `end` if none were lost.
     pub next: Offset,
     /// Present if the log is replicated.
     pub replica: Option<ReplicaState>,

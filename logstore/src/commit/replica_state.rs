@@ -24,7 +24,7 @@ pub struct VoterState {
     pub ceiling: Offset,
 }
 
-/// See the module.
+/// The persistent state of a replicated log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReplicaState {
     /// Orders the states of one lineage.

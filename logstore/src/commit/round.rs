@@ -1,7 +1,8 @@
 //! One round of the commit file. Scope: values.
-//! Owns: head, the list of the round before, marks, piece heads, replica states; the bytes of the pieces follow them.
-//! Invariants: the checksum covers everything before the bytes of the pieces; those are batches, which carry their own
-//! checksums seeded by the segment they belong to.
+//! Owns: the header, the entries for the previous round, marks, piece headers and replica states; the pieces' data
+//! follows.
+//! Invariants: the checksum covers everything before the pieces' data; that data consists of batches, which have their
+//! own checksums, seeded with their segment's epoch.
 //! Not here: which pieces go into a round.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -18,15 +19,15 @@ use crate::limits::BLOCK;
 pub const ROUND_MAGIC: [u8; 4] = *b"FLXR";
 /// Bytes of a round before its lists.
 pub const ROUND_HEAD_BYTES: usize = 64;
-/// Bytes of an entry of the list of the round before.
+/// Bytes of an entry that confirms the previous round for one log.
 pub const PRIOR_BYTES: usize = 40;
-/// Bytes of a piece's head.
+/// Bytes of a piece's header.
 pub const PIECE_HEAD_BYTES: usize = 80;
 
 const CHECKSUM_AT: usize = 16;
 const CLEAN: u8 = 1;
 
-/// Up to where a shard of the round before was durable when this one was written.
+/// The durable end, when this round was written, of a shard in the previous round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prior {
     pub key: ShardKey,
@@ -34,13 +35,13 @@ pub struct Prior {
     pub end: Offset,
 }
 
-/// Batches of one shard with the place they belong to.
+/// The header of a piece: batches of one shard, and their position in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PieceHead {
     pub key: ShardKey,
     pub lineage: Lineage,
     pub place: Place,
-    /// The use of the segment that `place` is in.
+    /// The epoch of the segment that contains `place`.
     pub epoch: Epoch,
     pub base: Offset,
     pub end: Offset,
@@ -51,21 +52,21 @@ pub struct PieceHead {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Round {
     pub number: RoundNumber,
-    /// Rounds below it are not needed any more: what they hold is durable in segments.
+    /// Earlier rounds are no longer needed, because their data is durable in segments.
     pub live_from: RoundNumber,
-    /// The last one of a process that stopped in order.
+    /// This is the last round of a graceful shutdown.
     pub clean: bool,
     pub prior: Vec<Prior>,
     pub marks: Vec<Mark>,
     pub pieces: Vec<PieceHead>,
 }
 
-/// Why bytes are not a round of this use of the slot.
+/// Why bytes are not a valid round in the slot's current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RoundFault {
     #[error("no round header found")]
     NotARound,
-    /// It may be one, but it goes on behind the bytes given.
+    /// The input ends inside what may be a round.
     #[error("{need} bytes needed")]
     Short { need: usize },
     #[error("round checksum mismatch")]
@@ -74,18 +75,18 @@ pub enum RoundFault {
     Malformed,
 }
 
-/// A round found in bytes, with where the bytes of its pieces are.
+/// A decoded round, with the position of its pieces' data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundRound {
     pub round: Round,
-    /// Bytes before those of the first piece.
+    /// Length of the header and lists, which precede the pieces' data.
     pub meta_len: usize,
-    /// Bytes it takes in all, whole blocks.
+    /// Total length, in bytes, padded to whole blocks.
     pub total_len: usize,
 }
 
 impl Round {
-    /// Bytes before those of the first piece.
+    /// Length of the header and lists, which precede the pieces' data.
     #[must_use]
     pub fn meta_len(&self) -> usize {
         meta_len(self.prior.len(), self.marks.len(), self.pieces.len(), self.states().count())
@@ -95,14 +96,14 @@ impl Round {
         self.marks.iter().filter_map(|mark| mark.replica.as_ref())
     }
 
-    /// Bytes it takes in all, whole blocks.
+    /// Total length, in bytes, padded to whole blocks.
     #[must_use]
     pub fn total_len(&self) -> usize {
         let pieces: usize = self.pieces.iter().map(|piece| piece.len as usize).sum();
         (self.meta_len() + pieces).next_multiple_of(BLOCK as usize)
     }
 
-    /// Everything before the bytes of the pieces, for a slot in its use `epoch`.
+    /// Encodes the header and lists for a slot with this `epoch`.
     #[must_use]
     pub fn encode_meta(&self, epoch: Epoch) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.meta_len());
@@ -170,11 +171,11 @@ fn meta_len(prior: usize, marks: usize, pieces: usize, states: usize) -> usize {
         .fold(ROUND_HEAD_BYTES, |sum, (count, bytes)| sum.saturating_add(count.saturating_mul(*bytes)))
 }
 
-/// Reads the round at the start of `bytes`, which may go on behind it. The bytes of its pieces are not looked at, but they
-/// are there.
+/// Decodes the round at the start of `bytes`, ignoring trailing data. The pieces' data must be present, but is not
+/// verified.
 ///
 /// # Errors
-/// `NotARound` for other bytes and for rounds of an earlier use of the slot; `Short` when more bytes could make it one.
+/// `NotARound` for other data and for rounds of an earlier epoch; `Short` if more bytes are needed.
 pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault> {
     let found = decode_lists(bytes, epoch)?;
     if bytes.len() < found.total_len {
@@ -183,10 +184,10 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault> {
     Ok(found)
 }
 
-/// The same for a reader that brings the pieces later: `bytes` need not reach further than the lists.
+/// Decodes a round for a reader that fetches the pieces later. `bytes` need only cover the header and lists.
 ///
 /// # Errors
-/// As [`decode`]; `Short` names what the lists need.
+/// As [`decode`]; `Short` gives the length of the header and lists.
 pub fn decode_lists(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault> {
     let mut fields =
         Fields::new(bytes.get(..ROUND_HEAD_BYTES).ok_or(RoundFault::Short { need: ROUND_HEAD_BYTES })?);

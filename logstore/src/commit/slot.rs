@@ -1,6 +1,6 @@
-//! The head of a slot: its first two blocks, twice the same. Scope: values.
-//! Invariants: a single damaged sector leaves one copy whole; the next use of a slot has another epoch, so rounds of the
-//! use before do not parse.
+//! The header of a slot, stored twice in its first two blocks. Scope: values.
+//! Invariants: a single damaged sector leaves one copy intact; each use of a slot has a new epoch, so rounds of earlier
+//! uses do not parse.
 //! Not here: rounds.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -17,7 +17,7 @@ pub const SLOT_MAGIC: [u8; 8] = *b"FLXSLOT\0";
 pub const SLOT_VERSION: u32 = 1;
 /// Version of a slot whose rounds may hold replica states.
 pub const REPLICATED_SLOT_VERSION: u32 = 2;
-/// Bytes of one copy of the head that mean something.
+/// Significant bytes in each copy of the header.
 pub const SLOT_HEAD_BYTES: usize = 128;
 /// Where the first round begins.
 pub const ROUNDS_AT: u64 = 2 * BLOCK;
@@ -26,7 +26,7 @@ pub const RECOVERY_CORE: CoreId = CoreId(u16::MAX);
 
 const CHECKSUM_AT: usize = 12;
 
-/// What the head of a slot says.
+/// The header of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotHead {
     pub epoch: Epoch,
@@ -34,16 +34,16 @@ pub struct SlotHead {
     /// The kernel's boot id when the process began.
     pub boot: [u8; 16],
     pub core: CoreId,
-    /// Number of this use of a slot, rising in one (run, core).
+    /// The use number, which rises within one (run, core).
     pub number: u64,
     pub size_bytes: u64,
-    /// The first round that is in it, if there is one.
+    /// The slot's first round, or 0 if unknown.
     pub first_round: u64,
     /// Its rounds may hold replica states or annotated batches, so 0.1.0 must refuse it instead of dropping them as torn.
     pub replicated: bool,
 }
 
-/// Why blocks are not the head of a slot.
+/// Why blocks are not a valid slot header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SlotFault {
     /// Never used.
@@ -81,10 +81,10 @@ impl SlotHead {
         out
     }
 
-    /// Reads the head from the first two blocks of a slot, from whichever copy is whole.
+    /// Decodes the header from the first two blocks of a slot, using whichever copy is intact.
     ///
     /// # Errors
-    /// `NotASlot` when both begin with nothing but zeros, `Version` when a copy has a later layout.
+    /// `NotASlot` if both copies are all zeros, `Version` if a copy has a newer version.
     pub fn decode(blocks: &[u8]) -> Result<SlotHead, SlotFault> {
         let (first, second) = blocks.split_at_checked(BLOCK as usize).ok_or(SlotFault::NotASlot)?;
         match (SlotHead::copy(first), SlotHead::copy(second)) {

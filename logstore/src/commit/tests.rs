@@ -1,4 +1,4 @@
-//! Slots and rounds come back as they were written, and nothing else is taken for one.
+//! Slots and rounds survive a round trip, and corrupt ones are rejected.
 
 use felix_wire::id::{CoreId, Incarnation, Offset};
 

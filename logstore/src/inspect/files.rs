@@ -1,7 +1,7 @@
-//! Reading the files of a volume, blocking, with the pieces of slots laid over segments as recovery would write them.
+//! Blocking reads of a volume's files, with the pieces in slots overlaid on segments as recovery would write them.
 //! Scope: one [`Tree`] per inspection, one [`Overlay`] per segment.
-//! Invariants: nothing is opened for writing; links are not followed; the lock is held as long as the tree; a read is as
-//! long as was asked for unless the file ends.
+//! Invariants: nothing is opened for writing; symbolic links are not followed; the tree holds the lock until it is
+//! dropped; a read is short only at the end of a file.
 //! Not here: what the bytes mean.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -19,16 +19,16 @@ use crate::limits::SEGMENT_BYTES_MAX;
 use crate::names;
 use crate::recovery::LOCK_WAIT;
 
-/// The volume has no number here; paths need one.
+/// A placeholder id: paths need one, but inspection does not know the volume's.
 pub(crate) const VOLUME: VolumeId = VolumeId(0);
 
-/// Between two looks at a lock.
+/// The pause between attempts to take a lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The directory, locked.
+/// The locked directory of a volume.
 pub(crate) struct Tree {
     root: PathBuf,
-    /// Shared, so that inspections may run side by side; a broker's is exclusive.
+    /// A shared lock, so that inspections can run concurrently. A broker's lock is exclusive.
     lock: Option<File>,
 }
 
@@ -85,7 +85,7 @@ impl Tree {
         move |source| InspectError::Io { path: path.clone(), source }
     }
 
-    /// What is in a directory, by name, without hidden names; nothing if it is missing.
+    /// Lists a directory, sorted by name and without hidden entries. A missing directory is empty.
     pub fn list(&self, dir: &DiskPath) -> Result<Vec<Entry>, InspectError> {
         let failed = self.io(dir);
         let entries = match fs::read_dir(self.full(dir)) {
@@ -111,7 +111,7 @@ impl Tree {
         Ok(found)
     }
 
-    /// Opens a file; gives its length too.
+    /// Opens a file and returns it with its length.
     pub fn file(&self, path: &DiskPath) -> Result<(File, u64), InspectError> {
         let failed = self.io(path);
         let full = self.full(path);
@@ -123,12 +123,12 @@ impl Tree {
         Ok((file, len))
     }
 
-    /// Waits until no write of a process that is gone is in flight on the file any more, as recovery does.
+    /// Waits, as recovery does, until a dead process has no more writes in flight on the file.
     pub fn wait_for_writers(&self, file: &File, path: &DiskPath) -> Result<(), InspectError> {
         let until = Instant::now() + LOCK_WAIT;
         loop {
             match file.try_lock() {
-                // Nobody new can come: the lock of the volume is ours.
+                // No new writer can appear, because we hold the volume's lock.
                 Ok(()) => return file.unlock().map_err(self.io(path)),
                 Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::sleep(LOCK_PAUSE),
                 Err(TryLockError::WouldBlock) => return Err(InspectError::InUse { path: self.full(path) }),
@@ -159,13 +159,13 @@ fn read_into(file: &File, at: u64, out: &mut [u8]) -> io::Result<usize> {
     Ok(done)
 }
 
-/// A segment as it is after recovery has brought the pieces of slots to it.
+/// A view of a segment as it will be after recovery has replayed the pieces from slots.
 pub(crate) struct Overlay<'a> {
     tree: &'a Tree,
     /// `None` if only the pieces are left.
     file: Option<File>,
     len: u64,
-    /// By byte of the segment: head, slot, byte of the slot.
+    /// Each piece's header, slot and position in the slot, sorted by position in the segment.
     pieces: Vec<(PieceHead, usize, u64)>,
     slots: &'a [DiskPath],
     /// The slot that was read last.
@@ -192,7 +192,7 @@ impl<'a> Overlay<'a> {
     pub fn read(&mut self, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
         let left = usize::try_from(self.len.saturating_sub(at)).unwrap_or(usize::MAX);
         let mut out = vec![0; bytes.min(left)];
-        // Between the end of a file that was cut and a piece behind it there are zeros.
+        // The gap between the end of a truncated file and a later piece reads as zeros.
         if let Some(file) = &self.file {
             read_into(file, at, &mut out)?;
         }

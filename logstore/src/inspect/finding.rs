@@ -1,6 +1,6 @@
-//! What an inspection found, where, and how much it matters. Scope: values.
-//! Invariants: each kind has one code that never changes; a finding has no byte of a payload.
-//! Not here: finding it.
+//! The findings of an inspection, with their location and severity. Scope: values.
+//! Invariants: each kind has a stable code; a finding contains no payload bytes.
+//! Not here: the checks that produce findings.
 
 use std::fmt;
 
@@ -17,17 +17,17 @@ use crate::record::BatchFault;
 pub enum Severity {
     /// Bytes that were durable are missing or wrong.
     Damage,
-    /// Harmless: what a start cuts off, repairs, removes or leaves alone.
+    /// Harmless: recovery truncates, repairs, removes or ignores it.
     Note,
 }
 
-/// One thing that is not as it should be, or is worth naming.
+/// One problem or noteworthy observation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub severity: Severity,
     pub shard: Option<ShardKey>,
     pub segment: Option<SegmentSeq>,
-    /// The path below the directory.
+    /// The path, relative to the volume.
     pub file: String,
     pub byte: u64,
     pub what: What,
@@ -72,7 +72,7 @@ impl Finding {
     }
 }
 
-/// What it is. Ends of offsets and rounds are exclusive.
+/// The kind of a finding. Ranges of offsets and rounds exclude their end.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum What {
     #[error("both copies of the slot header are damaged")]
@@ -139,7 +139,7 @@ pub enum What {
 }
 
 impl What {
-    /// A name for programs; never changes.
+    /// A stable, machine-readable name.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -175,7 +175,7 @@ impl What {
         }
     }
 
-    /// Offsets that cannot be read because of it, where it says: the first, and one past the last.
+    /// The offsets that this finding makes unreadable, if known: the first, and one past the last.
     #[must_use]
     pub fn offsets(&self) -> Option<(Offset, Offset)> {
         match self {
@@ -192,7 +192,7 @@ impl What {
     }
 }
 
-/// Where findings and batch rows go. Scope: one inspection.
+/// Collects findings and batch rows. Scope: one inspection.
 pub(super) struct Sink<'a> {
     options: &'a Options,
     pub findings: Vec<Finding>,
@@ -222,7 +222,7 @@ impl<'a> Sink<'a> {
         }
     }
 
-    /// Takes the row of a batch if it was asked for.
+    /// Keeps the row of a batch if it is in the requested range.
     pub fn batch(&mut self, row: BatchRow) {
         let Some(range) = self.options.batches else { return };
         let end = row.base.0.saturating_add(u64::from(row.count));

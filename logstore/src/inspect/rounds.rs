@@ -1,7 +1,7 @@
-//! What is wrong with the rounds of all slots, core by core. Scope: functions of one inspection.
-//! Invariants: a round that is still needed and was synced is damage when it cannot be read. The last one may be torn; rounds
-//! with nothing but appends that count before they are durable are not synced, so a power loss may take any of them.
-//! Not here: what rounds say of shards (`recovery::evidence`).
+//! Checks the rounds of all slots, core by core. Scope: functions of one inspection.
+//! Invariants: an unreadable round is damage if it was synced and is still needed. The last round may be torn. Rounds
+//! that hold only appends which settle before they are durable are not synced, so a power loss may drop any of them.
+//! Not here: what rounds prove about shards (`recovery::evidence`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,9 @@ use crate::recovery::slots::{RoundRead, SlotRead};
 pub(super) struct Slot {
     pub read: SlotRead,
     pub bytes: u64,
-    /// Of each round that was read.
+    /// The location of each round that was read.
     pub places: Vec<Place>,
-    /// Where something stands that was meant to be a round, by byte.
+    /// The unreadable rounds, sorted by position.
     pub bad: Vec<Bad>,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Slot {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
     pub end: u64,
-    /// Where its first piece begins that is not whole, and which it is.
+    /// The position and index of its first incomplete piece.
     pub torn_at: Option<(u64, usize)>,
 }
 
@@ -51,10 +51,10 @@ impl At<'_> {
     }
 }
 
-/// What is known of the logs of one core: which rounds are synced before the next one is written.
+/// The fsync policies of one core's logs, which determine the rounds that are synced before the next is written.
 struct Policies {
     known: BTreeMap<ShardKey, Fsync>,
-    /// Whatever is in them.
+    /// Every round is synced, regardless of its contents.
     always: bool,
 }
 
@@ -76,7 +76,8 @@ impl Policies {
         self.always || !round.marks.is_empty() || pieces
     }
 
-    /// Whether one of the rounds from `from` to `after` was, as far as others say. `first` of a slot has the marks of all.
+    /// Whether other rounds show that a round between `from` and `after` was synced. `first` means that `from` was the
+    /// first round of its slot, which marks every log.
     fn was_synced(&self, from: u64, first: bool, after: &Round) -> bool {
         let named = after.prior.iter().any(|prior| self.is_on_commit(prior.key));
         // The very first round has no marks when there are no logs yet.
@@ -86,7 +87,7 @@ impl Policies {
     }
 }
 
-/// Says what is wrong; gives how many rounds of each slot are still needed.
+/// Reports problems with rounds. Returns how many rounds of each slot are still needed.
 pub(super) fn judge(slots: &[Slot], sink: &mut Sink<'_>) -> Vec<u64> {
     let mut groups: BTreeMap<(u64, u16), Vec<usize>> = BTreeMap::new();
     for (index, slot) in slots.iter().enumerate() {
@@ -101,7 +102,7 @@ pub(super) fn judge(slots: &[Slot], sink: &mut Sink<'_>) -> Vec<u64> {
     live
 }
 
-/// The slots of one core in one run.
+/// Checks the slots of one core in one run.
 fn judge_group(slots: &[Slot], (core, group): (u16, &[usize]), live: &mut [u64], sink: &mut Sink<'_>) {
     let mut rounds: Vec<At<'_>> = Vec::new();
     for index in group {
@@ -131,7 +132,7 @@ fn judge_group(slots: &[Slot], (core, group): (u16, &[usize]), live: &mut [u64],
         }
         before = Some(*at);
     }
-    // Behind the last round only: what else cannot be read is not needed, or was told as a gap.
+    // Look only after the last round. Other unreadable rounds are not needed, or were reported as a gap.
     let Some(newest) = before else { return tell_only(slots, group, sink) };
     let Some(slot) = slots.get(newest.slot) else { return };
     let behind = slot.bad.iter().find(|bad| bad.byte == newest.place.end);
@@ -142,7 +143,7 @@ fn judge_group(slots: &[Slot], (core, group): (u16, &[usize]), live: &mut [u64],
     tell_first(slots, group, newest, &told, sink);
 }
 
-/// A core without any readable round.
+/// Reports the torn rounds of a core that has no readable round.
 fn tell_only(slots: &[Slot], group: &[usize], sink: &mut Sink<'_>) {
     for slot in group.iter().filter_map(|index| slots.get(*index)) {
         if let Some(bad) = slot.bad.iter().find(|bad| bad.byte == ROUNDS_AT) {
@@ -152,7 +153,7 @@ fn tell_only(slots: &[Slot], group: &[usize], sink: &mut Sink<'_>) {
     }
 }
 
-/// The first round of a slot newer than that of the last readable round.
+/// Reports a torn first round in any slot that is newer than the slot of the last readable round.
 fn tell_first(
     slots: &[Slot],
     group: &[usize],
@@ -171,7 +172,7 @@ fn tell_first(
     }
 }
 
-/// Rounds from `from` on are missing between two that are there. Gives the place that was named.
+/// Reports that the rounds from `from` up to `after` are missing. Returns the slot and position that were reported.
 fn tell_gap(
     slots: &[Slot],
     (before, after): (Option<At<'_>>, At<'_>),
@@ -179,7 +180,7 @@ fn tell_gap(
     policies: &Policies,
     sink: &mut Sink<'_>,
 ) -> Option<(usize, u64)> {
-    // It began where the one before ends, or first in the slot of the one behind it.
+    // The gap starts at the end of the previous round, or at the start of the next round's slot.
     let follows = before
         .filter(|before| before.slot == after.slot || bad_at(slots, before.slot, before.place.end).is_some());
     let (slot, byte) = follows.map_or((after.slot, ROUNDS_AT), |before| (before.slot, before.place.end));

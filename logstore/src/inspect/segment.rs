@@ -1,8 +1,8 @@
-//! Reading the batches of one segment, also behind a place that cannot be read. Scope: one per segment.
+//! Reads the batches of one segment, continuing past unreadable regions. Scope: one per segment.
 //! Owns: the window of the segment that is in memory.
-//! Invariants: a batch counts only where recovery or a reader of the log would find it, or behind a gap that is told; one
-//! window is in memory, as long as a batch at most.
-//! Not here: what the segment is to its log (`shard`).
+//! Invariants: a batch counts only where recovery or a reader of the log would find it, or after a reported gap; one
+//! window is in memory, no larger than the largest batch.
+//! Not here: the segment's role in its log (`shard`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::io;
@@ -30,35 +30,35 @@ pub(super) struct Segment<'a> {
     head: SegmentHead,
     window: Bytes,
     window_at: u64,
-    /// Checksum of the head of the last batch.
+    /// Checksum in the header of the last batch.
     checksum: u32,
     /// Filled while reading.
     pub row: SegmentRow,
 }
 
-/// Where the next batch is looked for, and which offset it has.
+/// The position and expected offset of the next batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct From {
     pub byte: u64,
     pub due: Offset,
 }
 
-/// What a tail came to.
+/// The verdict on the tail of a log.
 pub(super) struct Tail {
     pub refused: bool,
     pub torn: bool,
 }
 
-/// Where batches stop following each other.
+/// Where a sequence of consecutive batches ends.
 struct Stop {
-    /// Where the last one ends.
+    /// The end of the last batch.
     end: u64,
-    /// Where the next one was looked for last, and what stands there.
+    /// The last position tried for the next batch, and the fault found there.
     byte: u64,
     fault: BatchFault,
 }
 
-/// A whole batch somewhere behind a gap.
+/// An intact batch after a gap.
 struct Whole {
     byte: u64,
     base: Offset,
@@ -90,7 +90,7 @@ impl<'a> Segment<'a> {
         Walk { epoch: self.head.epoch, byte: from.byte, due: from.due, limit }
     }
 
-    /// Reads the batches up to an end that is known. True when all offsets up to it are there.
+    /// Reads the batches up to a known end. Returns true if all offsets up to it are present.
     pub fn read_to(&mut self, from: From, end: SegmentEnd, sink: &mut Sink<'_>) -> io::Result<bool> {
         let mut walk = self.walk(from, end.byte);
         let mut whole = true;
@@ -116,7 +116,7 @@ impl<'a> Segment<'a> {
         Ok(whole)
     }
 
-    /// What was read ends where it should, with the batch that it should.
+    /// Checks that the batches read end at the recorded position, with the recorded checksum.
     fn check_end(&mut self, end: SegmentEnd, sink: &mut Sink<'_>) {
         let (found, found_byte) = (self.row.end, self.row.end_byte);
         if (found, found_byte) != (end.offset, end.byte) {
@@ -127,7 +127,7 @@ impl<'a> Segment<'a> {
         }
     }
 
-    /// Reads the batches up to the end that shows by reading, and judges it as recovery does.
+    /// Scans for the end of the newest segment, and judges it as recovery does.
     pub fn read_tail(&mut self, from: From, sink: &mut Sink<'_>) -> io::Result<Tail> {
         let limit = self.overlay.len();
         let mut walk = self.walk(from, limit);
@@ -167,7 +167,7 @@ impl<'a> Segment<'a> {
         Ok(Tail { refused: true, torn: false })
     }
 
-    /// Reads what there is, when the segment behind it is lost and with it where this one ends.
+    /// Reads a segment whose end is unknown because the next segment is lost.
     pub fn read_unended(&mut self, from: From, sink: &mut Sink<'_>) -> io::Result<()> {
         let limit = self.overlay.len();
         let mut walk = self.walk(from, limit);
@@ -179,7 +179,7 @@ impl<'a> Segment<'a> {
         Ok(())
     }
 
-    /// Batches behind a place that is told already; more such places are told.
+    /// Reads the batches after damage that was already reported, and reports any further damage.
     fn read_behind(&mut self, byte: u64, limit: u64, due: Offset, sink: &mut Sink<'_>) -> io::Result<()> {
         let (mut byte, mut due, mut gap) = (byte, due, None);
         while let Some(next) = self.find_whole(byte, limit, (due, Offset(u64::MAX)))? {
@@ -194,7 +194,8 @@ impl<'a> Segment<'a> {
         Ok(())
     }
 
-    /// Looks for proof that more was durable than was read, as far as recovery does. Gives how many whole batches there are.
+    /// Searches as far as recovery does for proof that more was durable than was read. Returns the number of intact
+    /// batches after the end.
     fn look_behind(&mut self, scanned: &mut Scanned) -> io::Result<u64> {
         let len = self.overlay.len();
         if scanned.stopped_at >= len {
@@ -210,7 +211,7 @@ impl<'a> Segment<'a> {
         Ok(count)
     }
 
-    /// Takes batches as long as they follow each other; says what stands where the next one should.
+    /// Reads consecutive batches. Returns where they end, and the fault found there.
     fn read_on(&mut self, walk: &mut Walk, sink: &mut Sink<'_>) -> io::Result<Stop> {
         let mut end = walk.byte;
         loop {
@@ -254,7 +255,7 @@ impl<'a> Segment<'a> {
         });
     }
 
-    /// The batch that is due and where it begins, or what stands in its place.
+    /// The next batch or the fault found in its place, with its position.
     fn next(&mut self, walk: &mut Walk) -> io::Result<(Result<Batch, BatchFault>, u64)> {
         loop {
             match walk.step(&self.window, self.window_at) {
@@ -269,8 +270,8 @@ impl<'a> Segment<'a> {
         }
     }
 
-    /// Reads a window that begins with the block of byte `at` and has `need` bytes from `at` on, unless the file ends. False
-    /// when that brings no more than is there.
+    /// Reads a window that starts at the block of byte `at` and includes `need` bytes from `at`, unless the file ends.
+    /// Returns false if this yields no new data.
     fn fill(&mut self, at: u64, need: usize) -> io::Result<bool> {
         let before = (self.window_at, self.window.len());
         let from = at - at % BLOCK;
@@ -282,7 +283,7 @@ impl<'a> Segment<'a> {
         Ok(from != before.0 || self.window.len() > before.1)
     }
 
-    /// The first whole batch from `byte` on that lies in these offsets.
+    /// The first intact batch at or after `byte` whose offsets lie in `due..end`.
     fn find_whole(
         &mut self,
         byte: u64,

@@ -1,6 +1,8 @@
-//! One shard: its files, the chain of its segments, what recovery would make of it. Scope: functions of one inspection.
-//! Invariants: `Refused` is exactly what recovery refuses; every byte of the log is read, also where recovery need not.
-//! Not here: batches (`segment`), what slots say (`recovery::evidence`), the order of segments (`recovery::picture`).
+//! Inspects one shard: its files, its chain of segments, and how recovery would treat it. Scope: functions of one
+//! inspection.
+//! Invariants: `Refused` matches exactly what recovery refuses; every byte of the log is read, even those that recovery
+//! skips.
+//! Not here: batches (`segment`), what slots prove (`recovery::evidence`), the order of segments (`recovery::picture`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +23,7 @@ use crate::recovery::picture::{Link, Picture, end_of};
 use crate::recovery::{Refusal, Refused};
 use crate::sidecar::Sidecar;
 
-/// One shard that is being looked at.
+/// The state of one shard's inspection.
 struct Shard<'a> {
     tree: &'a Tree,
     slots: &'a [DiskPath],
@@ -32,7 +34,7 @@ struct Shard<'a> {
     damaged: bool,
 }
 
-/// Looks at the shard `key`, of which slots say `known`; pieces are in `slots`.
+/// Inspects the shard `key`. `known` is the evidence from the slots, and `slots` are the files that hold its pieces.
 pub(super) fn inspect(
     tree: &Tree,
     slots: &[DiskPath],
@@ -76,7 +78,8 @@ fn seq_of(refused: &Refused) -> Option<SegmentSeq> {
     names::segment_of(refused.path.name())
 }
 
-/// Reads the first block of every segment; names what is none. True when one could not be read.
+/// Reads the first block of every segment and reports foreign files. Returns the file lengths, and whether any block
+/// was unreadable.
 fn read_heads(
     tree: &Tree,
     picture: &mut Picture<'_>,
@@ -117,7 +120,7 @@ impl Shard<'_> {
         Finding::of_segment(self.picture.key, seq, &self.picture.path(seq), byte, what)
     }
 
-    /// Segments that must be there and are not.
+    /// Reports required segments that are missing or have no valid header.
     fn tell_lost(&mut self, lost: &[Refused], sink: &mut Sink<'_>) {
         for refused in lost.iter().rev() {
             let Some(seq) = seq_of(refused) else { continue };
@@ -160,7 +163,7 @@ impl Shard<'_> {
         let trimmed = end_byte.and_then(|byte| byte.checked_next_multiple_of(BLOCK)) == Some(len);
         if len < head.size_bytes && !trimmed {
             let cut = self.finding(head.seq, len, What::Cut { len, due: head.size_bytes });
-            // A power loss may take length that nothing was written to.
+            // A power loss may drop preallocated space that was never written.
             if segment.row.damage > 0 { sink.damage(cut) } else { sink.note(cut) }
         }
         Ok(segment.row)
@@ -180,7 +183,7 @@ impl Shard<'_> {
             }
             let mut from = first;
             if let Some(mark) = self.picture.mark_in(head) {
-                // Recovery begins here; what is before it was durable.
+                // Recovery starts scanning here; everything earlier was durable.
                 segment.read_to(first, end_of(mark), sink)?;
                 from = From { byte: mark.place.byte, due: mark.end };
                 segment.row.end = segment.row.end.max(mark.end);
@@ -198,7 +201,7 @@ impl Shard<'_> {
         Ok(())
     }
 
-    /// Offsets between segments, where one is lost.
+    /// Reports the offsets that are missing between segments because a segment is lost.
     fn tell_gaps(&mut self, rows: &[SegmentRow], sink: &mut Sink<'_>) {
         for (before, after) in rows.iter().zip(rows.iter().skip(1)) {
             let start = self.picture.known.start.max(before.end);
@@ -210,7 +213,7 @@ impl Shard<'_> {
         }
     }
 
-    /// Files that are no part of the log: named, and given a row.
+    /// Reports the segment files that are not part of the log, and returns their rows.
     fn others(
         &self,
         skip: &BTreeSet<SegmentSeq>,

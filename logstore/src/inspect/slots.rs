@@ -1,7 +1,7 @@
 //! Reading slots, round by round. Scope: functions of one inspection.
-//! Invariants: what is found is what recovery's reading of the same slot finds; a piece at a time is in memory, and the
-//! lists of a round.
-//! Not here: what the rounds of all slots say together (`rounds`).
+//! Invariants: it finds exactly what recovery finds in the same slot; memory holds one piece at a time, and the lists
+//! of a round.
+//! Not here: checks across the rounds of all slots (`rounds`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::fs::File;
@@ -19,10 +19,10 @@ use crate::limits::{BATCH_BYTES_MAX, BLOCK};
 use crate::names;
 use crate::recovery::slots::{RoundRead, SlotRead, is_whole};
 
-/// Lists of one round that are read. Those of a slot of 64 MiB are smaller, whatever is in it.
+/// The size limit for reading the lists of one round. No round in a 64 MiB slot can exceed it.
 const LISTS_BYTES_MAX: usize = 64 << 20;
 
-/// Reads every slot and says what is wrong with them; rows are in the order of the names, and so are the slots.
+/// Reads every slot and reports its problems. The slots and their rows are sorted by name.
 pub(super) fn read_all(
     tree: &Tree,
     sink: &mut Sink<'_>,
@@ -95,12 +95,12 @@ fn read(tree: &Tree, path: DiskPath, sink: &mut Sink<'_>) -> Result<Slot, Inspec
     Ok(slot)
 }
 
-/// Whether each copy of the head is whole, and the file as long as the head says.
+/// Checks that both copies of the header are intact, and that the file has the length that the header records.
 fn check_head(path: &DiskPath, heads: &[u8], bytes: u64, head: &SlotHead, sink: &mut Sink<'_>) {
     for (copy, at) in [(1_u8, 0), (2, BLOCK)] {
         let from = at as usize;
         let mut alone = heads.get(from..from + BLOCK as usize).unwrap_or_default().to_vec();
-        // Nothing stands beside it, so that only this copy is looked at.
+        // Zeros stand in for the other copy, so that only this copy is checked.
         alone.resize(2 * BLOCK as usize, 0);
         if SlotHead::decode(&alone) == Err(SlotFault::Damaged) {
             sink.damage(Finding::of_slot(path, at, What::SlotHeadCopyDamaged { copy }));
@@ -137,7 +137,7 @@ fn read_rounds(file: &File, whole: u64, head: &SlotHead, slot: &mut Slot) -> std
                 slot.places.push(Place { end: at + total, torn_at });
                 at += total;
             }
-            // What comes behind a round that cannot be read is still looked for.
+            // Keep searching after an unreadable round.
             Err(fault) => {
                 if fault != RoundFault::NotARound {
                     slot.bad.push(Bad { byte: at, fault });
@@ -149,7 +149,7 @@ fn read_rounds(file: &File, whole: u64, head: &SlotHead, slot: &mut Slot) -> std
     Ok(())
 }
 
-/// Which pieces of a round are whole, and where the first begins that is not.
+/// Finds the intact pieces of a round, and the position and index of the first incomplete piece.
 fn read_pieces(
     file: &File,
     found: FoundRound,
@@ -159,7 +159,7 @@ fn read_pieces(
     let mut torn_at = None;
     let mut byte = at + found.meta_len as u64;
     for (index, piece) in read.round.pieces.iter().enumerate() {
-        // A piece is larger than a batch only when it is small.
+        // A valid piece never exceeds the batch size limit, because only small pieces hold several batches.
         let fits = piece.len <= BATCH_BYTES_MAX;
         let bytes = if fits { read_at(file, byte, piece.len as usize)? } else { Vec::new() };
         if fits && bytes.len() == piece.len as usize && is_whole(piece, &bytes) {

@@ -1,6 +1,6 @@
-//! Taking offsets and putting batches on them. Scope: part of [`Log`].
-//! Invariants: a claim is given only when its bytes fit the segment it names, with all padding that may come between; claims
-//! are appended in the order in which they were given.
+//! Claims offsets and appends batches at them. Scope: part of [`Log`].
+//! Invariants: a claim is granted only if its bytes fit its segment, with the worst-case padding; claims are appended
+//! in the order in which they were granted.
 //! Not here: submitting.
 
 use std::num::NonZeroU32;
@@ -15,7 +15,7 @@ use crate::id::SegmentSeq;
 use crate::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, GROWN_BYTES_MAX};
 use crate::record::{Batch, BatchHead, BatchKind, Encoder, encoded_len};
 
-/// Offsets taken from the log and not yet appended. Not Clone: one claim, one append.
+/// Offsets that are reserved and not yet appended. Not `Clone`, so each claim is appended once.
 #[derive(Debug)]
 #[must_use = "a dropped claim is a hole in the log"]
 pub struct Claim {
@@ -42,7 +42,7 @@ impl Claim {
     }
 }
 
-/// Why nothing was claimed.
+/// Why a claim failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ClaimError {
     /// No such log on this engine.
@@ -53,15 +53,15 @@ pub enum ClaimError {
     /// More records or bytes than a batch may have.
     #[error("a batch can have at most {BATCH_RECORDS_MAX} records and {BATCH_BYTES_MAX} bytes")]
     TooLarge,
-    /// A segment is being made ready, or memory is full of bytes on their way to the disk. `Event::Room` follows.
+    /// A segment is being prepared, or memory is full of unwritten data. `Event::Room` follows.
     #[error("the write buffer is full")]
     NoRoom,
-    /// The volume is nearly full. Writes go on by themselves when there is space again.
+    /// The volume is nearly full. Writes resume automatically once there is space.
     #[error("the volume is nearly full")]
     NoSpace,
 }
 
-/// What a batch says of itself.
+/// The header fields that the caller supplies for a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppendMeta {
     pub generation: Generation,
@@ -73,10 +73,10 @@ pub struct AppendMeta {
 }
 
 impl Log {
-    /// Takes the next `count` offsets for a batch of `count` records with `payload_bytes` in all.
+    /// Claims the next `count` offsets for a batch of `count` records whose payloads total `payload_bytes`.
     ///
     /// # Errors
-    /// Nothing was taken. `NoRoom` when a segment must be opened first: see [`Log::wants_segment`].
+    /// No offsets were claimed. `NoRoom` means that a segment must be opened first: see [`Log::wants_segment`].
     pub fn claim(
         &mut self,
         kind: BatchKind,
@@ -106,7 +106,7 @@ impl Log {
         Ok(Claim { base, count, payload_bytes, len, segment: seq, epoch, kind })
     }
 
-    /// Appends batches that skip the offsets recovery asked to skip; each covers fewer than 2^32. Returns false if the
+    /// Appends skip batches for the offsets that recovery ruled out; each covers fewer than 2^32. Returns false if the
     /// rest has to wait for a segment.
     pub fn append_skip(&mut self) -> bool {
         let Some(next) = self.skip_to.take() else { return true };
@@ -122,10 +122,10 @@ impl Log {
         true
     }
 
-    /// Makes the batch of a claim from `records` (time and payload of each) and queues it. The payloads are copied once.
+    /// Encodes and queues the batch for a claim. `records` yields each time and payload; payloads are copied once.
     ///
     /// # Panics
-    /// When claims are not appended in their order, or the records are not those that were claimed.
+    /// If claims are appended out of order, or the records do not match the claim.
     pub fn append<'a>(
         &mut self,
         claim: Claim,
@@ -153,10 +153,10 @@ impl Log {
         batch
     }
 
-    /// Makes the batch of a claim from one record, to which [`Log::grow`] adds more until it is submitted.
+    /// Starts the batch for a claim with one record. [`Log::grow`] can add more until the batch is submitted.
     ///
     /// # Panics
-    /// When claims are not appended in their order, or the record is not the one that was claimed.
+    /// If claims are appended out of order, or the record does not match the claim.
     pub fn append_growing(&mut self, claim: Claim, meta: AppendMeta, payload: &[u8]) {
         assert_eq!(claim.base, self.appended, "claims are appended in order");
         let head = self.head_of(&claim, meta);
@@ -169,8 +169,8 @@ impl Log {
         }
     }
 
-    /// Puts a record at the end of the batch that was appended last, when that grows still, is of the same generation and has
-    /// room for it. Gives its offset; none when it needs a claim of its own.
+    /// Adds a record to the last appended batch, if that batch is still growing, has the same generation and has room.
+    /// Returns the record's offset, or `None` if it needs its own claim.
     pub fn grow(&mut self, meta: AppendMeta, payload: &[u8]) -> Option<Offset> {
         let growth = self.growth(meta, payload.len())?;
         let segment = self.open.iter_mut().find(|open| !open.full)?;
@@ -187,7 +187,7 @@ impl Log {
         Some(at)
     }
 
-    /// Bytes that the batch appended last gets longer by with a record of `payload_bytes`; none when it cannot have it.
+    /// The bytes by which a record of `payload_bytes` would grow the last appended batch, or `None` if it cannot join.
     #[must_use]
     pub fn growth(&self, meta: AppendMeta, payload_bytes: usize) -> Option<usize> {
         let last = self.pending.back().filter(|_| self.claimed == self.appended)?;

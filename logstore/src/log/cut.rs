@@ -1,7 +1,7 @@
-//! Cutting a log at its end. Scope: part of [`Log`].
-//! Invariants: a cut is between batches, never below the start; it seals what is below it, so nothing is ever written behind
-//! the place where it was made; the lineage above is a new one.
-//! Not here: making the cut durable before it is answered (`engine`).
+//! Truncates the tail of a log. Scope: part of [`Log`].
+//! Invariants: a cut lies on a batch boundary, never below the start; it seals the segment that contains it, so nothing
+//! is ever written after the cut position; later appends have a new lineage.
+//! Not here: making the cut durable before it is reported (`engine`).
 
 use felix_wire::id::{Generation, Offset};
 
@@ -23,7 +23,7 @@ pub enum CutError {
     Unreadable,
 }
 
-/// Where a log is cut: the end of what stays.
+/// Where a log is cut: the end of the remaining records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CutPoint {
     pub at: Offset,
@@ -40,7 +40,7 @@ impl CutPoint {
     }
 }
 
-/// What fell off.
+/// The segments that a cut removed.
 #[derive(Debug)]
 pub struct CutOff {
     pub sealed: Vec<Sealed>,
@@ -48,7 +48,7 @@ pub struct CutOff {
 }
 
 impl Log {
-    /// The point for a cut at `at` if that can be told without reading: at a border of segments, or from memory.
+    /// The point for a cut at `at`, if it can be found without reading: at a segment boundary, or in memory.
     #[must_use]
     pub fn cut_point(&self, at: Offset) -> Option<Result<CutPoint, CutError>> {
         if let Some(state) = self.replica().filter(|_| at == self.start) {
@@ -69,7 +69,7 @@ impl Log {
             let head = batch.head();
             byte += batch.bytes().len() as u64;
             if head.end() == at {
-                // The newest time of the whole segment: it may keep records longer, never shorter.
+                // Uses the newest time of the whole segment, which can only delay retention.
                 let newest_ms = self.newest_in(run.segment);
                 let end = SegmentEnd {
                     segment: run.segment,
@@ -96,7 +96,7 @@ impl Log {
         open.or_else(sealed).unwrap_or(0)
     }
 
-    /// What the commit file says of a cut at `point`: it holds once it is durable, whatever else does.
+    /// The mark for a cut at `point`. Once it is durable, the cut takes effect regardless of the other files.
     #[must_use]
     pub fn mark_of_cut(&self, point: &CutPoint) -> Mark {
         Mark {
@@ -116,8 +116,8 @@ impl Log {
         }
     }
 
-    /// Cuts the log at `point`, which was found in it. The new lineage is one higher. Gives the segments above; of the one
-    /// that holds the cut, open or sealed, the part below stays as the last sealed one.
+    /// Cuts the log at `point`, which must come from this log, and increments the lineage. Returns the segments above
+    /// the cut. The segment that contains the cut, open or sealed, becomes the last sealed segment.
     pub fn cut(&mut self, point: &CutPoint) -> CutOff {
         let seq = point.end.segment;
         let mut off = CutOff { sealed: Vec::new(), open: Vec::new() };

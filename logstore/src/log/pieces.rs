@@ -1,8 +1,8 @@
-//! Submitting and settling. Scope: part of [`Log`].
+//! Submits and settles pieces. Scope: part of [`Log`].
 //! Owns: batches not yet submitted, pieces in flight, bytes that are not in their segment yet.
-//! Invariants: pieces settle in the order of their offsets, whichever way they were written and answered; a run begins on a
-//! block, and no block belongs to two runs, so a block is rewritten only while its run's slot lives.
-//! Not here: choosing the way of a piece.
+//! Invariants: pieces settle in offset order, regardless of their write path and completion order; a run is
+//! block-aligned and shares no block with another run, so a block is rewritten only while its run's slot is live.
+//! Not here: choosing between a round and a direct write.
 
 use std::collections::VecDeque;
 
@@ -28,7 +28,7 @@ pub(super) struct Pending {
     pub event_ms: u64,
 }
 
-/// The bytes of a batch that waits.
+/// The encoded data of a pending batch.
 #[derive(Debug, Clone)]
 pub(super) enum Waiting {
     Whole(Batch),
@@ -37,7 +37,7 @@ pub(super) enum Waiting {
 }
 
 impl Waiting {
-    /// Its bytes as it stands.
+    /// Its current encoded length.
     pub fn len(&self) -> usize {
         match self {
             Waiting::Whole(batch) => batch.bytes().len(),
@@ -45,7 +45,7 @@ impl Waiting {
         }
     }
 
-    /// One past its last offset as it stands.
+    /// One past its current last offset.
     pub fn end(&self) -> Offset {
         match self {
             Waiting::Whole(batch) => batch.head().end(),
@@ -61,11 +61,11 @@ impl Waiting {
     }
 }
 
-/// Names a piece of one log.
+/// Identifies a piece within one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PieceId(pub u64);
 
-/// Names a run of one log.
+/// Identifies a run within one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
@@ -78,7 +78,7 @@ pub(super) struct InFlight {
     done: bool,
 }
 
-/// When the batches below an offset were appended that were not when the one before was made.
+/// The append time of the batches between the previous stamp and `end`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stamp {
     end: Offset,
@@ -86,7 +86,7 @@ pub(super) struct Stamp {
     batches: u32,
 }
 
-/// Batches to be written together, with their place.
+/// Batches to be written together, with their position.
 #[derive(Debug)]
 pub struct Piece {
     pub id: PieceId,
@@ -102,13 +102,13 @@ pub struct Piece {
     pub len: usize,
 }
 
-/// Contiguous bytes of one segment that are not in it yet, from a block's beginning on.
+/// A block-aligned, contiguous range of a segment's data that is not in the segment file yet.
 #[derive(Debug)]
 pub struct RunBytes {
     pub id: RunId,
     pub segment: SegmentSeq,
     pub byte: u64,
-    /// The use of a slot that holds them; none when they are on their way to the segment.
+    /// The use number of the slot that holds the data, or `None` during a direct write.
     pub slot: Option<u64>,
     /// More pieces may follow without padding.
     pub open: bool,
@@ -127,8 +127,8 @@ impl RunBytes {
 }
 
 impl Log {
-    /// Bytes that could be submitted now, and whether any could: those that belong to the segment that serves, below the
-    /// ceiling.
+    /// Pending bytes of the active segment, or 0 if nothing can be submitted now: the log has stopped, the segment's
+    /// header is not durable, or the next batch exceeds the ceiling.
     #[must_use]
     pub fn submittable(&self) -> usize {
         let Some(front) = self.open.front().filter(|front| front.state == HeadState::Durable) else {
@@ -139,7 +139,7 @@ impl Log {
         if self.stop.is_some() || blocked { 0 } else { front.pending_bytes as usize }
     }
 
-    /// Pieces written straight to a segment and not answered, and pieces in a round.
+    /// The numbers of unsettled pieces in direct writes and in rounds.
     #[must_use]
     pub fn in_flight(&self) -> (usize, usize) {
         let direct = self.in_flight.iter().filter(|piece| piece.direct).count();
@@ -152,7 +152,7 @@ impl Log {
         self.piece_shape(max).0
     }
 
-    /// Bytes of the first batch that waits.
+    /// Bytes of the first pending batch.
     #[must_use]
     pub fn next_batch_len(&self) -> usize {
         self.pending.front().map_or(0, |pending| pending.batch.len())
@@ -182,8 +182,8 @@ impl Log {
         (len, count)
     }
 
-    /// Takes the next piece and fixes its place. `slot` is the use of the slot whose round will hold it, none for a direct
-    /// write. Nothing when nothing is [`Log::submittable`].
+    /// Takes the next piece and assigns its position. `slot` is the use number of the slot whose round will hold it, or
+    /// `None` for a direct write. Returns `None` if nothing is [`Log::submittable`].
     pub fn take_piece(&mut self, slot: Option<u64>, max: usize, now: Tick) -> Option<Piece> {
         if self.submittable() == 0 {
             return None;
@@ -235,7 +235,7 @@ impl Log {
         id
     }
 
-    /// Right behind the open run of the same slot, otherwise on the next block.
+    /// The position of the next piece: directly after the open run of the same slot, or else at the next block.
     fn place_for(&mut self, slot: Option<u64>) -> Option<Place> {
         let front = self.open.front()?;
         let (segment, at) = (front.seq, front.at);
@@ -275,7 +275,7 @@ impl Log {
         id
     }
 
-    /// What was appended since the last call was appended now, for the time until it settles.
+    /// Records `now` as the append time of the batches since the last call, to measure how long they take to settle.
     pub fn stamp(&mut self, now: Tick) {
         if self.unstamped > 0 {
             let batches = std::mem::take(&mut self.unstamped);
@@ -283,13 +283,13 @@ impl Log {
         }
     }
 
-    /// When the oldest batch was appended that is not settled, as far as it is stamped.
+    /// The append time of the oldest unsettled batch that has been stamped.
     #[must_use]
     pub fn oldest_at(&self) -> Option<Tick> {
         self.stamps.front().map(|stamp| stamp.at)
     }
 
-    /// Gives the stamps of what is settled, with so many batches each.
+    /// Removes the stamps of settled batches, and calls `each` with each stamp's time and batch count.
     pub fn take_settled(&mut self, mut each: impl FnMut(Tick, u32)) {
         while let Some(stamp) = self.stamps.front().filter(|stamp| stamp.end <= self.settled.end) {
             each(stamp.at, stamp.batches);
@@ -297,7 +297,7 @@ impl Log {
         }
     }
 
-    /// The write that held a piece was answered well. Gives the new settled end, if it moved.
+    /// Records that a piece was written successfully. Returns the new settled end, if it advanced.
     pub fn piece_written(&mut self, id: PieceId) -> Option<Offset> {
         if let Some(piece) = self.in_flight.iter_mut().find(|piece| piece.id == id) {
             piece.done = true;
@@ -313,7 +313,7 @@ impl Log {
         (self.settled.end > before).then_some(self.settled.end)
     }
 
-    /// The write that held a piece failed: whether it is there is unknown, and nothing behind it settles.
+    /// Records that the write of a piece failed. The piece may or may not be on disk, and nothing after it settles.
     pub fn piece_failed(&mut self, id: PieceId, reason: StopReason) {
         if let Some(at) = self.in_flight.iter().position(|piece| piece.id == id) {
             self.in_flight.truncate(at);
@@ -321,7 +321,7 @@ impl Log {
         self.stop(reason);
     }
 
-    /// The next piece in the slot `slot` begins on a block of its own.
+    /// Closes the runs in `slot`, so that the next piece begins on a new block.
     pub fn close_runs(&mut self, slot: u64) {
         for run in self.runs.iter_mut().filter(|run| run.slot == Some(slot)) {
             run.open = false;
@@ -334,7 +334,7 @@ impl Log {
         }
     }
 
-    /// Nobody will read the bytes of a segment again.
+    /// Frees the runs of a segment that will never be read again.
     pub(super) fn drop_runs_of(&mut self, segment: SegmentSeq) {
         let dropped: u64 = self.runs.iter().filter(|run| run.segment == segment).map(|run| run.len).sum();
         self.runs.retain(|run| run.segment != segment);
@@ -358,7 +358,7 @@ impl Log {
         !self.runs.is_empty()
     }
 
-    /// The bytes of a run are in its segment; memory lets go of them.
+    /// Frees a run once it has been written to its segment.
     pub fn run_written(&mut self, id: RunId) {
         if let Some(at) = self.runs.iter().position(|run| run.id == id)
             && let Some(run) = self.runs.remove(at)

@@ -1,6 +1,6 @@
-//! Where to read an offset from. Scope: part of [`Log`].
-//! Invariants: a file is read only where its bytes are: up to the first byte that may still be on its way, and from behind
-//! the last one before the offset; what is on its way is in memory.
+//! Plans where to read an offset from. Scope: part of [`Log`].
+//! Invariants: a file is read only in the written range around the offset, between any runs that may not have reached
+//! it yet; those runs are read from memory.
 //! Not here: reading.
 
 use felix_runtime::file::FileId;
@@ -13,18 +13,18 @@ use crate::limits::BLOCK;
 use crate::record::Batch;
 use crate::segment::index::Index;
 
-/// What to do to read from an offset.
+/// How to read from an offset.
 #[derive(Debug)]
 pub enum ReadPlan {
-    /// These batches, from the one that holds the offset on.
+    /// The batches themselves, starting with the one that holds the offset.
     Memory(Vec<Batch>),
     /// A walk through a segment.
     File(FilePlan),
-    /// Nothing is there yet.
+    /// The offset is at the end; there is nothing to read yet.
     AtEnd,
     /// Retention has removed it.
     TooOld { start: Offset },
-    /// It is behind the end that was named.
+    /// The offset is past `end`, the end of the readable range.
     InFuture { end: Offset },
 }
 
@@ -33,17 +33,17 @@ pub enum ReadPlan {
 pub struct FilePlan {
     pub segment: SegmentSeq,
     pub epoch: Epoch,
-    /// A batch that begins at or before the offset, and its byte.
+    /// The base offset and position of a batch that begins at or before the wanted offset.
     pub hint: (Offset, u64),
-    /// Where to begin if the hint is wrong: the first batch of the stretch of the segment that can be read.
+    /// Where to start if the hint is wrong: the first batch of the segment's readable range.
     pub base: Offset,
     pub base_byte: u64,
     /// The batch that holds the offset begins below this byte.
     pub behind: u64,
-    /// Neither bytes nor offsets from here on are looked at.
+    /// The read stops before this position and this offset.
     pub limit_byte: u64,
     pub limit: Offset,
-    /// Where the stretch of the segment ends that `limit_byte` is the end of. At or behind `limit`.
+    /// The offset at `limit_byte`, where the readable range ends. At least `limit`.
     pub end: Offset,
     pub wanted: Offset,
     /// The handle, if one is open.
@@ -51,7 +51,7 @@ pub struct FilePlan {
 }
 
 impl Log {
-    /// How to read from `from`, of what is below `until`, in at most `bytes_max` bytes (one batch at least).
+    /// Plans a read of the offsets from `from` to `until`, of at most `bytes_max` bytes but at least one batch.
     #[must_use]
     pub fn plan_read(&self, from: Offset, until: Offset, bytes_max: usize) -> ReadPlan {
         let until = until.min(self.settled.end);
@@ -113,7 +113,8 @@ impl Log {
         Some(stretch.plan(open.epoch, &open.index, (from, until), Some(open.files.plain)))
     }
 
-    /// The part of a segment between the run before `next_run` and that one: runs are not in their segment yet.
+    /// Narrows `stretch` to the part between run `next_run` and the run before it. Runs are not in the segment file
+    /// yet.
     fn between_runs(&self, mut stretch: Stretch, next_run: usize) -> Stretch {
         let run = |at: usize| self.runs().get(at).filter(|run| run.segment == stretch.segment);
         let (before, next) = (next_run.checked_sub(1).and_then(run), run(next_run));
@@ -121,7 +122,7 @@ impl Log {
             stretch.limit = (next.base, next.byte);
         }
         if let Some(before) = before {
-            // What follows a run begins on a block of its own.
+            // The data after a run begins on a new block.
             stretch.base = (before.end, (before.byte + before.len).next_multiple_of(BLOCK));
         }
         stretch

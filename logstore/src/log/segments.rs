@@ -1,7 +1,8 @@
-//! The segments of a log: sealed ones in order, and the open ones at its end. Scope: part of [`Log`].
-//! Invariants: claims go to the last open segment, pieces are taken for the first; the first is popped to the sealed ones
-//! when all of its bytes are durable, and only then the head of the next may be written, which says where it ended.
-//! Not here: making files.
+//! The segments of a log: the sealed segments in order, then the open ones. Scope: part of [`Log`].
+//! Invariants: claims go to the first open segment that is not full, and pieces are taken for the first open segment;
+//! that segment is sealed once all its bytes are durable, and only then may the next header, which records where it
+//! ended, be written.
+//! Not here: creating files.
 
 use std::time::Duration;
 
@@ -19,14 +20,14 @@ use felix_runtime::clock::Tick;
 /// Nearly empty segments that a log with an age limit holds at most. Each takes two blocks or more.
 const TINY_SEGMENTS_MAX: u64 = 64;
 
-/// How far the head of an open segment is.
+/// The state of an open segment's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeadState {
-    /// The file is there; nothing was written.
+    /// The file exists, and nothing has been written.
     Bare,
-    /// The head is being written.
+    /// The header is being written.
     Writing,
-    /// The segment serves.
+    /// The header is durable, so batches can be written.
     Durable,
 }
 
@@ -38,25 +39,25 @@ pub struct OpenSegment {
     pub size_bytes: u64,
     pub files: Handles,
     pub state: HeadState,
-    /// Base offset, once it is known: when it becomes the first open one.
+    /// The base offset. It is final only once this is the first open segment.
     pub base: Offset,
     /// Where the next piece goes.
     pub(super) at: u64,
     pub(super) pending_bytes: u64,
     pub(super) pending_batches: u64,
-    /// Claims go to the next one.
+    /// Claims go to the next segment.
     pub(super) full: bool,
     pub(super) newest_ms: u64,
     pub(super) checksum: u32,
     pub(super) last_byte: u64,
     pub(super) first_append: Option<Tick>,
     pub index: Index,
-    /// Plain writes since the last sync of the file.
+    /// There have been unsynced writes since the last sync of the file.
     pub dirty: bool,
 }
 
 impl OpenSegment {
-    /// Bytes that everything pending and one more batch of `len` may need, with the padding before each piece.
+    /// Whether all pending batches and one more of `len` bytes fit, with the padding before each piece.
     pub(super) fn fits(&self, len: usize) -> bool {
         let bytes = self.pending_bytes + len as u64;
         let pieces = (2 * bytes / DEEP_BYTES as u64 + 1).min(self.pending_batches + 1);
@@ -79,7 +80,7 @@ impl OpenSegment {
     }
 }
 
-/// A segment that nothing is appended to any more.
+/// A segment that takes no more appends.
 #[derive(Debug)]
 pub struct Sealed {
     pub seq: SegmentSeq,
@@ -88,7 +89,7 @@ pub struct Sealed {
     pub end: SegmentEnd,
     pub size_bytes: u64,
     pub index: Index,
-    /// The handles it was written through, until its bytes are all in it.
+    /// Its write handles, kept until all its data is in the file.
     pub files: Option<Handles>,
 }
 
@@ -142,19 +143,19 @@ impl Log {
         self.sealed.get_mut(at)
     }
 
-    /// Open segments: the first serves or is about to, the others wait.
+    /// Open segments. The first is active or about to be, and the others wait their turn.
     pub fn open(&self) -> impl DoubleEndedIterator<Item = &OpenSegment> {
         self.open.iter()
     }
 
-    /// The handles to write a segment through.
+    /// The write handles of a segment.
     #[must_use]
     pub fn files_of(&self, seq: SegmentSeq) -> Option<Handles> {
         let open = self.open.iter().find(|open| open.seq == seq).map(|open| open.files);
         open.or_else(|| self.sealed.get(self.sealed_at(seq)?)?.files)
     }
 
-    /// Reserves `len` bytes in the last open segment, or begins to fill the one behind it.
+    /// Reserves `len` bytes in the segment that takes claims, or moves on to the next if they do not fit.
     pub(super) fn reserve(&mut self, len: usize) -> Option<&OpenSegment> {
         let at = self.open.iter().position(|open| !open.full)?;
         let chosen = if self.open[at].fits(len) {
@@ -170,13 +171,13 @@ impl Log {
         Some(segment)
     }
 
-    /// Everything has expired, and only a newer segment lets go of the last one.
+    /// Whether everything has expired, so that a new segment is needed before the last one can be retired.
     #[must_use]
     pub fn wants_successor(&self) -> bool {
         self.open.is_empty() && self.sealed.back().is_some_and(|last| last.end.offset <= self.start)
     }
 
-    /// Takes the spare segment out if a batch of `need` bytes fits neither it nor the one before.
+    /// Removes the spare segment if a batch of `need` bytes does not fit in it.
     pub fn drop_spare(&mut self, need: usize) -> Option<OpenSegment> {
         let taking = self.open.iter().filter(|open| !open.full).count();
         let last = self.open.back()?;
@@ -184,14 +185,14 @@ impl Log {
         if spare { self.open.pop_back() } else { None }
     }
 
-    /// The number for a segment about to be made. Numbers of failed attempts are not used again.
+    /// Allocates the number of a new segment. The numbers of failed attempts are not reused.
     pub fn take_seq(&mut self) -> SegmentSeq {
         let seq = self.next_seq;
         self.next_seq = SegmentSeq(seq.0 + 1);
         seq
     }
 
-    /// A segment file is there, bare.
+    /// Adds a newly created segment file, which has no header yet.
     pub fn add_segment(&mut self, seq: SegmentSeq, epoch: Epoch, size_bytes: u64, files: Handles) {
         debug_assert!(self.open.back().is_none_or(|last| last.seq < seq), "segments come in order");
         self.open.push_back(OpenSegment {
@@ -214,8 +215,8 @@ impl Log {
         });
     }
 
-    /// Makes the segment that takes claims the last of its kind, so that the next claim goes to a new one. Nothing happens
-    /// when it has no batch.
+    /// Marks the segment that takes claims as full, so that the next claim goes to a new one. Does nothing if the
+    /// segment is empty.
     pub fn roll(&mut self) {
         if let Some(open) = self.open.iter_mut().find(|open| !open.full)
             && (open.pending_batches > 0 || open.last_byte > BLOCK)
@@ -234,7 +235,7 @@ impl Log {
         open.first_append.is_some_and(|first| now.saturating_since(first) >= after)
     }
 
-    /// Whether the first open segment is over, but not durable to its end: a flush is needed before it can be sealed.
+    /// Whether the first open segment is full and written, but needs a flush before it can be sealed.
     #[must_use]
     pub fn roll_needs_flush(&self) -> bool {
         self.front_is_over() && self.durable.end < self.settled.end
@@ -247,7 +248,7 @@ impl Log {
         self.open.front().is_some_and(over) && self.in_flight.is_empty() && self.stop.is_none()
     }
 
-    /// Seals the first open segment if it is over and durable. Its files stay open until its bytes are spilled.
+    /// Seals the first open segment if it is full and durable. Its files stay open until its bytes are spilled.
     pub fn seal_front(&mut self) -> bool {
         let over = self.front_is_over()
             && self.durable.end == self.settled.end
@@ -270,8 +271,8 @@ impl Log {
         true
     }
 
-    /// The head of the first open segment, when it is time to write it: everything before it is sealed. Its state becomes
-    /// `Writing`.
+    /// The header of the first open segment, once all earlier segments are sealed and it is due to be written. The
+    /// segment's state becomes `Writing`.
     pub fn take_head(&mut self) -> Option<(SegmentHead, Handles)> {
         if self.stop.is_some() {
             return None;
@@ -301,7 +302,7 @@ impl Log {
         Some((head, open.files))
     }
 
-    /// The head is durable: the segment serves.
+    /// Records that the header is durable, which makes the segment active.
     pub fn head_written(&mut self, head: &SegmentHead) {
         if let Some(open) = self.open.front_mut().filter(|open| open.seq == head.seq) {
             open.state = HeadState::Durable;
@@ -318,7 +319,7 @@ impl Log {
         }
     }
 
-    /// A head is being written.
+    /// Whether a segment header is being written.
     #[must_use]
     pub fn is_heading(&self) -> bool {
         self.open.iter().any(|open| open.state == HeadState::Writing)
@@ -337,7 +338,7 @@ impl Log {
         self.open.iter().map(|open| open.at).sum()
     }
 
-    /// A write to the segment that serves was answered; without a sync, unless the log settles only what is durable.
+    /// Records a completed write to the active segment. The write is unsynced unless the policy is `Fsync::OnCommit`.
     pub fn set_front_dirty(&mut self) {
         let plain = self.config.policy != Fsync::OnCommit;
         if let Some(open) = self.open.front_mut() {
@@ -345,15 +346,15 @@ impl Log {
         }
     }
 
-    /// Handles of segments with plain writes since the last call; they count as clean from here on.
+    /// Returns the handles of segments with unsynced writes, and marks those segments clean.
     pub fn take_dirty(&mut self) -> Vec<felix_runtime::file::FileId> {
         let dirty =
             self.open.iter_mut().filter_map(|open| std::mem::take(&mut open.dirty).then_some(open.files));
         dirty.map(|files| files.plain).collect()
     }
 
-    /// Sealed segments that are wholly below the start, oldest first. The newest segment stays until a newer one serves: it
-    /// alone knows the end of the log.
+    /// Sealed segments that are entirely below the start, oldest first. The newest segment stays until a newer one is
+    /// active, because it alone records the end of the log.
     pub fn retired(&self) -> impl Iterator<Item = &Sealed> {
         let serves = self.open.front().is_some_and(|open| open.state == HeadState::Durable);
         let kept = usize::from(!serves);
@@ -361,7 +362,7 @@ impl Log {
         self.sealed.iter().take(most).take_while(|sealed| sealed.end.offset <= self.start)
     }
 
-    /// Takes the first of the retired segments out of the log, with what is in memory of it.
+    /// Removes the oldest retired segment from the log, and frees its data in memory.
     pub fn take_retired(&mut self) -> Option<Sealed> {
         let seq = self.retired().next()?.seq;
         self.drop_runs_of(seq);
@@ -388,11 +389,11 @@ impl Log {
         sealed.chain(self.open.iter().map(|open| open.files)).collect()
     }
 
-    /// Leaves no segment open: the one that serves is sealed where it is, the others are given back. What is appended next is
-    /// of a new lineage, in a new segment.
+    /// Seals the active segment and returns the unused open segments. The next append starts a new lineage in a new
+    /// segment.
     ///
     /// # Panics
-    /// When something is pending, in flight or not in its segment.
+    /// If any data is pending, in flight or not yet in its segment.
     pub fn seal_for_move(&mut self) -> Vec<OpenSegment> {
         assert!(
             self.is_settled() && self.durable.end == self.settled.end && !self.has_runs(),

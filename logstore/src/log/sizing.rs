@@ -62,7 +62,8 @@ impl Log {
         self.config.retention.bytes.map_or(u64::MAX, |bytes| (bytes / 2).max(RETAINED_SEGMENT_BYTES_MIN))
     }
 
-    /// See the module. Visits every segment.
+    /// The bytes that the log holds or, if larger, the bytes written to it since the sweep before last. Visits every
+    /// segment.
     pub(crate) fn demand_bytes(&self) -> u64 {
         let sealed = self.sealed.iter().filter(|sealed| sealed.end.offset > self.start);
         let ends = sealed.map(|sealed| sealed.end.byte).chain(self.open.iter().map(OpenSegment::used_bytes));

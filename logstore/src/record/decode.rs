@@ -1,5 +1,5 @@
 //! Reading a batch. Scope: functions over bytes from disk.
-//! Invariants: no input panics; nothing is accepted whose head, records or padding is not what was written.
+//! Invariants: no input panics; a batch is rejected if its header, records or padding differ from what was written.
 //! Not here: writing it (`encode`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -14,13 +14,13 @@ use crate::field::Fields;
 use crate::id::Lineage;
 use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 
-/// Why bytes are not a batch of this use of this segment.
+/// Why bytes are not a valid batch in the segment's current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BatchFault {
-    /// Nothing of ours begins here, or something of an earlier use.
+    /// No batch begins here, or only one from an earlier epoch.
     #[error("no batch header found")]
     NotABatch,
-    /// It may be one, but it goes on behind the bytes given.
+    /// The input ends inside what may be a batch.
     #[error("{need} bytes needed")]
     Short { need: usize },
     /// Written by a later version of this program.
@@ -41,12 +41,12 @@ pub enum BatchFault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Found {
     pub head: BatchHead,
-    /// Bytes it takes.
+    /// Its length in bytes.
     pub len: usize,
     pub checksum: u32,
 }
 
-/// The head as it stands, unproven.
+/// A parsed header that has not been verified yet.
 struct RawHead {
     head: BatchHead,
     total: usize,
@@ -124,10 +124,10 @@ fn check_shape(raw: &RawHead) -> Result<(), BatchFault> {
     Ok(())
 }
 
-/// Checks the batch at the start of `bytes`, which may go on behind it.
+/// Validates the batch at the start of `bytes`, ignoring trailing data.
 ///
 /// # Errors
-/// The first thing that is wrong; `Short` only when the head could be one and more bytes could make it a batch.
+/// The first fault found. `Short` only if the header is plausible and more bytes could complete the batch.
 pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     let raw = raw_head(bytes, epoch)?;
     check_shape(&raw)?;
@@ -157,7 +157,7 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<Found, BatchFault> {
     Ok(Found { head: raw.head, len: raw.total, checksum: raw.checksum })
 }
 
-/// A record as it stands.
+/// A parsed record that has not been verified yet.
 struct RawRecord<'a> {
     len: u32,
     checksum: u32,
@@ -193,7 +193,7 @@ impl Iterator for Records<'_> {
     }
 }
 
-/// The records of a batch as they stand in it, in order.
+/// The records of a batch, borrowed from it, in order.
 #[derive(Debug, Clone)]
 pub struct RecordRefs<'a> {
     batch: &'a Batch,

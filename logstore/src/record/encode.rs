@@ -1,4 +1,4 @@
-//! Writing a batch. Scope: one [`Encoder`] per batch, of so many records as its head says or of ever more.
+//! Encodes a batch. Scope: one [`Encoder`] per batch, with a fixed or growing number of records.
 //! Invariants: each payload byte is copied once and checksummed right after, while it is in the cache.
 //! Not here: reading it back (`decode`).
 
@@ -27,16 +27,16 @@ pub struct Encoder {
     /// Where a large batch starts in `out`: at the first address that is aligned for direct I/O.
     aligned_at: Option<usize>,
     pushed: u32,
-    /// Of the record checksums so far, to be continued from the head's.
+    /// The record checksums so far, which the header's checksum will cover.
     record_checksums: SmallVec<[u8; 64]>,
 }
 
 impl Encoder {
-    /// Begins the batch that `head` describes, in the use `epoch` of a segment. `payload_bytes` is what the records will
-    /// have in all.
+    /// Starts the batch that `head` describes, for a segment with this `epoch`. `payload_bytes` is the total size of
+    /// the payloads.
     ///
     /// # Panics
-    /// When count or size are over the limits: they are checked where a batch is claimed.
+    /// If the count or size exceeds its limit. Claiming a batch checks both.
     #[must_use]
     pub fn new(head: BatchHead, epoch: Epoch, payload_bytes: usize) -> Encoder {
         assert!(head.count > 0 && (head.count <= BATCH_RECORDS_MAX || head.kind == BatchKind::Skip));
@@ -70,19 +70,19 @@ impl Encoder {
         encoder
     }
 
-    /// Adds a record behind those its head speaks of, on the next offset. It must be known that there is room for it.
+    /// Adds a record at the next offset, and raises the header's count. The caller must have checked that it fits.
     pub fn grow(&mut self, timestamp_ms: u64, payload: &[u8]) {
         self.head.count += 1;
         self.push(timestamp_ms, payload);
     }
 
-    /// What it says of itself so far.
+    /// The header so far.
     #[must_use]
     pub fn head(&self) -> &BatchHead {
         &self.head
     }
 
-    /// Bytes of the batch as it stands.
+    /// The current encoded length.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         self.len().next_multiple_of(BATCH_ALIGN)
@@ -94,7 +94,7 @@ impl Encoder {
         (self.len() + RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)
     }
 
-    /// Adds a record. Its time is kept as a difference of at most 24 days to the batch's.
+    /// Adds a record. Its time is stored as a delta from the batch's time, clamped to about 24 days.
     pub fn push(&mut self, timestamp_ms: u64, payload: &[u8]) {
         let delta = i128::from(timestamp_ms) - i128::from(self.head.timestamp_ms);
         let delta = delta.clamp(i128::from(i32::MIN), i128::from(i32::MAX)) as i32;
@@ -113,10 +113,10 @@ impl Encoder {
         self.pushed += 1;
     }
 
-    /// Completes it.
+    /// Completes the batch.
     ///
     /// # Panics
-    /// When not as many records were pushed as the head says.
+    /// If the number of records pushed differs from the header's count.
     #[must_use]
     pub fn finish(self) -> Batch {
         self.finish_blocks().0
@@ -138,7 +138,7 @@ impl Encoder {
             return (Batch { head: self.head, bytes: blocks.slice(..total), checksum }, Some(blocks));
         }
         self.out.resize(total, 0);
-        // One that grew has more room than it needs, and memory is counted by bytes.
+        // A grown batch has spare capacity, which the memory accounting would miss.
         self.out.shrink_to_fit();
         (Batch { head: self.head, bytes: Bytes::from(self.out), checksum }, None)
     }
@@ -149,7 +149,7 @@ impl Encoder {
     }
 }
 
-/// The head with its checksum left zero.
+/// Encodes the header with a zero checksum.
 fn head_bytes(head: &BatchHead, epoch: Epoch, total: usize, stored: usize) -> Vec<u8> {
     let flags = if head.producer.is_some() { flag::PRODUCER } else { 0 };
     let (producer, sequence) = head.producer.map_or((0, 0), |(producer, sequence)| (producer.0, sequence.0));

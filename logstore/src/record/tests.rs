@@ -1,4 +1,4 @@
-//! Batches come back as they were written, and nothing else is taken for one.
+//! Batches survive a round trip, and corrupt ones are rejected.
 
 use proptest::prelude::*;
 

@@ -1,8 +1,8 @@
-//! Bytes that can be read and need not be durable. Scope: functions of one recovery.
-//! Invariants: what a failed write or sync of an earlier process left can be read until the power is lost, and no later sync
-//! stores it; so a recovery that relies on such bytes writes them again, each where it is, before it syncs. Only what nothing
-//! proves to have been durable is written again. These blocks hold no other acknowledged bytes: what is written straight to a
-//! segment begins at a block, and pieces are still in a slot.
+//! Rewrites data that is readable but may not be durable. Scope: functions of one recovery.
+//! Invariants: data from an earlier process's failed write or sync stays readable until a power loss, and no later sync
+//! stores it; so recovery rewrites such data in place and syncs it before relying on it. Only data with no proof of
+//! durability is rewritten. Its blocks hold no other acknowledged bytes: direct writes are block-aligned, and pieces
+//! are still in a slot.
 //! Not here: which bytes are in doubt (`shard`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -17,10 +17,10 @@ use crate::segment::walk::{Step, Walk};
 
 /// Bytes of one read and write.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// A batch of a usual size is in the first window.
+/// Large enough for a typical batch to fit in the first window.
 const WINDOW_BYTES: usize = 128 << 10;
 
-/// The byte of the first batch from `walk` on that ends above `durable`. Where there is none, the place where the walk ends.
+/// The position of the first batch of `walk` that ends above `durable`, or the end of the walk if there is none.
 pub(super) async fn first_above(
     desk: &Desk,
     file: FileId,
@@ -49,7 +49,7 @@ pub(super) async fn first_above(
     }
 }
 
-/// Writes the blocks with the bytes `from` to `to` again, as they are. Nothing is synced.
+/// Rewrites, unchanged, the blocks that cover bytes `from` to `to`. Does not sync.
 pub(super) async fn write_again(desk: &Desk, file: FileId, from: u64, to: u64) -> Result<(), DiskError> {
     let mut at = from - from % BLOCK;
     while at < to {

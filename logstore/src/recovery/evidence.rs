@@ -1,7 +1,7 @@
-//! What all slots together say of each log. Scope: one per recovery.
-//! Invariants: a higher lineage overrules a lower one; within one lineage ends only rise; a log is deleted for ever once a
-//! mark says so, because keys are never used again.
-//! Not here: what segments say (`shard`).
+//! Combines what all slots record about each log. Scope: one per recovery.
+//! Invariants: a higher lineage overrides a lower one; within one lineage, ends only rise; a deletion mark is
+//! permanent, because keys are never reused.
+//! Not here: evidence from segments (`shard`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,23 +15,23 @@ use crate::commit::{Mark, MarkKind, PieceHead, ReplicaState};
 use crate::id::{Lineage, Run, ShardKey};
 use crate::names;
 
-/// What is known of one log from slots.
+/// What the slots record about one log.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Known {
-    /// Of the highest lineage, with the furthest end.
+    /// The mark of the highest lineage with the furthest end.
     pub mark: Option<Mark>,
     /// The largest start of any mark since the last recovery or repair. A repair may move the start back.
     pub start: Offset,
     /// The lineage that the last recovery or repair gave it.
     recovered: Option<Lineage>,
     pub deleted: bool,
-    /// The newest use of the volume has it.
+    /// The latest run lists the log as existing.
     pub listed: bool,
-    /// Its last process stopped in order.
+    /// Its last process shut down gracefully.
     pub clean: bool,
     /// Ends that were durable, by lineage.
     pub durable: BTreeMap<Lineage, Offset>,
-    /// Whole pieces of rounds that are still needed: head, slot, byte of the slot.
+    /// Intact pieces of rounds that are still needed: header, slot, position in the slot.
     pub pieces: Vec<(PieceHead, usize, u64)>,
     /// A round that may have held bytes of it cannot be read.
     pub suspect: bool,
@@ -43,17 +43,17 @@ pub(crate) struct Known {
     boots: BTreeSet<(Lineage, [u8; 16])>,
 }
 
-/// What is known of all.
+/// What the slots record about all logs.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
     pub logs: BTreeMap<ShardKey, Known>,
     /// The highest run of any slot.
     pub run: Run0,
-    /// The boot id of the newest use; none when there never was one.
+    /// The boot id of the latest run, or `None` if there was no run.
     pub boot: Option<[u8; 16]>,
 }
 
-/// A run that may be none: 0.
+/// A run number, or 0 for none.
 pub(crate) type Run0 = u64;
 
 impl Evidence {
@@ -85,7 +85,7 @@ impl Evidence {
         evidence
     }
 
-    /// Logs that should have a directory, when those of `keys` have one.
+    /// Logs that should have a directory but are not among `keys`, the logs that have one.
     pub fn without_directory(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
         let due =
             self.logs.iter().filter(|(key, known)| known.listed && !known.deleted && !keys.contains(key));
@@ -113,7 +113,7 @@ impl Evidence {
             .iter()
             .enumerate()
             .all(|(index, (_, round))| round.round.number.0 == due.saturating_add(index as u64));
-        // A last round may be torn by a crash; one that another followed may not.
+        // A crash may tear the last round, but not a round that another followed.
         let torn = live.iter().rev().skip(1).any(|(_, round)| round.torn);
         if !complete || torn || damaged {
             let keys: BTreeSet<ShardKey> = live.iter().flat_map(|(_, round)| keys_of(round)).collect();
@@ -151,7 +151,7 @@ impl Evidence {
         }
     }
 
-    /// The newest slot of a core that has a round lists every log of the core, and so does the slot recovery left.
+    /// Notes which logs exist. A core's newest slot with a round lists all its logs, as does the recovery slot.
     fn add_listed(&mut self, group: &[(usize, &SlotRead)]) {
         let used = group.iter().filter(|(_, slot)| !slot.rounds.is_empty());
         let Some((_, slot)) = used.max_by_key(|(_, slot)| slot.head.map(|head| head.number)) else { return };
@@ -173,8 +173,8 @@ pub(super) fn keys_of(round: &RoundRead) -> impl Iterator<Item = ShardKey> + '_ 
 }
 
 impl Known {
-    /// Whether the kernel was started again since the log was last written, as far as rounds say. The newest use of the
-    /// volume may be later: a recovery that refused the log has looked at nothing of it.
+    /// Whether the rounds show that the machine has rebooted since the log was last written. The volume's latest run
+    /// may be more recent and still not count: a recovery that refused the log did not process it.
     pub fn is_from_before(&self, boot: [u8; 16]) -> bool {
         let newest = self.boots.last().map(|(lineage, _)| *lineage);
         self.boots.iter().any(|(lineage, written)| Some(*lineage) == newest && *written != boot)
@@ -192,7 +192,7 @@ impl Known {
             Some(known) if known.lineage > mark.lineage => known,
             Some(known) if known.lineage == mark.lineage => {
                 let ceiling = known.ceiling.max(mark.ceiling);
-                // Of two marks with one end the later place is the one in the newer segment.
+                // Of two marks with the same end, prefer the one in the newer segment.
                 let later = (mark.end, mark.place) >= (known.end, known.place);
                 let chosen = if later { *mark } else { known };
                 let replica = known.replica.into_iter().chain(mark.replica).reduce(ReplicaState::merge);
@@ -208,7 +208,7 @@ impl Known {
         *known = (*known).max(end);
     }
 
-    /// What was durable of `lineage`, as far as slots say.
+    /// The durable end of `lineage`, according to the slots.
     pub fn durable_of(&self, lineage: Lineage) -> Offset {
         self.durable.get(&lineage).copied().unwrap_or_default()
     }

@@ -1,7 +1,7 @@
-//! The whole of a recovery, in order. Scope: functions.
-//! Invariants: the slot that says where every log stands is durable before any older slot or file goes that says something
-//! else; what says nothing goes before it when it needs the space, so a start needs none that is free; the lock of the volume is
-//! held from the first operation on.
+//! Runs the steps of a recovery in order. Scope: functions.
+//! Invariants: the recovery slot, which records the state of every log, is durable before any older slot or file that
+//! contradicts it is removed; files that hold nothing needed are removed first if space is short, so a start needs no
+//! free space; the volume's lock is held from the first operation on.
 //! Not here: the steps themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use crate::script::Desk;
 
 /// Logs recovered at once.
 const LOGS_AT_ONCE: usize = 32;
-/// Marks of one round of the slot that is left.
+/// The most marks in one round of the recovery slot.
 const MARKS_PER_ROUND: usize = 4_096;
 
 pub(super) async fn recover(desk: &Desk, config: RecoveryConfig) -> Result<Recovered, RecoveryError> {
@@ -107,7 +107,7 @@ fn at(path: &DiskPath) -> impl Fn(DiskError) -> RecoveryError + use<> {
     }
 }
 
-/// Makes the directories and locks the volume.
+/// Locks the volume and creates its directories.
 async fn take_lock(desk: &Desk, config: &RecoveryConfig) -> Result<FileId, RecoveryError> {
     let path = names::top(config.volume, names::LOCK);
     let flags = OpenFlags::plain(OpenMode::Create);
@@ -134,7 +134,7 @@ async fn read_slots(desk: &Desk, config: &RecoveryConfig) -> Result<Vec<(FileId,
     Ok(slots)
 }
 
-/// Logs with a directory, and refusals for those that should have one.
+/// Returns the logs that have a directory, and refusals for those whose directory is missing.
 async fn find_logs(
     desk: &Desk,
     config: &RecoveryConfig,
@@ -153,7 +153,7 @@ async fn find_logs(
     for key in keys.iter().filter(unmarked) {
         make_again(desk, config, *key).await?;
     }
-    // What is written down as there must be there after a power loss: the process that made it may not have come to this.
+    // Directories that we record must survive a power loss, and the process that created them may not have synced them.
     desk.sync_dir(dir.clone()).await.map_err(at(&dir))?;
     let refused = evidence.without_directory(&keys).map(|key| Refused {
         key,
@@ -165,8 +165,8 @@ async fn find_logs(
     Ok((keys, refused))
 }
 
-/// Makes the directory of a log again, of which nothing is known, if nothing is in it: the sync that had to store it may have
-/// failed, and no later one stores it. There is one under the name at every moment.
+/// Recreates the directory of an unmarked log, if it is empty. The sync that should have stored it may have failed, and
+/// no later sync would store it. A directory exists under the name at all times.
 async fn make_again(desk: &Desk, config: &RecoveryConfig, key: ShardKey) -> Result<(), RecoveryError> {
     let dir = names::shard(config.volume, key);
     if !desk.list(dir.clone()).await.map_err(at(&dir))?.is_empty() {
@@ -177,7 +177,7 @@ async fn make_again(desk: &Desk, config: &RecoveryConfig, key: ShardKey) -> Resu
     desk.rename(new, dir.clone()).await.map_err(at(&dir))
 }
 
-/// What the slot says that recovery leaves: where each log stands, and which are deleted but may still be named.
+/// The marks of the recovery slot: the state of each log, and the deletion of logs that may still be referenced.
 fn all_marks(found: &[Found], refused: &[Refused], evidence: &Evidence, keys: &[ShardKey]) -> Vec<Mark> {
     let states = found.iter().map(|found| mark_of(&found.state));
     let known = |key: &ShardKey| evidence.logs.get(key).and_then(|known| known.mark);
@@ -213,8 +213,8 @@ fn mark_of(state: &LogState) -> Mark {
     }
 }
 
-/// Writes the slot with the rounds first and the head last, so that it counts only when it is whole. When that fails, nothing
-/// of it stays.
+/// Writes the recovery slot, rounds first and header last, so that it counts only when complete. A failed write removes
+/// the file.
 async fn write_slot(
     desk: &Desk,
     config: &RecoveryConfig,
@@ -274,8 +274,8 @@ async fn write_rounds(
     desk.sync(file).await
 }
 
-/// Which slots hold nothing that is needed: they were never written, or every round of theirs is older than the first that
-/// is needed in their run and core.
+/// Which slots hold nothing needed: they were never written, or all their rounds precede the first round that is needed
+/// in their run and core.
 fn unused(slots: &[SlotRead]) -> Vec<bool> {
     let mut live: BTreeMap<(Run, CoreId), RoundNumber> = BTreeMap::new();
     for slot in slots {
@@ -290,7 +290,7 @@ fn unused(slots: &[SlotRead]) -> Vec<bool> {
     slots.iter().map(|slot| !needed(slot)).collect()
 }
 
-/// Removes the slots of `old` that are unused; gives the others.
+/// Removes the unused slots of `old`, and returns the others.
 async fn remove_unused(
     desk: &Desk,
     config: &RecoveryConfig,
@@ -352,7 +352,7 @@ async fn remove_slots(
     desk.sync_dir(dir.clone()).await.map_err(at(&dir))
 }
 
-/// Removes the files that waited for their next use.
+/// Removes the spare segment files.
 async fn remove_pool(desk: &Desk, config: &RecoveryConfig) -> Result<(), RecoveryError> {
     let pool = names::top(config.volume, names::POOL);
     for entry in desk.list(pool.clone()).await.map_err(at(&pool))? {
@@ -363,7 +363,7 @@ async fn remove_pool(desk: &Desk, config: &RecoveryConfig) -> Result<(), Recover
     desk.sync_dir(pool.clone()).await.map_err(at(&pool))
 }
 
-/// Removes segments that are no part of their log any more. What cannot be removed is found again at the next start.
+/// Removes segments that no longer belong to their log. The next start finds any that cannot be removed.
 async fn remove_leftovers(desk: &Desk, found: &mut [Found]) {
     for leftovers in found.iter_mut().map(|found| std::mem::take(&mut found.leftovers)) {
         for path in &leftovers {

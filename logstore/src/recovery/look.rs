@@ -1,6 +1,6 @@
-//! Reading what a recovery relies on. Scope: functions of one recovery.
-//! Invariants: one read that fails, or brings a wrong bit, changes nothing: what a checksum proves is looked at a second time
-//! where it does not fit, and what none proves is read until two reads agree.
+//! Reads that tolerate a transient fault. Scope: functions of one recovery.
+//! Invariants: one failed or corrupted read changes nothing: checksummed data is reread if it fails its checksum, and
+//! other data is read until two reads agree.
 //! Not here: what is read (`slots`, `shard`, `replay`, `doubt`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -8,10 +8,10 @@ use felix_runtime::file::{DiskError, FileId};
 
 use crate::script::Desk;
 
-/// Reads of the same bytes, one after the other, of which two must agree.
+/// The most attempts to get two consecutive reads that agree.
 const READS_MAX: usize = 6;
 
-/// As [`Desk::read_all`]; a read that fails is tried once more.
+/// Like [`Desk::read_all`], but retries a failed read once.
 pub(super) async fn read(desk: &Desk, file: FileId, at: u64, bytes: usize) -> Result<Vec<u8>, DiskError> {
     match desk.read_all(file, at, bytes).await {
         Err(_) => desk.read_all(file, at, bytes).await,
@@ -19,7 +19,7 @@ pub(super) async fn read(desk: &Desk, file: FileId, at: u64, bytes: usize) -> Re
     }
 }
 
-/// The same; bytes that are not `sound` are read once more, and given as they are then.
+/// Like `read`, but if the bytes are not `sound`, reads them once more and returns that result unchecked.
 pub(super) async fn read_checked(
     desk: &Desk,
     file: FileId,
@@ -30,7 +30,7 @@ pub(super) async fn read_checked(
     if sound(&first) { Ok(first) } else { read(desk, file, at, bytes).await }
 }
 
-/// The same for bytes that are written again and prove nothing themselves: as two reads in a row have them.
+/// Reads until two consecutive reads agree. For data that will be rewritten and has no checksum to verify.
 pub(super) async fn read_agreed(
     desk: &Desk,
     file: FileId,

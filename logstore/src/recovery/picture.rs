@@ -1,9 +1,9 @@
-//! What slots and the heads of its segments say of one log, before any batch is looked at. Scope: one per log and recovery or
-//! inspection.
-//! Owns: which segments are the log, in which order, where each must end, which pieces belong into them, and the judgement
-//! on the last one.
-//! Invariants: no I/O, so that an inspection judges as a recovery does; a segment that must be there and is not is told.
-//! Not here: reading heads and batches (`shard`, `crate::inspect`), what slots say (`evidence`).
+//! The layout of one log according to the slots and segment headers, before any batch is read. Scope: one per log and
+//! recovery or inspection.
+//! Owns: which segments form the log and in which order, where each must end, which pieces belong in them, and the
+//! verdict on the last segment.
+//! Invariants: no I/O, so inspection and recovery reach the same verdict; every missing segment is reported.
+//! Not here: reading headers and batches (`shard`, `crate::inspect`), combining the slots (`evidence`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -19,46 +19,46 @@ use crate::names;
 use crate::record::BatchFault;
 use crate::segment::format::{SegmentEnd, SegmentFault, SegmentHead};
 
-/// One log as far as slots and heads tell.
+/// The segments of one log, according to the slots and segment headers.
 pub(crate) struct Picture<'a> {
     pub volume: VolumeId,
     pub key: ShardKey,
     pub known: &'a Known,
-    /// Heads that belong to this log, by number.
+    /// The headers that belong to this log, by segment number.
     pub heads: BTreeMap<SegmentSeq, SegmentHead>,
-    /// Files whose head is damaged.
+    /// Files whose header is damaged.
     pub damaged: Vec<(SegmentSeq, SegmentFault)>,
-    /// Files with the head of another log or number: made ready for a use that never began.
+    /// Files with the header of another log or segment number. They were prepared for reuse but never used.
     pub foreign: BTreeMap<SegmentSeq, SegmentHead>,
     pub all: Vec<SegmentSeq>,
 }
 
-/// One segment of the log with its end, which only the last may not know.
+/// One segment of the log, with its end if known. In an unbroken chain, only the last segment's end can be unknown.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Link {
     pub head: SegmentHead,
     pub end: Option<SegmentEnd>,
 }
 
-/// What a walk over a segment came to.
+/// The result of scanning a segment.
 pub(crate) struct Scanned {
     pub end: SegmentEnd,
-    /// The largest durable end that batches name, those behind the end included.
+    /// The largest durable end recorded in any batch, including batches found after the end.
     pub durable: Offset,
-    /// Where the next batch was looked for, and what stands there.
+    /// Where the next batch was expected, and the fault found there.
     pub stopped_at: u64,
     pub fault: BatchFault,
-    /// Something that was meant to be a batch stands there.
+    /// The bytes there are a partial or corrupt batch.
     pub torn: bool,
-    /// Where batches begin, with their offsets, at most one in [`PLACE_EVERY_BYTES`].
+    /// Base offsets and positions of batches, at most one per [`PLACE_EVERY_BYTES`].
     places: Vec<(Offset, u64)>,
 }
 
-/// The largest segment has a few thousand places.
+/// At this spacing, the largest segment has a few thousand entries.
 const PLACE_EVERY_BYTES: u64 = 64 << 10;
 
 impl Scanned {
-    /// Nothing is read yet; `end` is where the walk begins.
+    /// An empty result for a scan that begins at `end`.
     pub fn begin(end: SegmentEnd) -> Scanned {
         let stopped_at = end.byte;
         Scanned {
@@ -71,7 +71,7 @@ impl Scanned {
         }
     }
 
-    /// The walk passed `batch`, and is at `byte` now.
+    /// Records that the scan has read `batch` and is now at `byte`.
     pub fn passed(&mut self, batch: &crate::record::Batch, byte: u64) {
         let head = batch.head();
         let begin = byte.saturating_sub(batch.bytes().len() as u64);
@@ -86,7 +86,7 @@ impl Scanned {
         self.durable = self.durable.max(head.durable_end);
     }
 
-    /// The last place noted at which a batch begins at or below `offset`.
+    /// The last recorded batch that begins at or below `offset`.
     pub fn place_before(&self, offset: Offset) -> Option<(Offset, u64)> {
         let above = self.places.partition_point(|(base, _)| *base <= offset);
         above.checked_sub(1).and_then(|at| self.places.get(at)).copied()
@@ -113,13 +113,13 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Takes the first block of the file that is called segment `seq`.
+    /// Adds the file named as segment `seq`, given its first block.
     pub fn add(&mut self, seq: SegmentSeq, block: &[u8]) {
         self.all.push(seq);
         match SegmentHead::decode(block) {
             Ok(head) if head.key == self.key && head.seq == seq => _ = self.heads.insert(seq, head),
             Ok(head) => _ = self.foreign.insert(seq, head),
-            // One that is no segment yet.
+            // The file has no header yet.
             Err(SegmentFault::NotASegment) => {}
             Err(fault) => self.damaged.push((seq, fault)),
         }
@@ -133,7 +133,7 @@ impl<'a> Picture<'a> {
         Refused { key: self.key, path: self.path(seq), byte, why }
     }
 
-    /// The mark that holds for this log now, if no newer lineage has a segment.
+    /// The log's latest mark, unless a segment has a newer lineage.
     pub fn mark_in_force(&self) -> Option<&Mark> {
         let newest = self.heads.values().map(|head| head.lineage).max();
         self.known.mark.as_ref().filter(|mark| newest.is_none_or(|newest| mark.lineage >= newest))
@@ -143,8 +143,8 @@ impl<'a> Picture<'a> {
         self.heads.last_key_value().map(|(_, head)| head)
     }
 
-    /// The segments of the log, oldest first. What is missing among them goes to `lost`, the newest first; a recovery goes
-    /// on only when that is nothing.
+    /// The segments of the log, oldest first. Missing segments are added to `lost`, newest first; recovery continues
+    /// only if there are none.
     pub fn chain(&self, lost: &mut Vec<Refused>) -> Vec<Link> {
         let ended = self
             .mark_in_force()
@@ -176,7 +176,7 @@ impl<'a> Picture<'a> {
         chain
     }
 
-    /// A segment that must be there and is not: missing, or its head is.
+    /// The refusal for a required segment whose file or header is missing.
     fn lost(&self, seq: SegmentSeq) -> Refused {
         match self.damaged.iter().find(|(damaged, _)| *damaged == seq) {
             Some((_, SegmentFault::Version(version))) => self.refuse(seq, 0, Refusal::Version(*version)),
@@ -186,7 +186,7 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Whether slots or damaged heads speak of segments behind `last`, the newest that can be read.
+    /// Reports a lost segment if slots or damaged headers point to one after `last`, the newest readable segment.
     fn check_lost(&self, last: SegmentSeq, ended: bool, lost: &mut Vec<Refused>) {
         let newest = self.newest().map_or(Lineage(0), |newest| newest.lineage);
         let raised = self.mark_in_force().filter(|_| ended).map_or(newest, |mark| mark.lineage);
@@ -199,13 +199,13 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// The pieces that belong into a segment, by their byte in it: head, slot, byte of the slot.
+    /// The pieces of a segment, sorted by their position in it: header, slot, position in the slot.
     pub fn pieces_of(&self, link: &Link) -> Vec<(PieceHead, usize, u64)> {
         let limit = link.end.map_or(u64::MAX, |end| end.byte);
         let mut pieces: Vec<(PieceHead, usize, u64)> = Vec::new();
         for (piece, slot, slot_byte) in &self.known.pieces {
             let here = piece.place.segment == link.head.seq && piece.epoch == link.head.epoch;
-            // A cut may go through a piece: what is behind it is never parsed.
+            // A cut may split a piece. The part after the cut is never parsed.
             if here && piece.place.byte < limit {
                 pieces.push((*piece, *slot, *slot_byte));
             }
@@ -215,22 +215,22 @@ impl<'a> Picture<'a> {
         pieces
     }
 
-    /// The mark of a place in the last segment up to which it is known to be durable and need not be read.
+    /// The mark, if any, up to which the last segment is known to be durable and need not be scanned.
     pub fn mark_in(&self, last: &SegmentHead) -> Option<&Mark> {
         self.mark_in_force().filter(|mark| {
             mark.lineage == last.lineage && mark.place.segment == last.seq && !self.known.suspect
         })
     }
 
-    /// Up to here the last segment is known to have been durable.
+    /// The offset up to which the last segment is known to have been durable.
     pub fn durable(&self, head: &SegmentHead, scanned: &Scanned) -> Offset {
         self.known.durable_of(head.lineage).max(scanned.durable).max(head.base)
     }
 
-    /// Whether the last segment has everything that is known to have been durable.
+    /// Checks that the last segment holds everything that is known to have been durable.
     ///
     /// # Errors
-    /// Where it stops and what is missing.
+    /// A refusal with the position where the readable data ends, and what is missing.
     pub fn judge(&self, head: &SegmentHead, scanned: &Scanned) -> Result<(), Refused> {
         let durable = self.durable(head, scanned);
         if let BatchFault::Version(version) = scanned.fault {

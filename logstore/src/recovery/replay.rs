@@ -1,6 +1,6 @@
 //! Writing pieces into their segments. Scope: functions of one recovery.
-//! Invariants: a piece goes exactly where it says, and only when it is whole; bytes beside it in its first and last block
-//! stay; doing it again changes nothing.
+//! Invariants: a piece is written exactly at its recorded position, and only if it is intact; other bytes in its first
+//! and last block are preserved; replay is idempotent.
 //! Not here: which pieces (`shard`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -29,7 +29,7 @@ impl Move {
     }
 }
 
-/// Writes `moves`, ordered by their byte in the segment `to`. Nothing is synced.
+/// Writes `moves`, which are sorted by position, to the segment `to`. Does not sync.
 pub(super) async fn write_pieces(desk: &Desk, to: FileId, moves: &[Move]) -> Result<(), DiskError> {
     let mut at = 0;
     while let Some(first) = moves.get(at) {
@@ -48,7 +48,7 @@ pub(super) async fn write_pieces(desk: &Desk, to: FileId, moves: &[Move]) -> Res
     Ok(())
 }
 
-/// The bytes of a piece, which was whole when its slot was read.
+/// Reads a piece that was intact when its slot was scanned.
 async fn read_piece(desk: &Desk, Move { slot, slot_byte, piece }: &Move) -> Result<Vec<u8>, DiskError> {
     let from = slot_byte - slot_byte % BLOCK;
     let (skip, len) = ((slot_byte - from) as usize, piece.len as usize);

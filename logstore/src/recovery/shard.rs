@@ -1,7 +1,7 @@
-//! One log: its segments in order, its pieces, its end. Scope: functions of one recovery.
+//! Recovers one log: orders its segments, replays its pieces and finds its end. Scope: functions of one recovery.
 //! Invariants: pieces are in their segments, synced, before the end is judged; sealed segments are not scanned unless a round
 //! is missing; the end is never below what is known to have been durable, and everything below it is durable.
-//! Not here: what slots say (`evidence`).
+//! Not here: combining the slots (`evidence`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use crate::segment::format::{SegmentEnd, SegmentHead};
 use crate::segment::walk::{Evidence, Step, Walk, search};
 use crate::sidecar::Sidecars;
 
-/// Heads of one log's segments read at once.
+/// Segment headers of one log that are read concurrently.
 const HEADS_AT_ONCE: usize = 8;
 
 /// What every log's recovery needs.
@@ -41,7 +41,7 @@ pub(super) struct Setting {
     pub wait: Duration,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// The kernel was started again since the last use of the volume.
+    /// The machine has rebooted since the last run, or a slot could not be synced, so unsynced data may be lost.
     pub rebooted: bool,
     /// Open slots, by their number in the evidence.
     pub slots: std::rc::Rc<Vec<FileId>>,
@@ -53,7 +53,7 @@ pub(super) struct Found {
     pub state: LogState,
     /// Segments that are not part of it any more.
     pub leftovers: Vec<DiskPath>,
-    /// Bytes were cut off.
+    /// A torn tail was truncated.
     pub torn: bool,
 }
 
@@ -128,7 +128,7 @@ impl Shard<'_> {
         Ok(entries)
     }
 
-    /// Brings pieces to their segments and makes those durable that recovery relies on.
+    /// Replays pieces into their segments, and syncs the segments that recovery relies on.
     async fn replay(&self, chain: &[Link]) -> Result<(), Refused> {
         let desk = &self.setting.desk;
         for (index, link) in chain.iter().enumerate() {
@@ -158,7 +158,7 @@ impl Shard<'_> {
         Ok(())
     }
 
-    /// A round that may have held bytes of this log is lost: what it held must be in segments.
+    /// Verifies the sealed segments after the loss of a round that may have held data of this log.
     async fn scan_sealed(&self, chain: &[Link]) -> Result<(), Refused> {
         let first = self.picture.known.first_segment.unwrap_or(0);
         for link in chain.iter().filter(|link| link.head.seq.0 >= first) {
@@ -204,8 +204,8 @@ impl Shard<'_> {
         Ok((chain, scanned.torn))
     }
 
-    /// Makes durable what the last segment has above what is known to be: the end that was found is relied on from here on.
-    /// `start` is where it was read from.
+    /// Rewrites and syncs the part of the last segment that is not known to be durable, because recovery now relies on
+    /// the end that it found. `start` is where the scan began.
     async fn make_sure(&self, head: &SegmentHead, start: Walk, scanned: &Scanned) -> Result<(), DiskError> {
         let desk = &self.setting.desk;
         let durable = self.picture.durable(head, scanned);
@@ -234,7 +234,7 @@ impl Shard<'_> {
         done
     }
 
-    /// Walks a segment as far as it can be read, and looks behind that for proof that more was durable.
+    /// Scans a segment as far as it is readable, then searches past that for proof that more was durable.
     async fn scan(&self, seq: SegmentSeq, mut walk: Walk, newest_ms: u64) -> Result<Scanned, Refused> {
         let desk = &self.setting.desk;
         let disk = self.disk(seq);
@@ -319,7 +319,7 @@ impl Shard<'_> {
         })
     }
 
-    /// The offset to go on with: the ceiling, when offsets below it may have been seen and lost.
+    /// The next offset to use. This is the ceiling if offsets below it may have been seen and then lost.
     fn next_offset(&self, end: Offset, policy: Fsync) -> Offset {
         let mark = self.picture.mark_in_force();
         let owed = mark.map(|mark| mark.next);
@@ -334,7 +334,7 @@ impl Shard<'_> {
 
 const WINDOW_BYTES: usize = 512 << 10;
 
-/// Where the walk ends it looks a second time, from behind the last whole batch on.
+/// Scans a segment file. When the walk stops, it rereads once from the end of the last intact batch.
 async fn scan_file(
     desk: &Desk,
     file: FileId,
@@ -384,7 +384,7 @@ async fn scan_file(
     Ok(())
 }
 
-/// Looks for whole batches after the end.
+/// Searches for intact batches after the end.
 async fn look_behind(
     desk: &Desk,
     file: FileId,

@@ -1,6 +1,6 @@
 //! Reading slots. Scope: functions of one recovery.
-//! Invariants: every round that can be read is found, also behind one that cannot, which was looked at twice; pieces are kept as places in the slot, not
-//! as bytes, so memory stays bounded by one slot.
+//! Invariants: every readable round is found, even after an unreadable one, which is read twice; pieces are kept as
+//! positions in the slot, not as bytes, so memory stays bounded by one slot.
 //! Not here: what rounds prove (`evidence`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -17,14 +17,14 @@ use crate::limits::BLOCK;
 use crate::record;
 use crate::script::Desk;
 
-/// Bytes that are read a second time where a round should be: more than any has.
+/// Bytes to reread where a round is expected; more than any round has.
 const LOOK_BYTES: usize = 16 << 20;
 
 /// A slot that was read.
 #[derive(Debug)]
 pub(crate) struct SlotRead {
     pub path: DiskPath,
-    /// None when it was never used or its head is gone.
+    /// `None` if the slot was never used or its header is unreadable.
     pub head: Option<SlotHead>,
     pub damaged: bool,
     /// Rounds that were only in the page cache could not be written back, so they may be lost.
@@ -36,9 +36,9 @@ pub(crate) struct SlotRead {
 #[derive(Debug, Clone)]
 pub(crate) struct RoundRead {
     pub round: Round,
-    /// Pieces that are whole, with the byte of the slot where they begin.
+    /// The intact pieces, each with its position in the slot.
     pub pieces: Vec<(PieceHead, u64)>,
-    /// A piece was not whole.
+    /// At least one piece was incomplete.
     pub torn: bool,
 }
 
@@ -74,8 +74,7 @@ pub(super) async fn read_slot(
     Ok((file, read))
 }
 
-/// All rounds of a slot's present use. A round that is not whole, and what stands where the next one would begin, is read a
-/// second time before it counts as that.
+/// All rounds of a slot's current epoch. An incomplete or missing round is reread once before it is accepted as such.
 async fn rounds(
     desk: &Desk,
     file: FileId,
@@ -93,7 +92,7 @@ async fn rounds(
             read_again(desk, file, &mut bytes, at, LOOK_BYTES).await?;
             continue;
         }
-        // A round is damaged as a whole when its lists are: what comes behind it is still looked for.
+        // Damaged lists make the whole round unreadable. Keep searching after it.
         let step = round.map_or(BLOCK as usize, |(total, round)| {
             looks_again = false;
             found.push(round);
@@ -104,7 +103,7 @@ async fn rounds(
     Ok(found)
 }
 
-/// Brings `count` of `bytes` from `at` on once more, as many as there are. `at` is the beginning of a block.
+/// Rereads up to `count` bytes of `bytes`, starting at `at`, which must be block-aligned.
 async fn read_again(
     desk: &Desk,
     file: FileId,
@@ -136,7 +135,7 @@ fn pieces_of(found: FoundRound, bytes: &[u8], round_at: u64) -> RoundRead {
     read
 }
 
-/// Whether `bytes` are exactly the batches a piece says it has.
+/// Whether `bytes` are exactly the batches that the piece's header describes.
 pub(crate) fn is_whole(piece: &PieceHead, bytes: &[u8]) -> bool {
     let mut left = bytes;
     let mut due: Offset = piece.base;

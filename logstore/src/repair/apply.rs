@@ -36,7 +36,7 @@ pub(super) fn lock(tree: &mut Tree) -> Result<(), InspectError> {
     tree.lock_exclusively()
 }
 
-/// See the module.
+/// A volume under repair, which writes the new files and sets the old ones aside.
 pub(super) struct Volume<'a> {
     reader: &'a Reader<'a>,
     tree: &'a Tree,
@@ -185,7 +185,7 @@ impl<'a> Volume<'a> {
 struct Terms {
     /// `None` if the log is not replicated.
     start_term: Option<Generation>,
-    /// Of the last intact batch.
+    /// The generation of the last intact batch.
     generation: Generation,
 }
 

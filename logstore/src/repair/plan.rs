@@ -35,7 +35,7 @@ pub(super) struct Part {
     holes: Vec<Range<Offset>>,
 }
 
-/// See the module.
+/// The planned segments and file changes for the repair of one log.
 pub(super) struct Plan {
     pub parts: Vec<Part>,
     /// A new, empty segment that ends the log. It is written last, so recovery refuses a half-repaired log.

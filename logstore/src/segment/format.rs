@@ -1,6 +1,6 @@
-//! The head of a segment: its first block. Scope: values.
-//! Invariants: a head that is accepted names this log, this number and this use of the file; it is durable before the
-//! first byte behind it is submitted.
+//! The header of a segment, in its first block. Scope: values.
+//! Invariants: an accepted header names this log, this segment number and this epoch; it is durable before any data
+//! after it is submitted.
 //! Not here: batches (`record`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -14,7 +14,7 @@ use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 pub const SEGMENT_MAGIC: [u8; 8] = *b"FLXSEG\0\0";
 /// Version of the segment layout that is written.
 pub const SEGMENT_VERSION: u32 = 1;
-/// Bytes of the head that mean something; the rest of its block is zero.
+/// Significant bytes of the header; the rest of its block is zero.
 pub const SEGMENT_HEAD_BYTES: usize = 240;
 
 const CHECKSUM_AT: usize = 12;
@@ -30,11 +30,11 @@ pub struct SegmentEnd {
     pub byte: u64,
     /// Newest record time in it, milliseconds since 1970; 0 when it is empty.
     pub newest_ms: u64,
-    /// Checksum of the head of its last batch; 0 when it is empty.
+    /// Checksum in the header of its last batch; 0 when it is empty.
     pub checksum: u32,
 }
 
-/// What the head says.
+/// The header of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHead {
     pub key: ShardKey,
@@ -54,7 +54,7 @@ pub struct SegmentHead {
     pub before: Option<SegmentEnd>,
 }
 
-/// Why a block is not the head of a segment.
+/// Why a block is not a valid segment header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentFault {
     #[error("no segment header found")]
@@ -68,7 +68,7 @@ pub enum SegmentFault {
 }
 
 impl SegmentHead {
-    /// The head as bytes, to be padded to a block with zeros.
+    /// Encodes the header. The caller pads it to a block with zeros.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(SEGMENT_HEAD_BYTES);
@@ -107,7 +107,7 @@ impl SegmentHead {
         out
     }
 
-    /// Reads the head at the start of a segment's first block.
+    /// Decodes the header at the start of a segment's first block.
     ///
     /// # Errors
     /// `NotASegment` for zeros and foreign bytes, `Version` for a later layout, the rest for damage.

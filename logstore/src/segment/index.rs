@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(index.len(), 2);
         assert_eq!(index.locate(Offset(29), Offset(10)), (Offset(10), BLOCK));
         assert_eq!(index.locate(Offset(31), Offset(10)), (Offset(30), BLOCK + INDEX_SPACING));
-        // One found far behind, and one between that came later.
+        // Note a batch far ahead, then one in between.
         index.note(Offset(90), BLOCK + 9 * INDEX_SPACING);
         index.note(Offset(60), BLOCK + 5 * INDEX_SPACING);
         index.note(Offset(61), BLOCK + 5 * INDEX_SPACING + 8);

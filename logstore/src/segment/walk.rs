@@ -1,7 +1,7 @@
-//! From one batch to the next through bytes of a segment. Scope: functions; the caller brings the bytes window by window.
-//! Invariants: a walk takes a batch only at the offset that is due; the only gap it steps over is the one up to the next
-//! block, where writing always may go on. Behind damage a [`Resync`] finds where another walk may begin: no length or offset
-//! of what is damaged is trusted.
+//! Iterates over the batches in a segment's bytes. Scope: functions; the caller supplies the bytes window by window.
+//! Invariants: a walk accepts a batch only at the expected offset; it skips only padding up to the next block, where a
+//! write may always resume. After damage, a [`Resync`] finds where another walk can begin, without trusting any length
+//! or offset in the damaged bytes.
 //! Not here: reading the windows.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -12,26 +12,26 @@ use crate::checksum::Epoch;
 use crate::limits::{BATCH_ALIGN, BLOCK};
 use crate::record::{BATCH_HEAD_BYTES, BATCH_MAGIC, Batch, BatchFault, Found, decode};
 
-/// Where a walk is, and what it has to find next.
+/// The position of a walk, and the offset that it expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Walk {
     pub epoch: Epoch,
     /// Byte of the segment where the next batch begins, or the padding before it.
     pub byte: u64,
-    /// Offset it must have.
+    /// The base offset that the next batch must have.
     pub due: Offset,
-    /// Nothing from here on is looked at.
+    /// The walk stops at this position.
     pub limit: u64,
 }
 
-/// What a walk came to.
+/// The result of one step of a walk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// The batch that was due, and where it begins.
+    /// The expected batch and its position.
     Batch { batch: Batch, byte: u64 },
     /// The walk needs this many bytes from `Walk::byte` on in one window.
     Need(usize),
-    /// No batch with the offset due is here. `fault` says what stands in its place, at which byte.
+    /// The expected batch is not here. `fault` describes what was found at `byte` instead.
     End { byte: u64, fault: BatchFault },
 }
 
@@ -60,7 +60,7 @@ impl Walk {
                 }
                 Err(BatchFault::Short { need }) if !whole => return Step::Need(need.min(left)),
                 Err(fault) if self.byte.is_multiple_of(BLOCK) => {
-                    // Fewer bytes than a head could not tell whether one begins here.
+                    // Less than a full header is not enough to decide whether a batch begins here.
                     if !whole && end - from < BATCH_HEAD_BYTES {
                         return Step::Need(BATCH_HEAD_BYTES.min(left));
                     }
@@ -84,36 +84,35 @@ impl Walk {
     }
 }
 
-/// The search for the first whole batch behind a place that cannot be read. Every place where one could begin is tried, and
-/// only one of this use of the segment with a fitting checksum counts.
+/// A search for the first intact batch after an unreadable region. It tries every aligned position, and accepts only a
+/// batch with this segment's epoch and a valid checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resync {
     pub epoch: Epoch,
     /// Byte of the segment that is tried next.
     pub byte: u64,
-    /// The batch begins at this offset or a later one: copies of earlier batches inside the payload of the damaged one do
-    /// not count.
+    /// The lowest acceptable base offset, which rules out copies of earlier batches inside the damaged batch's payload.
     pub due: Offset,
-    /// And ends at this offset or an earlier one.
+    /// The highest acceptable end offset.
     pub end: Offset,
-    /// Nothing from here on is looked at.
+    /// The search stops at this position.
     pub limit: u64,
 }
 
-/// What a [`Resync`] came to.
+/// The result of one step of a [`Resync`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Search {
-    /// A whole batch begins at `Resync::byte`.
+    /// An intact batch begins at `Resync::byte`.
     Batch(Found),
     /// The search needs this many bytes from `Resync::byte` on in one window.
     Need(usize),
-    /// There is none up to the limit.
+    /// There is no intact batch before the limit.
     Nothing,
 }
 
 impl Resync {
-    /// Goes on with the search. `window` holds the bytes of the segment from `window_at` on. When a window with the bytes
-    /// asked for cannot be had, the file ends, and the search with it.
+    /// Continues the search. `window` holds the bytes of the segment from `window_at` on. If the caller cannot supply
+    /// the requested bytes, the file has ended and so has the search.
     pub fn step(&mut self, window: &[u8], window_at: u64) -> Search {
         let Some(first) = self.byte.checked_next_multiple_of(BATCH_ALIGN as u64) else {
             return Search::Nothing;
@@ -144,15 +143,15 @@ impl Resync {
     }
 }
 
-/// What is known of batches behind a place where the walk ended.
+/// What the batches after the end of a walk prove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Evidence {
-    /// The largest durable end that a batch found there names.
+    /// The largest durable end recorded in those batches.
     pub durable_end: u64,
 }
 
-/// Looks at every place in `window` where a batch of this use could begin, and adds what those say that are whole.
-/// `window_at` must be a multiple of [`BATCH_ALIGN`]. Batches that reach past the window are not seen.
+/// Adds every intact batch of `epoch` in `window` to `evidence`. `window` must start at a multiple of [`BATCH_ALIGN`].
+/// Batches that extend past the window are ignored.
 pub fn search(window: &[u8], epoch: Epoch, evidence: &mut Evidence) {
     let mut at = 0;
     while let Some(bytes) = window.get(at..) {

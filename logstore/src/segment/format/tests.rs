@@ -1,4 +1,4 @@
-//! A head comes back as it was written, and nothing else is taken for one.
+//! A header survives a round trip, and a corrupt one is rejected.
 #![allow(clippy::indexing_slicing)]
 
 use super::*;
