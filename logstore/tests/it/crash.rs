@@ -1,7 +1,8 @@
-//! Crash images: the engine's operations up to some moment, with any part of what was not synced, opened by the real recovery.
+//! Crash tests: replay the engine's operations up to some point, keep any subset of the unsynced data, and run the real
+//! recovery.
 //!
-//! `FELIX_CRASH_IMAGES` says how many images in all parts together, `FELIX_CRASH_FIRST` the first seed; `SEED` replays the
-//! run of one seed.
+//! `FELIX_CRASH_IMAGES` sets the total number of images, and `FELIX_CRASH_FIRST` the first seed. `SEED` replays one
+//! seed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,22 +16,22 @@ use felix_logstore::retention::Retention;
 use felix_runtime::sim::{DiskImage, SimRng};
 use felix_wire::id::Offset;
 
-/// Images of one recorded run.
+/// Crash images per recorded run.
 const IMAGES_PER_RUN: u64 = 25;
-/// Images without `FELIX_CRASH_IMAGES`, all parts together.
+/// The default for `FELIX_CRASH_IMAGES`.
 const IMAGES: u64 = 1_000;
-/// Tests that share them, so that they run side by side.
+/// The number of tests that share the images, so that they run in parallel.
 const PARTS: u64 = 4;
-/// Seeds whose runs found a defect once; they are run first, always.
+/// Regression seeds, which always run first.
 const FOUND_ONCE: [u64; 0] = [];
 
-/// What a run promised about one log, in the order in which it was promised.
+/// A request or acknowledgement for one log.
 #[derive(Debug, Clone)]
 enum Fact {
-    /// The log was asked for; from here on it may be there.
+    /// Creation was requested, so the log may exist from now on.
     Asked,
     Created,
-    /// A batch was handed over: these offsets may be there with these bytes.
+    /// A batch was appended, so these offsets may exist with these payloads.
     Appended {
         base: u64,
         payloads: Vec<Bytes>,
@@ -61,7 +62,7 @@ struct Promises {
     policies: BTreeMap<ShardKey, Fsync>,
 }
 
-/// What must and may hold of a log at one moment.
+/// What a log must and may contain at one point in time.
 #[derive(Debug, Clone, Default)]
 struct Expected {
     created: bool,
@@ -70,9 +71,9 @@ struct Expected {
     start: u64,
     start_asked: u64,
     settled: u64,
-    /// A cut that was asked for and not answered.
+    /// A cut that was requested and not yet acknowledged.
     cut_asked: Option<u64>,
-    /// By offset: what was last appended there, and what stood there before a cut that was not answered.
+    /// The payload last appended at each offset, including offsets above an unacknowledged cut.
     bytes: BTreeMap<u64, Bytes>,
 }
 
@@ -85,7 +86,7 @@ impl Promises {
         logs
     }
 
-    /// What stands in one log, to the end of the run.
+    /// The expected state of one log after all facts so far.
     fn of_log(&self, key: ShardKey) -> Expected {
         let mut log = Expected::default();
         for (_, _, fact) in self.facts.iter().filter(|(_, of, _)| *of == key) {
@@ -121,7 +122,7 @@ impl Expected {
     }
 }
 
-/// A world that writes at random and notes what it was promised.
+/// A random workload that records what the engine acknowledges.
 struct Run {
     world: World,
     rng: SimRng,
@@ -146,12 +147,12 @@ impl Run {
             .flat_map(|name| (1..200).map(move |incarnation| key(name, incarnation)))
             .filter_map(|key| Some((key, world.engine.find(key)?)))
             .collect();
-        // A key is never used again, also when its log is gone.
+        // A key is never reused, even after its log is deleted.
         let incarnation = first_incarnation;
         let mut promises = Promises::default();
         let position = world.disk.position();
         for (key, log) in live.clone() {
-            // What is there already is the ground this run stands on.
+            // The recovered contents are this run's baseline.
             let bytes = world.read_log(log).expect("what recovery accepts can be read");
             let machine = world.engine.log(log).expect("there");
             let (start, policy) = (machine.start().0, machine.config().policy);
@@ -274,7 +275,7 @@ impl Run {
         self.world.engine.append(log, claim, meta, records).expect("the log is there");
     }
 
-    /// One record, which may join the batch before it.
+    /// Writes one record, which may join the previous batch.
     fn write(&mut self, key: ShardKey, log: LogId) {
         let len = if self.rng.below(20) == 0 { self.rng.below(20_000) } else { self.rng.below(300) };
         let payload = Bytes::from(payload(&mut self.rng, len as usize));
@@ -348,7 +349,8 @@ impl Run {
         }
     }
 
-    /// What is settled can be read at any time, whether it is in memory, in the segment, or in turns.
+    /// Checks that settled records are always readable, whether they are in memory, in the segment, or spread over
+    /// both.
     fn look(&mut self, key: ShardKey, log: LogId) {
         let (world, rng) = (&mut self.world, &mut self.rng);
         let Some(machine) = world.engine.log(log) else { return };
@@ -364,13 +366,13 @@ impl Run {
                     assert!(known.is_some_and(|known| *known == record.payload), "{key} {}", record.offset);
                 }
             }
-            // Retention may be on its way.
+            // Retention may be in progress.
             Err(ReadError::TooOld { .. }) => {}
             Err(error) => panic!("{key} {start}..{end} cannot be read from {from}: {error}"),
         }
     }
 
-    /// Lets retention decide: what it may remove at most is everything that is settled.
+    /// Applies a random retention limit, which may remove at most all settled records.
     fn retain(&mut self, key: ShardKey, log: LogId) {
         let settled = self.world.engine.log(log).map_or(0, |log| log.settled_end().0);
         let policy = self.promises.policies[&key];
@@ -380,7 +382,7 @@ impl Run {
         self.world.engine.retain(log, 0, Offset(u64::MAX));
     }
 
-    /// One log that goes to the commit file and straight to its segment in turn, with others beside it or alone.
+    /// Makes one log alternate between the commit file and direct writes, with or without another log writing.
     fn switch(&mut self, key: ShardKey, log: LogId) {
         for turn in 0..8 {
             let len = if turn % 2 == 0 { 30_000 + self.rng.below(60_000) } else { self.rng.below(900) };
@@ -460,7 +462,7 @@ fn check(
     }
 }
 
-/// What two recoveries must agree on.
+/// A summary of the logs, on which two recoveries must agree.
 fn picture(world: &World) -> Vec<String> {
     let mut logs: Vec<String> = (0..8)
         .flat_map(|name| (1..400).map(move |incarnation| key(name, incarnation)))
@@ -474,7 +476,7 @@ fn picture(world: &World) -> Vec<String> {
     logs
 }
 
-/// Opens an image as the next process would, perhaps crashing again on the way.
+/// Opens an image as the next process would, possibly crashing again during recovery.
 fn open(image: DiskImage, rng: &mut SimRng, loss: Loss, what: &str) -> World {
     let seed = rng.next_u64();
     let boot = if loss == Loss::Power { 2 } else { 1 };
@@ -496,7 +498,7 @@ fn open(image: DiskImage, rng: &mut SimRng, loss: Loss, what: &str) -> World {
 }
 
 fn images_of_one_run(seed: u64, images: u64) {
-    // A panic in the run itself does not name it.
+    // A panic in the run does not include the seed.
     println!("seed {seed}");
     let mut rng = SimRng::new(seed);
     let empty = DiskImage::empty(&[VOLUME_BYTES]);
@@ -504,7 +506,7 @@ fn images_of_one_run(seed: u64, images: u64) {
     let acts = 150 + rng.below(500);
     run.go(acts);
     if seed.is_multiple_of(2) {
-        // A second life on top of what a crash left of the first.
+        // A second run, on the crash image of the first.
         let AnyDisk::Traced(disk) = &mut run.world.disk else { panic!("it is traced") };
         let image = disk.inner().image_after_power_loss(&mut rng);
         run = Run::new(seed, image, 150);
@@ -532,7 +534,7 @@ fn images_of_one_run(seed: u64, images: u64) {
     }
 }
 
-/// A further recovery finds the same, and what is written after it is kept as well.
+/// Checks that a second recovery finds the same logs, and that they accept new records.
 fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
     let before = picture(&world);
     match loss {
@@ -542,7 +544,7 @@ fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
         }
     }
     let boot = world.boot;
-    // The same boot id: only what the first recovery decided is looked at.
+    // Keep the boot id, so that only the first recovery's decisions are tested.
     let mut world = World::start(world.disk, boot);
     assert_eq!(picture(&world), before, "{what}: recovery twice gives the same");
     let logs: Vec<LogId> = (0..8)
@@ -561,7 +563,7 @@ fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
     }
 }
 
-/// A recovery saw its directory and wrote down that it is there; the name was not durable.
+/// Recovery must not record a log whose directory entry is not yet durable.
 #[test]
 fn a_log_whose_making_was_cut_short_is_there_or_not_and_never_refused() {
     for steps in 0..60 {
@@ -583,7 +585,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Every `PARTS`th seed, from the one of `part` on.
+/// Runs every `PARTS`th seed, starting at index `part`.
 fn images_of_part(part: u64) {
     if let Some(seed) = number("SEED") {
         if part == 0 {

@@ -1,5 +1,5 @@
-//! Damage at rest is seen, or changes nothing; it never makes a log shorter in silence, and where it is told by a read, it
-//! takes the batches that it hit and no others.
+//! Damage at rest is either reported or harmless. It never silently shortens a log, and reads lose only the damaged
+//! batches.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,10 +13,10 @@ use felix_wire::id::Offset;
 
 type Contents = BTreeMap<ShardKey, Records>;
 
-/// Batches of the smallest size used here that one damaged sector can touch.
+/// The most batches that one damaged sector can touch, at the smallest batch size used here.
 const HIT_MAX: u64 = 3;
 
-/// What the logs of a volume hold, and up to where that is durable.
+/// The contents and durable ends of a volume's logs.
 struct Held {
     contents: Contents,
     durable: BTreeMap<ShardKey, u64>,
@@ -33,7 +33,7 @@ impl Held {
         held
     }
 
-    /// After an orderly stop everything is.
+    /// After a graceful shutdown, everything is durable.
     fn all_durable(mut self) -> Held {
         for (key, records) in &self.contents {
             let end = records.last_key_value().map_or(0, |(offset, _)| offset + 1);
@@ -47,8 +47,8 @@ fn keys() -> Vec<ShardKey> {
     (1..=4).map(|name| key(name, 1)).collect()
 }
 
-/// A volume with rolled segments, every way of writing and every policy, a moved start, segments used again, a deleted log,
-/// and everything settled.
+/// A fully settled volume with rolled and recycled segments, every write path and policy, a moved start and a deleted
+/// log.
 fn written(seed: u64) -> World {
     let mut world = World::empty(seed);
     let mut rng = SimRng::new(seed);
@@ -74,7 +74,7 @@ fn written(seed: u64) -> World {
     world
 }
 
-/// Of what a log held below `end` nothing is missing but what was told, and that is not more than one damaged place takes.
+/// Asserts that only the reported holes are missing below `end`, and that they are no larger than one fault can cause.
 fn assert_only_holes_are_missing(
     whole: &Records,
     end: u64,
@@ -89,7 +89,7 @@ fn assert_only_holes_are_missing(
     assert!(due.eq(found.iter()), "{what}: {} of {} records, {holes:?}", found.len(), whole.len());
 }
 
-/// What a damaged image gives: true when the damage was told.
+/// Recovers and checks a damaged image. Returns true if the damage was reported.
 fn is_told(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
     let mut disk = from_image(seed, image);
     let Some(result) = recover_some(&mut disk, 1, None) else { panic!("{what}: recovery did not end") };
@@ -116,7 +116,7 @@ fn is_told(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
     told
 }
 
-/// One damaged place in a copy of `stopped`, and what it is called. None when the file drawn has no bytes.
+/// A copy of `stopped` with one fault, and a description of it. `None` if the randomly chosen file is empty.
 fn damaged(stopped: &DiskImage, number: u64, rng: &mut SimRng) -> Option<(DiskImage, String)> {
     let files = stopped.files();
     let (path, len) = &files[rng.below(files.len() as u64) as usize];
@@ -129,14 +129,14 @@ fn damaged(stopped: &DiskImage, number: u64, rng: &mut SimRng) -> Option<(DiskIm
         image.zero_sector(path, sector).expect("the file is there");
         return Some((image, format!("sector {sector} of {path} zeroed")));
     }
-    // Half of them in the first blocks, where the heads are.
+    // Half of the flips hit the first blocks, which hold the headers.
     let within = if number.is_multiple_of(2) { (*len).min(16_384) } else { *len };
     let bit = rng.below(within * 8);
     image.flip_bit(path, bit).expect("the file is there");
     Some((image, format!("bit {bit} of {path} turned")))
 }
 
-/// So many damaged images of `stopped`; how many of them were told.
+/// Checks `count` damaged copies of `stopped`. Returns how many had their damage reported.
 fn flips(stopped: &DiskImage, held: &Held, seed: u64, count: u64) -> u64 {
     let mut rng = SimRng::new(seed);
     let mut told = 0;
@@ -209,15 +209,16 @@ fn damage_in_the_middle_of_a_log_leaves_the_rest_readable_and_writable() {
     world.settle(log);
 }
 
-/// What a kill leaves, with what every log had settled and up to where its bytes or rounds prove that.
+/// The image after a kill, with each log's settled records and how many of them are provably durable.
 struct Killed {
     image: DiskImage,
     settled: Contents,
-    /// The largest durable end that a batch of the log names, or a round.
+    /// The largest durable end recorded in a batch of the log or in a round.
     proven: BTreeMap<ShardKey, u64>,
 }
 
-/// Writes groups of batches, each when the one before is settled, and kills the process right after the last: no idle round.
+/// Writes groups of batches, each after the previous has settled, then kills the process before it can write an idle
+/// round.
 fn killed(seed: u64) -> Killed {
     let mut world = World::empty(seed);
     let mut rng = SimRng::new(seed);
@@ -226,7 +227,7 @@ fn killed(seed: u64) -> Killed {
     for _ in 0..6 + rng.below(6) {
         for (key, log) in &logs {
             for _ in 0..rng.below(5) {
-                // What is durable now is named by the batch.
+                // The next batch records the current durable end.
                 proven.insert(*key, world.engine.log(*log).expect("there").durable_end().0);
                 let len = [200, 3_000, 80_000][rng.below(3) as usize];
                 world.publish(*log, &[payload(&mut rng, len)]);
@@ -242,8 +243,8 @@ fn killed(seed: u64) -> Killed {
     Killed { image: world.disk.sim().image(), settled, proven }
 }
 
-/// Without an idle round nothing names what settled last: the window is what a log had in flight when its newest batch was
-/// appended, and it is no larger. Everything below is there byte by byte, or its loss is told.
+/// Without an idle round, nothing proves that the last batches settled. That window covers only what a log had in
+/// flight when its newest batch was appended. Everything below it is intact, or its loss is reported.
 #[test]
 fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
     let (mut lost, mut told) = (0, 0);
@@ -277,14 +278,15 @@ fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
     assert!(told > 0 && lost > 0, "both happen: {told} told, {lost} within the window");
 }
 
-/// A segment of small batches, many to a block, one of which quotes an earlier batch byte by byte, and where each begins.
+/// A segment of small batches, many per block, with their positions. One payload contains an exact copy of an earlier
+/// batch.
 fn small_batches() -> (DiskImage, Records, Vec<u64>) {
     let mut world = World::empty(17);
     let log = world.create(keys()[0], Fsync::OnCommit);
     for number in 0..120_u8 {
         let quoted = world.read(log, Offset(u64::from(number) / 2), 1).unwrap_or_default();
         let quoted = quoted.first().map(|batch| batch.bytes().to_vec());
-        // The head of the batch and of the record before it: what is quoted begins where a batch could.
+        // Pad the batch and record headers, so that the copy is aligned like a real batch.
         let payload = match quoted.filter(|_| number == 60) {
             Some(quoted) => [vec![0; 4], quoted].concat(),
             None => vec![number; 60 + usize::from(number) % 50],
@@ -296,7 +298,7 @@ fn small_batches() -> (DiskImage, Records, Vec<u64>) {
     let mut disk = world.close();
     let image = disk.sim().image();
     let (path, bytes) = only_segment(&image);
-    // The first place of each offset: behind batch 30 the quotation has its base too.
+    // Keep the first position of each offset, because the copy of batch 30 has the same base.
     let mut starts: BTreeMap<u64, u64> = BTreeMap::new();
     for at in (4_096..bytes.len() - 32).step_by(8).filter(|at| bytes[*at..].starts_with(b"FLXB")) {
         let base = u64::from_le_bytes(bytes[at + 24..at + 32].try_into().expect("8 bytes"));
@@ -316,13 +318,13 @@ fn only_segment(image: &DiskImage) -> (felix_runtime::file::DiskPath, Vec<u8>) {
     (path, bytes)
 }
 
-/// Whichever part of a batch is damaged: that batch cannot be read, each other one can, from any offset, in pages of any size,
-/// with an index and without.
+/// Damage to any field makes only that batch unreadable. Every other batch can be read from any offset, with any page
+/// size, with or without an index.
 #[test]
 fn a_damaged_batch_takes_no_other_with_it_wherever_reading_begins() {
     let (image, records, starts) = small_batches();
     let (path, _) = only_segment(&image);
-    // Magic, version, kind, lengths, count, checksum, base, epoch; the head of the record, its payload.
+    // Magic, version, kind, lengths, count, checksum, base, epoch; the record's header and payload.
     for field in [0, 4, 5, 8, 12, 16, 20, 24, 80, 96, 130] {
         for hit in [0_u64, 60, 61, 119] {
             let mut damaged = image.clone();
@@ -349,7 +351,7 @@ fn a_damaged_batch_takes_no_other_with_it_wherever_reading_begins() {
     }
 }
 
-/// The disk has the bytes right and brings one of them wrong, in one read of a page: what is read is what was written.
+/// The data is intact on disk, but one read returns a flipped bit. The page must still match what was written.
 #[test]
 fn a_wrong_bit_that_one_read_brings_is_no_damage() {
     let (image, records, _) = small_batches();
@@ -375,7 +377,7 @@ fn a_wrong_bit_that_one_read_brings_is_no_damage() {
     assert_eq!(flipped.get(), 300, "each read had one");
 }
 
-/// A log whose newest segment has a damaged batch can be cut behind it, and not at it.
+/// A log with a damaged batch in its newest segment can be cut further on, but not directly after that batch.
 #[test]
 fn a_log_can_be_cut_behind_a_damaged_batch() {
     let (mut image, records, starts) = small_batches();
@@ -406,7 +408,7 @@ fn a_log_that_was_refused_after_a_power_loss_does_not_give_its_offsets_again_lat
     }
     world.settle(log);
     let mut image = world.disk.sim().image_after_power_loss(&mut rng);
-    // The head of its segment cannot be read at the next start, and can at the one after.
+    // The segment's header is unreadable at the next start, and readable again at the start after that.
     let names = image.files().into_iter().map(|(path, _)| path);
     let segment = names.filter(|path| path.as_str().ends_with(".seg")).min().expect("it has a segment");
     image.flip_bit(&segment, 100).expect("it is there");

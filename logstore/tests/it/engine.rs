@@ -1,4 +1,4 @@
-//! What one engine promises, on a disk without faults other than delay.
+//! The guarantees of one engine, on a disk whose only fault is delay.
 
 use std::num::NonZeroU32;
 
@@ -41,7 +41,7 @@ fn the_largest_batch_finds_room_behind_a_small_one_that_nothing_follows() {
     let change = |config: &mut EngineConfig| config.memory_bytes_max = 32 << 20;
     let mut world = World::start_with(fresh_disk(7), 1, change);
     let log = world.create(key(1, 1), Fsync::OnCommit);
-    // It stays in the open slot, and in memory, as long as nothing closes that.
+    // This batch stays in the open slot, and in memory, until something closes the slot.
     assert_eq!(world.publish(log, &[vec![1; 1_000]]), Offset(0));
     world.settle(log);
     let large = (16 << 20) - 200;
@@ -52,7 +52,7 @@ fn the_largest_batch_finds_room_behind_a_small_one_that_nothing_follows() {
     assert!(matches!(claim, Err(ClaimError::TooLarge)), "whatever memory holds: {claim:?}");
 }
 
-/// A segment was made for such a batch in which it just did not fit, and then another one, without end.
+/// If a new segment were slightly too small for such a batch, the engine would create segments forever.
 #[test]
 fn a_batch_of_any_length_about_the_size_of_a_segment_finds_room() {
     let mut world = World::empty(8);
@@ -79,7 +79,7 @@ fn a_clean_stop_and_start_gives_the_same_log() {
         logs.push((key, world.read_log(log).expect("readable")));
     }
     let disk = world.close();
-    // Another boot id: an unclean stop would skip offsets.
+    // With a new boot id, recovery would skip offsets if the shutdown had not been graceful.
     let mut world = World::start(disk, 2);
     assert!(world.recovered.refused.is_empty() && world.recovered.torn.is_empty());
     for (key, before) in logs {
@@ -303,7 +303,7 @@ fn records_that_are_written_one_by_one_share_batches_until_they_are_submitted() 
     for _ in 0..10 {
         write(&mut world, 300, 1, None);
     }
-    // Of another generation, of a producer, behind one of a producer, and what is too large to share.
+    // A new batch starts for another generation, for a producer, after a producer's batch, and for a large record.
     write(&mut world, 300, 2, None);
     write(&mut world, 300, 2, Some(7));
     write(&mut world, 300, 2, None);
@@ -311,7 +311,7 @@ fn records_that_are_written_one_by_one_share_batches_until_they_are_submitted() 
     write(&mut world, 20_000, 2, None);
     write(&mut world, 10, 2, None);
     world.settle(log);
-    // In a later turn, and more than one batch takes.
+    // In a later turn, write more than one batch can hold.
     for _ in 0..100 {
         write(&mut world, 300, 2, None);
     }
@@ -384,8 +384,8 @@ fn a_second_process_is_refused_while_the_first_lives() {
     assert!(matches!(result, Some(Err(felix_logstore::recovery::RecoveryError::Locked { .. }))));
 }
 
-/// A batch that went straight to its segment may be followed and preceded by ones that are only in the commit file: what is
-/// read from the file lies between them.
+/// A directly written batch can lie between batches that are only in the commit file. A read of the segment must stay
+/// within that range.
 #[test]
 fn a_read_between_bytes_that_are_only_in_the_commit_file_finds_its_batch() {
     let mut world = World::empty(40);
@@ -393,7 +393,7 @@ fn a_read_between_bytes_that_are_only_in_the_commit_file_finds_its_batch() {
     let mut rng = SimRng::new(40);
     let mut model = vec![Vec::new(); 2];
     for round in 0..12 {
-        // Small ones of both logs share a round; large ones go straight to their segments.
+        // Small batches of both logs share a round; large batches go directly to their segments.
         let len = if round % 3 == 2 { 80_000 } else { 700 };
         for (at, log) in logs.iter().enumerate() {
             let bytes = payload(&mut rng, len);
@@ -413,8 +413,8 @@ fn a_read_between_bytes_that_are_only_in_the_commit_file_finds_its_batch() {
     }
 }
 
-/// Nothing of a sealed segment is in memory after a start: an offset deep in it costs a few reads, not a walk from its
-/// beginning.
+/// After a start, nothing of a sealed segment is in memory. An offset deep in it must cost a few reads, not a scan from
+/// the beginning.
 #[test]
 fn an_offset_deep_in_a_large_sealed_segment_is_found_with_a_few_reads() {
     use std::{cell::Cell, rc::Rc};
@@ -459,7 +459,7 @@ fn an_offset_deep_in_a_large_sealed_segment_is_found_with_a_few_reads() {
     println!("{worst} reads at most in a segment of {largest:?} bytes");
     // A walk would take 160 windows of 256 KiB.
     assert!(worst <= 24, "{worst} reads");
-    // Page by page from the beginning it stays a walk.
+    // Sequential reads from the beginning need no search.
     reads.set(0);
     let whole = world.read_log(log).expect("readable");
     assert_eq!(whole.len(), 1_350);
@@ -503,7 +503,7 @@ fn the_figures_of_an_engine_count_what_it_did() {
     assert!(counts.retired > 0 && counts.retired_bytes >= counts.retired * (64 << 10), "{counts:?}");
 }
 
-/// A page of several reads goes through the handle that the segment is written through; the segment is sealed meanwhile.
+/// The segment is sealed while a page that takes several reads is using its write handle.
 #[test]
 fn a_segment_that_is_sealed_under_a_read_is_read_to_its_end() {
     use felix_runtime::sim::{Fault, OpKind};
@@ -512,7 +512,7 @@ fn a_segment_that_is_sealed_under_a_read_is_read_to_its_end() {
     let config = felix_logstore::log::LogConfig { segment_bytes_max: 2 << 20, ..log_config(Fsync::OnCommit) };
     world.engine.configure(log, config);
     let mut rng = SimRng::new(70);
-    // The segment that serves has more bytes than one read brings.
+    // Fill the active segment with more than one read returns.
     let serving = loop {
         world.publish(log, &[payload(&mut rng, 50_000)]);
         world.settle(log);

@@ -1,4 +1,4 @@
-//! What a failing disk stops, and what it does not.
+//! Which logs a disk failure stops, and which continue.
 
 use std::cell::Cell;
 use std::num::NonZeroU32;
@@ -16,7 +16,7 @@ use felix_wire::id::Offset;
 
 const EIO: Fault = Fault::Error(DiskError::Io { errno: 5 });
 
-/// Lets operations of one kind on paths with `part` in them fail while the switch is on.
+/// Fails operations of `kind` on paths that contain `part`, while the returned switch is on.
 fn fail_when(world: &mut World, kind: OpKind, part: &'static str) -> Rc<Cell<bool>> {
     let on = Rc::new(Cell::new(false));
     let switch = on.clone();
@@ -35,7 +35,7 @@ fn stopped(world: &World) -> Vec<(felix_logstore::engine::LogId, StopReason)> {
     stops.collect()
 }
 
-/// One batch, if there is room at once.
+/// Publishes one batch if there is room now.
 fn try_publish(world: &mut World, log: felix_logstore::engine::LogId, bytes: &[u8]) -> bool {
     let Ok(claim) = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
         return false;
@@ -138,7 +138,7 @@ fn pieces_that_cannot_be_spilled_pin_their_slot_and_the_others_go_on() {
     let mut written = 0;
     let mut rng = SimRng::new(1);
     while stopped(&world).is_empty() {
-        // It stops while it waits for room, some time.
+        // The log may stop while it waits for room.
         while stopped(&world).is_empty() && !try_publish(&mut world, bad, &payload(&mut rng, 3_000)) {
             world.step();
         }
@@ -164,8 +164,9 @@ fn pieces_that_cannot_be_spilled_pin_their_slot_and_the_others_go_on() {
     }
 }
 
-/// Two slots hold records of one log for one segment, and both were written to it. The sync for the second slot fails; the one
-/// for the first, which has to wait for another log that is slow, does not: but it says nothing of what the first had covered.
+/// Two slots hold records for one segment, and both have been copied to it. The sync for the second slot fails. The
+/// sync for the first slot, delayed by a slow log, then succeeds, but proves nothing about the data that the failed
+/// sync covered.
 #[test]
 fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
     let mut rng = SimRng::new(12);
@@ -207,7 +208,7 @@ fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
     assert_eq!(settled, Offset(21), "all of it was acknowledged");
     slows.set(false);
     world.pass(Duration::from_secs(6));
-    // Every slot that may be used again is.
+    // This recycles every slot that can be reused.
     for _ in 0..4_000 {
         world.publish(good, &[payload(&mut rng, 3_000)]);
         world.settle(good);
@@ -315,7 +316,7 @@ fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
     world.settle(log);
 }
 
-/// Random errors of every kind while three logs are written, then a power loss: what was settled is there.
+/// Settled records survive random errors of every kind on three logs, followed by a power loss.
 #[test]
 fn no_error_of_the_disk_loses_what_was_settled() {
     for seed in 0..40 {
@@ -361,8 +362,7 @@ fn no_error_of_the_disk_loses_what_was_settled() {
     }
 }
 
-/// Kills the process on `world`'s machine and starts one that adopts what it finds; then the machine loses its power, and
-/// another process starts.
+/// Kills the process and starts another, which adopts the recovered logs. Then cuts the power and starts a third.
 fn restart_and_lose_power(mut world: World, seed: u64) -> World {
     world.disk.sim().choose_faults(|_| None);
     world.disk.sim().kill();
@@ -373,7 +373,7 @@ fn restart_and_lose_power(mut world: World, seed: u64) -> World {
     World::start(world.disk, 2)
 }
 
-/// The failed write of a head leaves it in what can be read, in about every second seed, and on the disk in fewer.
+/// After a failed write, the header is readable for about half of the seeds, and durable for fewer.
 #[test]
 fn a_head_whose_write_failed_is_made_durable_before_it_is_relied_on() {
     for seed in 0..32 {
@@ -400,7 +400,7 @@ fn a_head_whose_write_failed_is_made_durable_before_it_is_relied_on() {
     }
 }
 
-/// What a recovery finds is there after the next one, also if the sync that had to store it failed.
+/// Data that one recovery finds survives the next, even if the sync that should have stored it failed.
 #[test]
 fn bytes_whose_sync_failed_are_made_durable_before_they_are_relied_on() {
     let mut found_some = 0;
@@ -431,7 +431,7 @@ fn bytes_whose_sync_failed_are_made_durable_before_they_are_relied_on() {
     assert!(found_some > 0, "a recovery finds what was not durable");
 }
 
-/// A directory whose sync failed, and which could not be removed then either.
+/// The directory's sync fails, and so does its removal.
 #[test]
 fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_sync() {
     for seed in 0..32 {
@@ -451,7 +451,7 @@ fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_
             world.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
             world.run_until(made);
             on.set(false);
-            // Names of slots fell with the same sync; they are made again.
+            // The same failed sync lost the names of slots, so wait until they are recreated.
             world.pass(Duration::from_secs(3));
             if killed {
                 world.disk.sim().kill();

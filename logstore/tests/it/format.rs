@@ -1,4 +1,4 @@
-//! The format is what `docs/log-format.md` and the golden files say, and bytes of any kind are read without a panic.
+//! The format matches `docs/log-format.md` and the golden files, and no input causes a panic.
 
 use std::path::PathBuf;
 
@@ -227,7 +227,8 @@ fn this_version_writes_and_reads_the_golden_segment_with_record_metadata() {
     assert_eq!(headers, [(&b"trace"[..], Some(&b"a"[..])), (b"trace", None), (b"", Some(b""))]);
 }
 
-/// A volume of this version as a killed broker leaves it: two logs, one rolled, pieces only in the commit file, a truncation.
+/// A volume of this version after a kill: two logs, one of them rolled, pieces only in the commit file, and a
+/// truncation.
 fn example_volume() -> felix_runtime::sim::DiskImage {
     let mut world = World::empty(77);
     let (one, two) = (world.create(key(1, 1), Fsync::OnCommit), world.create(key(2, 1), Fsync::OnCommit));
@@ -265,8 +266,8 @@ fn a_volume_of_version_1_opens_with_everything_in_it() {
     assert_eq!(records.get(&7), Some(&Some(vec![3; 30])));
 }
 
-/// Writes the golden files anew when `FELIX_GOLDEN` names the folder for them; otherwise checks that the writer still makes a
-/// volume that can be dumped and loaded.
+/// Checks that a volume can be dumped and loaded. If `FELIX_GOLDEN` names a directory, also regenerates the golden
+/// files there.
 #[test]
 fn a_dumped_volume_loads_as_it_was() {
     let image = example_volume();
@@ -340,7 +341,7 @@ fn arbitrary_bytes_in_any_file_never_panic_a_recovery() {
             damaged.flip_bit(path, rng.below(within.max(1))).expect("the file is there");
         }
         let mut disk = from_image(seed, damaged);
-        // Whatever it decides, it ends.
+        // Recovery must terminate, whatever its result.
         assert!(recover_some(&mut disk, 1, None).is_some());
     }
 }

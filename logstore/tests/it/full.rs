@@ -1,4 +1,4 @@
-//! A process that starts on a volume without a free byte: what can be done without space is done, the rest follows by itself.
+//! Startup on a completely full volume: operations that need no space work, and the rest resume once there is space.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -74,7 +74,7 @@ fn a_volume_without_a_free_byte_is_read_deleted_from_and_written_again_when_ther
             assert_eq!(world.publish(*log, &[vec![7; 100]]), Offset(records.len() as u64), "seed {seed}");
             world.settle(*log);
         }
-        // And so it is after the next kill.
+        // The changes survive another kill.
         world.disk.sim().kill();
         let mut world = World::start(world.disk, 1);
         let log = world.engine.find(key(2, 1)).expect("there");

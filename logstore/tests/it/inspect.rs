@@ -1,5 +1,4 @@
-//! What an inspection says of directories that the engine wrote: whole ones, damaged ones, arbitrary ones. Its judgement is
-//! compared with that of recovery on the same bytes.
+//! Inspects intact, damaged and arbitrary volumes, and compares the verdicts with those of recovery on the same bytes.
 
 mod repair;
 mod written;
@@ -36,7 +35,7 @@ fn codes(report: &Report) -> Vec<&'static str> {
     report.findings.iter().map(|finding| finding.what.code()).collect()
 }
 
-/// Batches of one record: small, middle, straight to the segment.
+/// Batch shapes with one to three records, in three sizes: small, medium, and large enough for a direct write.
 fn batches(count: usize) -> Vec<(u32, usize)> {
     (0..count).map(|number| (1 + number as u32 % 3, [200, 2_500, 30_000][number % 3])).collect()
 }
@@ -281,7 +280,7 @@ fn a_directory_in_use_is_refused_and_so_is_one_that_is_none() {
 
 type Contents = std::collections::BTreeMap<ShardKey, std::collections::BTreeMap<u64, Option<Vec<u8>>>>;
 
-/// A small simulated volume with everything in it, killed or stopped in order.
+/// A small simulated volume with every policy and write path, after a kill or a graceful shutdown.
 fn simulated(seed: u64, clean: bool) -> (DiskImage, Contents) {
     let mut world = World::empty(seed);
     let mut rng = SimRng::new(seed);
@@ -301,8 +300,8 @@ fn simulated(seed: u64, clean: bool) -> (DiskImage, Contents) {
     (disk.sim().image(), contents)
 }
 
-/// Holds an inspection against recovery on the same image: the same logs are refused; what an inspection calls sound is
-/// served byte for byte. None when both refuse a later version.
+/// Compares inspection with recovery on the same image: both refuse the same logs, and a log reported as sound is
+/// served byte for byte. Returns `None` if both refuse a newer version.
 fn compare(image: &DiskImage, contents: Option<&Contents>, what: &str) -> Option<Report> {
     let dir = Dir::of(image);
     let mut disk = from_image(1, image.clone());
@@ -368,13 +367,13 @@ fn damage_is_judged_as_recovery_judges_it() {
                 image.zero_sector(path, sector).expect("the file is there");
                 format!("clean {clean}, sector {sector} of {path} zeroed")
             } else {
-                // Many bits near the beginning, where heads are.
+                // Flip many bits near the beginning, where the headers are.
                 let bytes = if number % 2 == 0 { *len } else { (*len).min(16_384) };
                 let bit = rng.below(bytes * 8);
                 image.flip_bit(path, bit).expect("the file is there");
                 format!("clean {clean}, bit {bit} of {path} turned")
             };
-            // What was cut off after a kill is gone in silence only from the end of a log.
+            // After a kill, the tail of a log may be lost silently, so compare contents only after a graceful shutdown.
             let contents = clean.then_some(&contents);
             let is_sound = compare(&image, contents, &what).is_some_and(|report| report.is_sound());
             *if is_sound { &mut sound } else { &mut damaged } += 1;
@@ -427,10 +426,10 @@ fn what_a_power_loss_leaves_is_no_damage() {
     assert!(torn > 5, "{torn} images had a torn tail");
 }
 
-/// One change of a file's bytes, or of its length.
+/// Makes one random change to a file's bytes or length.
 fn mutate(rng: &mut SimRng, bytes: &mut Vec<u8>) {
     let at = rng.below(bytes.len().max(1) as u64) as usize;
-    // Heads are a small part of the bytes and most of the decisions.
+    // Headers are a small part of the bytes, but drive most decisions.
     let at = if rng.below(2) == 0 { at.min(rng.below(12_288) as usize) } else { at };
     let len = (1 + rng.below(64) as usize).min(bytes.len() - at.min(bytes.len()));
     match rng.below(5) {
@@ -484,7 +483,7 @@ fn arbitrary_bytes_never_panic() {
     assert!(look(&dir).is_sound());
 }
 
-/// Numbers at the ends of what they can be, and small ones.
+/// A random extreme or small number.
 fn number(rng: &mut SimRng) -> u64 {
     match rng.below(6) {
         0 => u64::MAX - rng.below(3),
@@ -494,7 +493,7 @@ fn number(rng: &mut SimRng) -> u64 {
     }
 }
 
-/// Up to three segments of a log with arbitrary heads.
+/// Writes up to three segments with arbitrary headers.
 fn some_segments(dir: &Dir, key: ShardKey, epoch: Epoch, rng: &mut SimRng) {
     for _ in 0..rng.below(4) {
         let (seq, base) = (SegmentSeq(number(rng)), Offset(number(rng)));
@@ -516,7 +515,7 @@ fn some_segments(dir: &Dir, key: ShardKey, epoch: Epoch, rng: &mut SimRng) {
     }
 }
 
-/// A volume whose heads, rounds and marks have sound checksums and arbitrary numbers.
+/// A volume whose headers, rounds and marks have valid checksums but arbitrary numbers.
 fn well_formed(rng: &mut SimRng) -> Dir {
     let dir = Dir::new();
     let (key, epoch) = (key(1, 1), Epoch(7));
@@ -554,7 +553,7 @@ fn well_formed(rng: &mut SimRng) -> Dir {
             next: Offset(number(rng)),
         };
         let (base, lineage) = (Offset(number(rng)), Lineage(number(rng)));
-        // A piece without bytes is whole.
+        // An empty piece counts as intact.
         let piece = PieceHead { key, lineage, place: place(rng), epoch, base, end: base, len: 0 };
         let round = Round {
             number: RoundNumber(number(rng)),

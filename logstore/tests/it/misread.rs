@@ -1,4 +1,4 @@
-//! Reads of a start that fail or bring a wrong bit, once each: nothing changes.
+//! One failed or corrupted read during recovery changes nothing.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
 
 const NAMES: u128 = 4;
 
-/// A volume as a power loss left it, with records in slots and in segments, and those that were acknowledged by log.
+/// A volume after a power loss, with records in slots and in segments, and the acknowledged records of each log.
 fn volume(seed: u64) -> (DiskImage, Vec<Records>) {
     let mut rng = SimRng::new(seed);
     let mut world = World::empty(seed);
@@ -34,14 +34,14 @@ fn volume(seed: u64) -> (DiskImage, Vec<Records>) {
     if seed.is_multiple_of(2) {
         world.pass(Duration::from_secs(2));
     } else {
-        // What was not synced may be gone, or not.
+        // Unsynced data may or may not survive.
         world.pass(Duration::from_millis(1));
     }
     (world.disk.sim().image_after_power_loss(&mut rng), expected)
 }
 
-/// Starts over a copy of `image` where read number `nth` meets `fault`. Gives what the logs hold then, and how many reads there
-/// were.
+/// Starts from a copy of `image`, injecting `fault` into the `nth` read. Returns the logs' records and the number of
+/// reads.
 fn start(image: &DiskImage, seed: u64, nth: u64, fault: Fault) -> (Vec<Records>, u64) {
     let mut disk = from_image(seed, image.clone());
     let reads = Rc::new(Cell::new(0));

@@ -1,5 +1,5 @@
-//! A volume that really becomes full: a tmpfs of 64 MiB in a mount namespace of its own where the machine allows that,
-//! otherwise the real disk behind a quota of as many bytes. The test says which of the two it ran.
+//! A volume that really fills up: a 64 MiB tmpfs in a private mount namespace if the machine allows it, otherwise the
+//! real disk with a quota of the same size. The test prints which it used.
 
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ const VOLUME_BYTES: u64 = 64 << 20;
 const LOW_BYTES: u64 = 6 << 20;
 const HIGH_BYTES: u64 = 16 << 20;
 const RECORD_BYTES: usize = 24_000;
-/// Names the directory with the tmpfs to the copy of this test that runs in the namespace.
+/// Passes the tmpfs directory to the child process that runs this test in the namespace.
 const ON_TMPFS: &str = "FELIX_TEST_TMPFS";
 const NAME: &str = "nospace::a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing";
 
@@ -43,7 +43,7 @@ fn record(name: u128, offset: u64) -> Vec<u8> {
     bytes
 }
 
-/// Publishes to `logs` in turn until a claim is refused for want of space.
+/// Publishes to `logs` in turn until a claim is refused for lack of space.
 async fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     for turn in 0.. {
         assert!(turn < 20_000, "the volume is never full");
@@ -62,7 +62,7 @@ async fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
             }
             Err(ClaimError::NoRoom) => {
                 core.until(engine, |_, events| {
-                    // It comes too when the answer will be another one now.
+                    // `Room` is also sent when the claim will now fail with another error.
                     events.iter().any(|event| matches!(event, Event::Room { .. }))
                 })
                 .await;
@@ -81,7 +81,7 @@ async fn settled(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     .await;
 }
 
-/// Everything from the start on is there, byte by byte.
+/// Checks every record from the start of each log, byte for byte.
 async fn check(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     for (name, log) in logs {
         let start = engine.log(*log).expect("there").start().0;
@@ -99,7 +99,7 @@ async fn free_bytes(core: &mut Core, engine: &mut Engine) -> u64 {
     engine.counts().free_bytes
 }
 
-/// Waits until claims go on, which nobody asked for.
+/// Waits until writes resume automatically.
 async fn resumed(core: &mut Core, engine: &mut Engine) {
     core.until(engine, |_, events| events.iter().any(|event| matches!(event, Event::Space { writes: true })))
         .await;
@@ -119,14 +119,14 @@ async fn become_full(mut core: Core, tell: Sender<Vec<(Offset, Offset)>>) -> Cor
     for name in 1..=3 {
         logs.push((name, core.create_as(&mut engine, key(name), logs_config()).await));
     }
-    // `Core::turn` fails on the first operation the disk refuses: claims are refused before that.
+    // `Core::turn` panics on any failed disk operation, so claims must be refused before the disk is full.
     fill(&mut core, &mut engine, &logs).await;
     settled(&mut core, &mut engine, &logs).await;
     let free = free_bytes(&mut core, &mut engine).await;
     assert!(free > LOW_BYTES / 2 && free < HIGH_BYTES, "{free} bytes are left");
     check(&mut core, &mut engine, &logs).await;
 
-    // Retention goes on, and writes after it.
+    // Retention still works, and writes resume after it.
     core.events.clear();
     assert!(engine.retain(logs[0].1, 0, Offset(u64::MAX)));
     assert!(engine.retain(logs[1].1, 0, Offset(u64::MAX)));
@@ -135,7 +135,7 @@ async fn become_full(mut core: Core, tell: Sender<Vec<(Offset, Offset)>>) -> Cor
     settled(&mut core, &mut engine, &logs).await;
     check(&mut core, &mut engine, &logs).await;
 
-    // Deletion does.
+    // So does deletion.
     core.events.clear();
     let (_, gone) = logs.remove(2);
     engine.delete(gone);
@@ -150,7 +150,7 @@ async fn become_full(mut core: Core, tell: Sender<Vec<(Offset, Offset)>>) -> Cor
     core
 }
 
-/// The next process finds everything, on the full disk that one left that did not stop in order.
+/// The next process recovers everything from the full disk, although the previous one did not shut down gracefully.
 async fn find_again(mut core: Core, bounds: Vec<(Offset, Offset)>) -> Core {
     let (mut engine, recovered) = core.engine_with(small, &logs_config()).await;
     assert!(recovered.refused.is_empty(), "{:?}", recovered.refused);
@@ -173,7 +173,7 @@ fn whole_story(root: &Path, quota_bytes: Option<u64>) {
     on_volume(root, None, move |core| find_again(core, bounds));
 }
 
-/// Runs this test again in a mount namespace with a tmpfs. None when the machine has no such thing for us.
+/// Reruns this test in a mount namespace with a tmpfs. Returns `None` if the machine does not allow that.
 fn on_tmpfs(dir: &Path) -> Option<std::process::Output> {
     let program = std::env::current_exe().expect("a name");
     let script = r#"mount -t tmpfs -o size=64m felix-test "$1" || exit 99; shift; exec "$@""#;
@@ -206,7 +206,7 @@ fn a_volume_that_becomes_full_refuses_writes_first_and_loses_nothing() {
     }
 }
 
-/// The same behind a quota, wherever the other one ran.
+/// The same test with a quota, even on machines where the other test uses a tmpfs.
 #[test]
 fn a_quota_that_is_used_up_refuses_writes_first_and_loses_nothing() {
     let dir = Dir::new("quota");

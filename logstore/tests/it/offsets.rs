@@ -11,7 +11,7 @@ use felix_wire::id::Offset;
 
 #[test]
 fn a_skip_longer_than_one_batch_can_hold_is_kept() {
-    // The last needs more skip batches than fit the first segment.
+    // The last case needs more skip batches than fit in the first segment.
     for (policy, next) in
         [(Fsync::OnCommit, 1 << 32), (Fsync::Periodic, (3 << 32) + 7), (Fsync::None, 1 << 42)]
     {

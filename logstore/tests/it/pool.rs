@@ -1,4 +1,4 @@
-//! Files that are filled ahead of time, so that direct writes go over blocks that were written before.
+//! Prefilled segment files, which let direct writes overwrite blocks that are already allocated.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -53,7 +53,7 @@ fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
     make_large(&mut world, log);
     world.pass(Duration::from_secs(3));
     assert_eq!(world.engine.gauges().pooled, 2);
-    // The next large segment is one of them, written before to its end, and another is filled in its place.
+    // The next large segment is one of these fully written files, and another is filled to replace it.
     let taken = Rc::new(RefCell::new(Vec::new()));
     let seen = taken.clone();
     world.disk.sim().choose_faults(move |asked| {
@@ -103,7 +103,7 @@ fn a_fill_leaves_the_disk_to_others_but_for_a_small_share() {
     make_large(&mut world, other);
     world.pass(Duration::from_millis(1));
     assert!(world.engine.gauges().pooled < 2, "it is still being filled");
-    // A direct write is in flight for 100 ms: a write of the fill in 10 ms at most.
+    // While a direct write is in flight for 100 ms, the fill writes at most once per 10 ms.
     stall.set(true);
     world.publish(other, &[vec![2; 70_000]]);
     let (before, from) = (writes.get(), world.now());
@@ -111,7 +111,7 @@ fn a_fill_leaves_the_disk_to_others_but_for_a_small_share() {
     let (busy, took) = (writes.get() - before, world.now().saturating_since(from));
     assert!(took >= Duration::from_millis(100), "{took:?}");
     assert!(busy >= 1 && u128::from(busy) <= took.as_millis() / 10 + 2, "{busy} writes in {took:?}");
-    // With nothing else to do it goes on as fast as the disk answers.
+    // When the engine is idle, the fill runs as fast as the disk allows.
     stall.set(false);
     let before = writes.get();
     world.pass(Duration::from_millis(100));
@@ -141,7 +141,7 @@ fn what_a_growing_log_leaves_behind_does_not_keep_its_large_files_out_of_the_poo
     let log = world.create(key(1, 1), Fsync::OnCommit);
     let retention = Retention { bytes: Some(2 * FILE_BYTES), ..Retention::default() };
     world.engine.configure(log, LogConfig { retention, ..large() });
-    // It outgrows its small segments, which are more than the pool holds.
+    // The log outgrows more small segments than the pool can hold.
     grow(&mut world, log, FILE_BYTES);
     let publish = |world: &mut World, bytes: u64| {
         for _ in 0..bytes / 60_000 {
@@ -203,7 +203,7 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
     assert!(retired >= 4 && renamed.len().abs_diff(retired) <= 1, "{retired} and {renamed:?}");
     assert!(renamed.iter().all(|path| path.contains("shards/")), "{renamed:?}");
     assert!(syncs.get() <= retired + 1, "{} syncs of directories for {retired} segments", syncs.get());
-    // What is kept is below the start for the next life too, and goes with the log.
+    // The kept file stays below the start after a restart, and is deleted with the log.
     let start = world.engine.log(log).expect("there").start();
     let records = world.read_log(log).expect("readable").len();
     world.disk.sim().crash(&mut SimRng::new(4));

@@ -1,11 +1,11 @@
-//! The engine on the real disk of the machine that runs the tests, below the target folder.
+//! The engine on the real disk of the test machine, under the target directory.
 
 use crate::machine::*;
 use felix_logstore::engine::Event;
 use felix_logstore::log::LogConfig;
 use felix_wire::id::Offset;
 
-/// Record `number`: its length follows from it, and its bytes too.
+/// A record whose length and bytes are derived from `number`.
 fn record(number: usize) -> Vec<u8> {
     let len = [64, 700, 5_000, 90_000][number % 4] + number % 61;
     (0..len).map(|at| (at * 31 + number) as u8).collect()

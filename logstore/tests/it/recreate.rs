@@ -1,4 +1,5 @@
-//! A stream deleted and made again under the same name, with other logs writing: nothing of an earlier life ever shows.
+//! Deletes and recreates a stream under the same name while other logs write. No record of an earlier incarnation may
+//! appear.
 
 use std::num::NonZeroU32;
 
@@ -11,10 +12,10 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::{Generation, Offset};
 
 const LIVES: u64 = 100;
-/// Every so many lives the power fails somewhere in them.
+/// One in this many incarnations ends with a power loss.
 const CRASH_EVERY: u64 = 7;
 
-/// Logs that are written all the time, and what was settled of them.
+/// Logs that are written continuously, and their settled ends.
 struct Others {
     logs: Vec<(u128, LogId)>,
     written: Vec<Vec<Vec<u8>>>,
@@ -28,7 +29,7 @@ impl Others {
         Others { logs, written: vec![Vec::new(); count], settled: vec![0; count] }
     }
 
-    /// One batch for one of them, without waiting.
+    /// Publishes one batch to a random log, without waiting.
     fn write(&mut self, world: &mut World, rng: &mut SimRng) {
         let pick = rng.below(self.logs.len() as u64) as usize;
         let len = [300, 4_000, 90_000][rng.below(3) as usize];
@@ -38,7 +39,7 @@ impl Others {
         }
     }
 
-    /// Segments that nobody needs any more are used again, by the next life too.
+    /// Retires old segments, so that their files are recycled, also by the next incarnation.
     fn retire(&mut self, world: &mut World) {
         for (_, log) in &self.logs {
             let end = world.engine.log(*log).expect("there").settled_end();
@@ -52,7 +53,7 @@ impl Others {
         }
     }
 
-    /// After a restart: everything settled is there, byte by byte; the logs have new names.
+    /// After a restart, looks up the logs' new ids and checks every settled record byte for byte.
     fn check(&mut self, world: &mut World) {
         for (at, (name, log)) in self.logs.iter_mut().enumerate() {
             *log = world.engine.find(key(*name, 1)).expect("there");
@@ -81,7 +82,7 @@ fn try_publish(world: &mut World, log: LogId, payloads: &[Vec<u8>]) -> bool {
     true
 }
 
-/// Records of one life begin with its number and its own count.
+/// A record that starts with its incarnation and its number.
 fn of_life(life: u64, number: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![life as u8; len.max(16)];
     bytes[..8].copy_from_slice(&life.to_le_bytes());
@@ -89,11 +90,11 @@ fn of_life(life: u64, number: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Everything that can be read of the log now is of `life` and in its order.
+/// Asserts that every readable record belongs to incarnation `life` and is at its own offset.
 fn only_this_life(world: &mut World, log: LogId, life: u64) -> u64 {
     let records = world.read_log(log).expect("readable");
     for (offset, record) in &records {
-        // Offsets that may have been seen and were lost with the power have no record.
+        // Offsets that were skipped after a power loss have no record.
         let Some(record) = record else { continue };
         assert_eq!(record[..8], life.to_le_bytes(), "a record of another life at {offset} of life {life}");
         assert_eq!(record[8..16], offset.to_le_bytes(), "life {life}");
@@ -109,7 +110,7 @@ fn is_deleted(world: &World, log: LogId) -> bool {
     world.events.iter().any(|event| matches!(event, Event::Deleted { log: gone, .. } if *gone == log))
 }
 
-/// Writes one life, reading in between; gives how many of its records were settled.
+/// Creates and writes one incarnation, reading in between. Returns the log and its settled end.
 fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, life: u64) -> (LogId, u64) {
     let log = world.create(key(1, life), policy_of(life));
     assert_eq!(world.engine.log(log).expect("there").claimed_end(), Offset(0), "life {life} begins anew");
@@ -135,7 +136,7 @@ fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, life: u64) -> 
     (log, settled)
 }
 
-/// The power fails somewhere between the last write and the end of the deletion.
+/// Cuts the power somewhere between the last write and the end of the deletion.
 fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, life: u64, settled: u64) -> World {
     let log = world.engine.find(key(1, life));
     let asked = rng.below(3) > 0;
@@ -193,7 +194,7 @@ fn a_hundred_lives_of_a_stream_under_load_never_show_a_record_of_another() {
             world.events.clear();
             world.engine.delete(log);
             if life % 5 == 0 {
-                // The next life begins while this one is still being taken away.
+                // The next incarnation starts while this one is still being deleted.
                 leaving = Some(log);
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Slots that fail on a volume with no room for others: what cannot be written is refused, and goes on by itself.
+//! Slots fail on a volume with no room for replacements. Writes are refused, and resume automatically.
 
 use std::cell::Cell;
 use std::num::NonZeroU32;
@@ -16,14 +16,14 @@ use felix_runtime::sim::{Fault, OpKind, SimRng};
 use felix_wire::client::Entry;
 use felix_wire::id::{Generation, Offset};
 
-/// What the disk does with slots.
+/// Switches that inject disk faults.
 #[derive(Clone, Default)]
 struct Switches {
-    /// Rounds of this slot fail, counted in the order in which their heads are written.
+    /// Rounds of this slot fail. Slots are counted in the order in which their headers are written.
     failing: Rc<Cell<Option<usize>>>,
-    /// No file of a slot can be made.
+    /// Creating a slot file fails.
     full: Rc<Cell<bool>>,
-    /// Segments do not answer a sync for 2 s.
+    /// Syncs of segments stall for 2 s.
     slow: Rc<Cell<bool>>,
 }
 
@@ -36,7 +36,7 @@ impl Switches {
             let path = asked.path?;
             let in_slots = path.as_str().starts_with("slots/") && !path.as_str().contains("recovered");
             if asked.kind == OpKind::Write && in_slots {
-                // The first write to each is its head.
+                // The first write to each slot is its header.
                 let Some(at) = opened.iter().position(|slot| slot == path) else {
                     opened.push(path.clone());
                     return None;
@@ -78,7 +78,7 @@ fn rounds_failed(world: &World) -> usize {
     troubles(world, "a commit round")
 }
 
-/// Small batches to two logs in turn, so that they go through slots, until `until`.
+/// Publishes small batches to two logs in turn, so that they go through slots, until `until` returns true.
 fn fill(world: &mut World, logs: [LogId; 2], mut until: impl FnMut(&World) -> bool) {
     let mut rng = SimRng::new(3);
     for turn in 0..20_000 {
@@ -96,7 +96,7 @@ fn fill(world: &mut World, logs: [LogId; 2], mut until: impl FnMut(&World) -> bo
     panic!("it never came to that");
 }
 
-/// Lets the open slot, the one with that number, fail in a round that is not its first.
+/// Fails the open slot, whose index is `number`, in a round other than its first.
 fn fail_open(world: &mut World, switches: &Switches, number: usize, log: LogId) {
     let before = rounds_failed(world);
     world.pass(Duration::from_millis(500));
@@ -107,7 +107,7 @@ fn fail_open(world: &mut World, switches: &Switches, number: usize, log: LogId) 
     world.pass(Duration::from_millis(500));
 }
 
-/// 600 batches to each of `logs`, which settle in good time.
+/// Publishes 600 batches to each of `logs`, and asserts that they settle in time.
 fn write_on(world: &mut World, logs: &[LogId]) {
     let until = world.now() + Duration::from_secs(60);
     let mut left: Vec<LogId> = logs.iter().copied().cycle().take(600 * logs.len()).collect();
@@ -139,7 +139,7 @@ fn settled_end(world: &World, log: LogId) -> Offset {
     world.engine.log(log).expect("there").settled_end()
 }
 
-/// Everything below `end` is there after a power loss.
+/// Checks that everything below `end` survives a power loss.
 fn check_after_power_loss(mut world: World, name: u128, end: Offset) {
     world.disk.sim().choose_faults(|_| None);
     world.disk.sim().crash(&mut SimRng::new(5));
@@ -159,7 +159,7 @@ fn without_a_slot_and_without_room_for_one_claims_are_refused_until_one_can_be_m
     fail_open(&mut world, &switches, 0, logs[0]);
     fail_open(&mut world, &switches, 1, logs[1]);
     assert_eq!(world.engine.gauges().slots_ready, 1, "one is left behind the open one");
-    // The last of them fails in its first round, so that the one before it stays the only one that says where logs stand.
+    // The last slot fails in its first round, so the slot before it remains the only one with the logs' marks.
     switches.failing.set(Some(3));
     fill(&mut world, [logs[2], logs[3]], |world| rounds_failed(world) == 3);
     switches.failing.set(None);
@@ -170,7 +170,7 @@ fn without_a_slot_and_without_room_for_one_claims_are_refused_until_one_can_be_m
     let refused = world.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
     assert_eq!(refused.err(), Some(ClaimError::NoSpace));
     assert!(!world.engine.has_space());
-    // At no moment of a try to make one either.
+    // Claims are also refused at every step of a retry.
     for _ in 0..2_000 {
         world.step();
         let refused = world.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);

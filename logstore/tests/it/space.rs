@@ -1,4 +1,4 @@
-//! Engines of several cores over one volume: together they keep to the space that is to stay free.
+//! The engines of several cores share one volume, and together preserve its free-space reserve.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -18,7 +18,7 @@ const CORES: u16 = 3;
 const BYTES: u64 = 96 * MIB;
 const LOW: u64 = 8 * MIB;
 
-/// The engines of a broker on one disk whose operations take any time.
+/// A broker's engines on one disk with random latencies.
 struct Cores {
     disk: SimDisk,
     engines: Vec<Engine>,
@@ -97,7 +97,7 @@ impl Cores {
         self.logs.push((core, log));
     }
 
-    /// Publishes to all logs, in any order, until every core refuses for want of space.
+    /// Publishes to random logs until every core refuses for lack of space.
     fn fill(&mut self, rng: &mut SimRng) {
         let payload = vec![7; 40_000];
         let mut refused = vec![false; self.engines.len()];
@@ -128,7 +128,7 @@ impl Cores {
         panic!("the volume is never full");
     }
 
-    /// Bytes that no file has.
+    /// Bytes not used by any file.
     fn free(&self) -> u64 {
         BYTES - self.disk.image().files().iter().map(|(_, len)| *len).sum::<u64>()
     }
@@ -145,7 +145,7 @@ fn engines_of_one_volume_together_leave_what_is_to_stay_free() {
         for _ in 0..200 {
             cores.step();
         }
-        // A core that refuses may find that others have given back what they kept for later; it goes on then.
+        // A core that refused writes resumes if other cores then free their spare files.
         let mut fills = 0;
         while cores.engines.iter().any(Engine::has_space) {
             cores.fill(&mut rng);
@@ -157,7 +157,7 @@ fn engines_of_one_volume_together_leave_what_is_to_stay_free() {
         }
         let free = cores.free();
         assert!((LOW..2 * LOW).contains(&free), "seed {seed}: {free} bytes are free");
-        // Space comes back: so do writes, by themselves.
+        // Writes resume automatically once space is freed.
         let (core, log) = cores.logs.remove(0);
         cores.engines[core].delete(log);
         let (core, log) = cores.logs.remove(3);

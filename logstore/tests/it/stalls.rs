@@ -1,4 +1,4 @@
-//! One file that fails once or does not answer for half a minute: the logs that are not in it go on.
+//! One file fails once or stalls for 30 s. Logs with no data in that file continue.
 
 use std::cell::Cell;
 use std::num::NonZeroU32;
@@ -15,10 +15,10 @@ use felix_runtime::sim::{Fault, OpKind, SimRng};
 use felix_wire::id::Generation;
 
 const STALL: Duration = Duration::from_secs(30);
-/// What another log may wait for at most, on a disk that answers within 50 ms.
+/// The longest that another log may wait, on a disk whose operations complete within 50 ms.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// One batch, if there is room at once.
+/// Publishes one batch if there is room now.
 fn try_publish(world: &mut World, log: LogId, bytes: &[u8]) -> bool {
     let Ok(claim) = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
         return false;
@@ -29,7 +29,7 @@ fn try_publish(world: &mut World, log: LogId, bytes: &[u8]) -> bool {
     true
 }
 
-/// What of the bad log is slow.
+/// Which operation of the bad log stalls, and that log's workload.
 #[derive(Debug, Clone, Copy)]
 struct Slow {
     kind: OpKind,
@@ -38,8 +38,8 @@ struct Slow {
     policy: Fsync,
 }
 
-/// Publishes to the bad log as often as it takes a batch, and to three others one batch at a time; gives the longest time
-/// that one of the others waited from its publish to the settling of it, and how long the bad log really stood.
+/// Publishes to the bad log whenever it accepts a batch, and to three others one batch at a time. Returns the longest
+/// time that the others took to settle a batch, and how long the run continued after the stall began.
 fn stand(slow: Slow) -> (Duration, Duration) {
     let mut world = World::empty(7);
     let bad = world.create(key(1, 1), slow.policy);
@@ -65,7 +65,7 @@ fn stand(slow: Slow) -> (Duration, Duration) {
     while stood < STALL + Duration::from_secs(2) {
         let bytes = payload(&mut rng, slow.len);
         try_publish(&mut world, bad, &bytes);
-        // The others use every way: the commit file, together and alone, and their own segments.
+        // The other logs use every write path: shared rounds, lone rounds and direct writes.
         let len = [3_000, 3_000, 20_000, 90_000][turn % 4];
         let bytes = vec![turn as u8; len];
         let before = world.now();
@@ -94,7 +94,7 @@ fn stand(slow: Slow) -> (Duration, Duration) {
         assert!(world.events.is_empty(), "{slow:?}: {:?}", world.events);
         assert!(hits.get() > 0 || turn < 20_000, "{slow:?}: nothing of the kind was asked");
     }
-    // It goes on by itself.
+    // The bad log resumes automatically.
     world.publish(bad, &[vec![9; 100]]);
     world.settle(bad);
     world.read_log(bad).expect("readable");
@@ -131,7 +131,7 @@ fn a_segment_that_takes_30_s_to_make_holds_up_only_its_log() {
     the_others_go_on(Slow { kind: OpKind::Open, len: 30_000, policy: Fsync::OnCommit });
 }
 
-/// The `nth` operation of `kind` of a run fails; gives the path and what stopped, and whether there was an `nth`.
+/// Runs with the `nth` operation of `kind` failing. Returns false if the run had no `nth` operation.
 fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
     let mut world = World::empty(5);
     let policies = [Fsync::OnCommit, Fsync::Periodic, Fsync::OnCommit, Fsync::None];
@@ -177,7 +177,7 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         assert!(stopped.is_empty());
         return false;
     };
-    // What could not be made is tried again when the volume is asked for its space.
+    // Failed file creations are retried at the next space check.
     world.pass(Duration::from_secs(3));
     for (log, policy) in logs.iter().zip(policies) {
         let own = path.as_str().contains(&key(u128::from(log.0), 1).to_string());
@@ -204,7 +204,7 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
     true
 }
 
-/// Runs with each operation of `kind` failing in turn; gives the first number that no operation had.
+/// Fails each operation of `kind` in turn, one per run. Returns one more than the number of operations.
 fn fail_each(kind: OpKind) -> u64 {
     let nth = (1..).find(|nth| !one_failed_sync(kind, *nth)).expect("a run ends");
     println!("{} of {kind:?} failed, one in each run", nth - 1);
@@ -223,7 +223,7 @@ fn a_directory_sync_that_fails_once_takes_no_name_that_is_relied_on() {
     assert!(nth > 10, "{nth}: there are more in a run");
 }
 
-/// It was due at a moment that had passed, and its core looked after it without a pause until the volume answered.
+/// A timeout in the past would make the core spin until the space check completes.
 #[test]
 fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
     let mut world = World::empty(9);
@@ -237,7 +237,7 @@ fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
     }
 }
 
-/// Nobody was told of an operation that was never answered.
+/// An operation that never completes must not go unnoticed.
 #[test]
 fn operations_without_an_answer_are_told_after_5_s_and_every_30_s_and_counted() {
     let mut world = World::empty(11);

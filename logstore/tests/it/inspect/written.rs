@@ -1,4 +1,4 @@
-//! Directories for inspections: written by the engine through the disk of this machine, or from a simulated disk at rest.
+//! Directories to inspect, written by the engine on the real disk or copied from a simulated disk image.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -24,7 +24,7 @@ use felix_wire::id::{CoreId, Generation};
 const LONG: Duration = Duration::from_secs(60);
 const SETTINGS: FilesSettings = FilesSettings { ops_max: 128, pool_bytes: 48 << 20 };
 
-/// A directory below the target folder that is removed with its value.
+/// A directory under the target directory that is removed on drop.
 pub struct Dir(pub PathBuf);
 
 impl Dir {
@@ -37,7 +37,7 @@ impl Dir {
         Dir(path)
     }
 
-    /// With the files of an image, whose empty blocks stay holes.
+    /// A directory with the files of an image. All-zero blocks stay sparse.
     pub fn of(image: &DiskImage) -> Dir {
         use std::os::unix::fs::FileExt;
         let dir = Dir::new();
@@ -80,18 +80,18 @@ impl Dir {
 
 impl Drop for Dir {
     fn drop(&mut self) {
-        // What is left then lies in the target folder.
+        // If this fails, the leftovers are only in the target directory.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// What the engine wrote for one log: batches of so many records of so many bytes.
+/// The batches to write to one log, each as a record count and a record size.
 pub struct Publishing {
     pub key: ShardKey,
     pub batches: Vec<(u32, usize)>,
 }
 
-/// Writes with the real engine on the real disk, and stops it in order.
+/// Writes with the real engine on the real disk, then shuts it down gracefully.
 pub fn publish(dir: &Path, logs: Vec<Publishing>) {
     let group = ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).expect("a port");
     let spec = CoreSpec {

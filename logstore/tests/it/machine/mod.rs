@@ -27,7 +27,7 @@ pub const LONG: Duration = Duration::from_secs(60);
 const SETTINGS: FilesSettings = FilesSettings { ops_max: 128, pool_bytes: 48 << 20 };
 pub const KEY: ShardKey = ShardKey { name: 0xfe11, incarnation: Incarnation(1) };
 
-/// A directory that is removed with its value.
+/// A directory that is removed on drop.
 pub struct Dir(pub PathBuf);
 
 impl Dir {
@@ -41,12 +41,12 @@ impl Dir {
 
 impl Drop for Dir {
     fn drop(&mut self) {
-        // What is left then lies in the target folder.
+        // If this fails, the leftovers are only in the target directory.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// The real disk, perhaps with less space than it has.
+/// The real disk, optionally limited by a quota.
 pub struct RealDisk {
     files: Files,
     quota: Option<Quota>,
@@ -268,7 +268,7 @@ where
     on_volume(&dir.0, None, test);
 }
 
-/// The same on any directory; with `quota_bytes` it has no more space than that.
+/// Runs `test` on a core with the volume in `root`, optionally limited to `quota_bytes`.
 pub fn on_volume<F, Fut>(root: &Path, quota_bytes: Option<u64>, test: F)
 where
     F: FnOnce(Core) -> Fut + Send + 'static,

@@ -1,4 +1,4 @@
-//! A disk that refuses what would take more bytes than it may hold, as a full volume does.
+//! A disk wrapper that fails operations beyond a quota, as a full volume does.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -35,7 +35,7 @@ impl Quota {
         self.files.values().sum()
     }
 
-    /// Whether a file may reach `end`; it has taken the space then.
+    /// Charges the quota for growing a file to `end`. Returns false if that does not fit.
     fn grow(&mut self, file: FileId, end: u64) -> bool {
         let used = self.used();
         let Some(len) = self.open.get(&file).and_then(|path| self.files.get_mut(path)) else { return true };

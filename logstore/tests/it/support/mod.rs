@@ -18,7 +18,7 @@ use felix_wire::id::{CoreId, Generation, Incarnation, Offset};
 pub const VOLUME: VolumeId = VolumeId(0);
 pub const VOLUME_BYTES: u64 = 1 << 30;
 
-/// A simulated disk, recorded or not.
+/// A simulated disk, with or without a trace.
 #[allow(clippy::large_enum_variant, reason = "there is one per world")]
 pub enum AnyDisk {
     Plain(SimDisk),
@@ -72,7 +72,7 @@ pub fn pool() -> BufPool {
     BufPool::new(128 << 20)
 }
 
-/// Recovers a volume; `stop_after` operations are answered at most.
+/// Recovers a volume, giving up once `stop_after` operations have completed.
 pub fn recover_some(
     disk: &mut AnyDisk,
     boot: u8,
@@ -117,10 +117,10 @@ pub fn log_config(policy: Fsync) -> LogConfig {
     LogConfig { policy, segment_bytes_max: 256 << 10, ..LogConfig::default() }
 }
 
-/// Records by offset; none for offsets without one.
+/// Payloads by offset; `None` for an offset without a record.
 pub type Records = BTreeMap<u64, Option<Vec<u8>>>;
 
-/// Adds the records of the batch that is due at `at`; gives where the next one is due.
+/// Adds the records of `batch` from `at` on. Returns the next offset to read.
 fn take_records(batch: &Batch, at: Offset, records: &mut Records) -> Offset {
     let head = *batch.head();
     assert!(head.base <= at && at < head.end(), "dense at {at}: {head:?}");
@@ -132,7 +132,7 @@ fn take_records(batch: &Batch, at: Offset, records: &mut Records) -> Offset {
     head.end()
 }
 
-/// An engine on a disk, with time.
+/// An engine on a simulated disk, with simulated time.
 pub struct World {
     pub disk: AnyDisk,
     pub engine: Engine,
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    /// Moves time to whatever is due next, and lets it happen.
+    /// Advances time to the next deadline, and runs a turn.
     pub fn step(&mut self) {
         self.turn();
         let due = self.disk.sim().next_due();
@@ -210,7 +210,7 @@ impl World {
         self.turn();
     }
 
-    /// Steps until `until` is true of the events so far; they are kept.
+    /// Steps until `until` returns true. Events accumulate in `events`.
     pub fn run_until(&mut self, mut until: impl FnMut(&World) -> bool) {
         for _ in 0..2_000_000 {
             if until(self) {
@@ -289,7 +289,7 @@ impl World {
         }
     }
 
-    /// Every record from the start on: offset and payload. Of skipped offsets the first and the last are there, without one.
+    /// Every record from the start of the log. A skipped range appears as its first and last offset, without payloads.
     pub fn read_log(&mut self, log: LogId) -> Result<Records, ReadError> {
         let mut records = Records::new();
         let machine = self.engine.log(log).expect("the log is there");
@@ -304,7 +304,7 @@ impl World {
         Ok(records)
     }
 
-    /// What [`World::read_log`] gives, but going on behind damage, and the ranges that were told to be damaged.
+    /// Like [`World::read_log`], but continues past damage. Also returns the ranges that were reported as damaged.
     pub fn read_around(&mut self, log: LogId) -> (Records, Vec<(u64, u64)>) {
         let (mut records, mut holes) = (Records::new(), Vec::new());
         let machine = self.engine.log(log).expect("the log is there");
@@ -331,7 +331,7 @@ impl World {
     pub fn close(mut self) -> AnyDisk {
         self.engine.close();
         self.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Closed)));
-        // The process ends, and with it the lock of the volume.
+        // The process exits, which releases the volume's lock.
         self.disk.sim().kill();
         self.disk
     }
@@ -359,7 +359,7 @@ pub fn payload(rng: &mut SimRng, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Bytes as text: a line of hex per block that is not all zeros, with its number; zeros at the end of a block left out.
+/// Dumps bytes as text: one line with the number and hex of each nonzero block, without its trailing zeros.
 pub fn to_text(bytes: &[u8]) -> String {
     let mut text = format!("{} bytes\n", bytes.len());
     for (number, block) in bytes.chunks(4_096).enumerate() {
