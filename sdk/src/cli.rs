@@ -1,8 +1,8 @@
-//! The `felix` program: `felix dev`, `felix pub` and `felix sub`, and a noun and a verb for what the control plane holds.
+//! The `felix` command: `felix dev`, `felix pub`, `felix sub`, and noun-verb commands for the cluster's resources.
 //! Scope: per process.
 //! Owns: the command line and what each exit status means.
-//! Invariants: results go to standard output, everything else to standard error; a wrong command line does nothing.
-//! Not here: the client (`crate::client`), the servers (programs of their own).
+//! Invariants: results go to standard output, everything else to standard error; an invalid command line has no effect.
+//! Not here: the client (`crate::client`), the servers (separate binaries).
 
 mod api;
 mod argument;
@@ -152,7 +152,7 @@ pub fn run() -> ExitCode {
 
 /// [`run`], with the commit that `--version` prints.
 pub fn run_as(commit: &str) -> ExitCode {
-    // Wrong usage ends here with status 2, help and version with 0.
+    // A usage error exits here with status 2; help and version exit with 0.
     let words: Vec<_> = std::env::args_os().collect();
     let line = front::parse(&words).unwrap_or_else(|error| felix_wire::input::command::exit(&error, commit));
     let json = line.fails_in_json();

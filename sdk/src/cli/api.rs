@@ -1,5 +1,5 @@
 //! Requests to the control plane over HTTP, blocking. Scope: per command.
-//! Owns: the bearer token, paging, and what an answer means for the exit status.
+//! Owns: the bearer token, paging, and mapping responses to exit statuses.
 //! Invariants: a write that may have happened is never reported as refused.
 //! Not here: the documents (`felix_wire::control`), connections and retries (`crate::http`).
 
@@ -17,11 +17,11 @@ use super::output::remark;
 use super::settings::{Secret, Settings};
 use crate::http::{Http, NoResponse, Response, path};
 
-/// Entries of one page.
+/// Entries per page.
 const PAGE_LIMIT: &str = "limit=1000";
 const BOOTSTRAP_HEADER: &str = "X-Felix-Bootstrap-Token";
 
-/// How requests prove who sends them.
+/// How requests authenticate.
 #[derive(Clone, Debug)]
 enum Credential {
     None,
@@ -36,7 +36,7 @@ pub struct Api {
     credential: Credential,
 }
 
-/// A success: whether something was made, and the document.
+/// A successful response: whether it created something, and its document.
 #[derive(Debug)]
 pub struct Answer<T> {
     pub created: bool,

@@ -1,5 +1,5 @@
-//! Keys and values as people give them: text, `@FILE`, or standard input. Scope: per command.
-//! Invariants: what is too large for one request is not read to its end; a text that begins with `@` is given as `@@`.
+//! Parses key and value arguments: text, `@FILE`, or standard input. Scope: per command.
+//! Invariants: input that is too large for one request is not read to its end; `@@` escapes a leading `@`.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -9,7 +9,7 @@ use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use super::failure::{Failure, Outcome};
 
-/// A value: text, `@FILE` for the bytes of a file, `-` or nothing for those of standard input.
+/// Reads a value: literal text, `@FILE` for a file's bytes, or `-` or nothing for standard input.
 ///
 /// # Errors
 /// `Usage` for a file that cannot be read, and for more than fits in one request.
@@ -20,10 +20,9 @@ pub fn value(given: Option<&str>) -> Outcome<Bytes> {
     }
 }
 
-/// A key: text, or `@FILE` for the text in a file without the newline at its end.
+/// Reads a key: literal text, or `@FILE` for a file's text without its trailing newline.
 ///
-/// # Errors
-/// As [`value`], and for bytes that are no text.
+/// # Errors As [`value`], and for invalid UTF-8.
 pub fn key(given: &str) -> Outcome<String> {
     let bytes = text_or_file(given)?;
     let text = std::str::from_utf8(&bytes)

@@ -1,4 +1,4 @@
-//! What a token says of itself, unverified: only to be shown. Scope: pure functions.
+//! Decodes a token's claims without verifying them, for display only. Scope: pure functions.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,13 +7,13 @@ use felix_wire::control::Claims;
 use super::date;
 use super::failure::Failure;
 
-/// The claims; `None` for what is no token.
+/// The claims, or `None` for a malformed token.
 pub fn claims(token: &str) -> Option<Claims> {
     let bytes = URL_SAFE_NO_PAD.decode(token.trim().split('.').nth(1)?).ok()?;
     serde_json::from_slice(&bytes).ok()
 }
 
-/// `failure`, which is that a token was refused, with the reason when it has expired: servers do not give it.
+/// Adds the reason to the `failure` of a refused token if the token has expired, since servers give none.
 pub fn explain(failure: Failure, token: &str) -> Failure {
     let now_s = date::now_s();
     match claims(token).filter(|claims| claims.exp <= now_s) {

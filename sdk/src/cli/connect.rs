@@ -13,32 +13,31 @@ use crate::client::{Client, ClientBuilder};
 use crate::error::Error;
 use crate::token::expiry_refusal;
 
-/// How long nobody has a port before it is taken for nobody's: a broker that is started again is away for less.
+/// How long a port must stay closed before its broker counts as absent. A restart takes less.
 const REFUSED_FOR: Duration = Duration::from_secs(3);
-/// Between two looks at that. A broker that answers is never looked at.
+/// The interval between probes of the port. A broker that responds is never probed.
 const REFUSAL_LOOK: Duration = Duration::from_millis(500);
-/// A refusal of this machine comes at once.
+/// A refusal from the local kernel arrives at once.
 const REFUSAL_WAIT: Duration = Duration::from_millis(50);
 
 /// Connects as the settings say.
 ///
-/// # Errors
-/// `Usage` for what is missing, else what the client said.
+/// # Errors `Usage` for a missing setting, or the client's error.
 pub async fn connect(settings: &Settings) -> Outcome<Client> {
     connect_with(Client::builder(), settings).await
 }
 
-/// The same, starting from a builder with a command's own options.
+/// Like `connect`, but starts from a builder with a command's own options.
 ///
 /// # Errors
 /// As `connect`.
 pub async fn connect_with(builder: ClientBuilder, settings: &Settings) -> Outcome<Client> {
-    // Of what is missing, this is named first.
+    // Report a missing tenant first.
     settings.tenant()?;
     dial(builder, settings, settings.brokers()?).await
 }
 
-/// The same, to these brokers.
+/// Like `connect`, but to these brokers.
 ///
 /// # Errors
 /// As `connect`.
@@ -51,14 +50,14 @@ async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -
     for broker in brokers {
         builder = builder.broker(broker);
     }
-    // One that cannot be a token is told as that, whether or not somebody answers.
+    // Report a malformed token even if no broker is reachable.
     let token = settings.token()?.read()?;
     builder = match settings.token()? {
         Secret::File(path) if path.is_file() => builder.token_file(path),
         Secret::Credential(credential, _) => {
             builder.credential(credential.clone()).tenant(settings.tenant()?)
         }
-        // What came through a pipe is not there again.
+        // A pipe cannot be read twice.
         _ => builder.token(&token),
     };
     if let Some(path) = settings.ca_file() {
@@ -89,8 +88,8 @@ async fn dial(builder: ClientBuilder, settings: &Settings, brokers: &[String]) -
     }
 }
 
-/// Returns when this machine has said for a while that no program has any of these ports. Never when one is elsewhere: then
-/// nobody says so, and only silence tells.
+/// Returns once the kernel has reported all these ports closed for a while. Never returns if a broker is remote, since
+/// its absence shows only as silence.
 async fn nobody_listens(brokers: &[String]) {
     let mut refused_since = Instant::now();
     loop {
@@ -106,7 +105,7 @@ async fn nobody_listens(brokers: &[String]) {
     }
 }
 
-/// The kernel answers a datagram to a port of its own that is nobody's.
+/// The kernel refuses a datagram to a closed local port.
 async fn is_refused(broker: &str) -> bool {
     let Ok(address) = broker.parse::<SocketAddr>() else { return false };
     let asked = async {

@@ -1,4 +1,4 @@
-//! Times of the day for people. Scope: pure functions.
+//! Formats dates and times for display. Scope: pure functions.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -11,8 +11,8 @@ pub fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// A time in seconds since 1970, and how far it is from `now_s`: `2026-12-23 12:50:04 UTC, in 14m`. Without the date when it
-/// is behind the year 9999.
+/// Formats a Unix time and its distance from `now_s`: `2026-12-23 12:50:04 UTC, in 14m`. For a time after the year
+/// 9999, the date is left out.
 pub fn show(at_s: u64, now_s: u64) -> String {
     let far = match at_s > now_s {
         true => format!("in {}", about(at_s - now_s)),
@@ -24,7 +24,7 @@ pub fn show(at_s: u64, now_s: u64) -> String {
     format!("{} {hour:02}:{minute:02}:{second:02} UTC, {far}", at.date())
 }
 
-/// In the largest unit that gives at least one.
+/// Formats a duration in the largest unit that fits at least once.
 fn about(seconds: u64) -> String {
     let unit = [(DAY, "d"), (3_600, "h"), (60, "m")].into_iter().find(|(each, _)| seconds >= *each);
     let (each, unit) = unit.unwrap_or((1, "s"));
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn dates_are_those_of_the_calendar() {
-        // As `date -u -d @N` says.
+        // The expected values are from `date -u -d @N`.
         assert_eq!(show(0, 0), "1970-01-01 00:00:00 UTC, 0s ago");
         assert_eq!(show(951_782_399, 951_782_400), "2000-02-28 23:59:59 UTC, 1s ago");
         assert_eq!(show(951_868_800, 951_782_400), "2000-03-01 00:00:00 UTC, in 1d");

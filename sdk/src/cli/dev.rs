@@ -1,6 +1,7 @@
 //! `felix dev`: a control plane and brokers on this machine, with everything a first publish needs. Scope: per command.
-//! Owns: the order of start, service and end.
-//! Invariants: others are told only of a cluster that serves; nothing runs on after this process; the end is bounded.
+//! Owns: the order of startup, serving and shutdown.
+//! Invariants: ready files are written only once the cluster serves; no server outlives this process; shutdown is
+//! bounded.
 //! Not here: the servers themselves, which are separate programs.
 
 mod certificates;
@@ -31,12 +32,12 @@ use super::failure::{Failure, Outcome};
 use super::interrupt::Signals;
 use super::output::remark;
 
-/// What a development cluster is about.
+/// The names that a development cluster starts with.
 const TENANT: &str = "demo";
 const NAMESPACE: &str = "default";
 const STREAM: &str = "events";
 const DURABLE_STREAM: &str = "orders";
-/// Those in memory first.
+/// In-memory streams come first.
 static FIRST_STREAMS: [Seed<'static>; 2] = [
     Seed { name: STREAM, shards: 1, durable: false },
     Seed { name: DURABLE_STREAM, shards: 4, durable: true },
@@ -45,11 +46,10 @@ static FIRST_STREAMS: [Seed<'static>; 2] = [
 impl DevArgs {
     /// Runs until a signal, or until the demonstration is over. `variable` reads the environment.
     ///
-    /// # Errors
-    /// What kept it from starting, from serving on, or from ending in order.
+    /// # Errors A failure to start, to keep serving, or to shut down gracefully.
     pub fn run(self, variable: &dyn Fn(&str) -> Option<String>) -> Outcome {
         let plan = Plan::new(self)?;
-        // A demonstration is over before anybody could use its context, and must not take that of a running cluster.
+        // A demo ends before its context could be used, and must not replace a running cluster's context.
         let context = context_path(DEFAULT_CONTEXT, variable).filter(|_| plan.demo.is_none());
         let selected = crate::client::env::current_context(variable);
         if context.is_some() && selected != DEFAULT_CONTEXT {
@@ -63,13 +63,13 @@ impl DevArgs {
             .build()
             .map_err(|error| Failure::other(error.to_string()))?;
         let outcome = runtime.block_on(serve(plan, context));
-        // Requests that nobody waits for any more.
+        // Do not wait for abandoned requests.
         runtime.shutdown_background();
         outcome
     }
 }
 
-/// Makes the places of the context, and of what says that this cluster runs; `None`, with a remark, when there can be none.
+/// Prepares the paths of the context and of this cluster's running file. Prints a remark and returns `None` on failure.
 fn make_places(context: PathBuf, data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
     match running_path(&context, data_dir) {
         Ok(running) => Some((context, running)),
@@ -93,7 +93,7 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
     let before = context.as_deref().and_then(|path| find_context(path).ok().flatten()).filter(DevFile::runs);
     let in_folder = cluster.own_file();
     let needs_flag = context.is_none().then(|| ready_file.clone().unwrap_or_else(|| in_folder.clone()));
-    // The ready file last: whoever waits for it may use any of them.
+    // The ready file comes last, so that a process waiting for it may use any of the files.
     let told = running.into_iter().chain([in_folder]).chain(ready_file).collect();
     tokio::select! {
         started = cluster.start(told, context) => started?,
@@ -136,13 +136,13 @@ async fn serve(plan: Plan, context: Option<PathBuf>) -> Outcome {
 async fn demonstrate(path: PathBuf, file: DevFile, killer: BrokerKiller) -> Outcome {
     let (done, over) = oneshot::channel();
     std::thread::spawn(move || {
-        // Nobody waits any more when a signal came.
+        // The receiver is gone after a signal.
         let _ = done.send(demo::run(&path, &file, &killer));
     });
     over.await.unwrap_or_else(|_| Err(Failure::other("the demo stopped unexpectedly")))
 }
 
-/// For the person at the terminal; one that is gone misses nothing.
+/// Prints to the terminal, ignoring errors in case it is closed.
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());

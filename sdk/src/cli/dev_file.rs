@@ -1,4 +1,4 @@
-//! What `felix dev` tells others about what it runs: its ready file, which is also the context it saves. Scope: a value.
+//! The ready file of `felix dev`, which is also the context that it saves. Scope: a value.
 //! Invariants: every path in it is absolute; the file is complete or absent, mode 0600.
 //! Not here: when it is written (`dev`), how commands use it (`settings`).
 
@@ -12,9 +12,9 @@ use super::failure::{Failure, Kind, NO_CLUSTER, Outcome};
 use super::private_file;
 pub(super) use crate::client::env::{DEFAULT_CONTEXT, context_path};
 
-/// Folder beside the saved context: one file for each `felix dev`, since the context is of the last one only.
+/// A directory next to the saved context with one file per `felix dev`, since the context describes only the latest.
 const RUNNING: &str = "running";
-/// File in the data folder that a `felix dev` holds locked.
+/// The file in the data directory that a `felix dev` keeps locked.
 pub const LOCK: &str = "lock";
 
 /// Process ids of the control plane and the first broker.
@@ -36,7 +36,7 @@ pub struct DevNode {
     pub data_dir: PathBuf,
 }
 
-/// See the module. Members that are not known are ignored.
+/// The addresses and credentials of a `felix dev`. Unknown fields are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevFile {
     /// The first broker's client address, `ip:port`.
@@ -55,7 +55,7 @@ pub struct DevFile {
     pub controlplane_token_file: PathBuf,
     pub tenant: String,
     pub namespace: String,
-    /// The stream that is there from the start.
+    /// The stream that exists from the start.
     pub stream: String,
     /// Where development tokens are minted, and with what secret.
     pub bootstrap_url: String,
@@ -73,9 +73,8 @@ impl DevFile {
         [&self.broker_addr].into_iter().chain(others).cloned().collect()
     }
 
-    /// # Errors
-    /// `Unreachable` when there is none, since it is there as long as its cluster; `Usage` when it cannot be read or is not
-    /// such a document.
+    /// # Errors `Unreachable` if the file is missing, since it exists as long as its cluster does; `Usage` if it is
+    /// unreadable or malformed.
     pub fn read(path: &Path) -> Outcome<DevFile> {
         let shown = path.display();
         let text = felix_wire::input::read_text(path).map_err(|error| match error.kind() {
@@ -95,13 +94,13 @@ impl DevFile {
         })
     }
 
-    /// Whether its `felix dev` runs, whatever its servers do: it holds the lock of its data folder.
+    /// Whether its `felix dev` is running, which is when the data directory is locked. Its servers may be down.
     pub fn runs(&self) -> bool {
         let Ok(lock) = File::open(self.data_dir.join(LOCK)) else { return false };
         matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))
     }
 
-    /// Whether its `felix dev` has certainly ended: the folder is here, and nobody holds its lock.
+    /// Whether its `felix dev` has certainly ended: the lock file exists and is not locked.
     pub fn has_ended(&self) -> bool {
         File::open(self.data_dir.join(LOCK)).is_ok_and(|lock| lock.try_lock_shared().is_ok())
     }
@@ -115,17 +114,16 @@ impl DevFile {
     }
 }
 
-/// Where the `felix dev` over that data folder tells what it runs, beside the `context` that the last one saves. Makes the
-/// folder, and takes away what those left behind that were killed.
+/// The path, next to `context`, of the running file for the `felix dev` that uses `data_dir`. Creates the directory,
+/// and removes the files of killed clusters.
 ///
-/// # Errors
-/// The folder cannot be made.
+/// # Errors The directory cannot be created.
 pub fn running_path(context: &Path, data_dir: &Path) -> std::io::Result<PathBuf> {
     let folder = running_folder(context);
     private_file::make_folder(&folder)?;
     for (path, _) in files_in(&folder) {
         if DevFile::read(&path).is_ok_and(|file| !file.runs()) {
-            // Somebody else may have taken it away.
+            // Another process may have removed it.
             let _ = std::fs::remove_file(path);
         }
     }
@@ -134,11 +132,10 @@ pub fn running_path(context: &Path, data_dir: &Path) -> std::io::Result<PathBuf>
     Ok(folder.join(format!("{:016x}.json", hasher.finish())))
 }
 
-/// What the context at `path` says, if its `felix dev` runs; else what the one that was started last says of those that
-/// run. `None` when nothing is saved.
+/// The context at `path` if its `felix dev` is running, or else that of the most recently started running cluster.
+/// `None` if nothing is saved.
 ///
-/// # Errors
-/// As `DevFile::read`, of the context.
+/// # Errors As `DevFile::read`, for the context.
 pub fn find_context(path: &Path) -> Outcome<Option<DevFile>> {
     let saved = path.exists().then(|| DevFile::read(path)).transpose()?;
     if saved.as_ref().is_some_and(DevFile::runs) {
@@ -147,17 +144,17 @@ pub fn find_context(path: &Path) -> Outcome<Option<DevFile>> {
     Ok(last_running(path, None).or(saved))
 }
 
-/// Gives the context at `path`, which is of the cluster over `data_dir` that ends, to the last started of those that still
-/// run; takes it away when there is none.
+/// When the cluster in `data_dir` stops, hands its context at `path` to the most recently started running cluster, or
+/// removes the context if there is none.
 pub fn pass_on(path: &Path, data_dir: &Path) {
     let heir = last_running(path, Some(data_dir));
     if heir.is_none_or(|file| file.write(path).is_err()) {
-        // One that is gone already is as good.
+        // A missing file is fine.
         let _ = std::fs::remove_file(path);
     }
 }
 
-/// The last started cluster that runs, but for the one over `except`, of those that told so beside `context`.
+/// The most recently started running cluster registered next to `context`, other than the one in `except`.
 fn last_running(context: &Path, except: Option<&Path>) -> Option<DevFile> {
     let mut told = files_in(&running_folder(context));
     told.sort_by_key(|(_, written)| std::cmp::Reverse(*written));
@@ -169,7 +166,7 @@ fn running_folder(context: &Path) -> PathBuf {
     context.parent().unwrap_or(Path::new("")).join(RUNNING)
 }
 
-/// The files of a folder and when they were written; none when there is no such folder.
+/// A directory's files with their modification times; empty if the directory is missing.
 fn files_in(folder: &Path) -> Vec<(PathBuf, std::time::SystemTime)> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.modified().ok()?))).collect()

@@ -1,4 +1,4 @@
-//! How a command ends: the exit statuses and what each error of the inner modules becomes.
+//! Exit statuses, and the mapping from the inner modules' errors to them.
 //! Invariants: everything a command can fail with has one status; "outcome unknown" is never folded into "refused".
 //! Not here: printing results (`output`).
 
@@ -11,13 +11,13 @@ use crate::cache::watch::WatchError;
 use crate::error::{Error, PublishError, SubscribeError};
 use crate::request::{ConditionError, ReadError, RequestError};
 
-/// For people who have to start one first.
+/// Tells the user that a cluster must be started first.
 pub const NO_CLUSTER: &str = "no cluster is running here";
 
 /// Why a command failed, as scripts see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Nobody reads our output any more: no failure, and nothing to say.
+    /// The output's reader is gone. This is not a failure, and prints nothing.
     ReaderGone,
     /// None of the others.
     Other,
@@ -25,11 +25,11 @@ pub enum Kind {
     Usage,
     /// Nothing answered.
     Unreachable,
-    /// A broker or the control plane said no.
+    /// A broker or the control plane refused the request.
     Refused,
-    /// What was asked to be so, or not to be there yet, is otherwise. Nothing was changed.
+    /// A condition failed, or the resource already exists. Nothing was changed.
     Conflict,
-    /// What was named does not exist.
+    /// The named resource does not exist.
     NotFound,
     /// It may or may not have happened.
     OutcomeUnknown,
@@ -69,13 +69,13 @@ impl Kind {
 pub struct Failure {
     /// Decides the exit status.
     pub kind: Kind,
-    /// One line for people.
+    /// A one-line, human-readable description.
     pub message: String,
-    /// What a condition found instead, by name; without a value there is none.
+    /// For a failed condition, the name and actual value of what was checked; the value is `None` if absent.
     pub found: Option<(&'static str, Option<u64>)>,
 }
 
-/// What commands answer.
+/// The result of a command.
 pub type Outcome<T = ()> = Result<T, Failure>;
 
 impl Failure {
@@ -83,12 +83,12 @@ impl Failure {
         Failure { kind, message: message.into(), found: None }
     }
 
-    /// A condition that does not hold, and what is there instead.
+    /// A failed condition, with the actual value.
     pub fn conflict(message: impl Into<String>, found: (&'static str, Option<u64>)) -> Failure {
         Failure { found: Some(found), ..Failure::new(Kind::Conflict, message) }
     }
 
-    /// `absent` when it is that something was not found.
+    /// Replaces a `NotFound` failure with `absent`.
     #[must_use]
     pub fn if_not_found(self, absent: Failure) -> Failure {
         if self.kind == Kind::NotFound { absent } else { self }
@@ -102,14 +102,14 @@ impl Failure {
         Failure::new(Kind::Other, message)
     }
 
-    /// The same failure with what was being done in front.
+    /// Prefixes the message with what was being done.
     #[must_use]
     pub fn while_doing(mut self, what: &str) -> Failure {
         self.message = format!("{what}: {}", self.message);
         self
     }
 
-    /// As programs get it.
+    /// The failure as JSON.
     fn document(&self) -> serde_json::Value {
         let (kind, status) = (self.kind.name(), self.kind.status());
         let mut error = serde_json::json!({ "kind": kind, "message": self.message, "status": status });
@@ -119,7 +119,7 @@ impl Failure {
         serde_json::json!({ "error": error })
     }
 
-    /// Says it on standard error, as one JSON object when `json`, and gives the exit status.
+    /// Prints the failure on standard error, as one JSON object if `json`, and returns the exit status.
     pub fn report(&self, json: bool) -> ExitCode {
         let status = self.kind.status();
         if status != 0 && json {
@@ -131,7 +131,7 @@ impl Failure {
     }
 }
 
-/// What an address that does not answer means to the person who gave it, or had it from a `felix dev`.
+/// Explains an unresponsive address to a user who supplied it or got it from a `felix dev`.
 pub fn silent(address: &str, said: &str) -> String {
     let control_plane = address.strip_prefix("http://");
     let host = control_plane.unwrap_or(address);
@@ -147,7 +147,7 @@ pub fn silent(address: &str, said: &str) -> String {
     }
 }
 
-/// Writing results: a reader that went away is no failure.
+/// Converts an error from writing results. A closed pipe is not a failure.
 pub fn output_failed(error: &io::Error) -> Failure {
     let kind = if error.kind() == io::ErrorKind::BrokenPipe { Kind::ReaderGone } else { Kind::Other };
     Failure::new(kind, format!("standard output: {error}"))

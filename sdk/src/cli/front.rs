@@ -1,5 +1,5 @@
 //! `--output` in front of a command: `felix -o json stream ls` is `felix stream ls -o json`. Scope: per process, once at start.
-//! Invariants: what is said behind a command wins; a command takes the same formats in both places.
+//! Invariants: a flag after the command wins; a command accepts the same formats in both places.
 //! Not here: what the formats are (`output`, `subscribe`, `watch`).
 
 use clap::error::ErrorKind;
@@ -20,7 +20,7 @@ pub enum AnyFormat {
     Raw,
 }
 
-/// Reads a command line. `output` is there only for a command that has no such flag.
+/// Parses a command line. `output` remains set only for a command that lacks the flag.
 ///
 /// # Errors
 /// Wrong usage, help and version.
@@ -35,8 +35,8 @@ pub fn parse(words: &[std::ffi::OsString]) -> Result<Line, clap::Error> {
     Ok(Line { output: line.output.filter(|_| !has_flag), ..line })
 }
 
-/// The same command with another default of the flag in the command that was chosen, and whether that has the flag. One
-/// without it has no result to show.
+/// Sets the flag's default in the chosen subcommand, and returns whether that has the flag. A subcommand without it has
+/// no result to show.
 fn with_default(
     mut command: Command,
     chosen: &ArgMatches,
@@ -70,7 +70,7 @@ mod tests {
         parse(&words).map_err(|error| error.kind())
     }
 
-    /// Of results, and whether failures are JSON.
+    /// The result format, and whether failures are JSON.
     fn formats(text: &str) -> (Format, bool) {
         let line = line(text).unwrap();
         (line.command.format(), line.fails_in_json())

@@ -1,6 +1,6 @@
-//! The wish to end: Ctrl-C or SIGTERM. Scope: per command that runs until then.
-//! Invariants: the first one is for the command to act on; a second one, or a command that does not act for
-//! `PATIENCE` (it is stuck in a write that nobody reads), ends the process.
+//! Handles Ctrl-C and SIGTERM. Scope: per command that runs until interrupted.
+//! Invariants: the command handles the first signal; the process exits on a second signal, or if the command has not
+//! finished within `PATIENCE` (as when it is blocked writing to a pipe that is not read).
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use tokio::sync::watch;
 
 use super::failure::{Failure, Outcome};
 
-/// From the first wish to the end of the process at the latest.
+/// How long a command has to finish after the first signal.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// How long a command that listens for [`Interrupt::overdue`] then has to report its outcome.
 const REPORT_TIME: Duration = Duration::from_secs(2);
-/// Exit status of a process that had to be ended (128 + SIGINT).
+/// The status of a forced exit (128 + SIGINT).
 const FORCED_STATUS: i32 = 130;
 
-/// Tells of the first wish.
+/// Reports the first signal.
 #[derive(Clone)]
 pub struct Interrupt {
     happened: watch::Receiver<bool>,
@@ -24,7 +24,7 @@ pub struct Interrupt {
 }
 
 impl Interrupt {
-    /// Returns once it happened.
+    /// Returns once the first signal has arrived.
     pub async fn wait(&mut self) {
         // The sender lives in a task that ends with the process.
         let _ = self.happened.wait_for(|happened| *happened).await;
@@ -40,7 +40,7 @@ impl Interrupt {
     }
 }
 
-/// Watches from now on, on the runtime of the caller.
+/// Starts listening for signals on the caller's runtime.
 ///
 /// # Errors
 /// When signals cannot be handled.
@@ -52,7 +52,7 @@ pub fn first() -> Outcome<Interrupt> {
     tokio::spawn(async move {
         signals.next().await;
         happening.send_replace(true);
-        // A second one, or the patience, whichever is first.
+        // Wait for a second signal or the timeout.
         let _ = tokio::time::timeout(PATIENCE, signals.next()).await;
         if overdue.send(true).is_ok() {
             tokio::time::sleep(REPORT_TIME).await;
@@ -80,7 +80,7 @@ impl Signals {
         })
     }
 
-    /// The next of them. Can be cancelled.
+    /// Waits for the next signal. Cancel-safe.
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

@@ -1,4 +1,4 @@
-//! `felix cache keys` and `felix counter ls`: a key a line on standard output, as they come. Scope: per command.
+//! `felix cache keys` and `felix counter ls`: prints one key per line as the keys arrive. Scope: per command.
 //! Not here: the listing itself (`crate::cache::keys`).
 
 use std::io::{self, BufWriter, Write};
@@ -29,7 +29,7 @@ pub struct KeysArgs {
     pub output: Rendering,
 }
 
-/// Something that is a line of a listing.
+/// An item that prints as one line of a listing.
 trait Line {
     fn text(&self, out: &mut impl Write) -> io::Result<()>;
     fn document(&self) -> impl Serialize;
@@ -70,8 +70,7 @@ impl Line for CounterSum {
 impl KeysArgs {
     /// Lists the keys of the cache that have a value.
     ///
-    /// # Errors
-    /// What the brokers said; `Other` when the output cannot be written.
+    /// # Errors The brokers' error; `Other` when the output cannot be written.
     pub async fn keys(self, settings: &Settings) -> Outcome {
         let client = connect(settings).await?;
         let listing = client.cache(self.cache.as_str())?.keys(&self.prefix);
@@ -80,7 +79,7 @@ impl KeysArgs {
         outcome
     }
 
-    /// Lists the counters beside the cache.
+    /// Lists the cache's counters.
     ///
     /// # Errors
     /// As [`Self::keys`].

@@ -1,7 +1,7 @@
-//! Things that were named on the command line and may not be there. Scope: per command.
-//! Owns: how a missing one is told: with its name, and with the command that lists those that are there.
-//! Invariants: a name that brokers do not know is waited for as long as it may have been made a moment ago; that ends at
-//! once when the control plane does not know it either.
+//! Handles names on the command line that may not exist. Scope: per command.
+//! Owns: the error for a missing resource, with its name and the command that lists existing ones.
+//! Invariants: a name that brokers do not know is retried in case it was just created, but fails at once if the control
+//! plane does not know it either.
 //! Not here: making requests (`api`, `connect`).
 
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::name::StreamName;
 /// A request that takes longer than this may be waiting for a name.
 const LOOK_AFTER: Duration = Duration::from_millis(50);
 
-/// There is no tenant, namespace or node of that name; `noun` is that of its commands.
+/// The error for a missing tenant, namespace or node. `noun` is the command's name for it.
 pub fn absent(noun: &str, name: &str) -> Failure {
     let message = format!("there is no {noun} `{name}`; list them with `felix {noun} ls`");
     Failure::new(Kind::NotFound, message)
 }
 
-/// There is no stream or cache of that name in the namespace.
+/// The error for a stream or cache that is missing from the namespace.
 pub fn absent_in(namespace: &str, noun: &str, name: &str) -> Failure {
     let flag = if namespace == DEFAULT_NAMESPACE { String::new() } else { format!(" -n {namespace}") };
     let message = format!(
@@ -32,7 +32,7 @@ pub fn absent_in(namespace: &str, noun: &str, name: &str) -> Failure {
     Failure::new(Kind::NotFound, message)
 }
 
-/// A stream or cache that brokers are asked about.
+/// A stream or cache that a request to the brokers names.
 #[derive(Clone, Copy, Debug)]
 pub struct Named<'a> {
     kind: ShardKind,
@@ -49,10 +49,9 @@ impl<'a> Named<'a> {
         Named { kind: ShardKind::Cache, name, settings }
     }
 
-    /// Makes the request, or its first part, which needs the name to be known.
+    /// Runs a request, or its first part, that needs the name to exist.
     ///
-    /// # Errors
-    /// `NotFound` that says so when nothing has the name, else what the request said.
+    /// # Errors `NotFound` with the name if it does not exist, or the request's error.
     pub async fn ask<T>(self, client: &Client, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         let outcome = tokio::select! {
             outcome = request => outcome,
@@ -87,7 +86,7 @@ impl<'a> Named<'a> {
         matches!(client.knows(self.name.into(), self.kind).await, Ok(false))
     }
 
-    /// False when the control plane cannot be asked, or does not say.
+    /// False if the control plane is unreachable or gives no definite response.
     async fn is_in_no_catalog(self) -> bool {
         let (Ok(api), Ok(tenant)) = (Api::of(self.settings), self.settings.tenant()) else { return false };
         let (namespace, name) = self.parts();

@@ -38,7 +38,7 @@ pub struct Context {
     pub format: Format,
 }
 
-/// Shows what a create answered, and says whether it is new.
+/// Prints the response to a create, and whether the resource is new.
 fn show_created<T: serde::Serialize>(format: Format, answer: &Answer<T>) -> Outcome {
     remark(if answer.created { "created" } else { "already exists with these settings" });
     format.one(&answer.document)

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::failure::{Failure, Outcome, output_failed};
 
-/// How often a quiet reader looks whether anybody reads its output.
+/// How often an idle command checks whether its output still has a reader.
 const OUTPUT_CHECK: Duration = Duration::from_millis(250);
 
 /// How results are shown.
@@ -39,7 +39,7 @@ pub struct OutputArgs {
 }
 
 impl Format {
-    /// A listing: one row per item, the whole items as JSON.
+    /// Prints a listing: one table row per item, or the whole items as JSON.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -73,7 +73,7 @@ impl Format {
         }
     }
 
-    /// One item: its members, inner ones with dots.
+    /// Prints one item's fields, with dotted names for nested ones.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -114,10 +114,9 @@ pub fn warn_of_skipped(shard: u32, offset: u64, skipped: u64, clustered: bool) {
     }
 }
 
-/// Asks before something is destroyed; `yes` is the flag that answers beforehand.
+/// Prompts before a destructive action, unless `yes` is set.
 ///
-/// # Errors
-/// `Usage` when there is nobody to ask, `Other` when the answer is no.
+/// # Errors `Usage` if there is no terminal to prompt on, `Other` if the user declines.
 pub fn confirm(what: &str, yes: bool) -> Outcome {
     if yes {
         return Ok(());
@@ -135,7 +134,7 @@ pub fn confirm(what: &str, yes: bool) -> Outcome {
     }
 }
 
-/// Waits until nobody reads standard output any more: a pipe whose reader is gone.
+/// Waits until standard output is a pipe without a reader.
 pub async fn output_closed() {
     loop {
         tokio::time::sleep(OUTPUT_CHECK).await;
@@ -169,7 +168,7 @@ pub fn print_line(text: &str) -> Outcome {
     print_text(text)
 }
 
-/// A value of a key in a JSON document: `value` when they are UTF-8, else `value_base64`; neither when there are none.
+/// A key's value in a JSON document: `value` if it is UTF-8, else `value_base64`; neither if it is absent.
 #[derive(Debug, Default, Serialize)]
 pub struct Shown<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -214,7 +213,7 @@ fn print_text(text: &str) -> Outcome {
     writeln!(out, "{text}").and_then(|()| out.flush()).map_err(|error| output_failed(&error))
 }
 
-/// Members in order, `a.b` for members of members.
+/// The fields in order, with `a.b` for nested ones.
 fn flattened(value: &Value) -> Vec<(String, String)> {
     let Value::Object(members) = value else { return vec![("value".to_owned(), cell(value))] };
     let mut rows = Vec::new();

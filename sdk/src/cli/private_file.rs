@@ -1,5 +1,5 @@
-//! Files that hold secrets, or that others read while we write. Invariants: a file is complete or absent, whoever looks
-//! and whenever; only its owner may read it (0600), and folders made here only theirs (0700).
+//! Files that hold secrets, or that other processes read while we write. Invariants: a reader always sees a complete
+//! file or none; files (0600) and directories created here (0700) are accessible only to their owner.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -16,7 +16,7 @@ pub fn save(path: &Path, text: impl AsRef<[u8]>) -> Outcome {
         .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
 }
 
-/// Makes the folder and those above it, for the owner only. One that exists stays as it is.
+/// Creates the directory and its parents, accessible only to the owner. An existing directory is unchanged.
 ///
 /// # Errors
 /// As `mkdir`.

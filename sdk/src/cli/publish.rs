@@ -1,8 +1,8 @@
 //! `felix pub`: standard input or files become records of a stream. Scope: per command.
 //! Owns: the options, and the count of what was acknowledged.
-//! Invariants: records go in the order of the input; after the first failure nothing more is read; the exit status is
-//! "outcome unknown" as soon as that is true of one record; every record that was sent is in exactly one count.
-//! Not here: cutting records (`publish/framing`), the publisher itself (`crate::publish`).
+//! Invariants: records are sent in input order; reading stops at the first failure; the exit status is "outcome
+//! unknown" if that is true of any record; every sent record is in exactly one count.
+//! Not here: splitting records (`publish/framing`), the publisher itself (`crate::publish`).
 
 mod framing;
 mod key;
@@ -35,7 +35,7 @@ use crate::error::PublishError;
 use crate::publish::{AckMode, BatchLimits, Idempotence, Publisher, Receipt};
 use crate::{Client, CongestionControl, Record};
 
-/// Receipts that may wait to be looked at.
+/// The most receipts waiting to be checked.
 const RECEIPTS_AHEAD: usize = 4_096;
 /// Waits shorter than this are not worth a timer.
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
@@ -112,15 +112,14 @@ struct Summary {
     /// Position of the first record that was not acknowledged, from 1. Records queued after it may still have been.
     #[serde(skip_serializing_if = "Option::is_none")]
     first_unacknowledged: Option<u64>,
-    /// Records were numbered, so that one sent twice is stored once.
+    /// Publishes were idempotent, so a resent record is stored once.
     idempotent: bool,
     bytes: u64,
     seconds: f64,
 }
 
 impl PubArgs {
-    /// # Errors
-    /// What kept records from being acknowledged.
+    /// # Errors The failure that kept records from being acknowledged.
     pub async fn run(self, settings: &Settings) -> Outcome {
         let layout = self.layout.clone().layout()?;
         let client =
@@ -301,7 +300,7 @@ impl PubArgs {
     }
 }
 
-/// Hands the receipt on. While there is no room nothing more is sent, so no frame lingers for more.
+/// Queues the receipt. Sending stops while the queue is full, so lingering is disabled meanwhile.
 async fn wait_for_room(publisher: &Publisher, receipts: &mpsc::Sender<Receipt>, receipt: Receipt) {
     if let Err(TrySendError::Full(receipt)) = receipts.try_send(receipt) {
         let _hurry = publisher.hurry();
@@ -310,7 +309,7 @@ async fn wait_for_room(publisher: &Publisher, receipts: &mpsc::Sender<Receipt>, 
     }
 }
 
-/// What became of the records.
+/// The outcomes of the records.
 #[derive(Debug, Default)]
 struct Settled {
     acknowledged: u64,
@@ -372,7 +371,7 @@ fn abandoned() -> Failure {
     Failure::new(Kind::OutcomeUnknown, "interrupted with records in flight; they may still be stored")
 }
 
-/// An unknown outcome is worse than a known one; else the first counts.
+/// An unknown outcome takes precedence; otherwise the first failure wins.
 fn worse(held: Option<Failure>, error: Failure) -> Failure {
     match held {
         Some(held) if held.kind == Kind::OutcomeUnknown || error.kind != Kind::OutcomeUnknown => held,

@@ -1,8 +1,9 @@
-//! Where the servers are and who we are: flag over environment over saved context, per setting.
+//! Server addresses and credentials. For each setting, a flag overrides the environment, which overrides the saved
+//! context.
 //! Scope: per process, once at start.
 //! Owns: the names of the flags and variables, and the precedence.
-//! Invariants: `--dev F` counts as flags; a token text and a token file are one setting, so the nearer of them wins; who gives
-//! a token for brokers or for the control plane is not taken for somebody else at the other.
+//! Invariants: `--dev F` counts as flags; a token and a token file are one setting, so the one with higher precedence
+//! wins; a user who supplies a token for brokers or for the control plane never gets another identity at the other.
 //! Not here: using the settings (`api`, `connect`).
 
 use std::path::{Path, PathBuf};
@@ -104,18 +105,16 @@ impl Secret {
         file.map(|file| Secret::Credential(Credential::new("", "", file), audience))
     }
 
-    /// The secret now.
+    /// Reads the current secret.
     ///
-    /// # Errors
-    /// `Usage` when the file cannot be read, or the text is no token.
+    /// # Errors `Usage` if the file cannot be read or the token is malformed.
     pub fn read(&self) -> Outcome<String> {
         self.replace(None)
     }
 
     /// The same, but a credential gets a token other than `spent`.
     ///
-    /// # Errors
-    /// As `read`, or what the control plane said.
+    /// # Errors As `read`, or the control plane's error.
     pub fn replace(&self, spent: Option<&str>) -> Outcome<String> {
         match self {
             Secret::Text(text) => one_token(text).map(str::to_owned).map_err(Failure::usage),
@@ -140,7 +139,7 @@ impl Secret {
     }
 }
 
-/// The settings in use. What is absent was given nowhere.
+/// The settings in use. `None` means that no source set the value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     brokers: Option<Vec<String>>,
@@ -158,15 +157,14 @@ pub struct Settings {
     has_context: bool,
     bootstrap_url: Option<String>,
     bootstrap_token: Option<Secret>,
-    /// Data folder of the `felix dev` that was named or saved last, and runs no more: its addresses are nobody's.
+    /// The data directory of a named or last-saved `felix dev` that is no longer running. Its addresses are stale.
     ended: Option<PathBuf>,
 }
 
 impl Settings {
     /// Reads the environment through `variable`, and the files that are named.
     ///
-    /// # Errors
-    /// `Usage` for a file that was named and cannot be read. A context that nobody named may be absent.
+    /// # Errors `Usage` if a named file cannot be read. A default context may be absent.
     pub fn resolve(flags: TargetArgs, variable: &dyn Fn(&str) -> Option<String>) -> Outcome<Settings> {
         Settings::merge(flags, variable).map(Settings::with_credentials_completed)
     }
@@ -319,7 +317,7 @@ impl Settings {
 
     /// Each setting from here, or else from `below`.
     fn over(self, below: Settings) -> Settings {
-        // One that was named and has ended is meant all the same, and no other that runs.
+        // A named cluster that has stopped must not be replaced by another that is running.
         let below = match &self.ended {
             Some(_) => Settings { brokers: None, controlplane_url: None, bootstrap_url: None, ..below },
             None => below,
@@ -354,8 +352,8 @@ impl Settings {
 
     /// Brokers to try, at least one.
     ///
-    /// # Errors
-    /// `Usage` when none was given, here and below; `Unreachable` when nothing at all was: no cluster runs.
+    /// # Errors `Usage` if no broker is set. Here and in the getters below, `Unreachable` if nothing at all is set,
+    /// since no cluster is running.
     pub fn brokers(&self) -> Outcome<&[String]> {
         match self.brokers.as_deref() {
             Some(brokers) if !brokers.is_empty() => Ok(brokers),
@@ -387,7 +385,7 @@ impl Settings {
         self.token.as_ref().ok_or_else(|| self.missing("token", "--token-file"))
     }
 
-    /// The token for the control plane; without one, requests go without.
+    /// The token for the control plane. Without it, requests are unauthenticated.
     pub fn controlplane_token(&self) -> Option<&Secret> {
         self.controlplane_token.as_ref()
     }

@@ -1,8 +1,8 @@
 //! `felix sub`: records of a stream on standard output. Scope: per command.
-//! Invariants: only records go to standard output; it is flushed whenever no record is waiting; records that are known
-//! to be missing make the exit status 1; a broker that is away is told when it goes and when it is back.
-//! Not here: the subscription itself (`crate::subscribe`), how a record is written (`subscribe/render`), what is said about
-//! the way (`subscribe/remarks`).
+//! Invariants: only records go to standard output; it is flushed whenever no record is waiting; records known to be
+//! missing make the exit status 1; losing and regaining a broker are both reported.
+//! Not here: the subscription itself (`crate::subscribe`), formatting records (`subscribe/render`), status messages
+//! (`subscribe/remarks`).
 
 mod remarks;
 mod render;
@@ -70,8 +70,7 @@ fn start(text: &str) -> Result<Start, String> {
 }
 
 impl SubArgs {
-    /// # Errors
-    /// What the brokers said; `Other` when records were missing or the output cannot be written.
+    /// # Errors The brokers' error; `Other` when records were missing or the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
         if self.show_offsets && self.output != Rendering::Text {
             return Err(Failure::usage(
@@ -111,7 +110,7 @@ impl SubArgs {
     }
 }
 
-/// Standard output and what is still wanted on it.
+/// Standard output, and how much is still to be printed.
 struct Output {
     writer: BufWriter<io::Stdout>,
     rendering: Rendering,
@@ -135,8 +134,8 @@ impl Output {
         }
     }
 
-    /// Until the subscription ends or enough was written. Runs on the thread that called into the runtime, so a slow
-    /// reader of our output stops nothing else.
+    /// Prints until the subscription ends or enough was written. Runs on the thread that called into the runtime, so a
+    /// slow reader of our output blocks nothing else.
     async fn read(&mut self, subscription: &mut Subscription) -> Outcome {
         while self.left != Some(0) && !self.has_everything(subscription)? {
             let waiting = tokio::select! {
@@ -150,7 +149,7 @@ impl Output {
                     self.writer.flush().map_err(|error| output_failed(&error))?;
                     tokio::select! {
                         item = subscription.next_item() => item,
-                        // As good as a failed write, but it comes without waiting for a record to write.
+                        // Like a failed write, but detected without waiting for a record.
                         () = output_closed() => return Ok(()),
                     }
                 }
@@ -158,7 +157,7 @@ impl Output {
             match item {
                 Some(Item::Event(event)) => self.write(&event, subscription)?,
                 Some(Item::Notice(notice)) => self.remarks.note(&notice),
-                // A gap is told and counted; everything else ends the command.
+                // A gap is reported and counted; any other error ends the command.
                 Some(Item::Error(SubscribeError::Gap(gap))) => self.remarks.gap(&gap),
                 Some(Item::Error(error)) => return Err(error.into()),
                 None => return Ok(()),
@@ -167,7 +166,7 @@ impl Output {
         Ok(())
     }
 
-    /// Every shard has come to where its end was at the start, and that is all that is wanted.
+    /// Whether `until_end` is set and every shard has reached the end that it had at the start.
     fn has_everything(&self, subscription: &Subscription) -> Outcome<bool> {
         if !self.until_end {
             return Ok(false);

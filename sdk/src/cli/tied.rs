@@ -1,5 +1,5 @@
-//! The hidden command that `felix dev` starts its servers through: it ties its life to its parent's, then becomes the
-//! server. A process can only ask for its own end at its parent's death, and the request outlives the exec.
+//! The hidden command through which `felix dev` starts its servers: it arranges to die with its parent, then execs the
+//! server. Only a process itself can set its parent-death signal, and the setting survives the exec.
 //! Invariants: when `felix dev` is gone, however it ended, the kernel kills the server.
 
 use std::ffi::OsString;
@@ -28,8 +28,7 @@ pub struct TiedArgs {
 impl TiedArgs {
     /// Returns only when the program could not be started.
     ///
-    /// # Errors
-    /// That, or a parent that is gone already.
+    /// # Errors The exec failed, or the parent has already exited.
     pub fn run(self) -> Outcome {
         let shown = self.program.display();
         set_parent_process_death_signal(Some(Signal::KILL))

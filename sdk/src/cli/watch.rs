@@ -1,6 +1,6 @@
 //! `felix cache watch`: changes of keys on standard output. Scope: per command.
-//! Invariants: only changes go to standard output, one a line, which is flushed whenever none is waiting; where changes may
-//! be missing, that is told and the current values follow.
+//! Invariants: only changes go to standard output, one per line, flushed whenever none is waiting; if changes may be
+//! missing, that is reported and the current values follow.
 //! Not here: the watch itself (`crate::cache::watch`).
 
 use std::io::{self, BufWriter, Write};
@@ -106,8 +106,7 @@ impl Rendering {
 }
 
 impl WatchArgs {
-    /// # Errors
-    /// What the brokers said; `Other` when the output cannot be written.
+    /// # Errors The brokers' error; `Other` when the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
         let key = self.key.as_deref().map(argument::key).transpose()?;
         let mut interrupted = interrupt::first()?;

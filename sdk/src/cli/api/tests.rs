@@ -1,4 +1,4 @@
-//! Against a listener that answers what the test wrote.
+//! Tests against a listener with scripted responses.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -13,7 +13,7 @@ fn own_address() -> SocketAddr {
     (Ipv4Addr::from(0x7f40_0000 | std::process::id()), 0).into()
 }
 
-/// A server that answers one request per entry, each on its own connection, and tells the request lines it saw.
+/// A server that answers one request per entry, each on its own connection, and returns the request lines that it saw.
 fn server(answers: Vec<(u16, Value)>) -> (Api, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind(own_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

@@ -1,7 +1,7 @@
 //! The development certificate authorities and the brokers' certificates. Scope: per `felix dev`.
 //! Owns: the files under `tls/`.
-//! Invariants: the authority is kept over restarts, so clients go on trusting; the leaf is made anew at each start and
-//! after two thirds of its life, cannot sign others, and is good for localhost, 127.0.0.1 and ::1; keys are 0600.
+//! Invariants: the CA survives restarts, so clients keep trusting it; the leaf is reissued at each start and after two
+//! thirds of its lifetime, cannot sign certificates, and is valid for localhost, 127.0.0.1 and ::1; keys are 0600.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -37,10 +37,9 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Makes the authority unless it is there, and a new leaf.
+    /// Creates the CA if it is missing, and issues a new leaf.
     ///
-    /// # Errors
-    /// `Other`: files that cannot be read or written, or an authority that is broken.
+    /// # Errors `Other` if a file cannot be read or written, or the CA is invalid.
     pub fn prepare(folder: &Folder) -> Outcome<Certificates> {
         Self::create(Certificates {
             ca_file: folder.tls_file("ca.pem"),
@@ -69,7 +68,7 @@ impl Certificates {
         if !(files.ca_file.exists() && files.ca_key_file.exists()) {
             let key = KeyPair::generate().map_err(failed)?;
             let certificate = authority_params()?.self_signed(&key).map_err(failed)?;
-            // The certificate last: with it, the authority is complete.
+            // Write the certificate last: its presence marks the CA as complete.
             write(&files.ca_key_file, &key.serialize_pem())?;
             write(&files.ca_file, &certificate.pem())?;
         }
@@ -77,7 +76,7 @@ impl Certificates {
         Ok(files)
     }
 
-    /// Makes a new leaf; the broker reads it by itself.
+    /// Issues a new leaf, which the broker reloads automatically.
     ///
     /// # Errors
     /// As [`Certificates::prepare`].
@@ -93,7 +92,7 @@ impl Certificates {
         let issuer = Issuer::new(authority_params()?, key);
         let leaf_key = KeyPair::generate().map_err(failed)?;
         let leaf = leaf_params(self.peer)?.signed_by(&leaf_key, &issuer).map_err(failed)?;
-        // The broker takes a pair that does not fit for one that is being replaced, and looks again.
+        // The broker treats a mismatched pair as a replacement in progress, and tries again.
         write(&self.leaf_key_file, &leaf_key.serialize_pem())?;
         write(&self.leaf_file, &leaf.pem())
     }

@@ -1,8 +1,8 @@
-//! The servers of a development cluster together. Scope: per `felix dev`.
-//! Owns: the processes, their addresses, the token files, and what is told to others.
-//! Invariants: a server that is started again gets the addresses it had; others are told only of servers that are
-//! ready; the brokers end before the control plane.
-//! Not here: one process (`server`), when to start again (`supervisor`).
+//! Runs the servers of a development cluster. Scope: per `felix dev`.
+//! Owns: the processes, their addresses, the token files, and the ready files.
+//! Invariants: a restarted server keeps its addresses; ready files list only servers that are ready; the brokers stop
+//! before the control plane.
+//! Not here: one process (`server`), when to restart (`supervisor`).
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -33,17 +33,17 @@ use crate::cli::private_file;
 use crate::cli::settings::Secret;
 use crate::client::Client;
 
-/// What the broker needs to end beside its drain budget.
+/// Time that the broker needs to shut down, on top of its drain budget.
 const BROKER_STOP_SLACK: Duration = Duration::from_secs(8);
 /// Drain budget of the control plane, which answers waiting requests at once.
 const CTRL_DRAIN_MS: u64 = 2_000;
-/// From asking the control plane to end to killing it.
+/// How long the control plane may take to stop before it is killed.
 const CTRL_STOP: Duration = Duration::from_secs(6);
-/// From a ready broker to one that serves the first streams.
+/// How long a ready broker may take to serve the first streams.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(15);
 const SERVED_PAUSE: Duration = Duration::from_millis(20);
 
-/// Among the ready files in the data folder, that of the whole cluster.
+/// The name of the whole cluster's ready file in the data directory.
 const OWN_FILE: &str = "dev";
 
 /// Ready file of `felix-ctrl`.
@@ -81,8 +81,7 @@ pub struct BrokerKiller(mpsc::Sender<Kill>);
 impl BrokerKiller {
     /// Sends SIGKILL to the broker with this index and waits until it is dead. It restarts after `down_for`.
     ///
-    /// # Errors
-    /// `Other`: nobody keeps the cluster any more.
+    /// # Errors `Other` if the cluster is shutting down.
     pub async fn kill(&self, broker: usize, down_for: Duration) -> Outcome {
         let gone = || Failure::other("the cluster is shutting down");
         let (done, dead) = oneshot::channel();
@@ -91,7 +90,7 @@ impl BrokerKiller {
     }
 }
 
-/// See the module.
+/// The control plane and brokers of one `felix dev`.
 pub struct Cluster {
     plan: Plan,
     folder: Folder,
@@ -102,7 +101,7 @@ pub struct Cluster {
     brokers: Vec<Supervisor<BrokerReady>>,
     /// One per broker, or none for a single broker.
     peers: Vec<PeerListener>,
-    /// Files that tell others, in the order they are written.
+    /// The ready files, in the order they are written.
     told: Vec<PathBuf>,
     /// The context, which another cluster may take over.
     context: Option<PathBuf>,
@@ -111,10 +110,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Prepares the folder; nothing runs yet.
+    /// Prepares the data directory without starting anything.
     ///
-    /// # Errors
-    /// `Usage`: settings that the broker refuses; `Other`: a folder in use, a port that is taken, a disk that cannot be written.
+    /// # Errors `Usage` for settings that the broker rejects; `Other` if the directory or a port is in use, or the disk
+    /// cannot be written.
     pub fn prepare(plan: Plan) -> Outcome<Cluster> {
         check_broker_settings(&plan.broker_settings)?;
         let folder = Folder::open(&plan.data_dir)?;
@@ -124,11 +123,11 @@ impl Cluster {
         private_file::write(&folder.bootstrap_secret(), secret.as_bytes())
             .map_err(|error| Failure::other(format!("{}: {error}", folder.bootstrap_secret().display())))?;
         for path in plan.ready_file.iter().chain([&folder.ready_file(OWN_FILE)]) {
-            // What a killed one left: nothing is ready now. There may be none.
+            // Remove any ready file that a killed `felix dev` left.
             let _ = std::fs::remove_file(path);
         }
         for server in Node::all(plan.nodes).map(|node| node.name("broker")).chain(["ctrl".to_owned()]) {
-            // A log is of one `felix dev`; there may be none yet.
+            // Each `felix dev` starts new logs. There may be no old one.
             let _ = std::fs::remove_file(folder.log_file(&server));
         }
         let (killer, kills) = mpsc::channel(1);
@@ -152,18 +151,18 @@ impl Cluster {
         })
     }
 
-    /// The file in the data folder that says what runs over it.
+    /// The cluster's ready file in the data directory.
     pub fn own_file(&self) -> PathBuf {
         self.folder.ready_file(OWN_FILE)
     }
 
-    /// What kills a broker while `keep` runs.
+    /// A handle for killing brokers while `keep` runs.
     pub fn broker_killer(&self) -> BrokerKiller {
         self.killer.clone()
     }
 
-    /// Starts all servers and waits until a stream can be used. `told` are the files to tell others through, and `context`
-    /// one more, which is taken from whoever has it.
+    /// Starts all servers, waits until a stream can be used, and writes the given ready files. Also writes `context`,
+    /// even if another cluster has it.
     ///
     /// # Errors
     /// `Other` with the end of the log of the server that did not start.
@@ -185,7 +184,7 @@ impl Cluster {
             self.start_brokers().await?;
         }
         self.served().await?;
-        // The context first: whoever waits for the ready file may use either.
+        // Write the context first, so that a process waiting for the ready file may use either.
         if let Some(path) = &self.context {
             write(&self.dev_file()?, path)?;
         }
@@ -218,8 +217,7 @@ impl Cluster {
 
     /// Keeps everything running. Can be cancelled.
     ///
-    /// # Errors
-    /// A server that could not be brought back. Never returns otherwise.
+    /// # Errors Returns only if a server cannot be brought back.
     pub async fn keep(&mut self) -> Failure {
         loop {
             if let Err(failure) = self.watch().await {
@@ -248,7 +246,7 @@ impl Cluster {
             },
             Some(kill) = self.kills.recv() => {
                 self.brokers[kill.broker].kill(kill.down_for).await;
-                // Whoever asked may be gone.
+                // The requester may be gone.
                 let _ = kill.done.send(());
             }
             () = tokio::time::sleep(pause) => self.renew_due().await?,
@@ -281,7 +279,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Those that a broker without logs can have, or all.
+    /// The initial streams, without the durable ones if the broker has no log directory.
     fn first_streams(&self) -> &'static [Seed<'static>] {
         let count = FIRST_STREAMS.iter().take_while(|seed| self.plan.has_logs || !seed.durable).count();
         &FIRST_STREAMS[..count]
@@ -409,7 +407,7 @@ impl Cluster {
         outcome
     }
 
-    /// Runs a request away from the thread that watches signals and servers.
+    /// Runs a blocking request off the thread that watches signals and servers.
     async fn blocking(request: impl FnOnce() -> Outcome + Send + 'static) -> Outcome {
         tokio::task::spawn_blocking(request).await.map_err(|error| Failure::other(error.to_string()))?
     }
@@ -422,10 +420,9 @@ impl Cluster {
         Api::bearer(&self.ctrl.ready()?.controlplane_url, Secret::File(self.tokens.controlplane_file.clone()))
     }
 
-    /// What others need to know.
+    /// The contents of the ready file.
     ///
-    /// # Errors
-    /// `Other` before all servers were ready once.
+    /// # Errors `Other` until every server has been ready once.
     pub fn dev_file(&self) -> Outcome<DevFile> {
         let ctrl = self.ctrl.ready()?;
         let mut nodes = Vec::new();
@@ -461,21 +458,21 @@ impl Cluster {
         })
     }
 
-    /// Writes the files, whole; the context as long as it is of this cluster.
+    /// Writes the ready files atomically, and the context if it still belongs to this cluster.
     fn tell(&self) -> Outcome {
         let file = self.dev_file()?;
         let context = self.context.iter().filter(|path| self.is_own(path));
         self.told.iter().chain(context).try_for_each(|path| write(&file, path))
     }
 
-    /// The folder says whose a file is: no two clusters share one.
+    /// The data directory identifies a file's cluster, since no two clusters share one.
     fn is_own(&self, path: &Path) -> bool {
         DevFile::read(path).is_ok_and(|held| held.data_dir == self.folder.root())
     }
 
-    /// Ends all servers in order. True when each ended by itself within its budget.
+    /// Stops all servers gracefully. Returns true if each exited by itself within its budget.
     pub async fn stop(mut self) -> bool {
-        // Nothing is ready any more. A file that is gone already is as good.
+        // The cluster is no longer ready. A missing file is fine.
         for path in &self.told {
             if self.plan.ready_file.as_ref() == Some(path) || self.is_own(path) {
                 let _ = std::fs::remove_file(path);
@@ -530,10 +527,9 @@ fn report(outcome: Outcome) {
     }
 }
 
-/// A client of what a `felix dev` runs.
+/// Connects to a broker of a `felix dev`.
 ///
-/// # Errors
-/// What the client said.
+/// # Errors The client's error.
 pub async fn connect(file: &DevFile, broker: &str) -> Outcome<Client> {
     let builder = Client::builder()
         .broker(broker)

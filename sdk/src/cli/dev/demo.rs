@@ -1,5 +1,5 @@
-//! The demonstration: a real file goes through the broker, record by record, while a subscriber puts it together again;
-//! then a broker is killed under a stream on disk (`demo/durable`). Scope: per `felix dev --demo`.
+//! The demo: publishes a real file record by record while a subscriber reassembles it, then kills a broker during a
+//! durable publish (`demo/durable`). Scope: per `felix dev --demo`.
 //! Invariants: success means that every byte came back, each record once, and in order within each shard.
 
 mod durable;
@@ -26,18 +26,17 @@ const SHARDS: u32 = 4;
 const KEYS: usize = 64;
 /// Bytes of the file in one record.
 const CHUNK_BYTES: usize = 4_096;
-/// In front of them: the number of the chunk, most significant byte first.
+/// The length of the big-endian chunk number that precedes them.
 const NUMBER_BYTES: usize = 8;
-/// Receipts looked at together.
+/// Receipts that are checked together.
 const RECEIPTS: usize = 1_024;
-/// Nothing arrives for this long: something is lost.
+/// This long without a record means that records were lost.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Publishes the file, checks what comes back, and prints what happened; first in memory, then on disk. Runs on a runtime
-/// of its own threads.
+/// Publishes the file, verifies it and prints the results, first in memory and then on disk. Runs on its own
+/// multithreaded runtime.
 ///
-/// # Errors
-/// What kept a byte from arriving.
+/// # Errors Any failure to deliver the whole file.
 pub fn run(path: &Path, file: &DevFile, killer: &BrokerKiller) -> Outcome {
     let content =
         std::fs::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
@@ -77,7 +76,7 @@ async fn in_memory(client: &Client, path: &Path, content: &Bytes) -> Outcome<Str
     Ok(report(path, content.len(), published, read))
 }
 
-/// A chunk of the file with its number. Empty behind the end.
+/// A chunk of the file, prefixed with its number. The chunk is empty past the end.
 fn record_of(content: &Bytes, number: usize) -> Bytes {
     let from = (number * CHUNK_BYTES).min(content.len());
     let chunk = &content[from..content.len().min(from + CHUNK_BYTES)];
@@ -134,7 +133,7 @@ impl Check {
         Check { content, arrived: vec![false; chunks], missing: chunks, last: [None; SHARDS as usize] }
     }
 
-    /// A record that arrived. Gives its number.
+    /// Checks a received record and returns its number.
     fn record(&mut self, shard: u32, payload: &[u8]) -> Outcome<usize> {
         let wrong = |what: &str| Err(Failure::other(format!("shard {shard}: {what}")));
         let Some((number, bytes)) = payload.split_first_chunk::<NUMBER_BYTES>() else {

@@ -1,5 +1,5 @@
-//! The data folder: what is where in it, and that only one `felix dev` uses it. Scope: per `felix dev`.
-//! Invariants: the lock is held as long as the value lives, and falls with the process however it ends.
+//! The data directory's layout, and the lock that limits it to one `felix dev`. Scope: per `felix dev`.
+//! Invariants: the lock is held until the value is dropped or the process ends, however it ends.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
@@ -10,21 +10,20 @@ use crate::cli::dev_file::LOCK;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::private_file;
 
-/// How often, and how far apart, a lock is tried that somebody holds.
+/// How often, and how far apart, a held lock is retried.
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// A locked data folder.
+/// A locked data directory.
 pub struct Folder {
     root: PathBuf,
     _lock: File,
 }
 
 impl Folder {
-    /// Makes the folder where needed and locks it.
+    /// Creates the directory if needed, and locks it.
     ///
-    /// # Errors
-    /// `Usage`: it is something else; `Other`: it cannot be made, or another `felix dev` uses it.
+    /// # Errors `Usage` if the path is not a directory; `Other` if it cannot be created or another `felix dev` uses it.
     pub fn open(root: &Path) -> Outcome<Folder> {
         let failed =
             |path: &Path, error: std::io::Error| Failure::other(format!("{}: {error}", path.display()));
@@ -97,7 +96,7 @@ impl Folder {
     }
 }
 
-/// Locks the file. Whoever only looks whether it is locked holds it for a moment.
+/// Locks the file, with retries: a process that merely tests the lock holds it briefly.
 fn lock_soon(file: &File) -> Result<(), TryLockError> {
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {

@@ -1,4 +1,4 @@
-//! What `felix dev` was asked for, checked and made absolute. Scope: once, before anything is started.
+//! The options of `felix dev`, validated and with absolute paths. Scope: once, before anything is started.
 //! Invariants: settings that `felix dev` decides itself cannot be set from outside; nothing is written here.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 use super::node::Node;
 use crate::cli::failure::{Failure, Outcome};
 
-/// Client port when none is given, as the broker's own default.
+/// The default client port, the same as the broker's own default.
 const DEFAULT_PORT: u16 = 5_000;
 const DEFAULT_KAFKA_PORT: u16 = 9_092;
 /// More brokers than this on one machine is probably a typing error.
@@ -37,8 +37,8 @@ const OWN_SETTINGS: [&str; 16] = [
     "node_token",
     "node_token_file",
 ];
-/// Broker settings in which development differs from the broker's own defaults: a stream is usable at once after it
-/// was made, nothing is dropped for a slow reader, Ctrl-C ends soon, acknowledged means durable, and files are small.
+/// Broker settings that differ from the defaults in development: a new stream is usable at once, nothing is dropped for
+/// a slow reader, Ctrl-C exits quickly, acknowledged means durable, and files are small.
 const DEV_SETTINGS: [(&str, &str); 8] = [
     ("controlplane_sync_interval_ms", "200"),
     ("sub_queue_policy", "block"),
@@ -116,22 +116,22 @@ fn setting(text: &str) -> Result<(String, String), String> {
     Ok((key, value.to_owned()))
 }
 
-/// See the module.
+/// The validated options of `felix dev`.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub data_dir: PathBuf,
     pub nodes: u16,
     /// The CPU list of each broker.
     pub cores: Vec<String>,
-    /// 0: any free ones.
+    /// The first broker's client port; 0 for any free ports.
     pub port: u16,
     /// The first broker's Kafka port, if there is a Kafka listener; 0 for any.
     kafka_port: Option<u16>,
     pub ready_file: Option<PathBuf>,
-    /// The file of the demonstration, when one is wanted.
+    /// The file to publish, if a demo was requested.
     pub demo: Option<PathBuf>,
     pub token_ttl: Duration,
-    /// The broker has a folder for logs.
+    /// The broker has a log directory.
     pub has_logs: bool,
     /// Settings of the broker, by key.
     pub broker_settings: BTreeMap<String, String>,
@@ -140,8 +140,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// # Errors
-    /// `Usage` for what cannot work.
+    /// # Errors `Usage` for invalid options.
     pub fn new(args: DevArgs) -> Outcome<Plan> {
         let absolute = |path: PathBuf| {
             std::path::absolute(&path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
@@ -223,7 +222,7 @@ impl Plan {
         self.kafka_port.is_some()
     }
 
-    /// Looks whether the ports are free, so that a taken one is said clearly. Somebody may still be faster.
+    /// Checks that the ports are free, to give a clear error. Another process may still take one afterwards.
     ///
     /// # Errors
     /// `Other` that names the port and what to do.

@@ -1,23 +1,23 @@
-//! When a server that ended is started again. Sans-io. Scope: per server.
-//! Invariants: a server that keeps ending is given up after `ATTEMPTS_MAX` starts in a row; one that ran for
-//! `SETTLED` starts at once and counts from the beginning.
+//! Decides when to restart a server that exited. Sans-io. Scope: per server.
+//! Invariants: restarts stop after `ATTEMPTS_MAX` in a row; a server that ran for `SETTLED` restarts at once and resets
+//! the count.
 
 use std::time::Duration;
 
-/// A server that ran this long is taken to work.
+/// A server that ran this long counts as healthy.
 const SETTLED: Duration = Duration::from_secs(30);
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const ATTEMPTS_MAX: u32 = 10;
 
-/// See the module.
+/// Counts a server's consecutive restarts.
 #[derive(Debug, Default)]
 pub struct Restarts {
     in_a_row: u32,
 }
 
 impl Restarts {
-    /// The server ended after it ran for `ran`: how long to wait before it is started again; `None` to give up.
+    /// The delay before restarting a server that exited after running for `ran`; `None` to give up.
     pub fn ended(&mut self, ran: Duration) -> Option<Duration> {
         if ran >= SETTLED {
             self.in_a_row = 0;

@@ -1,6 +1,5 @@
-//! What a development cluster holds from the start: a tenant, a namespace, a stream in memory and one on disk. Scope: per
-//! start.
-//! Invariants: what is there already stays as it is. Blocks.
+//! Seeds a development cluster with a tenant, a namespace, an in-memory stream and a durable one. Scope: per start.
+//! Invariants: existing resources are left unchanged. All functions block.
 
 use felix_wire::control::{
     BootstrapAnswer, BootstrapRequest, Consistency, Delivery, Namespace, NamespaceCreate, Retention, Stream,
@@ -15,7 +14,7 @@ use crate::cli::output::remark;
 /// The replication factor of durable streams, given enough brokers.
 pub const REPLICAS: u16 = 3;
 
-/// A stream that is wanted.
+/// A stream to create.
 #[derive(Clone, Copy, Debug)]
 pub struct Seed<'a> {
     pub name: &'a str,
@@ -24,10 +23,9 @@ pub struct Seed<'a> {
     pub durable: bool,
 }
 
-/// Makes the tenant with its signing key, the first time.
+/// Creates the tenant and its signing key, on the first start.
 ///
-/// # Errors
-/// What the control plane said.
+/// # Errors The control plane's error.
 pub fn tenant(bootstrap: &Api) -> Outcome {
     let path = ["internal", "bootstrap", "tenants", TENANT, "initialize"];
     let body = BootstrapRequest {
@@ -42,10 +40,9 @@ pub fn tenant(bootstrap: &Api) -> Outcome {
     }
 }
 
-/// Makes the namespace and the first streams unless they are there.
+/// Creates the namespace and the first streams if they are missing.
 ///
-/// # Errors
-/// What the control plane said.
+/// # Errors The control plane's error.
 pub fn catalog(api: &Api, first_streams: &[Seed<'_>], nodes: usize) -> Outcome {
     let namespaces = ["v1", "tenants", TENANT, "namespaces"];
     let held = api.list::<Namespace>(&namespaces, "")?;
@@ -59,11 +56,10 @@ pub fn catalog(api: &Api, first_streams: &[Seed<'_>], nodes: usize) -> Outcome {
 /// The path of all streams.
 const STREAMS: [&str; 6] = ["v1", "tenants", TENANT, "namespaces", NAMESPACE, "streams"];
 
-/// Makes a stream unless one of that name is there. A durable stream is replicated if `nodes` brokers can form a
-/// majority without one of them.
+/// Creates a stream if it is missing. A durable stream is replicated if `nodes` brokers can form a majority without one
+/// of them.
 ///
-/// # Errors
-/// What the control plane said.
+/// # Errors The control plane's error.
 pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
     match api.get::<Stream>(&[&STREAMS[..], &[seed.name]].concat()) {
         Ok(held) => {
@@ -93,10 +89,9 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }
 
-/// Deletes a stream with its records. True when it was there.
+/// Deletes a stream and its records. Returns whether it existed.
 ///
-/// # Errors
-/// What the control plane said.
+/// # Errors The control plane's error.
 pub fn delete(api: &Api, name: &str) -> Outcome<bool> {
     match api.delete(&[&STREAMS[..], &[name]].concat()) {
         Ok(()) => Ok(true),

@@ -1,7 +1,7 @@
-//! One server as a child process: start it, wait until it is ready, end it. Scope: per server.
+//! Starts, awaits and stops one server as a child process. Scope: per server.
 //! Owns: the process and its log file.
-//! Invariants: the server ends with `felix dev`, however that ends; signals of the terminal do not reach it, so the
-//! order of the end is ours; an end that is asked for is over within its budget.
+//! Invariants: the server dies with `felix dev`, however that ends; terminal signals do not reach it, so `felix dev`
+//! controls the shutdown order; a requested stop completes within its budget.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,19 +19,21 @@ use tokio::time::Instant;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::tied;
 
-/// From the start of a server to its ready file. A broker first replays its caches, and any log without a snapshot.
+/// How long a server may take to write its ready file. A broker first replays its caches, and any log without a
+/// snapshot.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
-/// Between two looks for the ready file.
+/// The interval between checks for the ready file.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
 /// End of the log that is shown when a server does not start.
 const LOG_TAIL_BYTES: u64 = 4_096;
 const LOG_TAIL_LINES: usize = 6;
-/// Folder of the server programs, when they are not beside this one.
+/// The variable that names the directory of the server binaries, if they are not next to this one.
 const BIN_DIR_ENV: &str = "FELIX_BIN_DIR";
-/// Variables that reach the servers; the other ones of ours are for commands, and would change a development server.
+/// The `FELIX_` variables that servers inherit. The others are meant for commands, and would reconfigure a development
+/// server.
 const PASSED_ON: [&str; 3] = ["FELIX_LOG_LEVEL", "FELIX_LOG_FORMAT", "FELIX_FAILPOINT_CLOCK"];
 
-/// What a broker needs to be told, for one that only looks at its settings.
+/// Placeholders for required flags, when the broker only validates its settings.
 const STAND_INS: [&str; 4] = [
     "--quic-bind=127.0.0.1:0",
     "--node-id=dev",
@@ -42,7 +44,7 @@ const STAND_INS: [&str; 4] = [
 /// How a server is started.
 #[derive(Clone, Debug)]
 pub struct Launch {
-    /// For people and file names: `ctrl`, `broker`.
+    /// The name in messages and file names: `ctrl`, `broker`.
     pub name: &'static str,
     pub program: PathBuf,
     pub arguments: Vec<OsString>,
@@ -51,7 +53,7 @@ pub struct Launch {
     pub log_file: PathBuf,
 }
 
-/// A server that was started and not yet seen to end.
+/// A started server whose exit has not been seen yet.
 pub struct Server {
     name: &'static str,
     child: Child,
@@ -61,10 +63,9 @@ pub struct Server {
     log_file: PathBuf,
 }
 
-/// Finds a server program beside this one, or in `FELIX_BIN_DIR`.
+/// Finds a server binary next to this one, or in `FELIX_BIN_DIR`.
 ///
-/// # Errors
-/// `Other` that says where it was looked for.
+/// # Errors `Other`, naming the path that was tried.
 pub fn find_program(name: &str) -> Outcome<PathBuf> {
     let folder = match std::env::var_os(BIN_DIR_ENV).filter(|folder| !folder.is_empty()) {
         Some(folder) => PathBuf::from(folder),
@@ -84,7 +85,7 @@ pub fn find_program(name: &str) -> Outcome<PathBuf> {
     }
 }
 
-/// Takes settings in the environment away from a server: they are those of our commands.
+/// Removes the variables meant for CLI commands from a server's environment.
 pub fn forget_settings(command: &mut std::process::Command) {
     for (name, _) in std::env::vars_os() {
         let ours = name.to_string_lossy().starts_with("FELIX_");
@@ -94,11 +95,10 @@ pub fn forget_settings(command: &mut std::process::Command) {
     }
 }
 
-/// Has the broker look at settings without starting, so that a wrong one is told in a line and before anything runs. A
-/// program that is missing is told when it is to start.
+/// Has the broker validate settings without starting, so that an invalid one is reported in one line before anything
+/// runs. A missing binary is reported later, at startup.
 ///
-/// # Errors
-/// `Usage` with what the broker says.
+/// # Errors `Usage` with the broker's message.
 pub fn check_broker_settings(settings: &BTreeMap<String, String>) -> Outcome {
     let Ok(program) = find_program("felix-broker") else { return Ok(()) };
     let mut command = std::process::Command::new(program);
@@ -112,7 +112,7 @@ pub fn check_broker_settings(settings: &BTreeMap<String, String>) -> Outcome {
     Err(Failure::usage(format!("--set: {}", refusal_in(&String::from_utf8_lossy(&output.stderr)))))
 }
 
-/// What the broker says is wrong, in one line: its only one, or those below a heading.
+/// The broker's error as one line: its only line, or the lines below a heading.
 fn refusal_in(said: &str) -> String {
     let mut lines = said.lines().filter(|line| !line.trim().is_empty() && !line.starts_with("warning: "));
     let first = lines.next().unwrap_or("the broker refuses them");
@@ -124,14 +124,14 @@ fn refusal_in(said: &str) -> String {
 }
 
 impl Launch {
-    /// Starts the server. Call it on the thread that lives as long as the process: the server ends with that.
+    /// Starts the server. Call this on a thread that lives as long as the process, because the server dies with that
+    /// thread.
     ///
-    /// # Errors
-    /// `Other`: no process, or no log file.
+    /// # Errors `Other` if the process or its log file cannot be created.
     pub fn start(&self) -> Outcome<Server> {
         let failed =
             |what: &Path, error: std::io::Error| Failure::other(format!("{}: {error}", what.display()));
-        // What an earlier process left says nothing about this one.
+        // Remove an earlier process's ready file.
         match std::fs::remove_file(&self.ready_file) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(failed(&self.ready_file, error));
@@ -149,7 +149,7 @@ impl Launch {
             .arg(tied::COMMAND)
             .arg(std::process::id().to_string())
             .arg(&self.program)
-            // What follows is the server's, also where a flag of ours has the same name.
+            // The remaining arguments are the server's, even if one of our flags has the same name.
             .arg("--")
             .args(&self.arguments)
             .stdin(Stdio::null())
@@ -187,10 +187,9 @@ impl Server {
         status.is_some_and(|status| status.success() || status.signal() == Some(Signal::KILL.as_raw()))
     }
 
-    /// Waits for the ready file, and gives what is in it.
+    /// Waits for the ready file and returns its contents.
     ///
-    /// # Errors
-    /// `Other` with the end of its log: it ended, or took too long.
+    /// # Errors `Other` with the end of the server's log, if it exited or timed out.
     pub async fn ready<T: DeserializeOwned>(&mut self) -> Outcome<T> {
         let deadline = self.started + READY_TIMEOUT;
         loop {
@@ -208,7 +207,7 @@ impl Server {
         }
     }
 
-    /// Waits for its end and says how it ended. Can be cancelled.
+    /// Waits for the server to exit, and describes how. Cancel-safe.
     pub async fn ended(&mut self) -> String {
         match self.child.wait().await {
             Ok(status) => describe(status),
@@ -216,13 +215,13 @@ impl Server {
         }
     }
 
-    /// Ends it with SIGKILL, and waits until it is dead.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&mut self) {
         // Killing fails only for a process that is gone.
         let _ = self.child.kill().await;
     }
 
-    /// Asks it to end and waits; when the budget is over it is killed. True when it ended in order.
+    /// Sends SIGTERM and waits, killing the server after `budget`. Returns true if it shut down gracefully.
     pub async fn stop(mut self, budget: Duration) -> bool {
         // An error means that it ended already.
         if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {

@@ -94,7 +94,7 @@ impl<T: DeserializeOwned> Supervisor<T> {
                 }
                 State::Ready(server) => {
                     let how = server.ended().await;
-                    // Somebody who tries out failover may kill a broker as often as they like.
+                    // A user who is trying out failover may kill a broker any number of times.
                     if server.was_stopped() {
                         self.restarts = Restarts::default();
                     }

@@ -1,8 +1,8 @@
-//! The tokens of a development cluster: for people's commands, for brokers' clients, and for the broker itself.
+//! The tokens of a development cluster: for CLI commands, for brokers' clients, and for the brokers themselves.
 //! Scope: per `felix dev`.
-//! Owns: what each may, and when the files are rewritten.
-//! Invariants: a file holds a valid token as long as the control plane can be reached; rewriting starts at two thirds
-//! of the life and is tried again until it works.
+//! Owns: each token's permissions, and when the files are rewritten.
+//! Invariants: a file holds a valid token as long as the control plane is reachable; renewal starts at two thirds of
+//! the lifetime and is retried until it succeeds.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,7 @@ use crate::cli::private_file;
 
 /// After a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Longest wait between two looks at the clock, which may be set, or have stood still.
+/// The longest wait between checks of the wall clock, which may jump, as after a suspend.
 const LOOK_PAUSE: Duration = Duration::from_secs(5);
 
 /// The files, and when they are due.
@@ -47,7 +47,7 @@ impl Tokens {
         }
     }
 
-    /// How long to wait before [`Tokens::is_due`] is asked again.
+    /// How long to wait before calling [`Tokens::is_due`] again.
     pub fn pause(&self) -> Duration {
         self.due.duration_since(SystemTime::now()).unwrap_or_default().min(LOOK_PAUSE)
     }
@@ -56,10 +56,9 @@ impl Tokens {
         self.due <= SystemTime::now()
     }
 
-    /// Mints and writes all of them; on failure they are due again soon. Blocks.
+    /// Mints and writes all tokens. After a failure they are due again soon. Blocking.
     ///
-    /// # Errors
-    /// What the control plane or the disk said.
+    /// # Errors The control plane's error, or a failure to write a file.
     pub fn renew(&mut self, bootstrap: &Api) -> Outcome {
         let asked = SystemTime::now();
         let written = self.write_all(bootstrap);

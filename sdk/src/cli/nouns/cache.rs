@@ -142,7 +142,7 @@ struct Value<'a> {
 #[derive(Serialize)]
 struct Written<'a> {
     key: &'a str,
-    /// Of the value now, when the broker told.
+    /// The value's current version, if the broker reported it.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
 }
@@ -163,9 +163,8 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// What the control plane or the brokers said; `NotFound` for a key without a value; `Conflict` for a condition
-    /// that does not hold.
+    /// # Errors The error of the control plane or the brokers; `NotFound` for a key without a value; `Conflict` for a
+    /// failed condition.
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Get { cache, key, .. } => {
@@ -238,7 +237,7 @@ impl Verb {
                 remark("deleted");
                 Ok(())
             }
-            // Those go to the brokers.
+            // These verbs go to the brokers.
             Verb::Keys(_) | Verb::Get { .. } | Verb::Put(_) | Verb::Delete { .. } | Verb::Watch(_) => Ok(()),
         }
     }
@@ -308,8 +307,7 @@ fn no_value(key: &str) -> Failure {
     Failure::new(Kind::NotFound, format!("`{key}` has no value"))
 }
 
-/// # Errors
-/// `Conflict` when it was not.
+/// # Errors `Conflict` if the write was not applied.
 fn applied(result: Conditional) -> Outcome<Option<u64>> {
     match (result.applied, result.version) {
         (true, version) => Ok(version),

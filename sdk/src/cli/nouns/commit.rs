@@ -1,4 +1,4 @@
-//! `felix commit` and `felix state`: atomic commits of a stream and the keyed state they make.
+//! `felix commit` and `felix state`: a stream's atomic commits and the keyed state that they build.
 
 use clap::{Args, Subcommand};
 use felix_wire::id::Offset;
@@ -12,7 +12,7 @@ use crate::cli::on_runtime;
 use crate::cli::output::{Shown, print_line, write_value};
 use crate::state::State;
 
-/// What surprises those who take an entity for a place of its own.
+/// Help for users who expect each entity to have its own key space.
 const SHARED_KEYS: &str = "The entity only selects the shard. All entities on a shard share one key space, so include the entity in the \
  key (customer-1/balance). A value disappears when retention removes the commit that wrote it.";
 
@@ -46,8 +46,7 @@ struct Committed {
 }
 
 impl CommitArgs {
-    /// # Errors
-    /// What the brokers said; `Conflict` when the shard's next offset is another one.
+    /// # Errors The brokers' error; `Conflict` if the shard's next offset is not the expected one.
     pub fn run(self, context: &Context) -> Outcome {
         let changes = self.changes()?;
         let entity = argument::key(&self.entity)?;
@@ -73,7 +72,7 @@ impl CommitArgs {
         }
     }
 
-    /// Puts, then deletes. A key may be named once, so their order means nothing.
+    /// Puts, then deletes. Each key may appear only once, so the order is irrelevant.
     fn changes(&self) -> Outcome<Vec<(String, Option<bytes::Bytes>)>> {
         let mut changes: Vec<(String, Option<bytes::Bytes>)> = Vec::new();
         let mut add = |key: String, value| {
@@ -132,8 +131,7 @@ impl StateVerb {
         *output
     }
 
-    /// # Errors
-    /// What the brokers said; `NotFound` for a key without a value.
+    /// # Errors The brokers' error; `NotFound` for a key without a value.
     pub fn run(self, context: &Context) -> Outcome {
         let StateVerb::Get { stream, entity, key, .. } = self;
         let (entity, key) = (argument::key(&entity)?, argument::key(&key)?);

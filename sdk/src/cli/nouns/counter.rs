@@ -1,4 +1,4 @@
-//! `felix counter`: the counters beside a cache.
+//! `felix counter`: a cache's counters.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -55,8 +55,7 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// What the brokers said; `NotFound` for a counter that nothing was ever added to.
+    /// # Errors The brokers' error; `NotFound` for a counter that nothing was ever added to.
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Ls(args) => on_runtime(args.counters(&context.settings)),

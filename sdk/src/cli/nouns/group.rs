@@ -1,4 +1,4 @@
-//! `felix group`: consumer groups of a stream. Everything is asked of the brokers.
+//! `felix group`: consumer groups of a stream. All requests go to the brokers.
 
 mod dead;
 mod list;
@@ -156,7 +156,7 @@ fn position(text: &str) -> Result<Destination, String> {
     })
 }
 
-/// `shard/offset`, with `/attempts` behind it for one certain delivery.
+/// `shard/offset`, optionally followed by `/attempts` to name one delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClaimArg(Claim);
 
@@ -202,7 +202,7 @@ struct Info {
     shard: u32,
     committed: Option<u64>,
     tail: u64,
-    /// Records behind the position, those that are finished out of order among them.
+    /// Records from the position to the tail, including those settled out of order.
     lag: Option<u64>,
     in_flight: u64,
     owed: u64,
@@ -211,7 +211,7 @@ struct Info {
     lost: Option<Lost>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rewound_to: Option<u64>,
-    /// To whom it is leased.
+    /// The member that holds the shard's lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     member: Option<String>,
 }
@@ -233,8 +233,7 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// What the brokers said.
+    /// # Errors The brokers' error.
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Ls { stream, .. } => list::run(context, &stream),
@@ -303,7 +302,7 @@ impl GroupArgs {
     }
 }
 
-/// One after the other; the first failure ends it and names the record.
+/// Runs `request` for each claim in turn. Stops at the first failure, and names its record.
 async fn each(claims: &[ClaimArg], request: impl AsyncFn(Claim) -> Outcome) -> Outcome {
     for ClaimArg(claim) in claims {
         request(*claim)
@@ -337,7 +336,7 @@ fn show_positions(format: Format, positions: &[GroupPosition]) -> Outcome {
     })
 }
 
-/// Which member holds each shard, and a remark on all of them.
+/// Which member holds each shard. Also prints a summary of the members.
 async fn holders(group: &Group) -> Outcome<HashMap<u32, String>> {
     if !group.is_leased_by_brokers().await? {
         return Ok(HashMap::new());

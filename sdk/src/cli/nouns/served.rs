@@ -1,6 +1,7 @@
 //! Waits until a stream or cache that was just created is served: brokers learn of it from the control plane a moment later,
 //! and refuse it until then. Scope: per command.
-//! Invariants: the wait is bounded; what it comes to is told and changes no exit status, since the stream is there.
+//! Invariants: the wait is bounded; its result is reported but never changes the exit status, since the resource
+//! exists.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,16 +22,16 @@ use crate::topology::ShardOwner;
 const SERVED_WAIT: Duration = Duration::from_secs(5);
 /// A broker rejects the tokens of a tenant that it has not heard of yet.
 const NEW_TENANT_WAIT: Duration = Duration::from_secs(2);
-/// Between two looks.
+/// The interval between checks.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
-/// Waits until every shard is served by the broker that leads it, and says so when that takes too long. Without a broker
-/// and a token for it in the settings there is nobody to ask.
+/// Waits until every shard is served by its leader, and reports a timeout. Does nothing unless the settings have a
+/// broker and a token for it.
 pub fn wait_until_served(settings: &Settings, stream: &str, shards: u32) {
     wait(settings, async |last| look(settings, stream, shards, last).await);
 }
 
-/// The same of a cache, until the broker in use knows a leader for each shard.
+/// Waits until the broker in use knows a leader for each shard of a cache.
 pub fn wait_until_known(settings: &Settings, cache: &str) {
     wait(settings, async |last| {
         let client = connected(settings, last).await?;
@@ -48,7 +49,7 @@ pub fn wait_until_known(settings: &Settings, cache: &str) {
     });
 }
 
-/// Looks until all is well or the time is over. What was seen last is in the text that `look` gets.
+/// Runs `look` until it succeeds or times out. `look` stores its latest observation in the string that it gets.
 fn wait(settings: &Settings, look: impl AsyncFnOnce(&mut String) -> Outcome) {
     if settings.brokers().is_err() || settings.token().is_err() || settings.tenant().is_err() {
         return;
@@ -83,7 +84,7 @@ async fn look(settings: &Settings, stream: &str, shards: u32, last: &mut String)
     let client = connected(settings, last).await?;
     loop {
         let seen = match owners(&client, stream).await? {
-            // A broker that does not tell needs no wait that could end.
+            // If the broker does not report owners, there is nothing to wait for.
             None => return Ok(()),
             Some(owners) => missing(settings, stream, shards, &owners).await?,
         };
@@ -96,7 +97,7 @@ async fn look(settings: &Settings, stream: &str, shards: u32, last: &mut String)
     }
 }
 
-/// What is missing, if something is.
+/// Describes what is not served yet, if anything.
 async fn missing(
     settings: &Settings,
     stream: &str,
@@ -109,7 +110,7 @@ async fn missing(
     if let Some(why) = owners.iter().find_map(unserved) {
         return Ok(Some(why));
     }
-    // The brokers that are named say themselves whether they lead what they should.
+    // Each named broker must confirm that it leads its shards.
     let others: BTreeSet<String> =
         owners.iter().filter_map(ShardOwner::dialable).map(|at| at.to_string()).collect();
     for address in others {
@@ -135,7 +136,7 @@ fn unserved(owner: &ShardOwner) -> Option<String> {
     owner.unavailable.as_ref().map(|reason| format!("no broker serves shard {} ({reason})", owner.shard))
 }
 
-/// `None` when the broker does not tell owners.
+/// `None` if the broker does not report owners.
 async fn owners(client: &Client, stream: &str) -> Outcome<Option<Vec<ShardOwner>>> {
     match client.shard_owners(StreamName::from(stream)).await {
         Ok(owners) => Ok(Some(owners)),

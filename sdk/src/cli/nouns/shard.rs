@@ -85,8 +85,7 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// What the control plane said; `NotFound` for a shard that is not assigned.
+    /// # Errors The control plane's error; `NotFound` for a shard that is not assigned.
     pub fn run(self, context: &Context) -> Outcome {
         let api = match self {
             Verb::Inspect(args) => return args.run(context),

@@ -230,7 +230,7 @@ impl From<RoutingArg> for KeyRouting {
 }
 
 impl MutableArgs {
-    /// The retention that was asked for, the rest from `held`.
+    /// The requested retention, with unset limits taken from `held`.
     fn retention(&self, held: Retention) -> Retention {
         Retention {
             max_age_seconds: self.retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
@@ -238,7 +238,7 @@ impl MutableArgs {
         }
     }
 
-    /// The tier that was asked for, the rest from `held`. `None` without any tier flag.
+    /// The requested tier, with unset fields taken from `held`. `None` without any tier flag.
     fn tier(&self, held: Option<&Tier>) -> Option<Tier> {
         if self.tier.is_none() && self.tier_retention_age.is_none() && self.tier_retention_bytes.is_none() {
             return None;
@@ -272,8 +272,7 @@ impl MutableArgs {
         self.retention_age.is_some() || self.retention_bytes.is_some()
     }
 
-    /// # Errors
-    /// `Usage`: a stream in memory would not do what was asked for.
+    /// # Errors `Usage` for flags that an in-memory stream cannot honor.
     fn check_retention(&self, durable: bool) -> Outcome {
         if !durable && self.tier(None).is_some() {
             return Err(Failure::usage("a tier applies only to streams created with --durable"));

@@ -51,8 +51,7 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// What the control plane said.
+    /// # Errors The control plane's error.
     pub fn run(self, context: &Context) -> Outcome {
         let api = Api::of(&context.settings)?;
         let all = ["v1", "tenants"];

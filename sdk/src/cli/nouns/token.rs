@@ -37,7 +37,7 @@ impl From<AudienceArg> for Audience {
     }
 }
 
-/// Every action, with the objects that it is about and what it lets do.
+/// Every action, with the objects that it applies to and what it permits.
 pub const RIGHTS: &str = "\
 A permission is ACTION:OBJECT. A * matches a whole name and everything below it.
 
@@ -152,8 +152,7 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// `Usage` for what is no token, else what the control plane said.
+    /// # Errors `Usage` for a malformed token, or the control plane's error.
     pub fn run(self, context: &Context) -> Outcome {
         let settings = &context.settings;
         match self {
@@ -225,8 +224,7 @@ impl Verb {
 
 /// Asks the bootstrap listener for a development token.
 ///
-/// # Errors
-/// What the control plane said.
+/// # Errors The control plane's error.
 pub fn mint(api: &Api, tenant: &str, request: &DevTokenRequest) -> Outcome<DevTokenAnswer> {
     let path = ["internal", "bootstrap", "tenants", tenant, "dev-token"];
     api.post(&path, request).map(|answer| answer.document)
@@ -234,8 +232,7 @@ pub fn mint(api: &Api, tenant: &str, request: &DevTokenRequest) -> Outcome<DevTo
 
 /// Exchanges an identity provider's token.
 ///
-/// # Errors
-/// What the control plane said.
+/// # Errors The control plane's error.
 pub fn exchange(settings: &Settings, id_token: &Secret, request: &ExchangeRequest) -> Outcome<IssuedToken> {
     let api = Api::of_bearer(settings, id_token.clone())?;
     Ok(api.post(&["v1", "tenants", settings.tenant()?, "token", "exchange"], request)?.document)
@@ -271,7 +268,7 @@ pub fn permission(text: &str) -> Result<String, String> {
     Permission::parse(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// The claims with dates for people.
+/// The claims, with human-readable dates.
 fn readable(claims: &Claims, now_s: u64) -> Outcome<serde_json::Value> {
     let mut shown = serde_json::to_value(claims).map_err(|error| Failure::other(error.to_string()))?;
     for (name, at_s) in [("iat", Some(claims.iat)), ("nbf", claims.nbf), ("exp", Some(claims.exp))] {

@@ -1,4 +1,4 @@
-//! Bytes in, records out: lines, whole files, or records with their length in front. Sans-io. Scope: per source.
+//! Splits bytes into records: lines, whole files, or length-prefixed records. Sans-io. Scope: per source.
 //! Owns: the bytes of the record that is not complete yet.
 //! Invariants: what `felix sub` writes as `text` or `raw` comes out as the same records; never more than one record
 //! plus one push is held.
@@ -7,7 +7,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use felix_wire::limits::RECORD_LEN_MAX;
 
-/// Bytes of the length in front of a record.
+/// The size of a record's length prefix.
 const LENGTH_BYTES: usize = 4;
 
 /// Where a record ends.
@@ -30,7 +30,7 @@ pub enum FramingError {
     Truncated { record: u64 },
 }
 
-/// Cuts one source.
+/// Splits one source into records.
 #[derive(Debug)]
 pub struct Framer {
     framing: Framing,
@@ -69,7 +69,7 @@ impl Framer {
         Ok(found)
     }
 
-    /// The record that ends with the source, if there is one. Call it when `next_record` gives none.
+    /// The final record, if the end of the source completes one. Call this once `next_record` returns `None`.
     ///
     /// # Errors
     /// [`FramingError::Truncated`] when the source ends inside a record.

@@ -1,9 +1,9 @@
-//! When the next record may go, for `--rate`. Sans-io. Scope: per publish.
+//! Paces records for `--rate`. Sans-io. Scope: per publish.
 //! Invariants: over any time the records sent are at most the rate times that time, plus what the burst allows.
 
 use std::time::Duration;
 
-/// Time that may be caught up after a delay; also what is sent without a timer in between.
+/// The most time that is caught up after a delay, which also bounds a burst sent without a timer.
 const BURST: Duration = Duration::from_millis(20);
 
 /// A rate in records per second.
@@ -20,7 +20,7 @@ impl Pace {
         Pace { each: Duration::from_secs_f64(1.0 / per_second), next: Duration::ZERO }
     }
 
-    /// Counts one record at `now` (since the start), and tells how long to wait before it is sent.
+    /// Counts one record at `now` (since the start), and returns how long to wait before sending it.
     pub fn wait(&mut self, now: Duration) -> Duration {
         self.next = self.next.max(now.saturating_sub(BURST));
         let due = self.next;
@@ -29,10 +29,9 @@ impl Pace {
     }
 }
 
-/// A rate as people type it: `5000`, `5k`, `1.5M`, records per second.
+/// Parses a rate in records per second: `5000`, `5k`, `1.5M`.
 ///
-/// # Errors
-/// A text for the person who typed it.
+/// # Errors A message for the user.
 pub fn parse_rate(text: &str) -> Result<f64, String> {
     let (digits, factor) = match text.strip_suffix(['k', 'K']) {
         Some(digits) => (digits, 1e3),

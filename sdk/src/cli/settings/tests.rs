@@ -103,7 +103,7 @@ fn a_cluster_that_has_ended_is_not_looked_for() {
     let failure = brokers().unwrap_err();
     assert_eq!(failure.kind, Kind::Unreachable);
     assert!(failure.message.starts_with(NO_CLUSTER), "{failure}");
-    // Nothing is asked of another cluster instead.
+    // There is no fallback to another cluster.
     let flags = TargetArgs { dev: Some(path.clone()), ..TargetArgs::default() };
     let variable = |name: &str| (name == "FELIX_BROKERS").then(|| "127.0.0.1:6000".to_owned());
     assert!(Settings::resolve(flags.clone(), &variable).unwrap().brokers().is_err());

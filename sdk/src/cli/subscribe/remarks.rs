@@ -1,6 +1,6 @@
-//! What `felix sub` says on standard error about the way of the records. Scope: per command.
+//! The status messages that `felix sub` prints on standard error. Scope: per command.
 //! Owns: which shards have no broker now, and whether records are missing.
-//! Invariants: a broker that takes many shards with it is told once, and once when the last of them is back.
+//! Invariants: an outage of many shards is reported once when it begins, and once when the last shard is back.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::cli::output::remark;
 use crate::cli::retries::interruption;
 use crate::subscribe::{Gap, Notice};
 
-/// See the module.
+/// Reports outages and gaps.
 #[derive(Debug, Default)]
 pub struct Remarks {
     away: BTreeSet<u32>,

@@ -1,4 +1,4 @@
-//! How a record is written: as text, as JSON, or with its length in front. Scope: pure functions over a writer.
+//! Formats a record as text, as JSON, or length-prefixed. Scope: pure functions over a writer.
 //! Invariants: `raw` loses nothing and `felix pub --framing length` reads it; JSON is one object a line.
 
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use crate::cli::record::Fields;
 use crate::record::Record;
 use crate::subscribe::Event;
 
-/// See the module.
+/// The output format of `felix sub`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Rendering {
     /// The payload, followed by a newline
@@ -34,8 +34,7 @@ struct Document<'a> {
 impl Rendering {
     /// Writes one record; text has shard and offset in front when `offsets`. Only JSON calls `record`.
     ///
-    /// # Errors
-    /// What the writer said.
+    /// # Errors The writer's error.
     pub fn write(
         self,
         out: &mut impl Write,

@@ -1,7 +1,7 @@
 //! The demonstration's second half: the file goes to a stream on disk, and a leader is killed with -9 in the middle.
 //! Scope: per `felix dev --demo`.
-//! Invariants: success means that every acknowledged record was read back at the offset it was acknowledged at, none
-//! came twice, none is of somebody else, and the order within each shard is that of sending.
+//! Invariants: success means that every acknowledged record was read back at its acknowledged offset, with no
+//! duplicates or foreign records, and in send order within each shard.
 
 use std::fmt;
 use std::pin::pin;
@@ -22,15 +22,15 @@ use crate::log::PageLimits;
 use crate::publish::Published;
 use crate::subscribe::Start;
 
-/// Its stream. One that an earlier demonstration left is deleted first.
+/// The demo's durable stream. Any copy from an earlier demo is deleted first.
 pub const STREAM: &str = "demo-durable";
-/// Until the broker has noticed that a stream was deleted.
+/// How long the broker may take to notice that a stream was deleted.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 /// A killed leader stays down this long, so that only a failover can resume the stream.
 const LEADER_DOWN: Duration = Duration::from_secs(60);
 
-/// What happened.
+/// The results of the demo.
 #[derive(Clone, Debug)]
 pub struct Story {
     /// The leader that was killed, if the stream is replicated.
@@ -45,8 +45,7 @@ pub struct Story {
 
 /// Waits until the broker does not know the stream any more.
 ///
-/// # Errors
-/// It still does after a while.
+/// # Errors The broker still knows it after the timeout.
 pub async fn gone(client: &Client) -> Outcome {
     let deadline = Instant::now() + GONE_TIMEOUT;
     while client.stream_shards(STREAM).await?.shards > 0 {
@@ -58,10 +57,9 @@ pub async fn gone(client: &Client) -> Outcome {
     Ok(())
 }
 
-/// Publishes, kills, goes on, reads back. The stream is there and empty.
+/// Publishes across a broker kill, then reads everything back. The stream must exist and be empty.
 ///
-/// # Errors
-/// What was not as it must be.
+/// # Errors The first check or request that fails.
 pub async fn run(
     client: &Client,
     content: &Bytes,
@@ -129,8 +127,8 @@ impl Sending {
         self.pause = self.pause.max(before.map_or(Duration::ZERO, |before| before.elapsed()));
     }
 
-    /// Until everything is acknowledged. Gives how many records were acknowledged, and how many were sent and not
-    /// answered, when the broker was dead.
+    /// Publishes until everything is acknowledged. Returns how many records were acknowledged, and how many were in
+    /// flight, when the broker died.
     async fn run(&mut self, client: &Client, kill: impl Future<Output = Outcome>) -> Outcome<(usize, usize)> {
         let publisher = client.publisher(STREAM).open().await?;
         let records = self.places.len();
@@ -138,7 +136,7 @@ impl Sending {
         let mut death = pin!(kill);
         let mut at_death = None;
         while self.acknowledged < records || at_death.is_none() {
-            // What is sent again after the kill is the publisher's business.
+            // The publisher handles any resends after the kill.
             let next = self.next;
             let content = &self.content;
             let send = async { publisher.send(record_of(content, next), key_of(next)).await };
@@ -163,7 +161,7 @@ impl Sending {
     }
 }
 
-/// Reads everything that is there and compares it with what was acknowledged. Gives the number of records.
+/// Reads the whole stream and compares it with the acks. Returns the number of records.
 async fn read_back(client: &Client, content: &Bytes, places: &[Option<Published>]) -> Outcome<usize> {
     let mut subscription = client.subscribe(STREAM).from(Start::Earliest).open().await?;
     let mut check = Check::new(content.clone());

@@ -23,7 +23,7 @@ pub struct InviteArgs {
 }
 
 impl InviteArgs {
-    /// Invites a broker, or without a name an instance.
+    /// Invites a broker, or a control-plane instance if there is no `node_id`.
     pub fn run(&self, api: &Api, node_id: Option<String>) -> Outcome {
         let program = if node_id.is_some() { "felix-broker" } else { "felix-ctrl" };
         let request = InviteRequest { node_id, ttl_seconds: Some(self.ttl.as_secs()) };

@@ -60,8 +60,7 @@ impl Verb {
         }
     }
 
-    /// # Errors
-    /// What the brokers said; `NotFound` for a record that is not on the list.
+    /// # Errors The brokers' error; `NotFound` for a record that is not on the list.
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Ls { group, values: true, .. } => {

@@ -20,14 +20,14 @@ use crate::request::RequestError;
 
 const KAFKA: &str = "kafka";
 
-/// Sums over the shards on which the group is.
+/// Totals over the shards that know the group.
 #[derive(Default, Serialize)]
 struct Row {
     group: String,
     /// `native` or `kafka`. A Kafka group has only shards and lag.
     kind: &'static str,
     shards: Vec<u32>,
-    /// Records that are not finished; those that are finished out of order among them.
+    /// Unsettled records, plus those settled out of order.
     lag: u64,
     in_flight: u64,
     owed: u64,
@@ -52,8 +52,7 @@ impl From<GroupSummary> for Row {
     }
 }
 
-/// # Errors
-/// What the brokers said.
+/// # Errors The brokers' error.
 pub fn run(context: &Context, stream: &str) -> Outcome {
     let rows = on_runtime(async {
         let client = connect(&context.settings).await?;
@@ -81,7 +80,7 @@ pub fn run(context: &Context, stream: &str) -> Outcome {
     })
 }
 
-/// A broker has at most 1,024 groups of a shard.
+/// The listing fits in memory: a broker has at most 1,024 groups per shard.
 async fn all(client: &Client, stream: &str) -> Outcome<Vec<Row>> {
     let mut listing = client.groups(stream)?;
     let mut rows = Vec::new();
@@ -139,7 +138,7 @@ async fn kafka_groups(client: &Client, stream: &str) -> Result<Vec<Row>, Request
     Ok(rows)
 }
 
-/// Shards in order, those that follow one another as `first-last`.
+/// Formats sorted shards, with consecutive runs as `first-last`.
 fn ranges(shards: &[u32]) -> String {
     let runs =
         shards.chunk_by(|one, next| one + 1 == *next).filter_map(|run| Some((run.first()?, run.last()?)));

@@ -1,6 +1,7 @@
 //! `felix group poll`: records of a group on standard output. Scope: per command.
-//! Invariants: only records go to standard output; with `--ack` a record is finished after it was written and flushed, and
-//! one that was claimed and not written is given back; one whose claim was lost comes again, and that is told.
+//! Invariants: only records go to standard output; with `--ack` a record is acknowledged after it is written and
+//! flushed, and a claimed but unwritten record is released; a record whose claim was lost is redelivered, and that is
+//! reported.
 //! Not here: polling itself (`crate::group`).
 
 use std::io::{self, BufWriter, Write};
@@ -27,7 +28,7 @@ use crate::limits::RETRY_IDEMPOTENT;
 use crate::record::Record;
 use crate::request::RequestError;
 
-/// Records that are written before they are finished, at most.
+/// The most records written but not yet acknowledged.
 const UNACKED_MAX: usize = 256;
 /// Written records are acknowledged after this time even if more are waiting.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(100);
@@ -126,8 +127,7 @@ impl PollArgs {
         self.output == Rendering::Json
     }
 
-    /// # Errors
-    /// What the brokers said; `Other` when the output cannot be written.
+    /// # Errors The brokers' error; `Other` when the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
         let client = connect(settings).await?;
         let named = Named::stream(&self.group.stream, settings);

@@ -1,6 +1,6 @@
 //! `felix group dead ls --values`: dead letters with their records, as they are read from the stream. Scope: per command.
-//! Invariants: every dead letter is told, also one whose record is not there any more; one page of records is held at a time.
-//! Not here: the list without them (`dead`).
+//! Invariants: every dead letter is listed, even if its record is gone; one page of records is held at a time.
+//! Not here: the listing without records (`dead`).
 
 use std::io::{self, BufWriter, Write};
 
@@ -30,10 +30,9 @@ struct Document<'a> {
     missing: Option<&'a str>,
 }
 
-/// One line each; the same JSON document as without the records, but a letter a line.
+/// Prints one dead letter per line. The JSON document is the same as without records, apart from the line breaks.
 ///
-/// # Errors
-/// What the brokers said; `Other` when the output cannot be written.
+/// # Errors The brokers' error; `Other` when the output cannot be written.
 pub async fn print(group: &Group, format: Format) -> Outcome {
     let mut letters = Letters { out: BufWriter::new(io::stdout()), format, count: 0 };
     let log = group.log();
@@ -55,7 +54,7 @@ struct Letters {
 }
 
 impl Letters {
-    /// Dead letters that follow one another, `last` among them.
+    /// Prints the consecutive dead letters from `first` to `last`, inclusive.
     async fn run(&mut self, log: &Log, shard: u32, (first, last): (Offset, Offset)) -> Outcome {
         let end = Offset(last.get() + 1);
         let mut next = first;
@@ -66,7 +65,7 @@ impl Letters {
                 Err(ReadError::Cursor { reason: CursorReason::TooOld, available, .. }) => {
                     (Vec::new(), Offset(available), REMOVED.to_owned())
                 }
-                // One that is damaged becomes a dead letter; those behind it can be read.
+                // A damaged record becomes a dead letter, and the records after it are still readable.
                 Err(ReadError::Request(RequestError::Refused(refusal)))
                     if refusal.code == Some(ErrorCode::Storage) =>
                 {
@@ -95,7 +94,7 @@ impl Letters {
                 self.out.write_all(b"\n")
             }
             (Format::Table, Err(missing)) => {
-                // What was written comes first, also where both go to one terminal.
+                // Flush first, to keep the order when both streams go to one terminal.
                 self.out.flush()?;
                 remark(&format!("{shard}/{offset}: {missing}"));
                 Ok(())
