@@ -1,4 +1,4 @@
-//! Broker addresses as people write them and as brokers announce them. Scope: none, a value.
+//! Broker addresses, as configured by users or advertised by brokers. Scope: none, a value.
 //! Owns: the `host:port` syntax.
 //! Invariants: the host is a name, an IPv4 address, or an IPv6 address without its brackets; the port is not 0.
 //! Not here: dialling.
@@ -27,12 +27,12 @@ impl HostPort {
         Ok(Self { host: host.into(), port })
     }
 
-    /// The host when it is a name and not an address: what its certificate must be for.
+    /// The host, if it is a DNS name rather than an IP address. The broker's certificate must match it.
     pub(crate) fn dns_name(&self) -> Option<&str> {
         self.host.parse::<IpAddr>().is_err().then_some(&*self.host)
     }
 
-    /// Every address the host has now.
+    /// Resolves the host to all its current addresses.
     ///
     /// # Errors
     /// [`Error::Unreachable`] when the name does not resolve.

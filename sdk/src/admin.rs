@@ -48,7 +48,7 @@ pub enum AdminError {
 pub struct Resource {
     pub name: String,
     pub shards: u32,
-    /// The number that was asked for.
+    /// The requested replica count.
     pub replicas: u32,
     /// Always true for a cache, which has a log on every broker with storage.
     pub durable: bool,
@@ -285,7 +285,7 @@ impl Admin {
         Ok(items)
     }
 
-    /// A body makes it a POST.
+    /// Sends a POST if there is a body, and a GET otherwise.
     async fn call<T: DeserializeOwned>(&self, target: String, body: Option<String>) -> Result<T, AdminError> {
         let (admin, lost): (_, fn(String) -> AdminError) =
             (self.clone(), if body.is_some() { AdminError::OutcomeUnknown } else { AdminError::Unreachable });

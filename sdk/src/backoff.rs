@@ -1,7 +1,7 @@
-//! How long to wait before trying again. Scope: one per thing that is tried.
+//! Retry delays. Scope: one per retried operation.
 //! Owns: the number of failures since the last success.
-//! Invariants: a delay lies between half of the doubled step and the whole of it, and never above the bound.
-//! Not here: waiting, and the source of random numbers (the caller gives one).
+//! Invariants: a delay is between 50% and 100% of the current step, and never exceeds the maximum.
+//! Not here: sleeping, and random numbers (the caller supplies them).
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The delay after one more failure. `random` is any number; it chooses within the upper half of the step.
+    /// Counts a failure and returns the delay. `random` may be any number; it selects from the upper half of the step.
     pub(crate) fn next_delay(&mut self, random: u64) -> Duration {
         let step = BACKOFF_FIRST.saturating_mul(1 << self.failures.min(16)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
@@ -24,13 +24,13 @@ impl Backoff {
         half + Duration::from_nanos(random % (nanos + 1))
     }
 
-    /// A success: the next failure waits the first step again.
+    /// Returns to the first step after a success.
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// A number nobody can guess well enough to align clients; not for secrets.
+/// A random number that keeps clients from retrying in lockstep. Not for secrets.
 pub(crate) fn jitter_seed() -> u64 {
     RandomState::new().build_hasher().finish()
 }

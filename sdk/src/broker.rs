@@ -1,9 +1,9 @@
-//! The connections to one broker: one for anything, and one per core that is needed, each with more beside it when it has
-//! as many streams as it may. Scope: per broker address.
-//! Owns: live links, and when a lost one may be dialled again.
-//! Invariants: at most one attempt per slot at a time, attempts after a failure are spaced; a connection that
-//! did not land on the core it aimed at ends the aiming, since then nothing on the way keeps the choice.
-//! Not here: which broker to ask (`client`).
+//! The connections to one broker: a general one, plus one for each core in use. More are opened when a connection
+//! reaches its stream limit. Scope: per broker address.
+//! Owns: live links, and when a lost link may be redialled.
+//! Invariants: each slot has at most one attempt at a time, with backoff after a failure; once a connection lands on
+//! the wrong core, cores are no longer targeted, because the network path does not preserve the choice.
+//! Not here: choosing a broker (`client`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ pub(crate) struct Broker {
     identity: Arc<Identity>,
     any_core: LinkSlot,
     cores: Mutex<HashMap<u8, Arc<LinkSlot>>>,
-    /// Cleared when a connection landed elsewhere than it aimed.
+    /// Cleared when a connection lands on a core other than its target.
     aimable: AtomicBool,
     /// Set while a task dials on behalf of requests that stopped waiting.
     pub(crate) dialling: AtomicBool,
@@ -54,7 +54,7 @@ impl Broker {
         &self.address
     }
 
-    /// Where the broker is, when a connection to it is live.
+    /// The broker's socket address, if a connection is live.
     pub(crate) fn remote(&self) -> Option<SocketAddr> {
         self.any_core.live().first().map(|link| link.remote())
     }
@@ -66,14 +66,13 @@ impl Broker {
 
     /// A live connection for requests, whichever core it is on; dials when there is none.
     ///
-    /// # Errors
-    /// What the attempt said. May wait for the spacing of attempts first.
+    /// # Errors The error of the connection attempt. May first wait out the backoff.
     pub(crate) async fn link(&self) -> Result<Arc<Link>, Error> {
         self.on_any_core(Use::Requests).await.map(|(link, _)| link)
     }
 
-    /// A live connection with room for one more stream of that kind, on `core`, as far as the broker told its cores and
-    /// the way there keeps the choice; else any connection.
+    /// A live connection with room for one more stream of this kind. It is on `core` if the broker reported its cores
+    /// and the network path preserves the choice, and on any core otherwise.
     ///
     /// # Errors
     /// As [`Broker::link`], and [`Error::NoStream`].
@@ -97,7 +96,7 @@ impl Broker {
     }
 
     async fn on_any_core(&self, what: Use) -> Result<(Arc<Link>, Seat), Error> {
-        // More connections than one are wanted where the first one is.
+        // Additional connections target the core of the first.
         let aim = self.any_core.live().first().and_then(|link| link.granted().core);
         let aim = aim.filter(|_| self.aimable.load(Ordering::Relaxed));
         let aim = aim.and_then(|core| u8::try_from(core.get()).ok());
@@ -121,12 +120,11 @@ impl Broker {
     }
 }
 
-/// The links to one core. There is one, unless its streams are used up.
+/// The links to one core. A second is opened only when the first runs out of streams.
 #[derive(Default)]
 struct LinkSlot {
-    /// Held over a whole attempt, so that there is one at a time.
+    /// Held for a whole attempt, so that attempts never overlap.
     attempts: tokio::sync::Mutex<Attempts>,
-    /// Of the successful attempts.
     links: Mutex<Vec<Arc<Link>>>,
 }
 
@@ -137,14 +135,14 @@ struct Attempts {
 }
 
 impl LinkSlot {
-    /// The links that are live, in the order they were made.
+    /// The live links, oldest first.
     fn live(&self) -> Vec<Arc<Link>> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|link| link.is_live());
         links.clone()
     }
 
-    /// A seat on the first link that has one.
+    /// Reserves a stream on the first link that has room.
     fn seat(&self, what: Use) -> Option<(Arc<Link>, Seat)> {
         self.live().into_iter().find_map(|link| link.seat(what).map(|seat| (link, seat)))
     }

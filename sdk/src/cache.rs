@@ -1,8 +1,8 @@
 //! Keys and values of one cache. Scope: per handle.
-//! Owns: what each cache request asks and what its answer means.
-//! Invariants: a write is sent again only when nothing of it was applied, since a second put could undo another client's,
-//! and a second delete would answer another value.
-//! Not here: how a request gets there (`request`), following changes (`watch`).
+//! Owns: building cache requests and interpreting their responses.
+//! Invariants: a write is retried only if it was not applied, since a second put could overwrite another client's, and
+//! a second delete would return a different value.
+//! Not here: routing requests (`request`), watching changes (`watch`).
 
 pub(crate) mod keys;
 pub(crate) mod watch;
@@ -224,7 +224,7 @@ impl Cache {
     }
 }
 
-/// A value as the application may keep it: a small one may be a slice of a receive buffer many times its size.
+/// Copies a small value, which could otherwise keep a much larger receive buffer alive.
 fn kept(value: &Bytes) -> Bytes {
     if value.len() < ZERO_COPY_BYTES { Bytes::copy_from_slice(value) } else { value.clone() }
 }
@@ -238,8 +238,7 @@ pub(crate) fn names<'a>(
     (place.tenant().into(), name.namespace().into(), name.stream().into(), key.into())
 }
 
-/// # Errors
-/// `Invalid` for a key that no shard takes.
+/// # Errors `Invalid` if the key is too long.
 pub(crate) fn check_key(key: &str) -> Result<(), RequestError> {
     if key.len() > KEY_LEN_MAX {
         return Err(RequestError::invalid(format!(
@@ -260,10 +259,9 @@ fn conditional(answer: &Message<'_>) -> Option<(Option<felix_wire::id::RequestId
     }
 }
 
-/// Whole milliseconds, rounded up: a value does not end early.
+/// Converts to milliseconds, rounding up so that a value never expires early.
 ///
-/// # Errors
-/// `Invalid` for more than 64 bits.
+/// # Errors `Invalid` if the result overflows 64 bits.
 fn ttl_ms(ttl: Option<Duration>) -> Result<Option<u64>, RequestError> {
     let Some(ttl) = ttl else { return Ok(None) };
     let millis = u64::try_from(ttl.as_nanos().div_ceil(1_000_000));

@@ -32,11 +32,11 @@ pub use builder::ClientBuilder;
 
 /// How long `close` waits for the last packets to leave.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
-/// Between two looks at whether they have left.
+/// How often `close` checks whether they have left.
 const CLOSE_LOOK: Duration = Duration::from_millis(1);
-/// Between two looks at whether the token is due, when its life is unknown or very short.
+/// The shortest pause between checks for token renewal.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
-/// The same while nothing is known about the token's life.
+/// The pause between those checks while the token's lifetime is unknown.
 const RENEWAL_PAUSE_UNKNOWN: Duration = Duration::from_secs(30);
 
 /// A connected client. Clones share their state; connections close when the last clone and everything made from
@@ -92,11 +92,11 @@ impl Client {
         for link in &links {
             link.close();
         }
-        // Nothing but the close leaves a closed connection. Its drain period, in which the close is said again to whoever
-        // goes on sending, is three times as long as an answer may take, and needs nobody who waits.
+        // A closed connection sends nothing but its close frame. There is no need to wait out the drain period (three
+        // probe timeouts), which only repeats that frame to a peer that keeps sending.
         let all_told = async {
             loop {
-                // Also the first time: something else may have left between the count and the close.
+                // Sleep before the first check too: another packet may have left between the count and the close.
                 tokio::time::sleep(CLOSE_LOOK).await;
                 if links.iter().zip(&before).all(|(link, before)| link.datagrams_sent() > *before) {
                     return;
@@ -127,9 +127,9 @@ pub(crate) struct Shared {
 }
 
 struct Brokers {
-    /// Configured ones first, then learned ones.
+    /// Configured brokers first, then discovered ones.
     known: Vec<Known>,
-    /// The one in use.
+    /// The index of the broker in use.
     current: usize,
 }
 
@@ -180,8 +180,7 @@ impl Shared {
 
     /// A live connection to the broker in use, or to the next one that answers.
     ///
-    /// # Errors
-    /// What the last broker said; an identity that was refused at once, since no other broker would differ.
+    /// # Errors The last broker's error. A refused token fails at once, since every broker would refuse it.
     pub(crate) async fn entry(self: &Arc<Self>) -> Result<Arc<Link>, Error> {
         self.entry_broker().await.map(|(_, link)| link)
     }
@@ -250,8 +249,8 @@ impl Shared {
         }
     }
 
-    /// A live connection with room for one more stream of that kind to the owner of a shard, on its core when that is known;
-    /// the entry broker when the owner is not named, is avoided, or does not answer.
+    /// A live connection to a shard's owner, on its core if known, with room for one more stream of this kind. Falls
+    /// back to the entry broker if the owner is unknown, is being avoided, or does not respond.
     ///
     /// # Errors
     /// As [`Shared::entry`], and [`Error::NoStream`]. With [`Via::Leader`], a refusal while the owner is being dialled.
@@ -272,7 +271,7 @@ impl Shared {
         if let Some(broker) = self.broker_at(&address).await {
             let wait = match via {
                 _ if !self.monitor.is_running() || broker.refuses.load(Ordering::Acquire) => Duration::MAX,
-                // An earlier request has waited for it in vain.
+                // An earlier request has already timed out waiting for this broker.
                 Via::AnyBroker if broker.dialling.load(Ordering::Acquire) => Duration::ZERO,
                 _ => LEADER_DIAL_WAIT,
             };
@@ -317,7 +316,7 @@ impl Shared {
         });
     }
 
-    /// A broker said it is draining: the others come first for a while.
+    /// If the broker reported that it is draining, prefers the others for a while.
     pub(crate) fn note(&self, error: &Error, link: &Link) {
         if !error.is_code(&ErrorCode::Draining) {
             return;
@@ -354,7 +353,7 @@ impl Shared {
             brokers.known.iter().position(|known| Arc::ptr_eq(&known.broker, broker)).unwrap_or(0);
     }
 
-    /// The broker at `address`; one already known by another name is the same one. `None` while it is avoided.
+    /// The broker at `address`, even if it is already known by another name. `None` while it is avoided.
     async fn broker_at(&self, address: &HostPort) -> Option<Arc<Broker>> {
         if let Some(known) = self.find(|broker| broker.address() == address) {
             return known;
@@ -384,7 +383,7 @@ impl Shared {
         Some(known.avoid_until.is_none_or(|until| until <= now).then(|| known.broker.clone()))
     }
 
-    /// A broker that has just been made a leader is running. If `address` is another name for it, every broker is retried.
+    /// A newly appointed leader must be running. If `address` is another name for it, every broker is retried.
     pub(crate) fn stop_avoiding(&self, address: &HostPort) {
         let known = &mut self.lock().known;
         let named = known.iter().any(|known| known.broker.address() == address);
@@ -429,8 +428,8 @@ async fn first_done<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> F::Output {
     .await
 }
 
-/// Replaces the token when two thirds of its life are over and presents the new one on every live connection,
-/// which extends the subscriptions and publishes running there.
+/// Replaces the token after two thirds of its lifetime and presents the new one on every live connection, which extends
+/// the subscriptions and publishes running there.
 async fn keep_identity_fresh(shared: Weak<Shared>) {
     loop {
         let Some(client) = shared.upgrade().filter(|client| !client.closed.load(Ordering::Acquire)) else {
@@ -444,7 +443,7 @@ async fn keep_identity_fresh(shared: Weak<Shared>) {
         if !still_due.is_zero() {
             continue;
         }
-        // A failure is tried again after the pause that the token's owner keeps.
+        // After a failure, `Tokens` sets the pause before the next attempt.
         if client.identity.tokens.current().await.is_ok() {
             // Concurrently, so that a dead broker does not delay the others.
             let renewals = client.live_links().into_iter().map(|link| async move { link.renew().await });

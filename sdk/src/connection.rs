@@ -1,8 +1,8 @@
 //! One authenticated QUIC connection to one broker. Scope: per connection.
-//! Owns: the connection, what the broker granted on it, and the meeting place of its event streams.
-//! Invariants: the first frame on every stream is `auth`, and nothing else is written before its answer;
-//! every wait has a deadline; a refused token is replaced once, on a new stream.
-//! Not here: which broker to connect to, and when again (`broker`).
+//! Owns: the connection, the capabilities that the broker granted on it, and the router for its event streams.
+//! Invariants: every stream starts with `auth`, and nothing else is written before the response; every wait has a
+//! deadline; a refused token is replaced once, on a new stream.
+//! Not here: choosing a broker and reconnecting (`broker`).
 
 mod dial;
 mod events;
@@ -105,23 +105,23 @@ impl Identity {
     }
 }
 
-/// What a broker said in `auth_ok`.
+/// The capabilities that a broker reported in `auth_ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Granted {
     /// Binary layouts the broker reads.
     pub(crate) flags: Flags,
     /// Requests it serves.
     pub(crate) features: Features,
-    /// Unanswered publishes it takes per stream, when answers come in order.
+    /// Publishes allowed in flight per stream, if the broker responds in order.
     pub(crate) publish_window: Option<u32>,
-    /// Cores the broker has, when it told.
+    /// The broker's core count, if reported.
     pub(crate) cores: Option<u32>,
-    /// The core this connection is on, when it told.
+    /// The core that this connection is on, if reported.
     pub(crate) core: Option<CoreId>,
 }
 
 impl Granted {
-    /// What a broker that answers plain `ok` is taken for.
+    /// The capabilities assumed of a broker that responds with a plain `ok`.
     const SILENT: Self = Self {
         flags: Flags::UNANNOUNCED,
         features: Features::NONE,
@@ -130,7 +130,7 @@ impl Granted {
         core: None,
     };
 
-    /// The form of requests that have one beside JSON.
+    /// The encoding for requests that have both a binary and a JSON form.
     pub(crate) fn form(&self) -> Form {
         if self.features.contains(Features::BINARY_MESSAGES) { Form::Binary } else { Form::Json }
     }
@@ -142,7 +142,7 @@ impl Granted {
     }
 }
 
-/// What a connection is wanted for.
+/// What a connection is needed for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
     /// A stream per request.
@@ -170,10 +170,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Dials `broker`, lands on `core` if asked to, and authenticates a first stream.
+    /// Dials `broker`, targeting `core` if given, and authenticates a first stream.
     ///
-    /// # Errors
-    /// [`Error::Unreachable`] when no handshake completed, else what the authentication said.
+    /// # Errors [`Error::Unreachable`] if no handshake completed; otherwise the authentication error.
     pub(crate) async fn connect(
         identity: Arc<Identity>,
         broker: &HostPort,
@@ -200,7 +199,7 @@ impl Link {
         let mut first = link.open().await?;
         link.granted = first.granted;
         link.pools = Pools::new(&link.granted);
-        // Closes the stream on both sides; what it granted holds for the connection.
+        // Closes the stream on both sides. Its grants apply to the whole connection.
         drop(first.send.finish());
         Ok(link)
     }
@@ -209,7 +208,6 @@ impl Link {
         &self.granted
     }
 
-    /// Its request streams.
     pub(crate) fn pools(&self) -> &Pools {
         &self.pools
     }
@@ -218,7 +216,7 @@ impl Link {
         self.connection.remote_address()
     }
 
-    /// Not lost yet, as far as anybody knows.
+    /// Whether the connection is not yet known to be closed.
     pub(crate) fn is_live(&self) -> bool {
         self.connection.close_reason().is_none()
     }
@@ -227,18 +225,17 @@ impl Link {
         &self.router
     }
 
-    /// Tells both sides that nothing more will come over this connection.
+    /// Closes the connection and notifies the broker.
     pub(crate) fn close(&self) {
         CloseAware::prepare_close(self.connection.congestion_state());
         self.connection.close(VarInt::from_u32(0), b"");
     }
 
-    /// Datagrams that have left over it.
     pub(crate) fn datagrams_sent(&self) -> u64 {
         self.connection.stats().udp_tx.datagrams
     }
 
-    /// A place for one more stream of that kind; `None` when the connection has as many as it should.
+    /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
     pub(crate) fn seat(&self, what: Use) -> Option<Seat> {
         let (held, most) = match what {
             Use::Requests => {
@@ -256,8 +253,7 @@ impl Link {
         Some(Seat { connection: self.connection.clone(), of: Some((what, held.clone())) })
     }
 
-    /// A stream, as soon as the broker allows one. When none comes in time, the connection gets fewer publish streams from
-    /// now on.
+    /// Opens a stream as soon as the broker allows it. A timeout lowers this connection's limit on publish streams.
     async fn open_bi(&self) -> Result<(SendStream, RecvStream), Error> {
         let waited = self.identity.deadlines.request;
         let waiting = self.opening.clone();
@@ -368,7 +364,7 @@ impl Link {
         tokio::spawn(async move { tokio::time::timeout(DIAL_STAGGER, link.renew()).await });
     }
 
-    /// Presents the current token on a throw-away stream: a newer one extends everything on this connection.
+    /// Presents the current token on a throwaway stream. A newer token extends every stream on this connection.
     ///
     /// # Errors
     /// As [`Link::open`].
@@ -385,7 +381,7 @@ impl Drop for Link {
     }
 }
 
-/// A long-lived stream's place on its connection, and an event stream's part of the connection window.
+/// A long-lived stream's reservation on its connection, including an event stream's share of the receive window.
 pub(crate) struct Seat {
     connection: Connection,
     of: Option<(Use, Arc<AtomicU32>)>,
@@ -401,17 +397,16 @@ impl Drop for Seat {
     }
 }
 
-/// All subscriptions may be paused at once and one more stream still has room.
+/// Sizes the receive window so that another stream has room even if every subscription is paused.
 fn apply_window(connection: &Connection, subscriptions: u32) {
     let window =
         u64::from(CONNECTION_WINDOW_BYTES) + u64::from(subscriptions) * u64::from(STREAM_WINDOW_BYTES);
     connection.set_receive_window(VarInt::from_u64(window).unwrap_or(VarInt::MAX));
 }
 
-/// Reads a message in either form; what may be read of a stream is the reader's to say.
+/// Decodes a JSON or binary message. The stream's frame reader decides which forms are allowed.
 ///
-/// # Errors
-/// [`Error::Protocol`] for a frame of another kind or a payload that is no message.
+/// # Errors [`Error::Protocol`] for another kind of frame or a malformed payload.
 pub(crate) fn decode(frame: &Frame) -> Result<Message<'_>, Error> {
     Message::decode_frame(frame).map_err(|e| match e {
         DecodeError::UnknownFlags(flags) => {
@@ -425,7 +420,7 @@ pub(crate) fn unexpected(what: &'static str, message: &Message<'_>) -> Error {
     Error::protocol(format!("{} in response to {what}", message.type_name()))
 }
 
-/// The parts of a JSON `error`; one without a code may have been applied.
+/// Converts a JSON `error`. If it has no code, the request may have been applied.
 pub(crate) fn refusal_of(error: &WireError<'_>) -> Refusal {
     let default = error.code.as_ref().map_or(RetryClass::OutcomeUnknown, |code| code.default_retry());
     refusal(error.code.clone(), error.retry.unwrap_or(default), &error.message, error.detail.as_ref())

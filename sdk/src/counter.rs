@@ -1,6 +1,6 @@
 //! Counters of one cache. Scope: per handle.
-//! Owns: the producers that number adds, so that one that is sent again counts once.
-//! Not here: how a request gets there (`request`).
+//! Owns: the idempotent producers that make a retried add count once.
+//! Not here: routing requests (`request`).
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Gets tokens from the control plane with a service key or a refresh token.
-//! Invariants: processes that share a refresh token take turns, and its successor is stored before anything else happens;
-//! nobody waits for a control plane during its turn; the latest token is cached next to the credential, so that short
-//! commands work while the control plane is down.
+//! Invariants: processes that share a refresh token take turns under a lock, and store its successor before doing
+//! anything else; no process waits for a control plane to come up while it holds the lock; the latest token is cached
+//! next to the credential, so that short commands work while the control plane is down.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -50,13 +50,13 @@ pub(crate) enum CredentialError {
     Refused(String),
 }
 
-/// What the files hold.
+/// The contents of the credential file and its token cache.
 struct Stored {
     secret: String,
-    /// How a cache of this credential's tokens starts.
+    /// The prefix that marks a token cache as belonging to this credential.
     owner: String,
     token: Option<String>,
-    /// The fraction of the token's life that is left.
+    /// The remaining fraction of the token's lifetime.
     left: f64,
 }
 
@@ -203,7 +203,7 @@ impl Credential {
     }
 }
 
-/// The fraction of a token's life that is left.
+/// The remaining fraction of a token's lifetime.
 fn life_left(token: &str) -> Option<f64> {
     let claims: Claims =
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;

@@ -1,7 +1,7 @@
-//! What can go wrong, one enum per kind of operation. Every one says whether something was written.
+//! Errors, with one enum per kind of operation. Each states whether anything was written.
 //! Owns: the error types of the crate.
-//! Invariants: a variant whose outcome is unknown answers `true` to `is_outcome_unknown`; all others are
-//! certain that nothing was applied.
+//! Invariants: `is_outcome_unknown` is `true` for every variant that may have been applied; all others guarantee that
+//! nothing was.
 //! Not here: the codes and classes themselves (felix-wire `error_code`).
 
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl Refusal {
         self.code.as_ref() == Some(code)
     }
 
-    /// The token or its rights were refused.
+    /// Whether the token was rejected or lacks permission.
     pub(crate) fn is_about_identity(&self) -> bool {
         [ErrorCode::Unauthenticated, ErrorCode::Forbidden].iter().any(|code| self.is(code))
     }
@@ -118,7 +118,7 @@ impl Error {
         Self::Lost { message: message.to_string() }
     }
 
-    /// For an error of the transport: the reason behind it, since the first of them says "connection lost" itself.
+    /// Wraps the root cause of a transport error, since the outermost error only says "connection lost".
     pub(crate) fn lost_by(error: impl std::error::Error + 'static) -> Self {
         let mut reason: &dyn std::error::Error = &error;
         while let Some(behind) = reason.source() {

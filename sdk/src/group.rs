@@ -1,8 +1,8 @@
 //! Consumer groups of one stream: claiming records, settling them, and the group itself. Scope: per handle.
-//! Owns: what each group request asks and what its answer means.
-//! Invariants: a poll is never sent again when it may have claimed something; an ack may, since it says how things are to
-//! be; a claim that is settled or extended is named with its delivery where the broker takes that.
-//! Not here: polling all the time (`deliveries`), running handlers (`worker`).
+//! Owns: building group requests and interpreting their responses.
+//! Invariants: a poll that may have claimed records is never resent; an ack may be, because it is idempotent;
+//! settlements and extensions identify the delivery attempt if the broker supports that.
+//! Not here: continuous polling (`deliveries`), running handlers (`worker`).
 
 mod ack;
 mod buffer;
@@ -354,7 +354,7 @@ impl Group {
         self.settled(claim, self.give_back(claim, None, true)).await
     }
 
-    /// Runs a settlement of a claim; when it has been answered, the claim does not count any more.
+    /// Runs a settlement, then stops tracking the claim whatever the result.
     async fn settled(
         &self,
         claim: Claim,
@@ -440,7 +440,7 @@ impl Group {
         self.place.answer(ask, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
     }
 
-    /// Makes a dead letter of a claimed record.
+    /// Dead-letters a claimed record.
     pub(crate) async fn bury(&self, claim: Claim) -> Result<(), RequestError> {
         let stream = self.claimed_stream();
         let buried = async {
@@ -592,7 +592,7 @@ impl Group {
         to: SeekTo,
         if_new: bool,
     ) -> Result<GroupPosition, RequestError> {
-        // A position that is given to a group without one is the same the second time.
+        // Setting a position only for a new group is idempotent.
         let repeat = if if_new { Repeat::Same } else { Repeat::Twice };
         let ask = self.ask("group_seek", Features::GROUP_ADMIN, shard, repeat).await?;
         let start = match to {
@@ -683,7 +683,7 @@ fn done(answer: &Message<'_>) -> Option<(Option<RequestId>, ())> {
     }
 }
 
-/// Shards are filled in by the caller, who knows them.
+/// The caller fills in the shard.
 fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
     let Message::GroupRecords(page) = answer else { return None };
     let delivery = |record: &felix_wire::client::GroupRecord<'_>| {
@@ -699,12 +699,12 @@ fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
     Some((Some(page.request_id), page.records.iter().map(delivery).collect()))
 }
 
-/// A time that the system cannot say is as good as none.
+/// `None` for a time that `SystemTime` cannot represent.
 pub(crate) fn time(micros: u64) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_micros(micros))
 }
 
-/// Whole milliseconds, rounded up; brokers bound them long before 64 bits do.
+/// Converts to milliseconds, rounding up. Saturating is safe because brokers cap durations far lower.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

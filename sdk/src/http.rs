@@ -15,16 +15,16 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, AsSendBody, Timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same if there is another instance to try, and the timeout of a readiness probe.
+/// The connect timeout if there is another instance to try, and the timeout of a readiness probe.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request waits for an instance to become active: longer than an election or a lease.
 pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_secs(8);
 pub(crate) const RETRY_GAP: Duration = Duration::from_millis(200);
-/// An instance that has served a request so recently is not probed.
+/// An instance that served a request within this time is not probed.
 const READY_FOR: Duration = Duration::from_secs(1);
-/// How the message of an instance starts that has neither served nor forwarded a request. Its code, `unavailable`, is also
-/// that of unknown outcomes.
+/// The message prefix of an instance that neither served nor forwarded a request. The code, `unavailable`, is not
+/// enough, because unknown outcomes use it too.
 const NO_ACTIVE: &str = "no instance is active";
 const RESPONSE_BYTES_MAX: u64 = 512 << 20;
 /// Pauses before repeating a request that was answered `busy` or `rate_limited`. Neither has had an effect.
@@ -252,7 +252,7 @@ impl Response {
         (502..=504).contains(&self.status) && self.error().is_none_or(|error| error.code == "unavailable")
     }
 
-    /// What an error says.
+    /// The message of an error response.
     pub(crate) fn message(&self) -> String {
         match (self.error(), &self.location) {
             (Some(error), _) => error.message,

@@ -1,5 +1,5 @@
 //! The current leaders of one stream or cache. Scope: per handle; `client::monitor` updates all handles.
-//! Owns: the last route seen, and the waits that a new leader ends.
+//! Owns: the last route seen, and waking the tasks that wait for a new leader.
 //! Invariants: one lookup runs at a time; a lagging broker cannot undo a failover that was just seen.
 
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ use crate::limits::{
 use crate::name::StreamName;
 use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route, unreachable_leader};
 
-/// See the module.
+/// Tracks and looks up the leader of each shard of a stream or cache.
 pub(crate) struct Leaders {
     pub(crate) shared: Arc<Shared>,
     pub(crate) name: StreamName,
@@ -29,9 +29,9 @@ pub(crate) struct Leaders {
     /// Receivers wake only when a shard gets a new leader or core.
     view: watch::Sender<View>,
     lookups: Mutex<Lookups>,
-    /// When each broker, by node id, was last asked which cores its shards are on.
+    /// When each broker, by node id, was last queried for its shards' cores.
     cores_asked: Mutex<HashMap<String, Instant>>,
-    /// When each broker is next asked whether its shards have changed cores. A lone broker has the empty name.
+    /// When to check each broker next for shards that changed cores. A standalone broker's key is empty.
     core_checks: std::sync::Mutex<HashMap<String, Instant>>,
 }
 
@@ -220,8 +220,8 @@ impl Leaders {
         self.abandoned(owner, None).await
     }
 
-    /// Like `deposed`, but with more patience if writes that cannot be repeated are in flight on `unrepeatable`. A broker
-    /// that knows of its successor, as after a handover, answers them all.
+    /// Like `deposed`, but waits longer if non-repeatable writes are in flight on `unrepeatable`. A broker that knows
+    /// its successor, as after a handover, responds to all of them.
     pub(crate) async fn abandoned(&self, owner: Option<&ShardOwner>, unrepeatable: Option<&Link>) -> Error {
         self.until_successor(owner, |next| owner.is_some_and(|owner| owner.addr != next.addr)).await;
         sleep(if unrepeatable.is_some() { UNREPEATABLE_GRACE } else { DEPOSED_GRACE }).await;

@@ -1,7 +1,7 @@
-//! A stream as a log: pages of records, offsets by time, and writes at a known end. Scope: per handle.
-//! Owns: what each of these requests asks and what its answer means.
-//! Invariants: a write whose outcome is unknown is not sent again: that it is there would look like another's write.
-//! Not here: publishing without conditions (`publish`), following (`subscribe`).
+//! A stream as a log: paged reads, offsets by time, and conditional publishes. Scope: per handle.
+//! Owns: building these requests and interpreting their responses.
+//! Invariants: a write with an unknown outcome is not resent, because its own records would look like another client's.
+//! Not here: unconditional publishes (`publish`), subscriptions (`subscribe`).
 
 mod extent;
 

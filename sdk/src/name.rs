@@ -1,6 +1,6 @@
 //! Names of streams as callers give them. Scope: none, a value.
 //! Owns: the short forms `stream` and `namespace/stream`.
-//! Invariants: neither part holds a `/`, which no name may.
+//! Invariants: neither part contains a `/`, which is not allowed in names.
 //! Not here: whether the stream exists.
 
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Publishing to one stream. Scope: per publisher.
 //! Owns: the publisher's options, its byte budget, and the receipts it hands out.
-//! Invariants: a send is accepted only with its part of the budget; records of one shard keep their order; an
-//! accepted send is settled exactly once, or its receipt reads as an unknown outcome.
+//! Invariants: a send is accepted only once it has its share of the budget; records of one shard keep their order; an
+//! accepted send is settled exactly once, or its receipt reports an unknown outcome.
 //! Not here: what happens per shard (`lane`, `driver`) and which shards there are (`table`).
 
 mod answer;
@@ -333,7 +333,7 @@ impl Publisher {
             Ok(permit) => permit,
             Err(TryAcquireError::Closed) => return Err(PublishError::Closed),
             Err(TryAcquireError::NoPermits) => {
-                // Frames are as full as they get: nothing can be added before something is settled.
+                // Lingering is pointless now: no frame can grow until a send is settled.
                 let _hurry = self.core.hurry();
                 self.budget.clone().acquire_many_owned(charge).await.map_err(|_| PublishError::Closed)?
             }
@@ -357,7 +357,7 @@ impl Publisher {
         }
     }
 
-    /// A send larger than the whole budget takes all of it: it waits until it is alone.
+    /// A send larger than the budget takes all of it, so it waits until nothing else is queued.
     fn charge(&self, payloads: &Payloads) -> u32 {
         let bytes = payloads.run_len() + limits::PUBLISH_ITEM_OVERHEAD_BYTES;
         u32::try_from(bytes).unwrap_or(u32::MAX).min(self.core.options().budget_bytes)

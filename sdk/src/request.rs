@@ -1,9 +1,9 @@
-//! Single requests: many on their way over one connection, each answered once. Scope: per client.
-//! Owns: the way of a request from a handle of the application to the shard's owner and back.
-//! Invariants: a request is told exactly what may have become of it; nothing waits without a deadline; what waits, waits
-//! with its caller.
-//! Not here: what is asked (`cache`, `counter`, `group`, `state`, `log`), publishing and subscribing, which have streams
-//! of their own.
+//! Single requests, multiplexed over a connection, each with one response. Scope: per client.
+//! Owns: the path of a request from an application's handle to the shard's owner and back.
+//! Invariants: a request's result states exactly whether it may have been applied; every wait has a deadline; waiting
+//! happens in the caller's task.
+//! Not here: the requests themselves (`cache`, `counter`, `group`, `state`, `log`); publishing and subscribing, which
+//! have their own streams.
 
 mod error;
 mod exchange;

@@ -1,6 +1,6 @@
-//! Atomic commits to a stream, and the keyed state that they make. Scope: per handle.
-//! Owns: the producers that number commits, so that one that is sent again is made once.
-//! Not here: how a request gets there (`request`).
+//! Atomic commits to a stream, and the keyed state that they build. Scope: per handle.
+//! Owns: the idempotent producers that make a retried commit apply once.
+//! Not here: routing requests (`request`).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -222,8 +222,7 @@ fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Offset)> {
     }
 }
 
-/// # Errors
-/// `Invalid` for a shard that is not there.
+/// # Errors `Invalid` if the shard does not exist.
 pub(crate) async fn checked_shard(place: &Place, shard: u32) -> Result<u32, RequestError> {
     let shards = place.shard_count().await?;
     if shard >= shards {
@@ -234,8 +233,7 @@ pub(crate) async fn checked_shard(place: &Place, shard: u32) -> Result<u32, Requ
     Ok(shard)
 }
 
-/// # Errors
-/// `Invalid` for a key that no shard takes.
+/// # Errors `Invalid` if the key is too long.
 pub(crate) fn check(key_bytes: usize) -> Result<(), RequestError> {
     if key_bytes > KEY_LEN_MAX {
         return Err(RequestError::invalid(format!(

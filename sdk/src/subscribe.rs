@@ -1,8 +1,8 @@
-//! Subscribing to a stream, all shards of it or one. Scope: per subscription.
+//! Subscriptions to one or all shards of a stream. Scope: per subscription.
 //! Owns: the queue between the shards' readers and the application, and the positions handed out.
-//! Invariants: events of one shard come in order and none twice; a reader that is busy makes the readers stop, so
-//! nothing is dropped here; what is missing is told by an item before what comes after it.
-//! Not here: what a shard's reader does when it loses its broker (`reader`, `cursor`).
+//! Invariants: a shard's events arrive in order and at most once; a slow application pauses the readers, so nothing is
+//! dropped here; a gap is reported before the events that follow it.
+//! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
 
 mod cursor;
 mod progress;
@@ -277,15 +277,15 @@ enum Content {
 /// Events of one frame.
 struct Batch {
     events: EventBatch,
-    /// Events at its start that were handed on before.
+    /// Leading events that were already delivered.
     duplicates: u32,
-    /// Where to go on after it.
+    /// The position after this batch.
     after: Option<Position>,
-    /// Given back when all of them have been handed on.
+    /// Released once all its events are delivered.
     budget: OwnedSemaphorePermit,
 }
 
-/// The batch being handed on.
+/// The batch being delivered.
 struct Current {
     shard: u32,
     events: std::vec::IntoIter<WireEvent>,
@@ -299,7 +299,7 @@ struct Current {
 /// error is final. Dropping it unsubscribes.
 pub struct Subscription {
     rx: mpsc::Receiver<Parcel>,
-    /// Ended with the subscription.
+    /// Aborted when the subscription is dropped.
     readers: JoinSet<()>,
     current: Option<Current>,
     /// The entry of the event that was returned last, if it has metadata.
@@ -390,7 +390,7 @@ impl Subscription {
         }
     }
 
-    /// The next event of the batch at hand. With the last one, or when there is none, the shard is where the batch ends.
+    /// The next event of the current batch. When the batch is exhausted, the shard's position is the batch's end.
     fn next_of_current(&mut self) -> Option<Event> {
         let current = self.current.as_mut()?;
         let shard = current.shard;

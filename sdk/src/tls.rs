@@ -1,5 +1,5 @@
 //! What the client trusts and how its QUIC connections are set up. Scope: one per client.
-//! Owns: the TLS configuration and the transport settings, made once and shared by all connections.
+//! Owns: the TLS configuration and the transport settings, built once and shared by all connections.
 //! Invariants: the broker's certificate is always verified; TLS 1.3 only; `felix/1` is always offered.
 //! Not here: dialling (`connection::dial`).
 
@@ -27,10 +27,10 @@ use verifier::AddressOrLocalhost;
 /// The client protocol's ALPN id.
 const ALPN: &[u8] = b"felix/1";
 
-/// Bytes of a chosen first destination connection id; the first one may carry the core.
+/// The length of the initial destination connection id. Its first byte may select the core.
 const FIRST_CID_LEN: usize = 12;
 
-/// Where trust comes from.
+/// The source of the trust anchors.
 #[derive(Debug, Clone)]
 pub(crate) enum Trust {
     /// The operating system's store.

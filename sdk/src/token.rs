@@ -1,10 +1,9 @@
-//! Where tokens come from and how long one is kept. Scope: one per client.
+//! Token sources and token refresh. Scope: one per client.
 //! Owns: the token in use and the time of its next refresh.
-//! Invariants: one provider call at a time, each with a deadline, and others use an unexpired token meanwhile;
-//! a token is kept until two thirds of the
-//! time to its `exp` have passed; after a failed refresh an unexpired token is used and the provider is
-//! left alone for a while.
-//! Not here: who presents the token (`connection`).
+//! Invariants: one provider call runs at a time, with a deadline, while other callers use an unexpired token; a token
+//! is kept for two thirds of the time to its `exp`; after a failed refresh an unexpired token stays in use and the
+//! provider is not called for a while.
+//! Not here: presenting the token (`connection`).
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -27,14 +26,13 @@ pub(crate) const TIMED_OUT: &str = "the token provider timed out";
 
 type ProviderFuture = Pin<Box<dyn Future<Output = TokenResult> + Send>>;
 
-/// A place tokens come from.
 #[derive(Clone)]
 pub(crate) enum TokenSource {
-    /// Sent for ever.
+    /// Never renewed.
     Fixed(Arc<str>),
-    /// Read again when two thirds of the token's life have passed, and when it was refused.
+    /// Reread after two thirds of the token's lifetime, or when the token is refused.
     File(PathBuf),
-    /// Asked at the same times as a file is read.
+    /// Called on the same schedule as a file is read.
     Provider(Arc<dyn Fn() -> ProviderFuture + Send + Sync>),
 }
 
@@ -63,10 +61,9 @@ impl TokenSource {
     }
 }
 
-/// The token that a text is, with white space around it.
+/// Trims `text` and checks that it is a single token.
 ///
-/// # Errors
-/// Why it is none. The text is not in it: it may be most of a secret.
+/// # Errors The reason that it is invalid. The text is left out because it may be most of a secret.
 pub(crate) fn one_token(text: &str) -> Result<&str, &'static str> {
     let token = text.trim();
     if token.is_empty() {
@@ -97,7 +94,7 @@ impl Tokens {
         self.cell.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The token to present now; asks the source when it is due.
+    /// The token to present now, fetched from the source if a refresh is due.
     ///
     /// # Errors
     /// [`Error::Token`] when the source fails and no unexpired token is held.
@@ -134,7 +131,7 @@ impl Tokens {
             return Ok(None);
         }
         let _turn = self.fetching.lock().await;
-        // Somebody else may have been refused and asked already.
+        // Another task may already have replaced the refused token.
         if let Some(held) = self.cell().held().filter(|held| &***held != refused) {
             return Ok(Some(held.clone()));
         }
@@ -194,7 +191,7 @@ fn unix_millis() -> u64 {
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
     Use(Arc<str>),
-    /// Ask the source; use the fallback when it fails.
+    /// Fetch from the source, and use the fallback if that fails.
     Ask {
         fallback: Option<Arc<str>>,
     },
@@ -213,11 +210,11 @@ struct Life {
     expires_at_ms: u64,
 }
 
-/// The rule of when to ask, without the asking. Times are Unix milliseconds.
+/// Decides when to fetch a token, without any I/O. Times are Unix milliseconds.
 #[derive(Debug, Default)]
 struct TokenCell {
     held: Option<Held>,
-    /// After a failure: not before this.
+    /// The earliest next fetch after a failure.
     ask_not_before_ms: u64,
 }
 
@@ -243,7 +240,7 @@ impl TokenCell {
             let left = expires_at_ms.saturating_sub(now_ms);
             Life { refresh_at_ms: now_ms + left / 3 * 2, expires_at_ms }
         });
-        // A source that still gives the token we hold (a file not rewritten yet) is not asked in a circle.
+        // Pause if the source returned the same token (a file not yet rewritten), to avoid a busy loop.
         let unchanged = self.held.as_ref().is_some_and(|held| held.token == token);
         self.ask_not_before_ms = if unchanged { now_ms + pause_ms() } else { 0 };
         self.held = Some(Held { token, life });
@@ -264,7 +261,7 @@ fn pause_ms() -> u64 {
     u64::try_from(TOKEN_REFRESH_PAUSE.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The `exp` claim of a JWT in milliseconds, unverified: only to know when to ask for a newer one.
+/// A JWT's `exp` claim in milliseconds. It is unverified, and used only to schedule a refresh or explain a refusal.
 fn expiry_ms(token: &str) -> Option<u64> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;

@@ -1,5 +1,5 @@
-//! Where things are: brokers, the shards of a stream, and who owns each. Scope: per client.
-//! Owns: these requests, the one for a producer, and what their answers mean.
+//! Lookups of brokers, a stream's shards and their owners. Scope: per client.
+//! Owns: these requests and the request for a producer id, and interpreting their responses.
 //! Invariants: a list of owners that does not name every shard once, in order, is ignored.
 //! Not here: connecting to an owner (`client`).
 
@@ -27,7 +27,7 @@ use crate::name::StreamName;
 /// The only request of its stream.
 const FIRST_REQUEST: RequestId = RequestId(1);
 
-/// What a broker that does not tell is taken to have.
+/// The layout assumed if a broker does not report one.
 const ONE_SHARD: StreamShards = StreamShards { shards: 1, mapping: KeyMapping::Modulo };
 
 /// A stream's shard layout.
@@ -71,7 +71,7 @@ pub(crate) struct Route {
     pub(crate) shards: StreamShards,
     /// One per shard in order, or empty.
     pub(crate) owners: Vec<ShardOwner>,
-    /// The stream is on disk, when the broker told.
+    /// Whether the stream is durable, if the broker reported it.
     pub(crate) durable: Option<bool>,
 }
 
@@ -119,8 +119,7 @@ impl Client {
 impl Client {
     /// Whether the broker in use knows a stream or cache now.
     ///
-    /// # Errors
-    /// What connecting or the request said.
+    /// # Errors Any connection or request error.
     pub(crate) async fn knows(&self, name: StreamName, kind: ShardKind) -> Result<bool, Error> {
         Ok(self.known_owners(name, kind).await?.is_some())
     }
@@ -141,8 +140,8 @@ impl Client {
     }
 }
 
-/// Shards and owners of `name` as `link`'s broker sees them. A broker that does not answer one of the questions
-/// is a single broker with one shard.
+/// The shards and owners of `name` according to `link`'s broker. A broker that supports neither lookup is treated as a
+/// single broker with one shard.
 pub(crate) async fn fetch_route(
     link: &Link,
     tenant: &str,
@@ -159,7 +158,7 @@ pub(crate) async fn fetch_route(
         false => Vec::new(),
     };
     let shards = shards.unwrap_or_else(|| {
-        // Only the owners were told: there is one for each shard, and none of a name that is not known.
+        // Without a shard count, count the owners: there is one per shard, and none for an unknown name.
         let counted = u32::try_from(owners.len()).unwrap_or(0);
         StreamShards { shards: if told { counted } else { 1 }, mapping: KeyMapping::Modulo }
     });
@@ -195,7 +194,7 @@ pub(crate) async fn fetch_brokers(link: &Link) -> Result<Vec<BrokerInfo>, Error>
     }
 }
 
-/// The stream's shards, and whether it is on disk, when the broker tells.
+/// The stream's shards and whether it is durable, if the broker reports them.
 async fn fetch_shards(
     link: &Link,
     tenant: &str,
@@ -219,7 +218,7 @@ async fn fetch_shards(
     }
 }
 
-/// The cache's shards; `None` when the broker does not tell. Caches map keys by modulo.
+/// The cache's shards; `None` if the broker does not report them. Caches map keys by modulo.
 async fn fetch_cache_shards(
     link: &Link,
     tenant: &str,
@@ -274,7 +273,7 @@ pub(crate) async fn fetch_owners(
     }
 }
 
-/// The route of a stream or cache, asking again for a while when it is not known or nobody answers.
+/// The route of a stream or cache, retrying for a while if the name is unknown or no broker responds.
 pub(crate) async fn known_route(
     shared: &Arc<Shared>,
     name: &StreamName,
@@ -332,7 +331,7 @@ pub(crate) fn unreachable_leader(address: &HostPort) -> Refusal {
 }
 
 impl ShardOwner {
-    /// Where to dial the owner, when it is named completely.
+    /// The owner's address, if it has both a node id and a valid address.
     pub(crate) fn dialable(&self) -> Option<HostPort> {
         self.node_id.as_ref()?;
         HostPort::parse(self.addr.as_deref()?).ok()

@@ -1,5 +1,5 @@
-//! The keys of a cache and the counters beside it. Scope: per listing.
-//! Invariants: one page of one shard is held at a time; a key that has a value the whole time is told once.
+//! Lists a cache's keys and counters. Scope: per listing.
+//! Invariants: one page of one shard is held at a time; a key that has a value throughout the listing is returned once.
 //! Not here: following changes (`watch`).
 
 use std::borrow::Cow;
@@ -69,7 +69,7 @@ impl<T> KeyListing<T> {
     }
 }
 
-/// A key as it came; the member that it has not is 0.
+/// A key as received. Keys have no sum and counters no version; the unused field is 0.
 struct Listed {
     key: String,
     version: u64,
@@ -79,13 +79,13 @@ struct Listed {
 /// Keys, and where the next page begins.
 type KeyPage = (VecDeque<Listed>, Option<KeyPlace>);
 
-/// How far was read.
+/// The progress of a listing.
 struct Pages {
     place: Arc<Place>,
     counters: bool,
     prefix: String,
     page: VecDeque<Listed>,
-    /// Where the next page is; none behind the last shard.
+    /// The shard and position of the next page; `None` after the last shard.
     at: Option<(u32, Option<KeyPlace>)>,
 }
 

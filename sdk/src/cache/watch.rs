@@ -1,8 +1,8 @@
-//! Following keys of a cache. Scope: per watch.
+//! Watches keys of a cache. Scope: per watch.
 //! Owns: the queue between the shards' readers and the application.
-//! Invariants: changes of one shard come in order and none twice; an application that is busy makes the readers stop, so
-//! nothing is dropped here; where changes may be missing, an item says so and the current values follow.
-//! Not here: what a shard's reader does when it loses its broker (`reader`, `cursor`).
+//! Invariants: a shard's changes arrive in order and at most once; a slow application pauses the readers, so nothing is
+//! dropped here; if changes may be missing, an item reports that and the current values follow.
+//! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
 
 mod cursor;
 mod reader;
@@ -25,7 +25,7 @@ use crate::request::{Place, RequestError};
 use cursor::Cursor;
 use reader::{Outlet, Reader};
 
-/// Which keys.
+/// The keys that a watch covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Watched {
     Key(String),
@@ -259,7 +259,7 @@ impl WatchBuilder {
 /// What a reader hands to the application.
 struct Parcel {
     item: WatchItem,
-    /// Given back when it was handed on.
+    /// Released when the application takes the item.
     _budget: Option<OwnedSemaphorePermit>,
 }
 
@@ -267,7 +267,7 @@ struct Parcel {
 /// an error is final. Dropping it cancels the watch.
 pub struct Watch {
     rx: mpsc::Receiver<Parcel>,
-    /// Ended with the watch.
+    /// Aborted when the watch is dropped.
     readers: JoinSet<()>,
 }
 

@@ -148,7 +148,7 @@ fn saved_path(variable: Variables<'_>, server: &str) -> Result<Option<PathBuf>, 
         let missing = || Error::config("no directory for contexts; set FELIX_CONTEXT_DIR or HOME");
         return context_path(&name, variable).map(Some).ok_or_else(missing);
     }
-    // The token and CA of the default context must not be applied to other servers unasked.
+    // The default context's token and CA must not be applied to other servers implicitly.
     Ok(context_path(&current_context(variable), variable)
         .filter(|path| variable(server).is_none() && path.exists()))
 }

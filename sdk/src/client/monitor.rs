@@ -20,7 +20,7 @@ use crate::leaders::Leaders;
 use crate::limits::{BROKERS_WATCHED, LOOKUPS_MAX};
 use crate::topology::fetch_brokers;
 
-/// See the module.
+/// Watches a few brokers for leader changes, and updates the client's handles.
 #[derive(Default)]
 pub(crate) struct Monitor {
     running: AtomicBool,

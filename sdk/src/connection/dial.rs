@@ -1,8 +1,8 @@
 //! Opens one QUIC connection. Scope: one attempt.
 //! Owns: the order in which a host's addresses are tried.
-//! Invariants: the first address that completes the handshake wins and the other attempts end; the whole
-//! attempt has a deadline. A silent address is begun again every second, since one handshake waits longer and
-//! longer between its packets and would notice late that a broker has come back.
+//! Invariants: the first address to complete the handshake wins and the other attempts are cancelled; the whole dial
+//! has a deadline. A silent address gets a new handshake every second, because a single handshake backs off and would
+//! be slow to notice that the broker is back.
 //! Not here: authentication and everything after it.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,8 +23,7 @@ const WRONG_NAME_ADVICE: &str = "to expect another name, pass --server-name (`se
 /// Dials `broker`, staggering the address families. Its certificate must be for `server_name`, by default the dialled
 /// host. The connection owns its socket.
 ///
-/// # Errors
-/// [`Error::Unreachable`] with what the last address said, within the connect deadline at the latest.
+/// # Errors [`Error::Unreachable`] with the last address's error, no later than the connect deadline.
 pub(crate) async fn dial(
     broker: &HostPort,
     server_name: Option<&str>,
@@ -112,11 +111,11 @@ async fn handshake(
     })
 }
 
-/// A socket of our own, with room for a burst: a default one loses datagrams as soon as events come at full speed.
+/// Binds a socket with large buffers. With the default size, events at full speed overflow it.
 fn bind(local: SocketAddr) -> std::io::Result<Endpoint> {
     let socket = std::net::UdpSocket::bind(local)?;
     let buffers = SockRef::from(&socket);
-    // As much as the system allows; a refusal costs speed and nothing else.
+    // Best effort: smaller buffers cost only speed.
     let _ = buffers.set_recv_buffer_size(UDP_BUFFER_BYTES);
     let _ = buffers.set_send_buffer_size(UDP_BUFFER_BYTES);
     let runtime = quinn::default_runtime().ok_or_else(|| std::io::Error::other("no async runtime"))?;
@@ -126,7 +125,7 @@ fn bind(local: SocketAddr) -> std::io::Result<Endpoint> {
     Endpoint::new(config, None, socket, runtime)
 }
 
-/// The families in turn, each in the resolver's order, so one broken family costs one stagger.
+/// Alternates IPv4 and IPv6, each in the resolver's order, so that a broken family costs one stagger delay.
 fn interleave(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) =

@@ -1,7 +1,7 @@
-//! Brings each event stream to the subscription that waits for it. Scope: one per connection.
-//! Owns: event streams that arrived before their subscription was answered, and the waits for those that did not.
-//! Invariants: the hello of one stream never holds up another; a stream nobody claims is closed after a while;
-//! when the connection is gone every wait ends.
+//! Routes each event stream to the subscription that waits for it. Scope: one per connection.
+//! Owns: event streams that arrived before the subscribe response, and subscriptions still waiting for their stream.
+//! Invariants: one stream's hello never blocks another; an unclaimed stream is closed after a while; losing the
+//! connection ends every wait.
 //! Not here: what is on the streams (`subscribe`).
 
 use std::collections::HashMap;
@@ -29,7 +29,7 @@ struct Slots {
     lost: bool,
 }
 
-/// Where event streams and subscriptions meet; the hello may come before or after `subscribed`.
+/// Matches event streams to subscriptions. The hello may arrive before or after `subscribed`.
 #[derive(Clone, Default)]
 pub(crate) struct EventRouter {
     slots: Arc<Mutex<Slots>>,
@@ -93,7 +93,7 @@ impl EventRouter {
             Slot::Arrived { at, .. } => now.duration_since(*at) < UNCLAIMED_STREAM_AGE,
         });
         match slots.by_id.remove(&id) {
-            // A claim that gave up drops the stream here, which stops it.
+            // If the claim was cancelled, the stream is dropped here, which stops it.
             Some(Slot::Waiting(give)) => drop(give.send(stream)),
             Some(Slot::Arrived { .. }) | None => {
                 slots.by_id.insert(id, Slot::Arrived { stream, at: now });

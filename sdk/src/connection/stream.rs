@@ -1,7 +1,7 @@
 //! Frames over one QUIC stream. Scope: one per stream.
 //! Owns: reassembly of received frames.
-//! Invariants: reading can be cancelled between any two polls without losing bytes; a frame with a flag bit
-//! nobody knows ends the stream for us.
+//! Invariants: a read can be cancelled between any two polls without losing bytes; a frame with an unknown flag ends
+//! the stream.
 //! Not here: what the frames mean.
 
 use std::future::poll_fn;
@@ -20,14 +20,15 @@ use crate::connection::{Granted, Seat};
 use crate::error::Error;
 use crate::limits::READ_CHUNKS;
 
-/// What the broker's header alone may claim of memory, bytes: a frame of up to this length is put together in one place.
+/// The most bytes allocated on the strength of a frame header alone. Frames up to this size are assembled in one
+/// buffer.
 const TRUSTED_BYTES: usize = 1 << 20;
 
 /// The receiving half of a stream, as frames.
 pub(crate) struct FrameRecv {
     recv: RecvStream,
     reader: FrameReader,
-    /// Where one read puts what has arrived.
+    /// Scratch space for the chunks of one read.
     chunks: Box<[Bytes; READ_CHUNKS]>,
     backlog: Arc<Backlog>,
     /// Data arrives unrequested, so it can pile up whenever the reader is not waiting for it.
@@ -51,15 +52,14 @@ impl FrameRecv {
         events
     }
 
-    /// The broker said that it may answer with binary messages.
+    /// Accepts binary messages, once the broker has announced them.
     pub(crate) fn take_binary_messages(&mut self) {
         self.reader.take_binary_messages();
     }
 
     /// The next frame; `None` when the broker finished the stream between two frames.
     ///
-    /// # Errors
-    /// [`Error::Lost`] when the transport failed, [`Error::Protocol`] for bytes that are no frame or end inside one.
+    /// # Errors [`Error::Lost`] if the transport failed, [`Error::Protocol`] for a malformed or truncated frame.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, Error> {
         loop {
             if let Some(frame) = self.buffered()? {
@@ -96,10 +96,9 @@ impl FrameRecv {
         .await
     }
 
-    /// A frame that has arrived whole already.
+    /// The next frame, if it is already fully buffered.
     ///
-    /// # Errors
-    /// [`Error::Protocol`] for bytes that are no frame.
+    /// # Errors [`Error::Protocol`] for a malformed frame.
     pub(crate) fn buffered(&mut self) -> Result<Option<Frame>, Error> {
         match self.reader.next() {
             Ok(Some(frame)) if !self.reader.knows(Flags(frame.flags)) => {
@@ -126,7 +125,7 @@ pub(crate) struct AuthedStream {
     pub(crate) recv: FrameRecv,
     /// What the answer to this stream's `auth` granted.
     pub(crate) granted: Granted,
-    /// Its place on the connection, for one that stays open.
+    /// Set for a long-lived stream, to hold its reservation on the connection.
     pub(crate) _seat: Option<Seat>,
 }
 

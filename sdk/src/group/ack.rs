@@ -1,6 +1,6 @@
-//! Finishing many records with few requests. Scope: functions of a group. Owns: which claims one request can finish.
-//! Invariants: every claim has one result, in the order given; a request for several is taken whole or not at all, and where
-//! it is refused each of them is asked for by itself.
+//! Acknowledges many records with few requests. Scope: functions of a group. Owns: grouping claims into ranges.
+//! Invariants: every claim gets one result, in input order; a range is accepted or refused as a whole, and the claims
+//! of a refused range are retried one by one.
 //! Not here: one record at a time (`group`).
 
 use felix_wire::client::{GroupOffset, Message};
@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use super::{Claim, Group, done};
 use crate::request::{Repeat, RequestError};
 
-/// Requests of one call that are unanswered at once.
+/// Maximum requests in flight per call.
 const AT_ONCE: usize = 64;
 
-/// Claims of neighbouring records of one shard under one lease, and where each stands among those given.
+/// Claims on consecutive offsets of one shard under one lease, with their indexes in the input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Run {
     first: Claim,
@@ -24,7 +24,7 @@ struct Run {
 
 impl Run {
     fn claims(&self) -> impl Iterator<Item = (usize, Claim)> + '_ {
-        // The places are those of claims that differ in their offsets by one.
+        // The claims of a run have consecutive offsets.
         let claim = |step: u64| {
             let mut claim = self.first;
             claim.offset.0 += step;
@@ -79,7 +79,7 @@ impl Group {
                         results[place] = Some(result);
                     }
                 }
-                // It says nothing of its claims below.
+                // The task returned no results, so its claims get an unknown outcome below.
                 Some(Err(_)) => {}
                 None => break,
             }

@@ -27,7 +27,7 @@ struct State {
     polled: bool,
 }
 
-/// See the module.
+/// A consumer's prefetch buffer, shared between its tasks.
 pub(crate) struct Buffer {
     group: Group,
     taker: Taker,

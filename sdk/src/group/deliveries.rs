@@ -1,9 +1,9 @@
-//! Records of a group as they come, from all shards, or from those that the broker leases to this consumer. Scope: per
+//! A continuous stream of a group's records, from all shards or from those leased to this consumer. Scope: per
 //! consumer.
-//! Owns: one poller per shard, and how many records may be claimed and not handed out.
-//! Invariants: each shard has its own share, so a quiet one holds up no other; records that nobody will be handed are given
-//! back when the stream is stopped; one whose lease has ended is not handed out.
-//! Not here: one poller (`poller`), taking part in the group (`keeper`), settling (the application, or `worker`).
+//! Owns: one poller per shard, and the prefetch limit.
+//! Invariants: each shard has its own share of the limit, so an idle shard blocks no other; stopping releases
+//! undelivered records; a record whose lease has ended is not delivered.
+//! Not here: polling one shard (`poller`), group membership (`keeper`), settling (the application, or `worker`).
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -194,10 +194,10 @@ pub struct Deliveries {
     /// The task that extends buffered claims.
     holder: AbortHandle,
     recreated: bool,
-    /// Ended with the stream.
+    /// Aborted on drop if leased; otherwise detached.
     pollers: JoinSet<()>,
     stopping: watch::Sender<bool>,
-    /// Of one with leases.
+    /// Signals a leased consumer to leave the group; `None` without leases.
     leaving: Option<watch::Sender<bool>>,
 }
 
@@ -225,7 +225,7 @@ impl Deliveries {
         self.next_held().await.map(|item| item.map(Held::decode))
     }
 
-    /// The same; the record counts as claimed and not handed out until its place is dropped.
+    /// Like `next`, but the record counts against the prefetch limit until its `place` is dropped.
     pub(crate) async fn next_held(&mut self) -> Option<Result<Held, PollError>> {
         poll_fn(|cx| self.poll_held(false, cx)).await
     }
@@ -241,8 +241,7 @@ impl Deliveries {
         self.leave().await;
     }
 
-    /// Gives up the shards that are leased to this consumer. When the broker does not hear of it, they are free after the
-    /// term.
+    /// Gives up this consumer's leases. If the request does not reach the broker, they expire after the term.
     pub(crate) async fn leave(&mut self) {
         let Some(leaving) = &self.leaving else { return };
         leaving.send_replace(true);
@@ -250,7 +249,7 @@ impl Deliveries {
         drop(tokio::time::timeout(GROUP_LEAVE_PATIENCE, gone).await);
     }
 
-    /// No poll begins any more; what comes of those on their way still comes.
+    /// Starts no more polls. Polls in flight still deliver their records.
     pub(crate) fn request_stop(&self) {
         self.stopping.send_replace(true);
     }

@@ -1,8 +1,8 @@
-//! Which shards a member holds, as far as it may believe so, without any I/O. Scope: per membership of a consumer.
-//! Owns: the leases, when each ends by the member's own clock, and which it has ended.
-//! Invariants: a lease ends here before it ends at the broker; one that ended never begins again; what was given back is
-//! told until an answer to that came.
-//! Not here: polling under a lease (`deliveries`), asking (`keeper`).
+//! The shards that a member may assume it holds, without any I/O. Scope: per membership of a consumer.
+//! Owns: the leases, their expiry by the member's own clock, and the leases that it has released.
+//! Invariants: a lease expires here before it does at the broker; an ended lease never restarts; a release is resent
+//! until the broker responds to it.
+//! Not here: polling under a lease (`deliveries`), sending requests (`keeper`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use felix_wire::client::{GroupLeases, LeaseView, ShardLease};
 use felix_wire::id::{LeaseId, ShardIndex};
 use tokio::time::Instant;
 
-/// What is to be done about a shard.
+/// An action to take for a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It may be polled under this lease.
+    /// Start polling under this lease.
     Begin(ShardLease),
-    /// It is to be polled no more; say [`Holdings::release`] when nothing of it is under way.
+    /// Stop polling, and call [`Holdings::release`] once the shard has no polls or unsettled records.
     GiveBack(ShardLease),
-    /// It may be somebody else's.
+    /// Another member may hold the shard now.
     Lost(ShardLease),
 }
 
@@ -29,7 +29,7 @@ struct Held {
     giving_back: bool,
 }
 
-/// See the module.
+/// A member's view of its shard leases.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
     shards: BTreeMap<u32, Held>,
@@ -41,12 +41,12 @@ fn named(shard: u32, lease: LeaseId) -> ShardLease {
 }
 
 impl Holdings {
-    /// Leases that the next heartbeat is to end.
+    /// The leases to release in the next heartbeat.
     pub(crate) fn released(&self) -> &[ShardLease] {
         &self.released
     }
 
-    /// What was answered to a request that was sent at `asked` or later and told `told` to be ended.
+    /// Applies the response to a request, given the leases that it released and a time no later than its sending.
     pub(crate) fn answered(&mut self, view: &GroupLeases, told: &[ShardLease], asked: Instant) -> Vec<Step> {
         let mut steps = Vec::new();
         self.released.retain(|lease| !told.contains(lease));
@@ -70,7 +70,7 @@ impl Holdings {
         let (shard, of) = (view.shard.get(), ShardLease { shard: view.shard, lease: view.lease });
         if let Some(held) = self.shards.get_mut(&shard) {
             if !view.give_back {
-                // The broker counts from when it read the request, which was not before that.
+                // Safe, because the broker's term starts when it reads the request, which is no earlier.
                 held.ends = held.ends.max(asked + term);
                 return None;
             }
@@ -93,13 +93,13 @@ impl Holdings {
         self.shards.values().map(|held| held.ends).min()
     }
 
-    /// Leases whose time is over.
+    /// Drops the leases that have expired.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<Step> {
         let over: Vec<u32> =
             self.shards.iter().filter(|(_, held)| held.ends <= now).map(|(shard, _)| *shard).collect();
         let lost = |shard: u32| {
             let lease = self.shards.get(&shard)?.lease;
-            // Whether the broker still counts on it or not, it has ended here.
+            // The lease has ended here, even if the broker still considers it held.
             self.released.push(named(shard, lease));
             self.lose(shard)
         };
@@ -117,8 +117,7 @@ impl Holdings {
         self.shards.remove(&shard).map(|held| Step::Lost(named(shard, held.lease)))
     }
 
-    /// Nothing is polled or unsettled under a lease any more: it is ended with the next heartbeat. False for one that is not
-    /// held.
+    /// Queues a drained lease for release in the next heartbeat. Returns false if the lease is not held.
     pub(crate) fn release(&mut self, of: ShardLease) -> bool {
         let shard = of.shard.get();
         let held = self.shards.get(&shard).is_some_and(|held| held.lease == of.lease);
@@ -129,7 +128,7 @@ impl Holdings {
         held
     }
 
-    /// Leases that are to be given back.
+    /// The leases that the broker wants back.
     pub(crate) fn giving_back(&self) -> impl Iterator<Item = ShardLease> {
         let held = self.shards.iter().filter(|(_, held)| held.giving_back);
         held.map(|(shard, held)| named(*shard, held.lease))
@@ -176,7 +175,7 @@ mod tests {
         assert_eq!(holdings.answered(&both, &[], at(3)), []);
         assert_eq!((holdings.next_end(), holdings.expire(at(11))), (Some(at(12)), Vec::new()));
         assert_eq!(holdings.expire(at(12)), [Step::Lost(of(0, 5)), Step::Lost(of(1, 6))]);
-        // The broker may still count on them: that begins nothing, and they are told to have ended.
+        // The broker may still list the leases. They do not restart, and their release is still sent.
         assert_eq!(holdings.answered(&both, &[], at(13)), []);
         assert_eq!(holdings.released(), [of(0, 5), of(1, 6)]);
         let next = view(&[(0, 7, false)]);
@@ -197,7 +196,7 @@ mod tests {
         assert_eq!(holdings.next_end(), Some(at(0) + TERM));
         assert_eq!(holdings.giving_back().collect::<Vec<_>>(), [of(1, 6)]);
         assert!(holdings.release(of(1, 6)) && !holdings.release(of(1, 6)));
-        // Answers to what was sent before, or that were lost.
+        // A stale or lost response leaves the release pending.
         assert_eq!(holdings.answered(&asked, &[], at(7)), []);
         assert_eq!(holdings.released(), [of(1, 6)]);
         assert_eq!(holdings.answered(&view(&[(0, 5, false)]), &[of(1, 6)], at(8)), []);

@@ -1,9 +1,9 @@
-//! Takes part in a group: joins it, stays in it, polls the shards that it is dealt and gives back those that are to move.
+//! Maintains a group membership: joins, sends heartbeats, polls the assigned shards and releases those that must move.
 //! Scope: per consumer with leases.
-//! Owns: the membership, its pollers, and how many records each may have claimed.
-//! Invariants: a shard is polled under a lease only as long as that holds; it is given back when nothing of it is polled or
-//! unsettled; a membership that is lost is begun again, unless another instance of the member took its place.
-//! Not here: what the answers mean (`holdings`), one shard (`poller`).
+//! Owns: the membership, its pollers, and each poller's share of the prefetch limit.
+//! Invariants: a shard is polled only while its lease is valid; it is released once it has no polls or unsettled
+//! records; after losing its membership the consumer rejoins, unless another instance of the member replaced it.
+//! Not here: interpreting responses (`holdings`), polling one shard (`poller`).
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -28,21 +28,21 @@ use crate::group::lease::Stay;
 use crate::group::poller::{Ended, Poller, gives_up};
 use crate::request::RequestError;
 
-/// What is said of a refusal when another instance of the member has joined.
+/// The refusal reason when another instance of the member has joined.
 const REPLACED: &str = "member_replaced";
 
 /// A shard that is polled.
 struct Polled {
     of: ShardLease,
     room: Arc<Semaphore>,
-    /// Records it may have claimed and not handed out.
+    /// Its share of the prefetch limit, in records.
     share: usize,
     stop: watch::Sender<bool>,
     task: AbortHandle,
     ended: Option<Ended>,
 }
 
-/// A request that was answered, or not.
+/// The result of a join or heartbeat.
 struct Answer {
     asked: Instant,
     told: Vec<ShardLease>,
@@ -50,7 +50,7 @@ struct Answer {
     said: Result<GroupLeases, RequestError>,
 }
 
-/// What a keeper waits for.
+/// The events that a keeper waits for.
 enum Happened {
     Left,
     Stopped,
@@ -62,24 +62,24 @@ enum Happened {
 
 type Request = Pin<Box<dyn Future<Output = Answer> + Send>>;
 
-/// The membership as it was answered last.
+/// The membership according to the latest response.
 #[derive(Clone, Copy)]
 struct Membership {
     session: MembershipId,
     version: u64,
 }
 
-/// See the module.
+/// The task that keeps a leased consumer in its group and runs its pollers.
 pub(crate) struct Keeper {
     group: Group,
     member: Arc<str>,
     instance: u64,
     prefetch: usize,
     wait: Duration,
-    /// What is asked for, and what was granted.
+    /// The requested term, and the granted one.
     asked_term: Option<Duration>,
     term: Duration,
-    /// Gone when no poll is to begin any more.
+    /// `None` once no more polls may start.
     errors: Option<mpsc::Sender<PollError>>,
     buffer: Arc<Buffer>,
     stopped: watch::Receiver<bool>,
@@ -125,7 +125,7 @@ impl Keeper {
         }
     }
 
-    /// Until it is told to leave, or cannot be a member any more.
+    /// Runs until the consumer leaves or the membership fails permanently.
     pub(crate) async fn run(mut self) {
         let (mut stopped, mut left) = (self.stopped.clone(), self.left.clone());
         let mut settled = self.group.unsettled.watch();
@@ -134,7 +134,7 @@ impl Keeper {
             let ends = self.holdings.next_end();
             let happened = tokio::select! {
                 biased;
-                // As good as that when the sender is gone.
+                // A dropped sender also means leave.
                 _ = left.wait_for(|left| *left) => Happened::Left,
                 _ = stopped.wait_for(|stopped| *stopped), if self.errors.is_some() => Happened::Stopped,
                 answer = &mut request => Happened::Answered(answer),
@@ -149,7 +149,7 @@ impl Keeper {
                     Ok(after) => request = self.request(after),
                     Err(error) => return self.fail(error).await,
                 },
-                // One that was ended by us is no news.
+                // A poller that we aborted needs no handling.
                 Happened::Ended(None) | Happened::Settled => {}
                 Happened::Ended(Some((lease, ended))) => self.ended(lease, ended),
                 Happened::Over => {
@@ -161,19 +161,19 @@ impl Keeper {
                 break;
             }
             if self.release_drained() {
-                // One that waits at the broker is answered when this one comes.
+                // The broker responds to any waiting heartbeat when the new one arrives.
                 request = self.request(Duration::ZERO);
             }
         }
         if let Some(Membership { session, .. }) = self.membership {
-            // When it is not heard, the term ends all the same.
+            // If this request is lost, the term expires anyway.
             drop(self.group.leave(Stay { member: &self.member, session }).await);
         }
         let all = self.holdings.end();
         self.carry_out(all);
     }
 
-    /// To join, or to stay; `after` a while.
+    /// Sends a join or a heartbeat after the delay `after`.
     fn request(&self, after: Duration) -> Request {
         let (group, member, instance) = (self.group.clone(), Arc::clone(&self.member), self.instance);
         let told = self.holdings.released().to_vec();
@@ -199,10 +199,9 @@ impl Keeper {
         })
     }
 
-    /// Gives how long the next request is put off.
+    /// Handles a response, and returns the delay before the next request.
     ///
-    /// # Errors
-    /// What ends the membership for good.
+    /// # Errors An error that ends the membership permanently.
     fn answered(&mut self, answer: Answer) -> Result<Duration, RequestError> {
         let Answer { asked, told, seen, said } = answer;
         let error = match said {
@@ -213,7 +212,7 @@ impl Keeper {
                 self.membership = Some(Membership { session: view.session, version: view.version });
                 let steps = self.holdings.answered(&view, &told, asked);
                 self.carry_out(steps);
-                // A broker that does not wait, as one that is being stopped, is not to be asked all the time.
+                // Avoid a busy loop if the broker does not hold the heartbeat, as during shutdown.
                 let hurried = seen == Some(view.version) && asked.elapsed() < self.term / 12;
                 return Ok(if hurried { self.term / 6 } else { Duration::ZERO });
             }
@@ -265,7 +264,7 @@ impl Keeper {
             lease: Some(of.lease),
             buffer: Arc::clone(&self.buffer),
             wait: self.wait.min(self.term / 4),
-            // What an earlier lease has claimed is owed when this one polls.
+            // The first poll under a new lease already redelivers the claims of earlier leases.
             reclaim: false,
             room: Arc::clone(&room),
             errors,
@@ -276,7 +275,7 @@ impl Keeper {
         self.polled.insert(lease, Polled { of, room, share: 0, stop, task, ended: None });
     }
 
-    /// Nothing of a lease is polled or handed out any more.
+    /// Stops polling and delivering records under a lease.
     fn forget(&mut self, lease: LeaseId) {
         if let Some(polled) = self.polled.remove(&lease) {
             polled.task.abort();
@@ -285,7 +284,7 @@ impl Keeper {
         self.buffer.release_lease(lease);
     }
 
-    /// Every shard that is held may have as many records claimed as any other.
+    /// Divides the prefetch limit evenly among the held shards.
     fn share(&mut self) {
         let even = self.prefetch / self.polled.len().max(1);
         let even = even.clamp(1, GROUP_POLL_RECORDS_MAX as usize);
@@ -294,7 +293,7 @@ impl Keeper {
                 polled.room.add_permits(even - polled.share);
                 polled.share = even;
             } else {
-                // Those that are used stay until there is another occasion.
+                // Permits in use remain until the next call.
                 polled.share -= polled.room.forget_permits(polled.share - even);
             }
         }
@@ -308,7 +307,7 @@ impl Keeper {
             self.buffer.release_lease(lease);
         }
         if ended == Ended::Stale {
-            // Whoever deals the shards is to give it a newer one, with the next answer.
+            // Release the lease, so that the next response can grant a newer one.
             let of = polled.of;
             self.holdings.release(of);
             self.forget(lease);
@@ -316,13 +315,13 @@ impl Keeper {
         }
     }
 
-    /// Every shard that is held cannot be polled.
+    /// Whether polling has failed on every held shard.
     fn all_failed(&self) -> bool {
         let failed = |polled: &Polled| polled.ended == Some(Ended::Failed);
         !self.polled.is_empty() && self.polled.values().all(failed)
     }
 
-    /// Gives back what is to be given back and has nothing under way. Whether there was something.
+    /// Releases the drained leases that the broker wants back. Returns whether there were any.
     fn release_drained(&mut self) -> bool {
         let drained = |of: &ShardLease| {
             let polled = self.polled.get(&of.lease).is_some_and(|polled| polled.ended.is_none());
@@ -339,7 +338,7 @@ impl Keeper {
         !drained.is_empty()
     }
 
-    /// No poll begins any more; the shards stay ours.
+    /// Stops polling, but keeps the leases.
     fn stop(&mut self) {
         self.errors = None;
         for polled in self.polled.values() {

@@ -1,7 +1,7 @@
-//! What a member of a group asks of whoever deals the stream's shards. Scope: per handle.
-//! Owns: the requests to join, to stay and to leave, and to look at the members.
-//! Invariants: all of them go to the leader of shard 0; joining again with the same instance is the same membership.
-//! Not here: what becomes of the leases (`holdings`), when to ask (`keeper`).
+//! Membership requests to the broker that assigns a stream's shards. Scope: per handle.
+//! Owns: the join, heartbeat, leave and member-list requests.
+//! Invariants: all of them go to the leader of shard 0; joining again with the same instance keeps the membership.
+//! Not here: tracking leases (`holdings`), scheduling requests (`keeper`).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use felix_wire::id::{LeaseId, MembershipId, RequestId};
 use crate::group::{Group, done, millis};
 use crate::request::{Ask, Repeat, RequestError};
 
-/// The leader of this shard deals all of them.
+/// The leader of this shard assigns all shards.
 const DEALER: u32 = 0;
 
 /// A group member that holds shard leases.
@@ -45,7 +45,7 @@ pub struct MemberLease {
     pub given_back: bool,
 }
 
-/// One stay in a group.
+/// Identifies one membership in a group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stay<'a> {
     pub(crate) member: &'a str,
@@ -67,13 +67,13 @@ impl Group {
         self.place.answer(ask, message, members).await
     }
 
-    /// Whether the broker in use deals shards to members.
+    /// Whether the broker in use supports shard leases.
     #[cfg(feature = "cli")]
     pub(crate) async fn is_leased_by_brokers(&self) -> Result<bool, RequestError> {
         Ok(self.place.features().await?.contains(Features::GROUP_LEASES))
     }
 
-    /// Becomes a member, or is one already as this instance.
+    /// Joins the group. Idempotent for the same `instance`.
     pub(crate) async fn join(
         &self,
         member: &str,
@@ -97,7 +97,8 @@ impl Group {
         self.place.answer(ask, message, leases).await
     }
 
-    /// Stays a member, and says which leases it ends. With `seen` the answer waits for another version.
+    /// Renews the membership and releases the `released` leases. With `seen`, the broker waits for a different version
+    /// before it responds.
     pub(crate) async fn heartbeat(
         &self,
         stay: Stay<'_>,
@@ -124,7 +125,7 @@ impl Group {
         self.place.answer(ask, message, leases).await
     }
 
-    /// Ends a membership; what it held is free.
+    /// Ends a membership and frees its leases.
     pub(crate) async fn leave(&self, stay: Stay<'_>) -> Result<(), RequestError> {
         let ask = Ask::new("group_leave", Features::GROUP_LEASES, DEALER, Repeat::Same);
         let message = |request_id| {

@@ -1,5 +1,5 @@
 //! The consumer groups of a stream, by name. Scope: per listing.
-//! Invariants: a group is told once, with every shard that knows it; one page of each shard is held at a time.
+//! Invariants: each group is returned once, with every shard that knows it; one page per shard is held at a time.
 //! Not here: one group (`crate::group`).
 
 use std::borrow::Cow;
@@ -37,9 +37,9 @@ pub struct GroupListing {
 
 debug_fields!(GroupListing { place });
 
-/// How far a shard was read.
+/// The listing's progress on one shard.
 struct Shard {
-    /// Of groups that were not told yet.
+    /// Groups not yet returned.
     page: VecDeque<Row>,
     /// The last group that was read.
     after: String,
@@ -53,7 +53,7 @@ struct Row {
     info: GroupInfo,
 }
 
-/// Groups, and whether there are more behind them.
+/// A page of groups, and whether more follow.
 type RowPage = (Vec<Row>, bool);
 
 impl Client {
@@ -103,7 +103,7 @@ impl GroupListing {
     }
 }
 
-/// Groups of a shard behind `after`, and whether there are more behind them.
+/// Fetches a shard's groups after `after`, and whether more follow.
 async fn page(place: &Place, shard: u32, after: &str) -> Result<RowPage, RequestError> {
     let message = |request_id| {
         let name = place.name();
@@ -118,13 +118,13 @@ async fn page(place: &Place, shard: u32, after: &str) -> Result<RowPage, Request
     };
     let ask = Ask::new("group_list", Features::LISTINGS, shard, Repeat::Read);
     let mut page = place.answer(ask, message, groups).await?;
-    // A page that ends nowhere would be asked for forever.
+    // An empty page that claims more would be requested forever.
     page.1 &= !page.0.is_empty();
     page.0.iter_mut().for_each(|row| row.info.shard = shard);
     Ok(page)
 }
 
-/// Shards are filled in by the caller, who knows them.
+/// The caller fills in the shard.
 fn groups(answer: &Message<'_>) -> Option<(Option<RequestId>, RowPage)> {
     let Message::GroupListPage(page) = answer else { return None };
     let tail = page.tail;

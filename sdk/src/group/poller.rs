@@ -1,6 +1,6 @@
 //! The task that polls one shard. Scope: per shard of a consumer, and per lease when it has leases.
 //! Owns: one poll at a time.
-//! Invariants: a poll asks for no more than there is room for; it goes on through everything that may pass.
+//! Invariants: a poll requests no more records than there is room for; transient errors are retried.
 //! Not here: which shards are polled (`deliveries`, `keeper`).
 
 use std::sync::Arc;
@@ -22,24 +22,24 @@ use crate::group::{Group, Poll, Polled};
 use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
 use crate::request::RequestError;
 
-/// Why a poller polls no more.
+/// Why a poller ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// It was told to, or nobody takes records any more.
+    /// It was stopped, or the consumer is gone.
     Stopped,
     /// The shard has seen a later lease.
     Stale,
-    /// For good; what happened was handed on.
+    /// It failed permanently and reported the error.
     Failed,
 }
 
-/// See the module.
+/// Polls one shard into the prefetch buffer.
 pub(crate) struct Poller {
     pub(crate) group: Group,
     pub(crate) shard: u32,
     pub(crate) lease: Option<LeaseId>,
     pub(crate) wait: Duration,
-    /// Once, with the first poll that is answered.
+    /// Cleared after the first successful poll.
     pub(crate) reclaim: bool,
     pub(crate) room: Arc<Semaphore>,
     pub(crate) buffer: Arc<Buffer>,
@@ -47,7 +47,7 @@ pub(crate) struct Poller {
     pub(crate) stopped: watch::Receiver<bool>,
 }
 
-/// How long what fails so is asked all the same; `None`: for ever.
+/// How long to keep retrying this error; `None` means forever.
 fn patience(error: &RequestError, deadlines: &Deadlines) -> Option<Duration> {
     let no_token = matches!(error, RequestError::Unavailable(Error::Token { .. }));
     if no_token || error.code() == Some(&ErrorCode::Unauthenticated) {
@@ -80,7 +80,7 @@ impl Poller {
             let ready = async { (self.room.clone().acquire_owned().await, self.buffer.ticket().await) };
             let (room, ticket) = tokio::select! {
                 biased;
-                // As good as a stop when the sender is gone.
+                // A dropped sender also means stop.
                 _ = stopped.wait_for(|stopped| *stopped) => return Ended::Stopped,
                 ready = ready => ready,
             };
@@ -125,7 +125,7 @@ impl Poller {
     }
 }
 
-/// Gives each record its place. Records beyond the requested number get an empty permit.
+/// Gives each record one permit. Records beyond the requested number get an empty permit.
 fn hold(records: Vec<Polled>, places: &mut OwnedSemaphorePermit) -> Vec<Held> {
     let held = |Polled { delivery, entry }| {
         Some(Held { delivery, entry, place: places.split(places.num_permits().min(1))? })

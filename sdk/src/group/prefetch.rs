@@ -36,7 +36,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Gives up its place.
+    /// Decodes the record and frees its permit.
     pub(crate) fn decode(self) -> (Delivery, Record) {
         Polled { delivery: self.delivery, entry: self.entry }.decode()
     }
@@ -63,7 +63,7 @@ struct Shard {
     empty_polls: u32,
 }
 
-/// See the module.
+/// Holds prefetched records, and decides which claims to extend or release.
 pub(super) struct Prefetch {
     taker: Taker,
     waiting: VecDeque<(Held, Age)>,

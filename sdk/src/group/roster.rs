@@ -1,7 +1,8 @@
 //! The claims that a worker holds, without any I/O. Scope: per worker.
 //! Owns: when each claim must be extended.
-//! Invariants: a claim is extended well before it lapses, and one at a time; one that is known to be lost is not settled.
-//! Not here: asking the broker, and running handlers (`worker`).
+//! Invariants: a claim is extended well before it expires, with one extension in flight at a time; a claim known to be
+//! lost is not settled.
+//! Not here: sending requests and running handlers (`worker`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,12 +19,12 @@ struct Held {
     lost: bool,
 }
 
-/// See the module.
+/// A worker's claims and their extension deadlines.
 #[derive(Debug)]
 pub(crate) struct Roster {
     claims: HashMap<Claim, Held>,
     visibility: Duration,
-    /// Nothing can be extended at this broker.
+    /// The broker cannot extend claims.
     fixed: bool,
 }
 
@@ -32,7 +33,7 @@ impl Roster {
         Self { claims: HashMap::new(), visibility, fixed }
     }
 
-    /// A record was handed to us by a poll that was answered just now.
+    /// Starts tracking a claim that a poll has just returned.
     pub(crate) fn claimed(&mut self, claim: Claim, now: Instant) {
         let held = Held {
             extend_at: now + self.visibility / 2,
@@ -58,7 +59,7 @@ impl Roster {
         due
     }
 
-    /// When one is due next.
+    /// When the next extension is due.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         if self.fixed {
             return None;
@@ -67,7 +68,7 @@ impl Roster {
         waiting.map(|held| held.extend_at).min()
     }
 
-    /// The claim holds for `visible` from `asked` on, the moment before the broker was asked.
+    /// The claim was extended by `visible`, counted from just before the request was sent.
     pub(crate) fn extended(&mut self, claim: Claim, visible: Duration, asked: Instant) {
         if let Some(held) = self.claims.get_mut(&claim) {
             held.extending = false;
@@ -76,7 +77,7 @@ impl Roster {
         }
     }
 
-    /// The broker could not be asked: once more, unless it has lapsed meanwhile.
+    /// The extension failed. Schedules a retry, unless the claim has expired.
     pub(crate) fn not_extended(&mut self, claim: Claim, now: Instant) {
         if let Some(held) = self.claims.get_mut(&claim) {
             held.extending = false;
@@ -94,7 +95,7 @@ impl Roster {
         }
     }
 
-    /// Its handler has ended: true when the claim is to be settled, false when it was lost meanwhile.
+    /// Removes a claim whose handler has ended. Returns true if it should be settled, false if it was lost.
     pub(crate) fn take(&mut self, claim: Claim) -> bool {
         self.claims.remove(&claim).is_some_and(|held| !held.lost)
     }

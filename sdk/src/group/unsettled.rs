@@ -1,6 +1,6 @@
-//! Which records that were claimed under a lease are not settled. Scope: per group of the application, shared by its clones.
+//! Tracks unsettled records that were claimed under a lease. Scope: per group handle, shared by its clones.
 //! Owns: their offsets, by lease.
-//! Invariants: a record is here from the answer that claims it until its settlement was answered, or its lease is forgotten.
+//! Invariants: a record is tracked from the response that claims it until its settlement completes or its lease ends.
 //! Not here: leases themselves (`holdings`).
 
 use std::collections::{HashMap, HashSet};
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::group::Claim;
 
-/// See the module.
+/// The offsets of unsettled records, by lease.
 #[derive(Debug)]
 pub(crate) struct Unsettled {
     leases: Mutex<HashMap<LeaseId, HashSet<Offset>>>,
@@ -26,12 +26,12 @@ impl Default for Unsettled {
 }
 
 impl Unsettled {
-    /// A shard was leased: its records count from now on.
+    /// Starts tracking records for a new lease.
     pub(crate) fn begin(&self, lease: LeaseId) {
         self.lock().entry(lease).or_default();
     }
 
-    /// A record was claimed. One of a lease that is not known counts for nothing.
+    /// Tracks a claimed record, unless its lease is unknown.
     pub(crate) fn claimed(&self, claim: Claim) {
         let Some(lease) = claim.lease else { return };
         if let Some(held) = self.lock().get_mut(&lease) {
@@ -39,7 +39,7 @@ impl Unsettled {
         }
     }
 
-    /// A record's settlement was answered, one way or the other.
+    /// A record's settlement has completed, successfully or not.
     pub(crate) fn settled(&self, claim: Claim) {
         let Some(lease) = claim.lease else { return };
         if self.lock().get_mut(&lease).is_some_and(|held| held.remove(&claim.offset) && held.is_empty()) {

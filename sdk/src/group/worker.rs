@@ -1,7 +1,7 @@
 //! Runs a handler for every record of a group. Scope: per worker.
-//! Owns: the handlers that run, the records that wait for one, and the requests that hold and settle their claims.
-//! Invariants: at most so many handlers run as was asked for; a claim is held as long as its record waits or its handler
-//! runs; every handler's outcome is settled, unless the claim was lost; a handler that panics gives its record back.
+//! Owns: the running handlers, the records waiting for a handler, and the requests that extend and settle claims.
+//! Invariants: running handlers never exceed the configured concurrency; a claim is extended while its record waits or
+//! its handler runs; every handler's result is settled, unless the claim was lost; a handler panic nacks the record.
 //! Not here: polling (`deliveries`), when to extend (`roster`).
 
 use std::collections::{HashMap, VecDeque};
@@ -25,7 +25,7 @@ use crate::limits::{
 use crate::record::Record;
 use crate::request::RequestError;
 
-/// Requests that finish records which are unanswered at once; what is finished meanwhile goes with the next of them.
+/// Maximum ack batches in flight. Records that finish meanwhile join the next batch.
 const ACKS_AT_ONCE: usize = 4;
 
 /// A handler's decision about a record.
@@ -214,7 +214,7 @@ impl WorkerBuilder {
     }
 }
 
-/// A request about a claim that was answered, or not.
+/// The result of a request about claims.
 enum Done {
     Extended { claim: Claim, asked: Instant, outcome: Result<Duration, RequestError> },
     Acked { outcomes: Vec<Result<(), RequestError>> },
@@ -229,13 +229,13 @@ struct Running<H> {
     deliveries: Deliveries,
     roster: Roster,
     waiting: VecDeque<Held>,
-    /// No handler begins any more.
+    /// No more handlers start.
     stopping: bool,
     handlers: JoinSet<Settle>,
-    /// What each handler is about, and its place among those that are claimed.
+    /// Each handler's claim and prefetch permit.
     claims: HashMap<Id, (Claim, OwnedSemaphorePermit)>,
     requests: JoinSet<Done>,
-    /// To be acked, each with its place, and how many requests that do so are unanswered.
+    /// Claims waiting to be acked, with their permits, and the number of ack batches in flight.
     finished: Vec<(Claim, OwnedSemaphorePermit)>,
     acking: usize,
     report: WorkerReport,
@@ -254,7 +254,7 @@ where
         let mut stop = std::pin::pin!(stop);
         let mut failed = None;
         let mut polling = true;
-        // Once it is set, nothing begins any more.
+        // Set when stopping begins; no new work starts after that.
         let mut deadline: Option<Instant> = None;
         let mut forced = false;
         while polling
@@ -265,7 +265,7 @@ where
         {
             let now = Instant::now();
             if self.stopping && !polling {
-                // No poll is left that could claim them again: that would cost an attempt.
+                // Only now: a poll in flight could claim them again, which would cost an attempt.
                 self.give_back_waiting();
             }
             self.extend(now);
@@ -292,10 +292,10 @@ where
                         continue;
                     }
                     if std::mem::replace(&mut forced, true) {
-                        // Nobody answers: what is not settled is handed out again when its claim lapses.
+                        // The broker is not responding. Unsettled records are redelivered when their claims expire.
                         break;
                     }
-                    // They come back as ended, and their records are given back.
+                    // The aborted handlers are joined as usual, which returns their records.
                     self.handlers.abort_all();
                     deadline = Some(Instant::now() + WORKER_GIVE_BACK);
                 }
@@ -341,7 +341,7 @@ where
         self.start();
     }
 
-    /// Records that no handler will get.
+    /// Releases the records that no handler will get.
     fn give_back_waiting(&mut self) {
         for Held { delivery, place, .. } in std::mem::take(&mut self.waiting) {
             let (claim, group) = (delivery.claim, self.group.clone());
@@ -351,7 +351,7 @@ where
         }
     }
 
-    /// Whether a claim that is to be settled still holds.
+    /// Stops tracking a claim that is about to be settled, and returns whether it is still held.
     fn is_ours(&mut self, claim: Claim) -> bool {
         let ours = self.roster.take(claim);
         self.report.lost += u64::from(!ours);
@@ -379,13 +379,13 @@ where
         request: impl Future<Output = Result<(), RequestError>> + Send + 'static,
     ) {
         self.requests.spawn(async move {
-            // Held until the broker knows, so that not more is claimed than was asked for.
+            // Held until the broker responds, so that claims never exceed the limit.
             let _place = place;
             Done::Settled { settle, outcome: request.await }
         });
     }
 
-    /// Acks what handlers have finished, together what came while earlier acks were under way.
+    /// Acks finished records, batching those that accumulated while earlier acks were in flight.
     fn ack_finished(&mut self) {
         if self.finished.is_empty() || self.acking >= ACKS_AT_ONCE {
             return;
@@ -393,7 +393,7 @@ where
         self.acking += 1;
         let (group, finished) = (self.group.clone(), std::mem::take(&mut self.finished));
         self.requests.spawn(async move {
-            // Places are held as in `ask`.
+            // Permits are held until the broker responds, as for other settlements.
             let (claims, _places): (Vec<Claim>, Vec<OwnedSemaphorePermit>) = finished.into_iter().unzip();
             Done::Acked { outcomes: group.ack_all(&claims).await }
         });
@@ -410,7 +410,7 @@ where
     }
 
     fn done(&mut self, done: Result<Done, JoinError>) {
-        // Requests do not panic; one that was ended has settled nothing.
+        // Requests do not panic, and a cancelled request has settled nothing.
         let Ok(done) = done else { return };
         match done {
             Done::Extended { claim, asked, outcome: Ok(visible) } => {

@@ -1,5 +1,5 @@
-//! Answers to publishes, as a lane takes them. Scope: pure functions.
-//! Not here: what they mean for what was sent (`lane`).
+//! Decodes publish responses for a lane. Scope: pure functions.
+//! Not here: applying them to the frames in flight (`lane`).
 
 use std::borrow::Cow;
 
@@ -13,13 +13,13 @@ use crate::error::{Error, ProducerEnd};
 use crate::publish::lane::Answer;
 use crate::topology::ShardOwner;
 
-/// An answer as it was read.
+/// A decoded response.
 pub(crate) struct Answered {
     pub(crate) request: RequestId,
     pub(crate) answer: Answer,
-    /// Another broker owns the shard and took it.
+    /// The publish was forwarded to the broker that owns the shard.
     pub(crate) forwarded: bool,
-    /// Another broker leads the shard and nobody took it.
+    /// The shard's leader, if the publish was redirected instead of stored.
     pub(crate) leader: Option<ShardOwner>,
 }
 

@@ -1,7 +1,7 @@
 //! The task that moves one lane's frames over a stream. Scope: per publisher and shard, while it has work.
 //! Owns: the lane's stream and the bytes encoded for it.
-//! Invariants: the lane decides, this only carries: what it was told to send is written in order, what the broker
-//! answers is handed to it, what happens to the stream is told to it. Every wait can be ended by the inbox.
+//! Invariants: the lane makes the decisions and this task only does I/O: it writes the lane's frames in order, and
+//! passes responses and stream failures back. The inbox can interrupt every wait.
 //! Not here: which lane a record goes to (`table`), what an answer means (`lane`).
 
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ use crate::publish::table::Core;
 use crate::publish::{AckMode, Idempotence, Options};
 use crate::topology::{ShardOwner, StreamShards};
 
-/// See the module.
+/// Does the I/O for one lane.
 pub(crate) struct Driver {
     core: Arc<Core>,
     shard: u32,
@@ -44,25 +44,25 @@ pub(crate) struct Driver {
     retiring: Option<oneshot::Sender<VecDeque<Item>>>,
     closed: bool,
     looked_at: Instant,
-    /// The route was asked for and nothing has come of it yet.
+    /// A route lookup is in flight.
     looking: bool,
     /// The last producer of the lane.
     producer: Option<ProducerId>,
-    /// Who leads the shard, as somebody said who does not.
+    /// The shard's leader according to the last redirect.
     leader: Option<ShardOwner>,
 }
 
-/// Why a stream is left.
+/// Why the driver stops using a stream.
 enum Leave {
-    /// Everything is settled and nobody wants more.
+    /// Everything is settled and no more sends will come.
     Done,
-    /// It must be finished so that everything on it is confirmed.
+    /// The stream must be finished to confirm its frames.
     Confirm,
-    /// The route or the identity must be looked at.
+    /// The route or the token must be refreshed.
     Relook,
     /// The items go to another table.
     Retire,
-    /// It cannot be used any more.
+    /// The stream failed.
     Lost(Error),
 }
 
@@ -153,7 +153,7 @@ impl Driver {
             if self.lane.has_waiting() {
                 return true;
             }
-            // Nothing is in flight between two streams, so this is all there was.
+            // Nothing is in flight between streams, so every flush is complete.
             self.flushes.clear();
             if self.closed {
                 return false;
@@ -174,7 +174,7 @@ impl Driver {
         mail.look
     }
 
-    /// As [`Driver::open_stream`], but not longer than what waits is to be tried.
+    /// Like [`Driver::open_stream`], but bounded by the retry deadline of the waiting items.
     async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<(AuthedStream, Arc<Link>), Error> {
         let Some(until) = self.lane.try_until() else { return self.open_stream(owner).await };
         let started = Instant::now();
@@ -227,10 +227,10 @@ impl Driver {
         }
     }
 
-    /// Has the route asked for again and waits for the outcome, or for the end of this lane.
+    /// Starts a route lookup, and waits for its result or for the lane to retire.
     async fn look_again(&mut self) {
         self.looked_at = Instant::now();
-        // An earlier look that took too long to wait for will do: they must not pile up while nobody answers.
+        // Reuse a lookup that is still in flight, so that lookups do not pile up while no broker responds.
         if !std::mem::replace(&mut self.looking, true) {
             self.inbox.clear_look();
             tokio::spawn(self.core.clone().look_again(self.table_version));
@@ -268,7 +268,7 @@ impl Driver {
         }
     }
 
-    /// Until the lane may send again, or its end is asked for.
+    /// Waits until the lane may send again or must retire.
     async fn pause(&mut self) {
         let Some(until) = self.lane.paused_until() else { return };
         let leaders = self.core.leaders.clone();
@@ -315,14 +315,14 @@ impl Driver {
             error = abandoned => Leave::Lost(error),
         };
         if let Leave::Lost(_) = leave {
-            // Whatever is still in the transport's hands for this stream must not arrive after a second try.
+            // Data still buffered for this stream must not arrive after a retry.
             drop(stream.send.reset(quinn::VarInt::from_u32(0)));
         }
         leave
     }
 
-    /// Finishes the stream; unacknowledged frames are confirmed by the transport and by the broker's end of it,
-    /// which it sends after it has handled everything.
+    /// Finishes the stream. Fire-and-forget frames are confirmed once the transport has delivered them and the broker
+    /// has finished its side, which it does after handling everything.
     async fn confirm(&mut self, stream: &mut AuthedStream) -> Result<(), Error> {
         drop(stream.send.finish());
         if !self.lane.has_unconfirmed() {
@@ -359,7 +359,7 @@ impl Driver {
             if let Some(leave) = self.reason_to_leave(encoder) {
                 return leave;
             }
-            // Armed for the earliest time anything was due; a timer that fires too early only looks again.
+            // The timer only moves earlier here. Firing too early just causes another check.
             if let Some(due) = self.lane.next_timeout().filter(|due| *due < timer.deadline()) {
                 timer.as_mut().reset(due);
             }
@@ -419,7 +419,7 @@ impl Driver {
             self.lane.frame_encoded(bytes);
             sent = true;
         }
-        // Nobody refuses an unacknowledged batch with an outdated width, so the width is asked for now and then.
+        // Fire-and-forget batches are never refused for a stale shard count, so refresh it periodically.
         if sent && !self.core.options().acked() && now.duration_since(self.looked_at) >= ROUTE_REFRESH {
             self.looked_at = now;
             tokio::spawn(self.core.clone().look_again(self.table_version));
@@ -463,7 +463,7 @@ impl Driver {
             self.report_retry(Error::Refused(refusal));
         }
         if forwarded && now.duration_since(self.looked_at) >= OWNER_PAUSE {
-            // Another broker owns the shard: go there once the flights have ended.
+            // Another broker owns the shard. Switch to it once no frames are in flight.
             self.lane.request_relook();
         }
         Ok(())
@@ -485,7 +485,7 @@ fn grant(granted: &Granted, options: &Options) -> StreamGrant {
     let window = granted.publish_window.filter(|window| pipelined && *window > 0);
     let per_stream = granted.features.contains(Features::STREAM_PUBLISH_WINDOW);
     let granted_frames = window.map_or(usize::MAX, |window| {
-        // A window of the whole connection is shared with its other streams, whose use is not known here.
+        // A connection-wide window is shared with other streams, whose usage is unknown here.
         let share = if per_stream { window } else { (window / 8).max(1) };
         usize::try_from(share).unwrap_or(usize::MAX)
     });
@@ -497,16 +497,15 @@ fn grant(granted: &Granted, options: &Options) -> StreamGrant {
     }
 }
 
-/// Whether frames are numbered on a stream of a broker that granted this.
+/// Whether frames are idempotent, given the options and the broker's capabilities.
 ///
-/// # Errors
-/// [`Error::NotServed`] when they must be and the broker cannot.
+/// # Errors [`Error::NotServed`] if idempotence is required and the broker does not support it.
 fn numbered(options: &Options, granted: &Granted, durable: Option<bool>) -> Result<bool, Error> {
     let served = granted.features.contains(Features::IDEMPOTENT_PRODUCER)
         && granted.flags.contains(Flags::PUBLISH_IDEMPOTENT);
     match options.idempotence {
         Idempotence::Off => Ok(false),
-        // A broker that does not tell is asked by the first frame.
+        // If the broker does not report durability, the first frame finds out.
         Idempotence::Auto => Ok(served && options.acked() && durable != Some(false)),
         Idempotence::On if served => Ok(true),
         Idempotence::On => Err(Error::NotServed { what: "idempotent publishes" }),

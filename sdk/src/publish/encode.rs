@@ -1,8 +1,8 @@
-//! Publish frames as bytes for the transport. Scope: one per stream.
-//! Owns: encoded bytes the transport has not taken, and the width declared on the stream.
-//! Invariants: bytes leave in the order they were encoded; a width is declared before the first keyed frame;
-//! large records are shared, small ones are copied next to each other, since the
-//! transport is slow with many small pieces.
+//! Encodes publish frames for the transport. Scope: one per stream.
+//! Owns: encoded bytes that the transport has not taken, and the shard count declared on the stream.
+//! Invariants: bytes leave in the order they were encoded; the shard count is declared before the first keyed frame;
+//! large records are shared, and small ones are copied into one buffer, since the transport is slow with many small
+//! chunks.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -20,17 +20,17 @@ use crate::publish::item::Item;
 use crate::publish::lane::NewFrame;
 use crate::topology::StreamShards;
 
-/// Where the length is in a frame header.
+/// The offset of the length field in a frame header.
 const LENGTH_AT: usize = 8;
 /// Room for the names and key of a typical frame.
 const HEAD_ROOM: usize = 512;
 
-/// See the module.
+/// Encodes and buffers the publish frames of one stream.
 pub(crate) struct Encoder {
     tenant: Arc<str>,
     name: StreamName,
     ack: Option<AckMode>,
-    /// To declare before the next keyed frame.
+    /// The shard count to declare before the next keyed frame.
     declare: Option<StreamShards>,
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
@@ -47,10 +47,9 @@ impl Encoder {
         Self { tenant, name, ack, declare, ready: VecDeque::new(), ready_bytes: 0, open: BytesMut::new() }
     }
 
-    /// Encodes one frame, with the declaration of the width in front when it is due.
+    /// Encodes one frame, preceded by the shard count if that is still to be declared.
     ///
-    /// # Errors
-    /// [`Error::Protocol`] when the frame cannot exist; items are checked before, so that is our mistake.
+    /// # Errors [`Error::Protocol`] if the frame is invalid. Items are checked earlier, so that would be a bug.
     pub(crate) fn frame(&mut self, frame: &NewFrame<'_>) -> Result<usize, Error> {
         let before = self.pending_bytes();
         let items = frame.items;
@@ -99,15 +98,14 @@ impl Encoder {
         self.ready.make_contiguous()
     }
 
-    /// The transport took this much from the front of [`Encoder::chunks`]; answers the bytes.
+    /// Drops what the transport took from the front of [`Encoder::chunks`], and returns the byte count.
     pub(crate) fn written(&mut self, written: Written) -> usize {
         self.ready.drain(..written.chunks);
         self.ready_bytes -= written.bytes;
         written.bytes
     }
 
-    /// The head is written for an empty run and its length corrected, so that no room is reserved for records
-    /// that are not copied.
+    /// Writes the head for an empty run and then patches its length, to avoid reserving room for zero-copy records.
     fn head(
         &mut self,
         frame: &NewFrame<'_>,

@@ -1,7 +1,6 @@
-//! Where the publisher's handles and the task of one lane meet. Scope: per publisher and shard.
-//! Owns: what was handed over and not yet taken: items, flushes, the request to retire, the outcome of a look.
-//! Invariants: whoever waits on something put in here is told, also when the task ends; items are taken in the
-//! order they came.
+//! The mailbox between a publisher's handles and one lane's task. Scope: per publisher and shard.
+//! Owns: what the task has not taken yet: items, flushes, the request to retire, and the result of a route lookup.
+//! Invariants: every waiter is notified, even if the task ends; items are taken in arrival order.
 //! Not here: the task itself (`driver`).
 
 use std::collections::VecDeque;
@@ -12,12 +11,12 @@ use tokio::sync::{Notify, oneshot};
 use crate::error::{Error, PublishError};
 use crate::publish::item::Item;
 
-/// What a look at the route found, for the lanes that waited for it.
+/// The result of a route lookup, for the lanes that waited for it.
 #[derive(Debug, Clone)]
 pub(crate) enum Look {
     /// The same shards as before; owners may have changed.
     SameShards,
-    /// Nobody could be asked.
+    /// The lookup failed.
     Failed(Error),
     /// The stream is gone.
     Gone(PublishError),
@@ -27,12 +26,12 @@ pub(crate) enum Look {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Open,
-    /// Collects; nothing is sent before the lanes of the old table have ended.
+    /// Queues items, but sends nothing until the lanes of the old table have ended.
     Held,
     Retired,
 }
 
-/// What came of a push.
+/// The result of a push.
 pub(crate) enum Pushed {
     Taken {
         /// The lane has no task yet.
@@ -42,7 +41,7 @@ pub(crate) enum Pushed {
     Retired(Item),
 }
 
-/// Between the publisher's handles and the task of one lane.
+/// The mailbox of one lane's task.
 pub(crate) struct Inbox {
     state: Mutex<InboxState>,
     /// Wakes the lane's task.
@@ -94,7 +93,7 @@ impl Inbox {
         }
     }
 
-    /// Forgets the outcome of an earlier look.
+    /// Discards the result of an earlier route lookup.
     pub(crate) fn clear_look(&self) {
         self.lock().look = None;
     }
@@ -133,7 +132,7 @@ impl Inbox {
         Some(wait)
     }
 
-    /// Asks the lane to end; what it still has comes by the receiver.
+    /// Retires the lane. The receiver yields the items that it still has.
     pub(crate) fn retire(&self) -> oneshot::Receiver<VecDeque<Item>> {
         let (done, wait) = oneshot::channel();
         let mut state = self.lock();
@@ -148,7 +147,7 @@ impl Inbox {
         wait
     }
 
-    /// Opens a held lane with `first` before what it has collected; true when its task must be started.
+    /// Opens a held lane, putting `first` before its queued items. Returns true if its task must be started.
     pub(crate) fn release(&self, first: VecDeque<Item>) -> bool {
         let mut state = self.lock();
         let later = std::mem::replace(&mut state.items, first);
@@ -158,7 +157,7 @@ impl Inbox {
         needed && !std::mem::replace(&mut state.started, true)
     }
 
-    /// The lane's task is ending: whoever waits for it is told.
+    /// Notifies all waiters that the lane's task is ending.
     pub(crate) fn ended(&self) {
         let mut state = self.lock();
         state.started = false;

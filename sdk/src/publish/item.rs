@@ -1,7 +1,7 @@
-//! One accepted send on its way. Scope: from acceptance to its settlement.
+//! One accepted send. Scope: from acceptance to settlement.
 //! Owns: the records, the caller's receipt, and the part of the byte budget they use.
-//! Invariants: settled at most once; an item that is dropped unsettled reads as an unknown outcome; the budget
-//! is given back when the item is gone.
+//! Invariants: an item is settled at most once; dropping it unsettled reports an unknown outcome; dropping it frees its
+//! budget.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::publish::{Published, Receipt};
 /// Bytes of a publish frame besides names, key and records: request id, mode, producer and
 /// sequence, lengths, count.
 const FRAME_OVERHEAD: usize = 8 + 1 + 16 + 2 + 6 + 4;
-/// Bytes in front of each record.
+/// The size of each record's length prefix.
 const RECORD_PREFIX: usize = 4;
 
 /// The records of one send.
@@ -49,8 +49,8 @@ impl Payloads {
         self.as_slice().iter().map(|record| RECORD_PREFIX + record.len()).sum()
     }
 
-    /// # Errors
-    /// What cannot be sent at all, whoever the broker is. `names` are the bytes of tenant, namespace and stream.
+    /// # Errors Fails for a send that no broker could accept. `names` is the total length of tenant, namespace and
+    /// stream.
     pub(crate) fn check(&self, key: Option<&Bytes>, names: usize) -> Result<(), PublishError> {
         let records = self.as_slice();
         let limit = BATCH_RECORDS_MAX as usize;
@@ -82,7 +82,7 @@ pub(crate) struct Item {
     /// Bytes of the encoded record run.
     pub(crate) run_len: usize,
     pub(crate) accepted: Instant,
-    /// Times it came back because its route or its stream's identity was outdated.
+    /// How often it was requeued because its route or its stream's token was out of date.
     pub(crate) returns: u32,
     done: Option<Done>,
     _budget: Option<OwnedSemaphorePermit>,
@@ -110,8 +110,7 @@ impl Drop for Item {
 }
 
 impl Item {
-    /// An item and the receipt its sender waits on; without `unreported` nobody will settle the receipt, and it
-    /// is ready at once.
+    /// Creates an item and its receipt. Without `unreported`, the receipt is ready at once.
     pub(crate) fn new(
         key: Option<Bytes>,
         payloads: Payloads,

@@ -1,9 +1,9 @@
-//! What is accepted, on the wire and returned for one shard, without any I/O. Scope: per publisher and shard.
-//! Owns: the queue of accepted items, the frames in flight, and the rule of what an answer means for them.
-//! Invariants: items reach the wire in acceptance order; with ordered answers each answers the oldest flight;
-//! an item is sent again only when it is certain that nothing of it was written or when its frame has a number, and then
-//! before every later item that is still here; after a return nothing is sent until every flight has ended.
-//! Not here: streams, timers, encoding (`driver`), numbers (`numbers`), and which shard an item belongs to (`table`).
+//! The publish state machine for one shard, without any I/O. Scope: per publisher and shard.
+//! Owns: the queue of accepted items, the frames in flight, and applying responses to them.
+//! Invariants: items reach the wire in acceptance order; ordered responses match the oldest flight; an item is resent
+//! only if it was certainly not written or its frame has a sequence number, and then before every later item still
+//! queued; after a frame is returned for retry, nothing is sent until every flight has ended.
+//! Not here: streams, timers, encoding (`driver`), sequence numbers (`numbers`), choosing an item's shard (`table`).
 
 mod returns;
 
@@ -21,52 +21,53 @@ use crate::publish::item::{Item, Items};
 use crate::publish::numbers::{Batch, Numbering, Numbers};
 use crate::record::METADATA;
 
-/// The reason of a refusal that says the stream keeps no producers.
+/// The refusal reason of a stream that does not track producers.
 const NOT_DURABLE: &str = "not_durable";
 
-/// How a lane works, fixed for its life.
+/// A lane's fixed settings.
 #[derive(Debug, Clone)]
 pub(crate) struct LaneRules {
     pub(crate) shard: u32,
-    /// Frames ask for an answer.
+    /// Frames request an ack.
     pub(crate) acked: bool,
     pub(crate) batch: BatchLimits,
     pub(crate) ack_timeout: Duration,
-    /// Refused with nothing written: sent again until this long after acceptance.
+    /// How long after acceptance a frame that was refused with nothing written is retried.
     pub(crate) retry_for: Duration,
-    /// Numbered frames are sent again, whatever happened to them, until this long after acceptance.
+    /// How long after acceptance an idempotent frame is retried, even if it may have been written.
     pub(crate) retry_numbered_for: Duration,
-    /// How long a stream that was there may be unknown.
+    /// How long `not_found` is tolerated for a stream that existed before.
     pub(crate) unknown_for: Duration,
-    /// Frames go without numbers when the stream turns out to keep no producers.
+    /// Fall back to plain frames if the stream does not track producers.
     pub(crate) may_fall_back: bool,
 }
 
 /// What the current stream allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamGrant {
-    /// Frames that may be unanswered.
+    /// Maximum frames in flight.
     pub(crate) window: usize,
     /// Answers come in the order of the publishes.
     pub(crate) ordered: bool,
-    /// Different keys of one shard may share a frame: a wrong width is refused, not misrouted.
+    /// Different keys of one shard may share a frame, because the broker refuses a stale shard count instead of
+    /// misrouting.
     pub(crate) merge_keys: bool,
     /// The broker reads annotated frames.
     pub(crate) metadata: bool,
 }
 
-/// What the broker said to one frame.
+/// The broker's response to one frame.
 #[derive(Debug)]
 pub(crate) enum Answer {
     Stored {
         offset: Option<Offset>,
     },
     Refused(Refusal),
-    /// The frame's number was refused.
+    /// The frame's sequence number was refused.
     Ended(ProducerEnd),
 }
 
-/// The broker broke the rules of client-protocol 10.4 or 10.8.
+/// A response that violates the protocol: it is not due, or contradicts the producer's sequence.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UnexpectedAnswer {
     #[error("unexpected ack for request {0}")]
@@ -93,7 +94,7 @@ struct Flight {
     answer_due: Instant,
 }
 
-/// See the module.
+/// The queued and in-flight publishes of one shard.
 #[derive(Debug)]
 pub(crate) struct Lane {
     rules: LaneRules,
@@ -103,22 +104,22 @@ pub(crate) struct Lane {
     waiting_records: usize,
     flights: VecDeque<Flight>,
     unanswered: usize,
-    /// Frames that came back with nothing written.
+    /// Frames to retry once every flight has ended.
     returned: Vec<(RequestId, Batch)>,
     numbers: Numbers,
-    /// The numbers are of no use any more; these come instead once every flight has ended.
+    /// Replaces `numbers`, which is no longer usable, once every flight has ended.
     numbers_after: Option<Numbers>,
-    /// Frames never get numbers again.
+    /// The lane has permanently fallen back to plain frames.
     fell_back: bool,
-    /// The broker ended the producer: nothing more is sent.
+    /// The broker rejected the producer, so nothing more is sent.
     ended: Option<ProducerEnd>,
-    /// Since when the stream is not known any more.
+    /// When the broker first reported the stream as unknown.
     unknown_since: Option<Instant>,
     next_request: u64,
     /// Position in the stream after the last encoded byte, and after the last one the transport took.
     encoded: u64,
     written: u64,
-    /// The route or the identity must be looked at before anything more is sent.
+    /// The route or the token must be refreshed before anything more is sent.
     relook: bool,
     resume_at: Option<Instant>,
     /// Why plain batches were returned, if the shard had no leader.
@@ -128,7 +129,7 @@ pub(crate) struct Lane {
     hurried: bool,
     /// Unacknowledged frames handed to the current stream since the last confirmation.
     unconfirmed: u64,
-    /// Unacknowledged frames that may not have arrived, since somebody asked.
+    /// Fire-and-forget frames that may not have arrived, since the last `take_lost`.
     lost: u64,
 }
 
@@ -173,8 +174,8 @@ impl Lane {
         }
     }
 
-    /// Frames are numbered from now on, or not any more. What cannot keep its number and may have been written fails.
-    /// Nothing may be in flight. A producer that is needed is given by [`Lane::start_producer`] next.
+    /// Turns idempotence on or off. A frame that loses its sequence number fails if it may have been written. Nothing
+    /// may be in flight. If a producer is needed, call [`Lane::start_producer`] next.
     pub(crate) fn set_numbered(&mut self, numbered: bool) {
         let numbered = numbered && !self.fell_back;
         match (&self.numbers, numbered) {
@@ -191,18 +192,18 @@ impl Lane {
         !matches!(self.numbers, Numbers::Plain)
     }
 
-    /// A producer must be had before anything is sent.
+    /// Whether the lane needs a producer before it can send.
     pub(crate) fn wants_producer(&self) -> bool {
         matches!(self.numbers, Numbers::Wanted)
     }
 
-    /// Numbers frames from 0 with a producer that this shard has never seen.
+    /// Starts at sequence 0 with a producer that this shard has never seen.
     pub(crate) fn start_producer(&mut self, producer: ProducerId) {
         assert!(self.wants_producer(), "a producer keeps its numbers");
         self.numbers = Numbers::Of(Numbering::new(producer));
     }
 
-    /// Until when what is held is tried, when there is a total bound on that.
+    /// The retry deadline of the oldest waiting item, if the lane is idempotent.
     pub(crate) fn try_until(&self) -> Option<Instant> {
         let again = self.numbers.numbering().and_then(Numbering::first_again);
         let oldest = again.and_then(|batch| batch.items.accepted());
@@ -248,7 +249,7 @@ impl Lane {
         Some(NewFrame { request, producer, items: batch.items.as_slice() })
     }
 
-    /// A frame that must be sent again, else a new one.
+    /// The next frame to resend, or else a new one.
     fn next_batch(&mut self) -> Option<Batch> {
         if let Some(again) = self.numbers.numbering_mut().and_then(Numbering::take_again) {
             return Some(again);
@@ -257,7 +258,7 @@ impl Lane {
         Some(Batch::new(items, self.numbers.numbering_mut().map(Numbering::take_number)))
     }
 
-    /// The frame started last has `bytes` bytes. What else is written to the stream counts too, with no frame.
+    /// Adds `bytes` to the stream position, as the end of the frame just started. Bytes outside frames count too.
     pub(crate) fn frame_encoded(&mut self, bytes: usize) {
         self.encoded += bytes as u64;
         if let Some(flight) = self.flights.back_mut().filter(|flight| flight.end == u64::MAX) {
@@ -272,16 +273,15 @@ impl Lane {
             return;
         }
         while self.flights.front().is_some_and(|flight| flight.end <= self.written) {
-            // Dropping the items returns their budget: for these, being with the transport is all there is.
+            // A fire-and-forget frame is done once the transport has it. Dropping its items frees their budget.
             self.flights.pop_front();
             self.unconfirmed += 1;
         }
     }
 
-    /// The broker answered.
+    /// Applies the broker's response to a frame.
     ///
-    /// # Errors
-    /// When no such answer is owed, or not yet: the stream must be given up.
+    /// # Errors The response is not due or is contradictory. The stream must be abandoned.
     pub(crate) fn answered(
         &mut self,
         request: RequestId,
@@ -314,7 +314,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Nobody could say this truthfully.
+    /// Whether the response is impossible, given the frame's sequence number and earlier acks.
     fn contradicts(&self, batch: &Batch, answer: &Answer) -> bool {
         let Some((numbering, number)) = self.numbers.numbering().zip(batch.number) else {
             return matches!(answer, Answer::Ended(_));
@@ -328,7 +328,7 @@ impl Lane {
         }
     }
 
-    /// The batch of a flight that is answered now.
+    /// Removes an answered flight and returns its batch.
     fn take_flight(&mut self, request: RequestId) -> Option<Batch> {
         let position = self.flights.binary_search_by_key(&request, |flight| flight.request).ok()?;
         let batch = self.flights.get_mut(position)?.batch.take()?;
@@ -349,8 +349,8 @@ impl Lane {
         batch.items.settle_stored(self.rules.shard, offset);
     }
 
-    /// The stream or its connection is gone, or the broker broke the protocol. What the transport had taken whole
-    /// has an unknown outcome, the rest waits again.
+    /// Handles a lost stream or connection, or a protocol violation. Plain frames that the transport took whole have an
+    /// unknown outcome; the rest are requeued.
     pub(crate) fn stream_lost(&mut self, cause: &str) {
         self.lost += std::mem::take(&mut self.unconfirmed);
         let unknown = PublishError::unknown(cause);
@@ -373,8 +373,8 @@ impl Lane {
         self.unconfirmed = 0;
     }
 
-    /// No stream could be had, or one was lost. Items that have waited long enough fail, all of them when waiting
-    /// cannot help; the rest waits a while longer each time.
+    /// Handles a failure to open or keep a stream. Items past their retry time fail, or all items if the error is
+    /// permanent. The rest wait with backoff.
     pub(crate) fn cannot_send_or_wait(&mut self, now: Instant, error: &Error, random: u64) {
         let hopeless = !error.is_worth_another_read();
         let failure = PublishError::Unavailable(error.clone());
@@ -386,7 +386,7 @@ impl Lane {
         self.resume_at = Some(now + self.backoff.next_delay(random));
     }
 
-    /// The broker says the stream is not there: believed at once without numbers, else after a while.
+    /// Handles an unknown stream. A plain lane fails its items at once, and an idempotent lane after `unknown_for`.
     pub(crate) fn stream_gone(&mut self, now: Instant, error: &PublishError, random: u64) {
         let since = *self.unknown_since.get_or_insert(now);
         let believed = matches!(self.numbers, Numbers::Plain) || now >= since + self.rules.unknown_for;
@@ -415,12 +415,12 @@ impl Lane {
         self.resume_at = None;
     }
 
-    /// Asks for a look at the route once the flights have ended.
+    /// Requests a route lookup once the flights have ended.
     pub(crate) fn request_relook(&mut self) {
         self.relook = true;
     }
 
-    /// A look at the route, or another producer, is due, and nothing is in flight any more.
+    /// Whether a route lookup or a new producer is due, and nothing is in flight.
     pub(crate) fn needs_relook(&self) -> bool {
         (self.relook || (self.wants_producer() && self.has_waiting())) && self.flights.is_empty()
     }
@@ -433,7 +433,7 @@ impl Lane {
         !self.flights.is_empty()
     }
 
-    /// Frames handed to the stream that nobody has confirmed.
+    /// Whether the stream has unconfirmed fire-and-forget frames.
     pub(crate) fn has_unconfirmed(&self) -> bool {
         self.unconfirmed > 0
     }
@@ -443,7 +443,7 @@ impl Lane {
         std::mem::take(&mut self.lost)
     }
 
-    /// Everything that waits, in order; for a lane that ends because the stream has other shards now.
+    /// Removes all waiting items in order, when the lane ends because the shard count changed.
     pub(crate) fn take_waiting(&mut self) -> VecDeque<Item> {
         assert!(self.flights.is_empty(), "a lane ends after its flights");
         self.forsake(Numbers::Plain, "the stream's shard count changed, so the publish cannot be retried");
@@ -468,7 +468,7 @@ impl Lane {
         }
     }
 
-    /// True when the oldest answer is overdue: the stream must be given up.
+    /// Whether the oldest ack is overdue, so that the stream must be abandoned.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         self.rules.acked && self.flights.front().is_some_and(|flight| flight.answer_due <= now)
     }
@@ -490,7 +490,7 @@ impl Lane {
         !self.rules.acked || self.unanswered < self.grant.window
     }
 
-    /// The next frame can have its number, if it needs one.
+    /// Whether the next frame can get a sequence number, or needs none.
     fn has_number(&self) -> bool {
         match &self.numbers {
             Numbers::Plain => true,

@@ -1,8 +1,8 @@
-//! The numbers an idempotent producer gives to the frames of one shard, without any I/O. Scope: per lane.
-//! Owns: the producer, its next number, and the frames that must be sent again exactly as they were.
-//! Invariants: a number names one set of records for good, unless it is certain that nothing was ever written under it;
-//! frames come back in the order of their numbers; not more frames are open than the shard remembers.
-//! Not here: when frames are sent, and what an answer means (`lane`).
+//! An idempotent producer's sequence numbers for one shard, without any I/O. Scope: per lane.
+//! Owns: the producer, its next sequence number, and the frames that must be resent unchanged.
+//! Invariants: a sequence number is reused for other records only if nothing was ever written under it; frames are
+//! resent in sequence order; no more frames are outstanding than the shard remembers.
+//! Not here: when frames are sent, and interpreting responses (`lane`).
 
 use std::collections::VecDeque;
 
@@ -15,9 +15,9 @@ use crate::publish::item::Items;
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) items: Items,
-    /// Its place among the producer's frames; `None` for a frame without a producer.
+    /// Its sequence number; `None` for a frame without a producer.
     pub(crate) number: Option<Sequence>,
-    /// An earlier copy, whose answer is missing, may have been written.
+    /// An earlier attempt may have been written.
     pub(crate) maybe_written: bool,
 }
 
@@ -27,14 +27,14 @@ impl Batch {
     }
 }
 
-/// What a lane's frames are numbered with.
+/// The source of a lane's sequence numbers.
 #[derive(Debug)]
 pub(crate) enum Numbers {
-    /// Nothing: frames go without.
+    /// Frames have no sequence numbers.
     Plain,
-    /// A producer that is not there yet; nothing is sent before.
+    /// A producer is needed, and nothing is sent until there is one.
     Wanted,
-    /// This one.
+    /// The current producer.
     Of(Numbering),
 }
 
@@ -53,13 +53,13 @@ impl Numbers {
         }
     }
 
-    /// Something is to be sent again.
+    /// Whether any frame awaits a resend.
     pub(crate) fn has_again(&self) -> bool {
         self.numbering().is_some_and(|numbering| !numbering.again.is_empty())
     }
 }
 
-/// Where a frame is.
+/// The offsets of an acknowledged frame.
 #[derive(Debug, Clone, Copy)]
 struct Stored {
     number: Sequence,
@@ -72,10 +72,10 @@ struct Stored {
 pub(crate) struct Numbering {
     producer: ProducerId,
     next: Sequence,
-    /// Sent before everything else, in order.
+    /// Frames to resend, in order and before any new frame.
     again: VecDeque<Batch>,
-    /// The lowest number under which nothing was ever written and nothing will be: what was behind it was not written
-    /// either, and gets new numbers.
+    /// The lowest abandoned sequence number. Nothing was written under it or any later number, so later frames are
+    /// renumbered.
     hole: Option<Sequence>,
     /// The highest number that was acknowledged with an offset.
     stored: Option<Stored>,
@@ -90,14 +90,14 @@ impl Numbering {
         self.producer
     }
 
-    /// The number of a frame that was never sent.
+    /// Allocates the sequence number of a new frame.
     pub(crate) fn take_number(&mut self) -> Sequence {
         let number = self.next;
         self.next = Sequence(number.get() + 1);
         number
     }
 
-    /// A frame may be sent while `oldest` is the oldest number without an answer.
+    /// Whether another frame may be sent while `oldest` is the oldest unacknowledged number.
     pub(crate) fn has_room(&self, oldest: Option<Sequence>) -> bool {
         if self.hole.is_some() {
             return false;
@@ -115,7 +115,7 @@ impl Numbering {
         self.again.front()
     }
 
-    /// Frames to send again whose numbers are all lower than those of the frames that wait for it already.
+    /// Queues frames for a resend. Their numbers must all be lower than those already queued.
     pub(crate) fn bring_back(&mut self, batches: Vec<Batch>) {
         for batch in batches.into_iter().rev() {
             self.again.push_front(batch);
@@ -127,7 +127,7 @@ impl Numbering {
         self.hole = Some(self.hole.map_or(number, |hole| hole.min(number)));
     }
 
-    /// Once no frame is on its way: the frames behind a number that was given up, which are to be numbered anew.
+    /// Removes the frames after an abandoned number, for renumbering. Nothing may be in flight.
     pub(crate) fn close_hole(&mut self) -> VecDeque<Batch> {
         let Some(hole) = self.hole.take() else { return VecDeque::new() };
         self.next = hole;
@@ -135,14 +135,15 @@ impl Numbering {
         self.again.split_off(kept)
     }
 
-    /// A frame was refused because the shard expects another number. Whether that follows from an earlier frame of ours
-    /// that was not taken; `oldest` is the oldest number that is still with us.
+    /// Whether the shard expects `expected` only because it did not accept one of our earlier frames. `oldest` is the
+    /// oldest number in flight or returned.
     pub(crate) fn follows_from_ours(&self, expected: Sequence, oldest: Option<Sequence>) -> bool {
         let lowest = [self.hole, oldest, self.first_again().and_then(|batch| batch.number)];
         lowest.into_iter().flatten().min().is_some_and(|lowest| lowest <= expected)
     }
 
-    /// Frame `number` cannot be at `base`: frames lie in the order of their numbers, whenever they are acknowledged.
+    /// Whether frame `number` cannot be at `base`. Frames are stored in sequence order, whatever the order of their
+    /// acks.
     pub(crate) fn is_out_of_order(&self, number: Sequence, base: Offset, records: u64) -> bool {
         self.stored.is_some_and(|stored| {
             let end = base.get().saturating_add(records);
@@ -157,12 +158,12 @@ impl Numbering {
         }
     }
 
-    /// Every frame that waits to be sent again, in order; the producer is of no use any more.
+    /// Consumes the producer, and returns the frames awaiting a resend, in order.
     pub(crate) fn into_again(self) -> VecDeque<Batch> {
         self.again
     }
 
-    /// The position of the first frame to be sent again for which `doomed` holds.
+    /// The first frame awaiting a resend for which `doomed` is true.
     pub(crate) fn find_again(&self, doomed: impl Fn(&Batch) -> bool) -> Option<&Batch> {
         self.again.iter().find(|batch| doomed(batch))
     }

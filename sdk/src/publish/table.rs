@@ -1,4 +1,4 @@
-//! Which lane a record goes to, and what happens when the stream's shards change. Scope: per publisher.
+//! Routes records to lanes, and replaces the lanes when the stream's shards change. Scope: per publisher.
 //! Owns: the current route and the change from one route to the next.
 //! Invariants: records of one key keep their order across a change: the new lanes send nothing before every old
 //! lane has ended its flights and handed over what it still had.
@@ -40,15 +40,15 @@ pub(crate) struct Core {
     /// The producer that new lanes begin with.
     producer: tokio::sync::Mutex<Option<ProducerId>>,
     numbered: AtomicBool,
-    /// Those who wait for something that is accepted to be settled.
+    /// The number of callers waiting for accepted sends to settle.
     hurrying: AtomicUsize,
-    /// Somebody found the byte budget used up and does not wait.
+    /// A non-blocking send found the byte budget used up.
     full: AtomicBool,
 }
 
 debug_fields!(Core { name });
 
-/// While it lives, nothing lingers.
+/// Disables lingering until dropped.
 pub(crate) struct Hurry(Arc<Core>);
 
 impl Drop for Hurry {
@@ -66,7 +66,7 @@ struct Table {
 }
 
 impl Core {
-    /// Looks the stream up, asking again for a while when it is not known.
+    /// Looks up the stream, retrying for a while if it is unknown.
     pub(crate) async fn open(
         shared: Arc<Shared>,
         name: StreamName,
@@ -135,7 +135,7 @@ impl Core {
                     return Ok(());
                 }
                 Pushed::Closed(back) => break back,
-                // The table has been replaced already: the next round finds the new one.
+                // The table has already been replaced; the next iteration finds the new one.
                 Pushed::Retired(back) => item = back,
             }
         };
@@ -143,7 +143,7 @@ impl Core {
         Err(PublishError::Closed)
     }
 
-    /// Waits until every lane has settled what it was given before.
+    /// Waits until every lane has settled the items that it had at the time of the call.
     pub(crate) async fn flush(&self) -> Result<(), PublishError> {
         loop {
             let table = self.table();
@@ -162,7 +162,7 @@ impl Core {
         }
     }
 
-    /// Unacknowledged frames that may not have arrived; the next flush tells.
+    /// Counts fire-and-forget frames that may not have arrived, for the next flush to report.
     pub(crate) fn count_lost(&self, frames: u64) {
         self.lost_frames.fetch_add(frames, Ordering::AcqRel);
     }
@@ -175,8 +175,8 @@ impl Core {
         }
     }
 
-    /// Nothing lingers while the guard lives: whoever has it waits for what is accepted, so no more will come to fill
-    /// frames. `None` when nothing lingers anyway.
+    /// Disables lingering until the guard is dropped. The caller is waiting for accepted sends, so no more will come to
+    /// fill frames. `None` if lingering is off anyway.
     pub(crate) fn hurry(self: &Arc<Self>) -> Option<Hurry> {
         if self.options.batch.linger.is_zero() {
             return None;
@@ -186,14 +186,14 @@ impl Core {
         Some(Hurry(self.clone()))
     }
 
-    /// Nothing lingers until this is taken back: there was no room in the byte budget for the next send.
+    /// Disables lingering while `full` is set, meaning that the byte budget had no room for the next send.
     pub(crate) fn set_full(&self, full: bool) {
         if !self.options.batch.linger.is_zero() && self.full.swap(full, Ordering::AcqRel) != full && full {
             self.ring_all();
         }
     }
 
-    /// Whether frames that are not full go at once.
+    /// Whether partial frames are sent without lingering.
     pub(crate) fn is_hurried(&self) -> bool {
         self.hurrying.load(Ordering::Acquire) > 0 || self.full.load(Ordering::Acquire)
     }
@@ -202,15 +202,14 @@ impl Core {
         self.table().lanes.iter().for_each(|inbox| inbox.bell.notify_one());
     }
 
-    /// The stream is on disk, as far as a broker told.
+    /// Whether the stream is durable, if a broker reported it.
     pub(crate) fn durable(&self) -> Option<bool> {
         *self.table().durable()
     }
 
-    /// A producer for a lane whose last one was `spent`; one for all lanes that have not spent it.
+    /// A producer for a lane whose last one was `spent`. Lanes share a producer until they have spent it.
     ///
-    /// # Errors
-    /// What the request said.
+    /// # Errors The error of the request for a new producer.
     pub(crate) async fn producer(&self, spent: Option<ProducerId>) -> Result<ProducerId, Error> {
         let mut current = self.producer.lock().await;
         if let Some(producer) = current.filter(|producer| Some(*producer) != spent) {
@@ -222,13 +221,13 @@ impl Core {
         Ok(producer)
     }
 
-    /// A producer was had.
+    /// Whether a producer has been obtained.
     pub(crate) fn is_numbered(&self) -> bool {
         self.numbered.load(Ordering::Acquire)
     }
 
-    /// Asks for the route again, for a lane of the table `seen`. Lanes learn the outcome by their inbox: another
-    /// number of shards retires them all, anything else is a [`Look`].
+    /// Refreshes the route for a lane of table version `seen`. Lanes get the result through their inboxes: a new shard
+    /// count retires them all, and anything else is a [`Look`].
     pub(crate) async fn look_again(self: Arc<Self>, seen: u64) {
         let since = Instant::now();
         let _one_at_a_time = self.looking.lock().await;
@@ -251,11 +250,11 @@ impl Core {
     }
 
     async fn change_table(self: &Arc<Self>, old: &Arc<Table>, route: &Route) {
-        // Another stream under the name, so its shards have not seen the producer; but nobody should depend on that.
+        // The stream was recreated, so its shards should not know the producer, but do not rely on that.
         *self.producer.lock().await = None;
         let next = Arc::new(Table::new(old.version + 1, route, Mode::Held));
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
-        // All at once: each ends its flights, then gives back the rest.
+        // Retire all lanes at once. Each finishes its flights, then returns its remaining items.
         let leaving: Vec<_> = old.lanes.iter().map(|inbox| inbox.retire()).collect();
         let mut moved: Vec<VecDeque<Item>> = next.lanes.iter().map(|_| VecDeque::new()).collect();
         for wait in leaving {

@@ -1,4 +1,4 @@
-//! Failed sends that the application has not heard of. Scope: per publisher.
+//! Failed sends not yet reported to the application. Scope: per publisher.
 //! Invariants: a failure stays here until its receipt returns it or a flush does; dropped receipts take no memory.
 
 use std::collections::BTreeMap;
@@ -6,20 +6,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::PublishError;
 
-/// See the module.
+/// The failures that the next flush must report.
 #[derive(Debug, Default)]
 pub(crate) struct Unreported(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     count: u64,
-    /// Of the receipts that still exist, in the order of the failures.
+    /// Failures whose receipts still exist, in order of occurrence.
     unread: BTreeMap<u64, PublishError>,
-    /// The worst among those that were dropped.
+    /// The worst failure whose receipt was dropped.
     dropped: Option<PublishError>,
 }
 
-/// A failure on its way to a receipt.
+/// A failure that is sent to a receipt.
 #[derive(Debug)]
 pub(crate) struct Failure {
     error: PublishError,

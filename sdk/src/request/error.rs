@@ -1,4 +1,4 @@
-//! What can go wrong with a request to a cache, counter, group or log. Every variant says whether something was applied.
+//! Errors from cache, counter, group and log requests. Every variant states whether anything was applied.
 
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::id::Offset;

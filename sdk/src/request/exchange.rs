@@ -1,7 +1,7 @@
-//! One request to one broker and what its answer says. Scope: per attempt.
-//! Owns: the general answers every request may get.
-//! Invariants: an answer with another request's number is none; a stream whose identity was refused is not used again.
-//! Not here: whether to try again (`plan`), where (`place`).
+//! Sends one request to one broker and interprets the response. Scope: per attempt.
+//! Owns: the responses that any request may get.
+//! Invariants: a response with another request's id is rejected; a stream whose token was refused is not reused.
+//! Not here: whether to retry (`plan`), choosing the broker (`place`).
 
 use std::borrow::Cow;
 
@@ -22,23 +22,23 @@ use crate::request::pipe::{Keep, NoAnswer};
 use crate::request::pool::Pace;
 use crate::topology::ShardOwner;
 
-/// What a broker said.
+/// A broker's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Said<T> {
-    /// What was asked for.
+    /// The requested result.
     Answer(T),
     /// Nothing was applied: another broker leads the shard.
     Elsewhere(ShardOwner),
     /// It was refused with a code.
     Refused(Refusal),
-    /// Nothing was applied: the number or the offset of the write is not the one that is expected.
+    /// Nothing was applied: the write's sequence number or offset is not the expected one.
     Number(RefusalReason<'static>),
 }
 
-/// Takes what was asked for out of an answer, with the number it names, if it names one; `None` for any other message.
+/// Extracts the result and any request id from a response; `None` for any other message.
 pub(crate) type Read<T> = fn(&Message<'_>) -> Option<(Option<RequestId>, T)>;
 
-/// What an attempt is made with.
+/// The parameters of one attempt.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Terms {
     pub(crate) what: &'static str,
@@ -63,10 +63,9 @@ impl Failed {
     }
 }
 
-/// Asks over one of the connection's request streams, and gives up when `deposed` completes.
+/// Sends a request on one of the connection's request streams, and gives up when `deposed` completes.
 ///
-/// # Errors
-/// When there is no answer; it says whether something was sent.
+/// # Errors No response arrived. The error states whether anything was sent.
 pub(crate) async fn exchange<'m, T: Send + 'static>(
     link: &Link,
     terms: Terms,
@@ -110,7 +109,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     }
 }
 
-/// The frame of a request, up to an end that is better not copied.
+/// Encodes a request as a frame, plus a zero-copy tail if it ends in a large payload.
 fn encode(message: &Message<'_>, form: Form) -> (BytesMut, Bytes) {
     let mut frame = BytesMut::new();
     let tail = match form {
@@ -130,8 +129,7 @@ fn encode(message: &Message<'_>, form: Form) -> (BytesMut, Bytes) {
     }
 }
 
-/// # Errors
-/// For an answer that cannot be, after which the stream cannot be trusted.
+/// # Errors An invalid response, after which the stream cannot be trusted.
 fn understand<T>(
     frame: &Frame,
     (what, shard): (&'static str, u32),

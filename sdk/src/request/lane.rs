@@ -1,8 +1,8 @@
 //! The task of one request stream: writes requests, reads answers. Scope: per request stream.
 //! Owns: the stream, and the bytes it has not taken yet.
-//! Invariants: whoever handed a request over is told, also when the task ends; a stream with an overdue answer is given up,
-//! since every later answer would wait behind it; one that was idle for long is ended.
-//! Not here: whose answer it is (`pipe`), when streams are opened (`pool`).
+//! Invariants: every queued request gets a result, even if the task ends; a stream with an overdue response is
+//! abandoned, since it would block all later responses; a stream that stays idle is closed.
+//! Not here: matching responses to requests (`pipe`), opening streams (`pool`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::request::pipe::{NoAnswer, Pipe, Tell};
 pub(crate) struct Request {
     pub(crate) what: &'static str,
     pub(crate) frame: Bytes,
-    /// Follows the frame, of which it is the end; handed to the transport as it is.
+    /// The end of the frame, passed to the transport without a copy.
     pub(crate) tail: Bytes,
     pub(crate) due: Instant,
     pub(crate) tell: Tell,
@@ -36,7 +36,7 @@ impl Request {
     }
 }
 
-/// The way to the task of one stream.
+/// A handle to the task of one stream.
 pub(crate) struct Lane {
     queue: mpsc::Sender<Request>,
     held: Arc<AtomicUsize>,
@@ -45,7 +45,7 @@ pub(crate) struct Lane {
     form: Form,
 }
 
-/// A place on a stream, held until the answer is there.
+/// A request's slot on a stream, held until the response arrives.
 pub(crate) struct Room {
     held: Arc<AtomicUsize>,
     _permit: OwnedSemaphorePermit,
@@ -58,7 +58,7 @@ impl Drop for Room {
 }
 
 impl Lane {
-    /// Starts the task of a stream that may have `window` requests unanswered.
+    /// Starts the task of a stream that allows `window` requests in flight.
     pub(crate) fn start(stream: AuthedStream, window: usize) -> Self {
         let (queue, requests) = mpsc::channel(window);
         let form = stream.granted.form();
@@ -66,12 +66,12 @@ impl Lane {
         Self { queue, held: Arc::default(), last_id: AtomicU64::new(0), window, form }
     }
 
-    /// It takes requests, as far as anybody knows.
+    /// Whether the stream is still believed to accept requests.
     pub(crate) fn is_open(&self) -> bool {
         !self.queue.is_closed()
     }
 
-    /// A place, if there is one; else the permit comes back.
+    /// Takes a slot, or returns the permit if none is free.
     pub(crate) fn room(&self, permit: OwnedSemaphorePermit) -> Result<Room, OwnedSemaphorePermit> {
         let taken = self.held.fetch_update(Ordering::AcqRel, Ordering::Acquire, |held| {
             (held < self.window).then_some(held + 1)
@@ -82,20 +82,20 @@ impl Lane {
         }
     }
 
-    /// The form its requests are written in, as far as they have it.
+    /// The encoding for requests that support it.
     pub(crate) fn form(&self) -> Form {
         self.form
     }
 
-    /// A number that no other request of this stream has.
+    /// A request id that is unique on this stream.
     pub(crate) fn next_id(&self) -> RequestId {
         RequestId(self.last_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Hands a request over; one that the stream cannot take any more is told so.
+    /// Queues a request, or fails it as unsent if the stream has ended.
     pub(crate) fn send(&self, request: Request) {
         use mpsc::error::TrySendError::{Closed, Full};
-        // There are not more requests than places, so it is never full.
+        // Every request holds a slot, so the queue is never full.
         if let Err(Closed(request) | Full(request)) = self.queue.try_send(request) {
             request.unsent(&Error::lost("the stream has ended"));
         }
@@ -107,7 +107,7 @@ async fn run(mut stream: AuthedStream, mut requests: mpsc::Receiver<Request>) {
     let outcome = serve(&mut stream, &mut requests, &mut pipe).await;
     match &outcome {
         Ok(()) => drop(stream.send.finish()),
-        // Nothing that is still in the transport's hands may arrive after a second try.
+        // Data still buffered in the transport must not arrive after a retry.
         Err(_) => drop(stream.send.reset(quinn::VarInt::from_u32(0))),
     }
     let error = outcome.err().unwrap_or_else(|| Error::lost("the stream has ended"));
@@ -118,7 +118,7 @@ async fn run(mut stream: AuthedStream, mut requests: mpsc::Receiver<Request>) {
     }
 }
 
-/// Until the stream is idle, retired, or nobody is left who could send.
+/// Runs until the stream is idle or retired, or every sender is gone.
 async fn serve(
     stream: &mut AuthedStream,
     requests: &mut mpsc::Receiver<Request>,
@@ -134,7 +134,7 @@ async fn serve(
         if (closing || pipe.is_retired()) && pipe.is_empty() {
             return Ok(());
         }
-        // Armed for the earliest time anything was due; a timer that fires too early only looks again.
+        // The timer only moves earlier here. Firing too early just causes another check.
         if let Some(due) = pipe.next_timeout().filter(|due| *due < timer.deadline()) {
             timer.as_mut().reset(due);
         }
@@ -165,7 +165,7 @@ async fn serve(
                     busy = Instant::now();
                     for part in [frame, tail] {
                         out_bytes += part.len();
-                        // An empty chunk is never written, so it would stay in front for good.
+                        // An empty chunk is never written, so it would block the queue forever.
                         out.extend((!part.is_empty()).then_some(part));
                     }
                     pipe.sent((what, busy, due), tell, room);

@@ -1,7 +1,7 @@
-//! Producers that number single writes. Scope: per handle of the application.
-//! Owns: the producers that are not in use, each with its next number on every shard.
-//! Invariants: a producer has at most one write on its way, so its numbers have no gap; one whose write has an unknown
-//! outcome is never used again; the one that was used last is used first, so a shard has to remember few.
+//! Idempotent producers for single writes. Scope: per application handle.
+//! Owns: the idle producers, each with its next sequence number on every shard.
+//! Invariants: a producer has at most one write in flight, so its numbers have no gaps; it is never reused after an
+//! unknown outcome; the most recently used producer is taken first, so that shards need to remember few.
 //! Not here: what is written (`counter`, `state`).
 
 use std::collections::HashMap;
@@ -37,15 +37,15 @@ impl Producer {
     }
 }
 
-/// What a broker made of a numbered write.
+/// The result of an idempotent write.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Written<T> {
     Answer(T),
-    /// Nothing was written: the shard's next offset is another one.
+    /// Nothing was written: the shard's next offset is not the expected one.
     OffsetMismatch(felix_wire::id::Offset),
 }
 
-/// See the module.
+/// A pool of idempotent producers.
 pub(crate) struct Numbers {
     idle: Mutex<Vec<Producer>>,
     gate: Arc<Semaphore>,
@@ -58,10 +58,9 @@ impl Default for Numbers {
 }
 
 impl Numbers {
-    /// Makes a write under a number, when the broker takes such, else without. `message` makes it for both.
+    /// Sends a write, with a sequence number if the broker supports that. `message` builds it in either case.
     ///
-    /// # Errors
-    /// As [`RequestError`] says.
+    /// # Errors See [`RequestError`].
     pub(crate) async fn write<'m, T: Send + 'static>(
         &self,
         place: &Place,
@@ -82,7 +81,7 @@ impl Numbers {
         for _producer in 0..NEW_PRODUCERS_MAX {
             let mut producer = self.take(place).await?;
             let number = producer.number(ask.shard);
-            // Dropped with its number when the caller goes away meanwhile.
+            // If the caller cancels here, the producer is dropped along with its number.
             let outcome = match place.ask(ask, |id| message(id, Some(number)), read).await {
                 Ok(outcome) => outcome,
                 Err(error) => {
@@ -98,8 +97,8 @@ impl Numbers {
                     self.put_back(producer);
                 }
                 Said::Number(RefusalReason::OffsetMismatch { .. }) => self.put_back(producer),
-                // Nothing of this write was taken, and the shard does not know the producer as it is: it had too many
-                // others, or it serves an older state.
+                // Nothing was written, and the shard does not know the producer's state: it evicted the producer, or
+                // serves an older state.
                 Said::Number(_) if !outcome.maybe_applied => continue,
                 _ => {}
             }

@@ -1,8 +1,8 @@
-//! What is unanswered on one request stream, without any I/O. Scope: per request stream.
-//! Owns: the requests in the order they were written, with whom to tell.
-//! Invariants: an answer belongs to the oldest unanswered request, since answers of one stream come in order (or there is
-//! only one); everybody is told exactly once, an answer or why there is none.
-//! Not here: the stream (`lane`), which stream a request goes to (`pool`), what an answer means (`exchange`).
+//! The requests in flight on one request stream, without any I/O. Scope: per request stream.
+//! Owns: the requests in write order, with their reply callbacks.
+//! Invariants: a response belongs to the oldest request in flight, since a stream's responses are ordered (or it has
+//! only one request); every callback runs exactly once, with a response or an error.
+//! Not here: the stream (`lane`), choosing a stream (`pool`), interpreting responses (`exchange`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::error::Error;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoAnswer {
     pub(crate) error: Error,
-    /// Some of the request may have left.
+    /// Part of the request may have been sent.
     pub(crate) sent: bool,
 }
 
-/// What an answer means for the stream it came on.
+/// Whether a stream stays usable after a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keep {
     Yes,
-    /// Nothing more is sent on it: its identity or its broker is going.
+    /// Send nothing more on it: its token was refused or its broker is going away.
     Retire,
 }
 
-/// Tells the caller. An error says that the stream is of no use any more.
+/// Delivers the result to the caller. An error means that the stream is unusable.
 pub(crate) type Tell = Box<dyn FnOnce(Result<&Frame, NoAnswer>) -> Result<Keep, Error> + Send>;
 
 struct Owed<R> {
@@ -36,11 +36,11 @@ struct Owed<R> {
     due: Instant,
     what: &'static str,
     tell: Tell,
-    /// Given back with the answer.
+    /// Released when the response arrives.
     room: R,
 }
 
-/// See the module. `R` is the room that a request takes until it is answered.
+/// A queue of requests in flight. `R` is the slot that a request holds until its response arrives.
 pub(crate) struct Pipe<R> {
     owed: VecDeque<Owed<R>>,
     retired: bool,
@@ -51,20 +51,19 @@ impl<R> Pipe<R> {
         Self { owed: VecDeque::new(), retired: false }
     }
 
-    /// A request is handed to the transport at `asked`; its answer is due at `due`.
+    /// Records a request that was handed to the transport, with its name, send time and deadline.
     pub(crate) fn sent(&mut self, (what, asked, due): (&'static str, Instant, Instant), tell: Tell, room: R) {
         self.owed.push_back(Owed { asked, due, what, tell, room });
     }
 
-    /// The next answer.
+    /// Delivers the next response.
     ///
-    /// # Errors
-    /// When it is none, or the wrong one: nothing that comes after it can be trusted.
+    /// # Errors The response is unsolicited or invalid, so nothing after it can be trusted.
     pub(crate) fn answered(&mut self, frame: &Frame) -> Result<(), Error> {
         let Some(Owed { tell, room, .. }) = self.owed.pop_front() else {
             return Err(Error::protocol("unsolicited response"));
         };
-        // Before the caller knows, who may have the next request at hand.
+        // Free the slot before waking the caller, which may have its next request ready.
         drop(room);
         if tell(Ok(frame))? == Keep::Retire {
             self.retired = true;
@@ -81,7 +80,7 @@ impl<R> Pipe<R> {
         self.owed.is_empty()
     }
 
-    /// When the first answer is overdue.
+    /// The earliest deadline.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.owed.iter().map(|owed| owed.due).min()
     }
@@ -92,10 +91,10 @@ impl<R> Pipe<R> {
         Some((late.what, now - late.asked))
     }
 
-    /// The stream is gone.
+    /// Fails every request, because the stream is gone.
     pub(crate) fn lost(&mut self, error: &Error) {
         for owed in self.owed.drain(..) {
-            // The stream has ended already, whatever the caller thinks of it.
+            // The stream has already ended, so the callback's verdict on it is irrelevant.
             drop((owed.tell)(Err(NoAnswer { error: error.clone(), sent: true })));
         }
     }

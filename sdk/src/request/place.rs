@@ -1,7 +1,7 @@
-//! One stream or cache: where its shards are, and asking their owners. Scope: per handle of the application.
-//! Invariants: a request goes to the owner that is known, else to the broker in
-//! use; whoever leads, the broker decides which shard a key belongs to.
-//! Not here: the route (`leaders`), whether to ask again (`plan`), one attempt (`exchange`).
+//! Routes the requests for one stream or cache to its shards' owners. Scope: per application handle.
+//! Invariants: a request goes to the known owner, or else to the broker in use; either way, the broker decides which
+//! shard a key belongs to.
+//! Not here: the route (`leaders`), whether to retry (`plan`), one attempt (`exchange`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,16 +27,16 @@ use crate::request::plan::{Next, Plan, Repeat};
 use crate::request::pool::Pace;
 use crate::topology::ShardOwner;
 
-/// What a request needs and may.
+/// A request's requirements and retry policy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ask {
-    /// Its name in messages.
+    /// The request's name in error messages.
     pub(crate) what: &'static str,
-    /// Bits the broker must have announced.
+    /// Features that the broker must support.
     pub(crate) needs: Features,
     pub(crate) shard: u32,
     pub(crate) repeat: Repeat,
-    /// How long the broker may wait before it answers; for a request of its own pace.
+    /// For a long poll, how long the broker may wait before it responds.
     pub(crate) waits: Option<Duration>,
 }
 
@@ -46,14 +46,14 @@ impl Ask {
     }
 }
 
-/// What came of a request.
+/// The result of a request.
 pub(crate) struct Outcome<T> {
     pub(crate) said: Said<T>,
-    /// An earlier copy, whose answer is missing, may have been applied.
+    /// An earlier attempt may have been applied.
     pub(crate) maybe_applied: bool,
 }
 
-/// See the module.
+/// A stream or cache as the target of requests.
 pub(crate) struct Place {
     shared: Arc<Shared>,
     name: StreamName,
@@ -83,10 +83,9 @@ impl Place {
         &self.name
     }
 
-    /// How many shards there are; at least 1.
+    /// The shard count, at least 1.
     ///
-    /// # Errors
-    /// `not_found` for a name that is not known for a while, else what asking said.
+    /// # Errors `not_found` if the name stays unknown for a while, or the lookup's error.
     pub(crate) async fn shard_count(&self) -> Result<u32, RequestError> {
         Ok(self.leaders.route().await?.shards.shards.max(1))
     }
@@ -100,10 +99,10 @@ impl Place {
         Ok(shard_for(Some(key), shards.shards, shards.mapping).get())
     }
 
-    /// Makes one request, wherever the shard is, as often as it may be made. `message` makes it for a request number.
+    /// Sends a request to the shard's owner, following redirects and retrying where allowed. `message` builds it for a
+    /// request id.
     ///
-    /// # Errors
-    /// As [`RequestError`] says. A number that was refused is an error for the caller to name: see [`Said::Number`].
+    /// # Errors See [`RequestError`]. A refused sequence number is left to the caller, as [`Said::Number`].
     pub(crate) async fn ask<'m, T: Send + 'static>(
         &self,
         ask: Ask,
@@ -159,10 +158,9 @@ impl Place {
         }
     }
 
-    /// The same for requests without numbers.
+    /// Sends a request that has no sequence number, and returns its result.
     ///
-    /// # Errors
-    /// As [`Place::ask`]; a number that is refused all the same is an unknown outcome.
+    /// # Errors As [`Place::ask`]. An unexpected sequence error is an unknown outcome.
     pub(crate) async fn answer<'m, T: Send + 'static>(
         &self,
         ask: Ask,
@@ -204,12 +202,12 @@ impl Place {
         said
     }
 
-    /// What the broker in use announced.
+    /// The features of the broker in use.
     pub(crate) async fn features(&self) -> Result<Features, RequestError> {
         Ok(self.shared.entry().await?.granted().features)
     }
 
-    /// Looks at the route once more, unless somebody did since `since`. What is known stays when nobody answers.
+    /// Refreshes the route, unless a lookup has started after `since`. Keeps the known route on failure.
     pub(crate) async fn look_again(&self, since: Instant) {
         drop(Box::pin(self.leaders.refresh(since)).await);
     }

@@ -1,8 +1,8 @@
-//! Whether a request is sent again, without any I/O. Scope: per request.
-//! Owns: how often and how long it was tried, and whether an earlier copy may have been applied.
-//! Invariants: a write whose outcome is unknown is sent again only when its repetition changes nothing; once a copy may
-//! have been applied, every failure of such a write is an unknown outcome; waits have a bound.
-//! Not here: sending (`exchange`), and what can be repeated (the families).
+//! Decides whether to retry a request, without any I/O. Scope: per request.
+//! Owns: the attempts and time used so far, and whether an earlier attempt may have been applied.
+//! Invariants: a write with an unknown outcome is resent only if it is idempotent; once an attempt may have been
+//! applied, every failure of that write is an unknown outcome; waits are bounded.
+//! Not here: sending (`exchange`), and which requests are idempotent (each request's module).
 
 use std::time::Duration;
 
@@ -17,38 +17,37 @@ use crate::request::error::RequestError;
 use crate::request::pipe::NoAnswer;
 use crate::topology::ShardOwner;
 
-/// What a second copy of a request does.
+/// The effect of repeating a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
     /// Nothing: it writes nothing.
     Read,
-    /// Nothing more than the first: it is numbered, or says how things are to be.
+    /// None beyond the first: it has a sequence number or is naturally idempotent.
     Same,
-    /// Something: it is sent again only when nothing was applied.
+    /// It could be applied twice, so it is resent only if nothing was applied.
     Twice,
 }
 
-/// What to do after an attempt without success.
+/// What to do after a failed attempt.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Next {
-    /// Ask this broker, at once.
+    /// Send to this broker at once.
     Ask(ShardOwner),
-    /// Ask again after this time.
+    /// Retry after a delay.
     Again {
         after: Duration,
-        /// Look for the shard's owner first, who may be another one now.
+        /// Look up the shard's owner first, since it may have changed.
         look: bool,
     },
-    /// It has failed.
     Fail(RequestError),
 }
 
-/// See the module.
+/// The retry state of one request.
 #[derive(Debug)]
 pub(crate) struct Plan {
     repeat: Repeat,
     started: Instant,
-    /// For failures of any kind that may pass.
+    /// How long transient failures are retried.
     patience: Duration,
     not_found: Duration,
     backoff: Backoff,
@@ -77,12 +76,12 @@ impl Plan {
         }
     }
 
-    /// An earlier copy, whose answer is missing, may have been applied.
+    /// Whether an earlier attempt may have been applied.
     pub(crate) fn maybe_applied(&self) -> bool {
         self.maybe_applied
     }
 
-    /// The broker named the one that leads.
+    /// Handles a redirect to the leader.
     pub(crate) fn elsewhere(&mut self, owner: ShardOwner, now: Instant, random: u64) -> Next {
         let node = owner.node_id.clone().unwrap_or_default();
         let follow =
@@ -104,12 +103,12 @@ impl Plan {
     /// The broker refused.
     pub(crate) fn refused(&mut self, refusal: Refusal, now: Instant, random: u64) -> Next {
         let patience = match &refusal.code {
-            // A stream cannot be extended; another one may have a newer token.
+            // A stream's token cannot be replaced, but another stream may have a newer one.
             Some(ErrorCode::Unauthenticated) if !self.identity_refused => {
                 self.identity_refused = true;
                 return Next::Again { after: Duration::ZERO, look: false };
             }
-            // The claim is over, whoever is asked.
+            // The claim has ended, whichever broker gets the request.
             Some(ErrorCode::StaleClaim) => Duration::ZERO,
             Some(ErrorCode::NotFound) => self.not_found,
             _ if refusal.retry == RetryClass::OutcomeUnknown => {
@@ -120,7 +119,7 @@ impl Plan {
             _ => Duration::ZERO,
         };
         let wait = refusal.retry_after.unwrap_or_default();
-        // Whoever is too busy, or does not know yet, is still the one to ask.
+        // A broker that is overloaded or does not know the name yet is still the right one to try.
         let look = !matches!(refusal.code, Some(ErrorCode::Overloaded | ErrorCode::NotFound));
         match self.again(patience, (wait, look), (now, random)) {
             Some(next) => next,

@@ -1,7 +1,7 @@
 //! The request streams of one connection. Scope: per connection and kind of request.
-//! Owns: which streams there are, and how many requests may be on them.
-//! Invariants: a stream has one unanswered request, or as many as a broker that answers in order allows; requests beyond
-//! what all streams together take wait for their turn with their callers, so nothing queues here.
+//! Owns: the streams, and their limits on requests in flight.
+//! Invariants: a stream has one request in flight, or a window of them if the broker responds in order; requests beyond
+//! the pool's capacity wait in their callers' tasks, so nothing queues here.
 //! Not here: what a stream's task does (`lane`).
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,16 +22,16 @@ use crate::request::lane::{Lane, Room};
 pub(crate) enum Pace {
     /// It is answered as soon as possible.
     Prompt,
-    /// It may wait for something to happen, so nothing may be behind it.
+    /// It may wait for an event, so no other request may queue behind it.
     Waiting,
 }
 
-/// See the module.
+/// A set of request streams that are opened on demand.
 pub(crate) struct Pool {
     lanes: Mutex<Vec<Arc<Lane>>>,
-    /// As many as all streams take.
+    /// One permit per slot, over all streams.
     gate: Arc<Semaphore>,
-    /// Streams that may be opened at the same time: when one has room for many, the others wait for it.
+    /// Limits concurrent opens. If a stream has room for many requests, the others wait for it instead of opening more.
     opening: Semaphore,
     window: usize,
 }
@@ -46,10 +46,9 @@ impl Pool {
         }
     }
 
-    /// A stream with room for one more request; waits when all have what they may have.
+    /// A stream with room for one more request. Waits if the pool is full.
     ///
-    /// # Errors
-    /// What opening a stream said.
+    /// # Errors The error from opening a stream.
     pub(crate) async fn room(&self, link: &Link) -> Result<(Arc<Lane>, Room), Error> {
         let mut permit = self.gate.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
         match self.find(permit) {
@@ -88,14 +87,14 @@ impl Pool {
     }
 }
 
-/// Both kinds of one connection.
+/// A connection's pools for prompt and for waiting requests.
 pub(crate) struct Pools {
     prompt: Pool,
     waiting: Pool,
 }
 
 impl Pools {
-    /// For a connection of which the broker granted this.
+    /// Sizes the pools for the broker's capabilities.
     pub(crate) fn new(granted: &Granted) -> Self {
         let prompt = match granted.features.contains(Features::ORDERED_ANSWERS) {
             true => Pool::new(ORDERED_STREAMS_PER_CONNECTION, ORDERED_REQUESTS_PER_STREAM),

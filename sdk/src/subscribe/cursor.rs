@@ -1,7 +1,7 @@
-//! Where one shard of a subscription is, and what every answer and frame means for that. Scope: per subscribed shard.
-//! Owns: the next undelivered offset and the life of an in-memory stream it belongs to.
-//! Invariants: an event below the next offset is never handed on twice; a jump over events nobody declared empty is
-//! either read again or told as a gap, never passed over; offsets of two lives are never compared.
+//! Tracks a subscription's position in one shard through responses and frames. Scope: per subscribed shard.
+//! Owns: the next undelivered offset and, for an in-memory stream, the incarnation that it belongs to.
+//! Invariants: no event is delivered twice; a jump over offsets not declared unused is either reread or reported as a
+//! gap, never ignored; offsets of different incarnations are never compared.
 //! Not here: streams, waiting, and the reader's queue (`reader`).
 
 use felix_wire::client::{CursorErrorReason, StartPosition, SubscribeCursorError, Subscribed};
@@ -9,29 +9,29 @@ use felix_wire::id::Offset;
 
 use crate::subscribe::{Gap, Position};
 
-/// See the module.
+/// A subscription's position in one shard.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     shard: u32,
-    /// What to ask for while no offset is known.
+    /// Where to start while no offset is known.
     start: StartPosition,
     next: Option<Offset>,
-    /// Set for a stream in memory: which life of it the offsets belong to.
+    /// For an in-memory stream, the broker run that the offsets belong to.
     boot: Option<u64>,
     /// Set for a durable stream, unless the broker is too old to report it.
     incarnation: Option<u64>,
-    /// Was answered `subscribed` before: what comes after is a continuation.
+    /// It has subscribed before, so any later `subscribed` is a resumption.
     resumed: bool,
-    /// No batch has come since the last answer: a jump now cannot be read again.
+    /// No batch has arrived since the last `subscribed`, so rereading would not fill a jump.
     fresh: bool,
 }
 
 /// What to do after `subscribed`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Joined {
-    /// Read the events; a gap is told first.
+    /// Report any gap, then read the events.
     Read { gap: Option<Gap> },
-    /// The stream has begun a new life: subscribe again, from what it holds.
+    /// The stream has a new incarnation: subscribe again from its oldest record.
     Again { gap: Gap },
 }
 
@@ -40,14 +40,14 @@ pub(crate) enum Joined {
 pub(crate) enum Missed {
     /// The shard ends.
     Fail,
-    /// Subscribe again, from what the stream holds.
+    /// Subscribe again from the oldest available record.
     Again,
 }
 
 /// What to do with a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Take {
-    /// Hand on all events but the first `duplicates`; a gap is told first.
+    /// Report any gap, then deliver all events but the first `duplicates`.
     Deliver { duplicates: u32, gap: Option<Gap> },
     /// Events are missing that the log still has: drop the batch and subscribe again.
     ReadAgain,
@@ -66,12 +66,12 @@ impl Cursor {
         cursor
     }
 
-    /// What to subscribe from now.
+    /// The start position for the next subscribe request.
     pub(crate) fn request(&self) -> StartPosition {
         self.next.map_or(self.start, StartPosition::Offset)
     }
 
-    /// Where the next event to hand on is, when that is known.
+    /// The position of the next event to deliver, if known.
     pub(crate) fn position(&self) -> Option<Position> {
         self.next.map(|next| Position { next, boot: self.boot })
     }
@@ -90,14 +90,14 @@ impl Cursor {
         let other_life = self.next.is_some() && answer.boot != self.boot;
         self.boot = answer.boot;
         if other_life {
-            // The offset asked for belongs to a life that is over; what the new one holds is all there is.
+            // The requested offset belongs to an earlier incarnation. Only the new one's records remain.
             self.next = None;
             self.start = StartPosition::Earliest;
             return Joined::Again { gap: self.unknown_gap() };
         }
         let Some(next) = self.next else {
             self.next = answer.start_offset;
-            // Nothing numbered was ever seen: what happened while the connection was away is not known.
+            // No offset was ever seen, so it is unknown what was missed while disconnected.
             let gap = (continued && self.start == StartPosition::Latest).then(|| self.unknown_gap());
             return Joined::Read { gap };
         };
@@ -106,22 +106,22 @@ impl Cursor {
         Joined::Read { gap }
     }
 
-    /// The broker does not have the offset asked for.
+    /// The requested offset is out of range.
     pub(crate) fn missed(&mut self, error: &SubscribeCursorError) -> Missed {
-        // Of a stream in memory this is no surprise: it holds little, and starts over with its broker.
+        // This is normal for an in-memory stream, which holds little and starts over when its broker restarts.
         if self.boot.is_none() {
             return Missed::Fail;
         }
         self.start = StartPosition::Earliest;
         match error.reason {
-            // The same life as far as can be known: the answer to the next attempt tells from where.
+            // Probably the same incarnation. The next response confirms the start.
             CursorErrorReason::TooOld => self.next = Some(error.available),
             CursorErrorReason::InFuture => self.next = None,
         }
         Missed::Again
     }
 
-    /// The gap to tell after [`Missed::Again`].
+    /// The gap to report after [`Missed::Again`].
     pub(crate) fn missed_gap(&self, asked: StartPosition) -> Gap {
         let from = match asked {
             StartPosition::Offset(offset) => Some(offset),
@@ -130,7 +130,7 @@ impl Cursor {
         Gap { shard: self.shard, from, to: self.next }
     }
 
-    /// A batch of `count` events, the first at `base`, `skipped` offsets before it known to be empty.
+    /// Handles a batch of `count` events that starts at `base` and follows `skipped` unused offsets.
     pub(crate) fn batch(&mut self, base: Option<Offset>, skipped: u64, count: u32) -> Take {
         let fresh = std::mem::replace(&mut self.fresh, false);
         let Some(base) = base else { return Take::Deliver { duplicates: 0, gap: None } };
@@ -149,19 +149,19 @@ impl Cursor {
         }
         let duplicates = next.get().saturating_sub(base.get()).min(u64::from(count));
         self.next = Some(end.max(next));
-        // `count` is 32 bits, and so is anything at most as large.
+        // The cast is safe: `duplicates` is at most `count`, a `u32`.
         Take::Deliver { duplicates: duplicates as u32, gap }
     }
 
-    /// The broker ended the subscription and named an offset to go on from; used when none is known here.
+    /// Adopts the resume offset that the broker sent when it ended the subscription, unless one is already known.
     pub(crate) fn resume_from(&mut self, offset: Option<Offset>) {
         if self.next.is_none() {
             self.next = offset;
         }
     }
 
-    /// The subscription was lost. Without numbers nobody can tell what is missed from here on, so it goes on with
-    /// what comes.
+    /// Handles a lost subscription. Without offsets there is no way to know what is missed, so it resumes with new
+    /// records.
     pub(crate) fn lost(&mut self) {
         if self.next.is_none() && self.resumed {
             self.start = StartPosition::Latest;

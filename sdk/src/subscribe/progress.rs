@@ -1,4 +1,4 @@
-//! How far a subscription has come, and what happens to it besides its events. Scope: per subscribed shard.
+//! A subscription's progress and status notices. Scope: per subscribed shard.
 //! Owns: the counts of what was not delivered.
 //! Not here: deciding any of it (`cursor`, `reader`).
 

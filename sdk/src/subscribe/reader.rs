@@ -1,7 +1,7 @@
-//! The task that reads one shard, wherever it is. Scope: per subscribed shard.
+//! The task that reads one shard, across brokers. Scope: per subscribed shard.
 //! Owns: the event stream and the search for the broker that serves the shard.
-//! Invariants: nothing is read beyond what the application's queue has room for; whatever ends the stream, the
-//! cursor decides from where it goes on; only what cannot get better ends the shard.
+//! Invariants: it reads only as much as the application's queue has room for; however the stream ends, the cursor
+//! decides where to resume; only permanent errors end the shard.
 //! Not here: offsets (`cursor`), merging (`subscribe`).
 
 use std::borrow::Cow;
@@ -31,7 +31,7 @@ use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::{Batch, Content, Gap, Notice, Parcel, Position};
 use crate::topology::ShardOwner;
 
-/// The way to the application.
+/// The queue to the application, with its byte budget.
 pub(crate) struct Outlet {
     pub(crate) queue: mpsc::Sender<Parcel>,
     pub(crate) budget: Arc<Semaphore>,
@@ -49,7 +49,7 @@ pub(crate) struct Source {
     start: Option<Offset>,
     live: Option<Offset>,
     leader: Option<ShardOwner>,
-    /// The connection lives as long as its stream is read.
+    /// Keeps the connection open while the stream is read.
     _link: Arc<Link>,
     _seat: Seat,
 }
@@ -59,20 +59,20 @@ impl Source {
         self.incarnation
     }
 
-    /// Start and end of the shard, as the broker's answer has them.
+    /// The start and live offsets from the broker's response.
     pub(crate) fn offsets(&self) -> (Option<Offset>, Option<Offset>) {
         (self.start, self.live)
     }
 }
 
-/// What a broker says to `subscribe`.
+/// A broker's reply to `subscribe`.
 enum Reply {
     Subscribed(Subscribed, Box<Source>),
     Cursor(SubscribeCursorError),
     Elsewhere(ShardOwner),
 }
 
-/// Why a source is left.
+/// Why reading from a source stopped.
 enum End {
     Gone,
     /// Subscribe again at once: the shard moved, this reader was too slow, or events are missing.
@@ -83,16 +83,16 @@ enum End {
     Over(SubscribeError),
 }
 
-/// How long failures are put up with.
+/// How long each kind of failure is retried.
 #[derive(Clone, Copy)]
 struct Patience {
-    /// Any failure that may pass; `None`: for ever.
+    /// For any transient failure; `None` retries forever.
     any: Option<Duration>,
     identity: Duration,
     not_found: Duration,
 }
 
-/// See the module.
+/// Reads one shard's events, and subscribes again after an interruption.
 pub(crate) struct Reader {
     shared: Arc<Shared>,
     leaders: Arc<Leaders>,
@@ -120,8 +120,7 @@ impl Reader {
 
     /// Registers for the first time.
     ///
-    /// # Errors
-    /// A cursor out of range, and what did not pass within the request deadline.
+    /// # Errors A cursor out of range, or a failure that outlasts the request deadline.
     pub(crate) async fn open(mut self) -> Result<(Self, Source), SubscribeError> {
         let deadlines = self.shared.identity.deadlines;
         let patience = Patience {
@@ -186,7 +185,7 @@ impl Reader {
         self.notify(Notice::Back { shard: self.shard, next, live, away: since.elapsed() }).await;
     }
 
-    /// Subscribes, wherever the shard is, until a broker takes it.
+    /// Subscribes, retrying until a broker accepts.
     async fn join(
         &mut self,
         mut owner: Option<ShardOwner>,
@@ -217,7 +216,7 @@ impl Reader {
                         continue;
                     }
                 },
-                // Three hops are over: whoever leads now will say so later.
+                // The redirects led nowhere. A later attempt will find the leader.
                 Ok(Reply::Elsewhere(owner)) => self.leaders.redirect_failed(&owner),
                 Err(error) => error,
             };
@@ -232,7 +231,7 @@ impl Reader {
         }
     }
 
-    /// One round over the brokers: the owner as far as it is known, then wherever `not_leader` points.
+    /// One attempt: tries the known owner, then follows `not_leader` redirects.
     async fn ask(&self, mut owner: Option<ShardOwner>, start: StartPosition) -> Result<Reply, Error> {
         let mut seen: Vec<String> = Vec::new();
         for _hop in 0..=REDIRECT_HOPS_MAX {
@@ -320,7 +319,7 @@ impl Reader {
             };
             let frame = match next {
                 Ok(Some(frame)) => frame,
-                // Nothing but an end, or a lost connection: the shard is somewhere.
+                // The stream ended without a reason, or the connection was lost: look for the shard again.
                 Ok(None) => return End::Lost(Error::lost("the broker ended the subscription")),
                 Err(error) => return End::Lost(error),
             };
@@ -337,7 +336,7 @@ impl Reader {
                 Take::Deliver { duplicates, gap } => {
                     self.backoff.reset();
                     self.tell_gap(gap).await;
-                    // One without events may say that the offsets before it are empty.
+                    // An empty batch may still advance the position past unused offsets.
                     let news = duplicates < batch.count() || self.cursor.position() != before;
                     if news && self.deliver(batch, duplicates, &frame).await.is_err() {
                         return End::Gone;
@@ -350,7 +349,7 @@ impl Reader {
     /// The events of a frame; any other frame ends the source.
     async fn events(&mut self, frame: &Frame, id: SubscriptionId) -> Result<EventBatch, End> {
         if frame.flags != 0 {
-            // Bytes nobody can read are no better the second time, but the next broker may be a different one.
+            // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
             let batch = match annotated::inner(frame) {
                 Some(inner) => annotated::decode_events(&inner),
                 None => EventBatch::decode(frame.flags, &frame.payload),
@@ -403,7 +402,7 @@ impl Reader {
         }
     }
 
-    /// Waits for room, then hands the batch on.
+    /// Waits for room, then delivers the batch.
     async fn deliver(&self, events: EventBatch, duplicates: u32, frame: &Frame) -> Result<(), Gone> {
         let bytes = u32::try_from(frame.payload.len()).unwrap_or(u32::MAX).clamp(1, self.outlet.budget_bytes);
         let budget = self.outlet.budget.clone().acquire_many_owned(bytes).await.map_err(|_| Gone)?;
@@ -421,7 +420,7 @@ impl Reader {
         self.hand_on(Content::Error(error)).await
     }
 
-    /// A subscription that is gone is noticed with the next frame.
+    /// If the subscription was dropped, the next frame detects it.
     async fn notify(&self, notice: Notice) {
         drop(self.hand_on(Content::Notice(notice)).await);
     }

@@ -77,13 +77,13 @@ async fn a_refused_token_is_replaced_once_and_a_fixed_one_never() {
 #[tokio::test]
 async fn a_failed_refresh_uses_the_old_token_while_it_lives() {
     let now_s = unix_millis() / 1_000;
-    // Already past two thirds when obtained: the next use asks again.
+    // Already past two thirds when obtained, so the next use fetches again.
     let (tokens, calls) = provider(vec![Ok(jwt(now_s + 1_000, "a")), Err("down")]);
     let token = tokens.current().await.unwrap();
     tokens.cell().held.as_mut().unwrap().life.as_mut().unwrap().refresh_at_ms = 0;
     assert_eq!(tokens.current().await.unwrap(), token);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
-    // Within the pause after the failure nobody asks.
+    // No fetch happens during the pause after the failure.
     assert_eq!(tokens.current().await.unwrap(), token);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
 }

@@ -23,7 +23,7 @@ fn trick(broker: &FakeBroker, trick: RequestTrick) {
     broker.state.change(|s| s.requests.tricks.push_back(trick));
 }
 
-/// A broker that numbers adds.
+/// A broker that supports idempotent adds.
 async fn numbering() -> FakeBroker {
     let broker = FakeBroker::start(2).await;
     broker
@@ -130,7 +130,7 @@ async fn a_broker_that_answers_in_order_gets_many_requests_on_one_stream() {
     }
     broker.state.when("all of them", |s| (s.requests.waiting == 150).then_some(())).await;
     assert_eq!(broker.state.lock().auths.len() - before, 3, "streams");
-    // The codes of refusals name no request: they come in order too.
+    // Errors carry no request id, so they must arrive in order too.
     for number in 0..150 {
         if number % 3 == 0 {
             trick(&broker, RequestTrick::Refuse(ErrorCode::Forbidden, None));
@@ -168,7 +168,7 @@ async fn a_write_is_repeated_only_when_it_was_certainly_not_applied() {
         let error = cache.put("k", "two", None).await.unwrap_err();
         assert!(error.is_outcome_unknown(), "{lost:?}: {error:?}");
         assert_eq!(broker.state.lock().requests.seen.len(), before + 1, "{lost:?}");
-        // Reading is repeated.
+        // Reads are retried.
         trick(&broker, lost.clone());
         assert!(cache.get("k").await.unwrap().is_some(), "{lost:?}");
     }
@@ -246,7 +246,7 @@ async fn requests_go_to_the_owner_of_their_shard_and_follow_the_one_that_leads()
     owner.state.change(|s| s.requests.leader = Some(("c".to_owned(), address)));
     cache.put("k", "w", None).await.unwrap();
     assert_eq!(leader.state.lock().caches.values.len(), 1);
-    // Remembered: the old one is not asked again.
+    // The new owner is remembered, so the old one gets no more requests.
     let asked = owner.state.lock().requests.seen.len();
     assert_eq!(cache.get("k").await, Ok(entry("w", 0)));
     assert_eq!(owner.state.lock().requests.seen.len(), asked);
@@ -338,7 +338,7 @@ async fn numbered_adds_count_once_through_lost_answers_and_restarts() {
     }
     sums.sort_unstable();
     assert_eq!(sums, (5..=44).collect::<Vec<i64>>(), "each counts once and answers its own sum");
-    // One after the other they go on under one producer.
+    // Sequential adds reuse one producer.
     let inits = broker.state.lock().producer_inits;
     for _ in 0..10 {
         add(&counters, "n", 1).await;
@@ -357,7 +357,7 @@ async fn a_producer_that_the_shard_has_forgotten_is_replaced() {
     assert_eq!(add(&counters, "n", 1).await, 1);
     broker.state.change(|s| s.caches.numbers.clear());
     assert_eq!(add(&counters, "n", 1).await, 2);
-    // With a copy that may have been applied nobody knows.
+    // If an earlier attempt may have been applied, the outcome is unknown.
     broker.state.change(|s| s.caches.numbers.clear());
     trick(&broker, RequestTrick::Cut);
     assert!(counters.add("n", 1).await.unwrap_err().is_outcome_unknown());
@@ -411,7 +411,7 @@ async fn whatever_becomes_of_answers_and_producers_each_add_counts_as_it_says() 
             }
         }
         let sum = counters.get("n").await.unwrap().unwrap_or(0);
-        // Each kind of delta has a digit of its own, so that no error hides behind another.
+        // Each kind of delta has its own hex digit, so that errors cannot cancel out.
         for digit in 0..8 {
             let of = |number: i64| (number >> (digit * 4)) & 15;
             assert!(
@@ -612,7 +612,7 @@ async fn a_busy_watcher_stops_the_broker_and_loses_nothing() {
     });
     let builder = cache.watch_prefix("k").from(WatchStart::Offset(Offset(0))).buffer_bytes(1 << 20);
     let mut watch = builder.open().await.unwrap();
-    // Another one is not held up by it.
+    // It does not block other requests.
     cache.put("other", "v", None).await.unwrap();
     assert_eq!(cache.get("other").await.unwrap().unwrap().value, "v");
     for number in 0..400 {

@@ -18,7 +18,7 @@ async fn pub_goes_on_through_a_restart_and_stores_every_line_once_in_order() {
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(lines(0..50).as_bytes()).unwrap();
     rig.broker.state.when("the first lines", |s| (s.record_count() == 50).then_some(())).await;
-    // Those that come now are taken and not answered.
+    // These records are stored but not acknowledged.
     rig.broker.state.change(|s| s.answers = Answers::Held);
     stdin.write_all(lines(50..60).as_bytes()).unwrap();
     rig.broker.state.when("lines in flight", |s| (s.record_count() == 60).then_some(())).await;
@@ -37,7 +37,7 @@ async fn pub_goes_on_through_a_restart_and_stores_every_line_once_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pub_does_not_linger_for_more_than_it_can_have_in_flight() {
     let rig = Rig::start(3).await;
-    // No shard ever has a frame of that many records, since only so many may be unanswered over all shards.
+    // No shard ever fills such a frame, because unacknowledged records are limited over all shards.
     let flags = ["--batch", "65536", "--linger", "1h", "--key-column", "1"];
     let mut child = rig.felix(&[&["pub", "s"], &flags[..]].concat());
     let mut stdin = child.stdin.take().unwrap();
@@ -45,7 +45,7 @@ async fn pub_does_not_linger_for_more_than_it_can_have_in_flight() {
         stdin.write_all(lines(0..20_000).as_bytes()).unwrap();
         stdin
     });
-    // It still reads its input, so it does not send the rest because of the end.
+    // Its input is still open, so end of input is not what makes it send.
     let stdin = tokio::time::timeout(cli::DEADLINE, writing).await.expect("taken in time").unwrap();
     rig.broker.state.when("most of them", |s| (s.record_count() > 10_000).then_some(())).await;
     drop(stdin);

@@ -1,4 +1,4 @@
-//! `felix dev` with the real servers: start, service, failures, end. The server programs are beside `felix`.
+//! `felix dev` with the real servers: startup, serving, failures and shutdown. The server binaries are next to `felix`.
 
 mod identity;
 
@@ -20,7 +20,7 @@ fn publish_keyed(stream: &str) -> [&str; 6] {
     ["pub", stream, "--key-column", "1", "--key-separator", ","]
 }
 
-/// Every line that was sent was read, once, none else, and those of each key in the order of sending.
+/// Asserts that exactly the sent lines were read, once each, and in send order for each key.
 #[track_caller]
 fn in_order_per_key(sent: &[String], read: &str) {
     fn by_key<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeMap<&'a str, Vec<&'a str>> {
@@ -56,10 +56,10 @@ fn the_ready_file_says_everything_is_private_and_is_gone_after_an_ordered_end() 
     assert!(lives(ctrl) && lives(broker));
     let context = place.contexts().join("dev.json");
     let saved = std::fs::read(&context).unwrap();
-    // README.md names it, whatever else was written.
+    // README.md names this file, so it is written whatever other ready file was requested.
     let in_folder = place.data().join("run/dev.json");
     assert_eq!(std::fs::read(&in_folder).unwrap(), saved);
-    // A demonstration beside it takes nothing from those that use this cluster.
+    // A concurrent demo does not take over this cluster's context.
     let beside = Place::new();
     let mut demo = beside.dev(&["--demo"]);
     Done::from(demo.env("FELIX_CONTEXT_DIR", place.contexts()).output().unwrap()).ok();
@@ -82,19 +82,19 @@ fn with_two_clusters_commands_find_the_last_one_and_then_the_one_that_still_runs
     let dev_1 = first.start(&[]);
     let dev_2 = second.start_in(&contexts, &[]);
     publish("to the second\n");
-    // A server of the first one that comes back takes nothing from the second.
+    // A restarted server of the first cluster does not take over the second's context.
     let killed = dev_1.pid("broker");
     cli::signal(killed, "KILL");
     wait_for("another broker", || (dev_1.pid("broker") != killed).then_some(()));
     publish("to the second\n");
     assert_eq!(in_first(), "");
     dev_2.stop();
-    // Programs read it as a file, without looking for others.
+    // Other clients read it as a plain file, without looking for other clusters.
     let context = std::fs::read(contexts.join("dev.json")).unwrap();
     assert_eq!(serde_json::from_slice::<serde_json::Value>(&context).unwrap(), dev_1.file());
     publish("to the first\n");
     assert_eq!(in_first(), "to the first\n");
-    // One that was killed leaves its context behind.
+    // A killed cluster leaves its context behind.
     drop(second.start_in(&contexts, &[]));
     publish("again\n");
     assert_eq!(in_first(), "to the first\nagain\n");
@@ -118,13 +118,13 @@ fn a_stream_is_served_when_its_creation_returns() {
         let name = format!("made-{number}");
         let shards = (1 + number * 7).to_string();
         place.run(&["stream", "create", &name, "--shards", &shards]).ok();
-        // Asked once: nothing here waits for anything.
+        // A single query, without retries.
         let shown = place.run(&["shard", "ls", "--name", &name, "--cores", "--output", "json"]).json();
         let shown = shown.as_array().unwrap();
         assert_eq!(shown.len().to_string(), shards);
         assert!(shown.iter().all(|shard| shard["core"].is_u64()), "{shown:?}");
     }
-    // A broker that does not answer: the stream is there, and what is not known is said.
+    // If the broker does not respond, the stream is still created, and the command reports what it could not confirm.
     let broker = dev.pid("broker");
     cli::signal(broker, "STOP");
     let create = ["stream", "create", "later"];
@@ -250,7 +250,7 @@ fn no_server_outlives_a_felix_dev_that_is_killed() {
     dev.process.0.kill().unwrap();
     dev.process.0.wait().unwrap();
     wait_for("the end of both servers", || (!lives(ctrl) && !lives(broker)).then_some(()));
-    // And nothing keeps the folder.
+    // And the directory is no longer locked.
     place.start(&[]).stop();
 }
 
@@ -295,7 +295,7 @@ fn a_setting_that_the_broker_refuses_is_wrong_usage_in_one_line() {
 #[test]
 fn a_broker_that_does_not_start_is_told_with_the_end_of_its_log() {
     let place = Place::new();
-    // Where its logs would be is something else.
+    // A file occupies the path of the broker's directory.
     std::fs::create_dir(place.data()).unwrap();
     std::fs::write(place.data().join("broker"), "").unwrap();
     Done::from(place.dev(&[]).output().unwrap()).fails(1, "felix-broker ended (status");
@@ -336,7 +336,7 @@ fn the_demonstration_checks_every_byte_and_leaves_nothing_running() {
     assert!(all / 2 <= acknowledged && acknowledged < all && acknowledged + unknown <= all, "{report}");
     assert_eq!(records("read back"), all, "{report}");
     assert!(!place.ready_file().exists());
-    // Again over the same folder, with streams of the first time.
+    // Run again in the same directory, which has the first run's streams.
     let file = place.data().join("small");
     std::fs::write(&file, b"x").unwrap();
     let done = place.dev(&["--demo", "--demo-file", file.to_str().unwrap()]).output().unwrap();
@@ -411,7 +411,7 @@ fn a_reader_that_goes_away_and_an_interrupt_end_sub_quietly() {
     let dev = place.start(&[]);
     let mut reader = Ended(place.subscribe(&["events"]));
     drop(reader.0.stdout.take());
-    // Although no record comes that could fail to be written.
+    // It exits although no record arrives to cause a failed write.
     assert_eq!(reader.status(), 0);
     let reader = place.subscribe(&["events"]);
     cli::signal(u64::from(reader.id()), "INT");

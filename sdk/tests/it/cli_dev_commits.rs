@@ -1,11 +1,11 @@
-//! `felix commit` and `felix state` with the real servers of `felix dev`, which are beside `felix`.
+//! `felix commit` and `felix state` with the real servers of `felix dev`, whose binaries are next to `felix`.
 
 use crate::cli;
 
 use crate::cli::{Dev, Done, Place, wait_for};
 use serde_json::json;
 
-/// Kills the broker and waits until another one is there.
+/// Kills the broker and waits until it has restarted.
 fn kill_broker(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
     cli::signal(killed, "KILL");

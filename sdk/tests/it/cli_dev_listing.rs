@@ -1,11 +1,11 @@
-//! Commands that list what streams and caches have, with the real servers of `felix dev`, which are beside `felix`.
+//! Commands that list the contents of streams and caches, with the real servers of `felix dev`.
 
 use crate::cli;
 
 use crate::cli::{Dev, Done, Place};
 use serde_json::json;
 
-/// Runs a command as somebody with these permissions only.
+/// Runs a command with only these permissions.
 fn run_as(place: &Place, dev: &Dev<'_>, permissions: &[&str], arguments: &[&str]) -> Done {
     let mut mint = vec!["token", "create"];
     permissions.iter().for_each(|permission| mint.extend(["--permission", permission]));
@@ -52,7 +52,7 @@ fn the_groups_of_a_stream_are_listed_to_whoever_manages_them() {
     run_as(&place, &dev, &reads, &ls).fails(4, lacks);
     run_as(&place, &dev, &reads, &["group", "describe", "orders", "g"])
         .fails(4, "group.manage on group:demo/default/orders/g");
-    // A right on a group is enough to use it.
+    // A permission on a group is enough to use it.
     let poll = |group| ["group", "poll", "orders", group, "--max", "1", "--wait", "10ms"];
     let consumes = ["group.consume:group:demo/default/orders/one"];
     run_as(&place, &dev, &consumes, &poll("one")).ok();

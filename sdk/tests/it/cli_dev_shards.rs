@@ -1,4 +1,4 @@
-//! `felix cache`, `felix counter` and `felix group` with the real servers of `felix dev`, which are beside `felix`.
+//! `felix cache`, `felix counter` and `felix group` with the real servers of `felix dev`.
 
 use crate::cli;
 
@@ -8,19 +8,19 @@ use std::io::{BufRead, BufReader};
 use crate::cli::{Dev, Done, Place, wait_for};
 use serde_json::{Value, json};
 
-/// Kills the broker and waits until another one is there.
+/// Kills the broker and waits until it has restarted.
 fn kill_broker(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
     cli::signal(killed, "KILL");
     wait_for("a new process in the ready file", || (dev.pid("broker") != killed).then_some(()));
 }
 
-/// The objects of a command that writes one a line.
+/// Parses one JSON object per line.
 fn objects(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// The sum of a member over the shards that `felix group describe` shows.
+/// The sum of a field over the shards that `felix group describe` shows.
 fn described(place: &Place, group: &str, member: &str) -> u64 {
     let shown = place.run(&["group", "describe", "orders", group, "--output", "json"]).json();
     let shards = shown.as_array().unwrap();
@@ -34,7 +34,7 @@ fn values_have_lives_and_conditions_and_outlive_a_killed_broker() {
     let dev = place.start(&[]);
     let made = place.run(&["cache", "create", "sessions", "--shards", "3"]);
     assert!(made.stderr.contains("created"), "{made:?}");
-    // At once: nothing here waits for anything.
+    // The cache is usable at once, without retries.
     place.run(&["cache", "put", "sessions", "k", "one"]).ok();
     place.run(&["cache", "create", "sessions", "--shards", "2"]).fails(4, "different settings");
     place.run(&["cache", "get", "sessions", "nothing"]).fails(5, "`nothing` has no value");
@@ -94,7 +94,7 @@ fn counters_count_every_add_once_also_over_a_killed_broker() {
     assert_eq!(sum("below"), json!({ "key": "below", "value": -1 }));
     let added = place.run(&["counter", "add", "visits", "home", "-2", "--output", "json"]).json();
     assert_eq!(added, json!({ "key": "home", "value": 40 }));
-    // Killed while adds are made: each is made once, or certainly not at all.
+    // Killed during adds: each is applied once, or certainly not at all.
     let adds = || (0..8).map(|_| place.run(&["counter", "add", "visits", "busy"])).collect::<Vec<Done>>();
     let done: Vec<Done> = std::thread::scope(|scope| {
         let adders: Vec<_> = (0..3).map(|_| scope.spawn(adds)).collect();
@@ -163,7 +163,7 @@ fn a_consumer_with_ack_goes_on_through_a_killed_broker_and_misses_nothing() {
     let lines: Vec<String> = (0..RECORDS).map(|line| format!("key-{},{line}", line % 101)).collect();
     let publish = ["pub", "orders", "--key-column", "1", "--key-separator", ","];
     place.run_with_input(&publish, (lines.join("\n") + "\n").as_bytes()).ok();
-    // What a poll has claimed whose answer is lost comes again when the new broker has it.
+    // Records claimed by a poll whose response was lost are redelivered by the new broker.
     let consume = ["group", "poll", "orders", "g", "--ack", "--wait", "500ms", "--until-empty"];
     let mut child = cli::felix(&place.contexts(), &consume).spawn().unwrap();
     let mut out = BufReader::new(child.stdout.take().unwrap());
@@ -181,7 +181,8 @@ fn a_consumer_with_ack_goes_on_through_a_killed_broker_and_misses_nothing() {
     printed.iter().for_each(|line| *times.entry(line).or_default() += 1);
     assert_eq!(times.len(), lines.len());
     assert!(lines.iter().all(|line| times.contains_key(line.as_str())));
-    // Only what was printed when its claim was lost comes twice: fewer than are written before they are finished.
+    // Only records printed before their claim was lost are duplicated, which the limit on unacknowledged records
+    // bounds.
     assert!(printed.len() - lines.len() <= 256 + 32, "{} lines", printed.len());
     assert_eq!((described(&place, "g", "lag"), described(&place, "g", "in_flight")), (0, 0));
     kill_broker(&dev);

@@ -1,4 +1,4 @@
-//! `felix cache watch` with the real servers of `felix dev`, which are beside `felix`.
+//! `felix cache watch` with the real servers of `felix dev`.
 
 use crate::cli;
 
@@ -8,7 +8,7 @@ use std::process::ChildStdout;
 use crate::cli::{Dev, Ended, Place, wait_for};
 use serde_json::{Value, json};
 
-/// Kills the broker and waits until another one is there.
+/// Kills the broker and waits until it has restarted.
 fn kill_broker(dev: &Dev<'_>) {
     let killed = dev.pid("broker");
     cli::signal(killed, "KILL");
@@ -28,7 +28,7 @@ impl Watching {
         let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
         let first = said.next().unwrap().unwrap();
         assert!(first.starts_with("watching"), "{first}");
-        // Somebody has to read its remarks, or it would wait.
+        // Drain its standard error, or it would block.
         std::thread::spawn(move || said.for_each(drop));
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Watching { process: Ended(child), lines }
@@ -77,7 +77,7 @@ fn changes_are_printed_live_from_an_offset_and_after_the_current_values() {
     assert_eq!(one.take(2), [some("k1", "one"), ("k1".to_owned(), None)]);
     let brief = one.next();
     assert!(brief["expires_at_ms"].as_u64().is_some() && brief["current"] == json!(false), "{brief}");
-    // Each key is in its order; those of other shards come as they come.
+    // Each key's changes are in order, but shards interleave freely.
     let mut seen = all.take(4);
     seen.sort_by_key(|(key, _)| key.clone());
     assert_eq!(seen[..2], [some("k1", "one"), ("k1".to_owned(), None)]);
@@ -101,7 +101,7 @@ fn changes_are_printed_live_from_an_offset_and_after_the_current_values() {
     dev.stop();
 }
 
-/// One line for each change, in which its offset is.
+/// Reads one line per change, with its offset.
 fn places(watching: &mut Watching, until: &[&str]) -> Vec<(u64, u64, String)> {
     let (mut found, mut left): (Vec<_>, Vec<&str>) = (Vec::new(), until.to_vec());
     while !left.is_empty() {
@@ -128,7 +128,7 @@ fn a_watch_goes_on_through_killed_brokers_and_misses_nothing() {
                 let key = format!("k{number}");
                 let done = place.run(&["cache", "put", "sessions", &key, "v"]);
                 assert!([0, 3, 6].contains(&done.status), "{done:?}");
-                // One whose outcome is not known may be there or not.
+                // A put with an unknown outcome may or may not be stored.
                 (done.status == 0).then_some(key)
             };
             (0..WRITES).filter_map(write).collect()

@@ -49,7 +49,7 @@ async fn dead_letters_are_listed_with_their_records_or_why_there_is_none() {
         (rig.run(&ls).await.ok(), rig.run(&json).await.json()),
         (String::new(), serde_json::json!([]))
     );
-    // Of those that follow one another there are more than a page has.
+    // The consecutive offsets span more than one page.
     let dead = ["0/1", "0/2", "0/9", "0/10", "0/11", "0/12", "0/13", "0/14", "0/15"];
     rig.run(&[&["group", "dead", "add", "s", "g"], &dead[..]].concat()).await.ok();
     let text = "0/1\t1\n0/2\t2\n0/9\t9\n0/10\t10\n0/11\t11\n0/12\t12\n0/13\t13\n0/14\t14\n0/15\t15\n";
@@ -69,7 +69,7 @@ async fn dead_letters_are_listed_with_their_records_or_why_there_is_none() {
 async fn poll_with_ack_is_a_consumer_that_finishes_what_it_has_printed() {
     let mut rig = Rig::start(2).await;
     rig.put(0..50);
-    // What the lost answer of a poll has claimed comes again after the time that claims hold.
+    // Records claimed by a poll whose response was lost are redelivered after the visibility timeout.
     let consume = ["group", "poll", "s", "g", "--ack", "--wait", "100ms", "--visibility", "3s"];
     let some = rig.run(&[&consume[..], &["--count", "10"]].concat()).await.ok();
     assert_eq!(some, lines(0..10));

@@ -74,7 +74,7 @@ async fn a_provider_that_fails_is_told_as_such() {
     assert!(matches!(&error, Error::Token { message } if message == "no identity here"), "{error:?}");
 }
 
-/// A token whose life ends `seconds` from now.
+/// A token that expires `seconds` from now.
 fn token_for(seconds: u64, tag: usize) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let claims = URL_SAFE_NO_PAD.encode(format!("{{\"exp\":{},\"jti\":\"{tag}\"}}", now + seconds));
@@ -125,7 +125,7 @@ async fn the_next_broker_is_used_when_the_first_is_away_or_drains() {
     let client = first.client().broker(second.addr.to_string()).deadlines(short()).connect().await.unwrap();
     assert_eq!(client.stream_shards("s").await.unwrap().shards, 1);
     first.state.change(|s| s.draining = true);
-    // The refusal names the reason; whoever retries is on the other broker.
+    // The refusal names the reason, and the retry goes to the other broker.
     let publisher = client.publisher("s").open().await.unwrap();
     assert_eq!(publisher.shard_count(), 7);
     first.stop().await;

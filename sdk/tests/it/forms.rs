@@ -1,5 +1,4 @@
-//! Requests in their binary form at a broker that reads it, and as JSON at one that does not: the same calls, the same
-//! outcomes.
+//! The same calls have the same outcomes in binary form and, with a broker that lacks it, as JSON.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use felix_sdk::{
 };
 use felix_wire::features::Features;
 
-/// A broker that numbers adds, with or without the bit.
+/// A broker with idempotent adds, with or without binary messages.
 async fn broker(binary: bool) -> FakeBroker {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| {
@@ -104,7 +103,8 @@ async fn refusals_in_either_form_say_the_same() {
         trick(&broker, RequestTrick::WrongId);
         let wrong = cache.put("k", "v", None).await.unwrap_err();
         assert!(wrong.is_outcome_unknown(), "{wrong:?}");
-        // The shard has forgotten the producer: the number is refused and the add is made under another.
+        // The shard has forgotten the producer, so it refuses the sequence number and the add is retried with a new
+        // producer.
         let counters = client.counters("c").unwrap();
         assert_eq!(counters.add("n", 1).await, Ok(1));
         broker.state.change(|s| s.producers = Default::default());

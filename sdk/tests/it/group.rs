@@ -267,7 +267,7 @@ async fn deliveries_come_from_all_shards_within_their_share_and_go_on_through_a_
         put(&broker, shard, 0..40);
     }
     let (_client, group) = group(&broker).await;
-    // What the lost answer of a poll has claimed comes again after that time.
+    // Records claimed by a poll whose response was lost are redelivered after this timeout.
     let group = group.visibility(SHORT_TIMEOUT);
     let mut deliveries = group.deliveries().prefetch(12).open().await.unwrap();
     let mut seen = BTreeSet::new();
@@ -359,7 +359,7 @@ async fn a_consumer_of_a_stream_that_is_deleted_ends_after_a_while_and_one_that_
     assert_eq!(tokio::time::timeout(DEADLINE, deliveries.next()).await.unwrap(), None);
 }
 
-/// Runs a worker until `done` of the state.
+/// Runs a worker until `done` is true of the broker's state.
 async fn work<H, F>(
     broker: &FakeBroker,
     group: &Group,
@@ -445,7 +445,7 @@ async fn a_claim_that_was_lost_is_not_settled() {
         let state = state.clone();
         async move {
             if delivery.claim.attempts == 1 {
-                // Somebody moved the group.
+                // Simulate a seek of the group.
                 state.change(|s| {
                     s.groups.shards.values_mut().for_each(|shard| {
                         shard.held.clear();

@@ -129,7 +129,7 @@ async fn a_full_budget_is_an_answer_to_try_and_a_wait_to_send() {
     assert_eq!(publisher.try_publish(record.clone(), None).unwrap_err(), TryPublishError::Full);
     let waiting = tokio::spawn({
         let publisher = publisher.clone();
-        // Larger than the whole budget: it goes when it is alone.
+        // Larger than the whole budget, so it is sent once nothing else is queued.
         async move { publisher.send(vec![8; 50_000], None).await.unwrap().await }
     });
     broker.state.when("both taken", |s| (s.record_count() == 2).then_some(())).await;
@@ -151,7 +151,7 @@ async fn what_can_never_be_sent_is_refused_here() {
     assert!(matches!(none, PublishError::RecordCount { records: 0, .. }));
     let key = Bytes::from(vec![0; 65_536]);
     assert!(matches!(publisher.try_publish("r", Some(key)), Err(TryPublishError::Publish(_))));
-    // The largest record that can be delivered does go.
+    // The largest deliverable record is accepted.
     let largest = vec![1; felix_wire::limits::RECORD_LEN_MAX - 200];
     assert_eq!(publisher.send(largest, None).await.unwrap().await.unwrap().offset, Some(Offset(0)));
 }
@@ -295,7 +295,7 @@ async fn a_frame_that_cannot_become_full_does_not_linger() {
     tokio::time::timeout(DEADLINE, sending).await.expect("the budget comes back");
     publisher.flush().await.unwrap();
     all_ok(std::mem::take(&mut receipts)).await;
-    // The same for those who do not wait for room.
+    // The same for sends that do not wait for room.
     let sending = async {
         for number in 0..100 {
             loop {
@@ -461,7 +461,7 @@ async fn unacknowledged_records_on_a_lost_connection_are_told_by_the_flush() {
     let _accepted = publisher.send("a", None).await.unwrap();
     broker.state.when("arrived", |s| (s.record_count() == 1).then_some(())).await;
     broker.restart().await;
-    // Nobody confirmed the first record to the publisher, so it cannot claim it.
+    // The first record was never confirmed, so the publisher cannot report it as delivered.
     let lost = tokio::time::timeout(DEADLINE, publisher.flush()).await.unwrap().unwrap_err();
     assert!(matches!(lost, PublishError::MayBeLost { frames: 1 }), "{lost:?}");
     let _accepted = publisher.send("b", None).await.unwrap();
@@ -556,7 +556,7 @@ async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_
     assert_eq!((entry.state.lock().record_count(), owner.state.lock().record_count()), (0, 1));
     owner.stop().await;
     let around = tokio::time::timeout(DEADLINE, publisher.send("around", None).await.unwrap()).await.unwrap();
-    // Depending on when the loss is noticed the frame was or was not with the lost connection.
+    // Whether the frame went to the lost connection depends on when the loss is noticed.
     if let Err(error) = around {
         assert!(error.is_outcome_unknown(), "{error:?}");
         publisher.send("around", None).await.unwrap().await.unwrap();

@@ -1,4 +1,4 @@
-//! Idempotent publishing against a scripted broker: every loss and every lie on the way of an answer.
+//! Idempotent publishing against a scripted broker that loses or falsifies acks in every way.
 
 use crate::fake;
 
@@ -312,7 +312,7 @@ async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
     let publisher = one_by_one(&client).open().await.unwrap();
     let error = outcome(publisher.send("0", None).await.unwrap()).await.unwrap_err();
     assert_eq!((error.code(), error.is_outcome_unknown()), (Some(&ErrorCode::Forbidden), false));
-    // For now only: it is asked for again.
+    // A temporary refusal: the producer is requested again.
     broker.state.change(|s| s.refuse_producer = Some(ErrorCode::Overloaded));
     let receipt = publisher.send("0", None).await.unwrap();
     let inits = broker.state.lock().producer_inits;
@@ -334,7 +334,7 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
     // `outcome` gives up long before the default retry period of 60 s ends.
     assert!(outcome(taken).await.unwrap_err().is_outcome_unknown());
     assert!(!outcome(never_sent).await.unwrap_err().is_outcome_unknown());
-    // The publisher goes on, with a producer that has no doubtful past.
+    // The publisher continues with a new producer that has no unknown outcomes.
     broker.state.change(|s| s.answers = Answers::Prompt);
     broker.restart().await;
     let deadline = tokio::time::Instant::now() + DEADLINE;
@@ -355,7 +355,7 @@ async fn a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers() {
     let client = old.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
     outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
-    // The log has moved with what it knows of producers.
+    // The log has moved, along with its producer state.
     let producers = old.state.change(|s| std::mem::take(&mut s.producers));
     let records = old.state.change(|s| s.records.clone());
     new.state.change(|s| (s.producers, s.records) = (producers, records));

@@ -202,11 +202,11 @@ async fn a_restarted_stream_in_memory_is_a_gap_and_then_everything_it_has() {
     let client = broker.connect().await;
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
     assert_eq!(take(&mut events, 8).await, range(0..8));
-    // The same life: nothing is missing.
+    // The same incarnation: nothing is missing.
     broker.restart().await;
     put(&broker.state, 0, 8..9);
     assert_eq!(take(&mut events, 1).await, [8]);
-    // Another life, in which offset 9 is another record.
+    // A new incarnation, in which offset 9 is a different record.
     broker.stop().await;
     broker.state.change(|s| {
         s.boot = Some(2);

@@ -1,8 +1,7 @@
-//! Where one shard of a watch is, and what every answer and event means for that, without any I/O. Scope: per watched
-//! shard.
-//! Owns: the next change that was not handed on, and what is left of the current values.
-//! Invariants: a change below the next one is never handed on twice; when history is gone, that is said before anything
-//! that comes after it; while current values are incomplete they are asked for again, not passed over.
+//! Tracks a watch's position in one shard through responses and events, without any I/O. Scope: per watched shard.
+//! Owns: the next undelivered offset, and how many current values remain.
+//! Invariants: no change is delivered twice; lost history is reported before anything that follows it; an interrupted
+//! set of current values is requested again, never skipped.
 //! Not here: streams and waiting (`reader`).
 
 use felix_wire::client::{CacheWatchStarted, CursorErrorReason};
@@ -10,38 +9,38 @@ use felix_wire::id::Offset;
 
 use crate::cache::watch::WatchStart;
 
-/// What comes next.
+/// The kind of event expected next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Changes in order of their offsets.
+    /// Changes in offset order.
     Changes,
-    /// So many current values, then changes from `live` on.
+    /// `left` more current values, then changes from `live` on.
     Current { left: u64, live: Offset },
-    /// Current values, nobody says how many, then changes from `live` on.
+    /// An unknown number of current values, then changes from `live` on.
     Snapshot { live: Offset },
 }
 
-/// See the module.
+/// A watch's position in one shard.
 #[derive(Debug)]
 pub(crate) struct Cursor {
     start: WatchStart,
-    /// The first change that was not handed on; `None` while nothing can be gone on from.
+    /// The first undelivered offset; `None` while there is no position to resume from.
     next: Option<Offset>,
     /// The incarnation of the cache that `next` belongs to.
     incarnation: Option<u64>,
     phase: Phase,
-    /// Was answered before: what comes after is a continuation.
+    /// The watch has started before, so any later start is a resumption.
     resumed: bool,
 }
 
-/// What to ask for.
+/// The parameters of the next watch request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) from: Option<Offset>,
     pub(crate) current: bool,
 }
 
-/// What an answer means.
+/// How a watch started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Begun {
     /// History is gone: the current values follow.
@@ -55,7 +54,7 @@ pub(crate) struct Begun {
 pub(crate) enum Missed {
     /// The shard ends.
     Fail,
-    /// The cache has begun a new life: ask again, for its current values.
+    /// The cache has a new incarnation: request the watch again, with current values.
     Again,
 }
 
@@ -91,7 +90,7 @@ impl Cursor {
         same
     }
 
-    /// The broker has registered the watch that was asked for.
+    /// The broker has registered the requested watch.
     pub(crate) fn started(&mut self, answer: &CacheWatchStarted) -> Begun {
         let continued = std::mem::replace(&mut self.resumed, true);
         let live = answer.resume_offset;
@@ -103,8 +102,8 @@ impl Cursor {
         }
         if answer.resnapshot {
             self.phase = Phase::Snapshot { live };
-            // What came before is void now: should these values be cut off, all of them are needed again, whatever the
-            // next broker still has of the history.
+            // The old position is void. If this snapshot is interrupted, all of it is needed again, however much
+            // history the next broker has.
             self.next = None;
             self.start = WatchStart::Current;
             return Begun { anew: true, values: None };
@@ -114,12 +113,12 @@ impl Cursor {
         Begun { anew: false, values: None }
     }
 
-    /// The offset asked for is not there.
+    /// The requested offset is out of range.
     pub(crate) fn missed(&mut self, reason: CursorErrorReason) -> Missed {
         if !self.resumed || reason != CursorErrorReason::InFuture {
             return Missed::Fail;
         }
-        // It was there: this is another life of a cache in memory, and all there is are its values.
+        // The offset existed before, so this is a new incarnation of an in-memory cache. Only its values remain.
         self.next = None;
         self.start = WatchStart::Current;
         Missed::Again

@@ -1,7 +1,7 @@
-//! The task that follows one shard of a cache, wherever it is. Scope: per watched shard.
+//! The task that watches one shard of a cache, across brokers. Scope: per watched shard.
 //! Owns: the event stream and the search for the broker that serves the shard.
-//! Invariants: nothing is read beyond what the application's queue has room for; whatever ends the stream, the cursor
-//! decides from where it goes on; only what cannot get better ends the shard.
+//! Invariants: it reads only as much as the application's queue has room for; however the stream ends, the cursor
+//! decides where to resume; only permanent errors end the shard.
 //! Not here: offsets (`cursor`), merging (`watch`).
 
 use std::borrow::Cow;
@@ -28,7 +28,7 @@ use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
 use crate::request::{Place, owner_of};
 use crate::topology::ShardOwner;
 
-/// The way to the application.
+/// The queue to the application, with its byte budget.
 pub(crate) struct Outlet {
     pub(crate) queue: mpsc::Sender<Parcel>,
     pub(crate) budget: Arc<Semaphore>,
@@ -43,19 +43,19 @@ pub(crate) struct Source {
     recv: FrameRecv,
     incarnation: Option<u64>,
     leader: Option<ShardOwner>,
-    /// The connection lives as long as its stream is read.
+    /// Keeps the connection open while the stream is read.
     _link: Arc<Link>,
     _seat: Seat,
 }
 
-/// What a broker says to `cache_watch`.
+/// A broker's reply to `cache_watch`.
 enum Reply {
     Started(CacheWatchStarted, Box<Source>),
     Cursor(SubscribeCursorError),
     Elsewhere(ShardOwner),
 }
 
-/// Why a source is left.
+/// Why reading from a source stopped.
 enum End {
     Gone,
     /// Watch again at once: the shard moved, or this reader was too slow.
@@ -66,16 +66,16 @@ enum End {
     Over(WatchError),
 }
 
-/// How long failures are put up with.
+/// How long each kind of failure is retried.
 #[derive(Clone, Copy)]
 struct Patience {
-    /// Any failure that may pass; `None`: for ever.
+    /// For any transient failure; `None` retries forever.
     any: Option<Duration>,
     identity: Duration,
     not_found: Duration,
 }
 
-/// See the module.
+/// Reads one shard's changes, and registers again after an interruption.
 pub(crate) struct Reader {
     place: Arc<Place>,
     watched: Watched,
@@ -98,8 +98,7 @@ impl Reader {
 
     /// Registers for the first time.
     ///
-    /// # Errors
-    /// A cursor out of range, and what did not pass within the request deadline.
+    /// # Errors A cursor out of range, or a failure that outlasts the request deadline.
     pub(crate) async fn open(mut self) -> Result<(Self, Source), WatchError> {
         let deadlines = self.place.shared().identity.deadlines;
         let patience = Patience {
@@ -141,7 +140,7 @@ impl Reader {
         }
     }
 
-    /// Registers, wherever the shard is, until a broker takes it.
+    /// Registers the watch, retrying until a broker accepts it.
     async fn join(
         &mut self,
         mut owner: Option<ShardOwner>,
@@ -182,7 +181,7 @@ impl Reader {
         }
     }
 
-    /// One round over the brokers: the owner as far as it is known, then wherever `not_leader` points.
+    /// One attempt: tries the known owner, then follows `not_leader` redirects.
     async fn ask(&self, mut owner: Option<ShardOwner>, wanted: Wanted) -> Result<Reply, Error> {
         let shared = self.place.shared();
         let mut seen: Vec<String> = Vec::new();
@@ -253,7 +252,7 @@ impl Reader {
             Watched::Key(key) => (Some(Cow::Borrowed(key.as_str())), None),
             Watched::Prefix(prefix) => (None, Some(Cow::Borrowed(prefix.as_str()))),
         };
-        // A broker of one shard need not know of shards.
+        // A broker that serves a single shard may not support the shard field.
         let shards = self.place.shard_count().await.unwrap_or(1);
         let named = prefix.is_some() && (shards > 1 || self.shard > 0);
         let name = self.place.name();
@@ -284,7 +283,7 @@ impl Reader {
             };
             let frame = match next {
                 Ok(Some(frame)) => frame,
-                // Nothing but an end, or a lost connection: the shard is somewhere.
+                // The stream ended without a reason, or the connection was lost: look for the shard again.
                 Ok(None) => return End::Lost(Error::lost("the broker ended the watch")),
                 Err(error) => return End::Lost(error),
             };
@@ -294,7 +293,7 @@ impl Reader {
         }
     }
 
-    /// Hands a change on; any other frame ends the source.
+    /// Delivers a change; any other frame ends the source.
     async fn event(&mut self, frame: &Frame) -> Result<(), End> {
         match decode(frame).map_err(End::Lost)? {
             Message::CacheEvent(event) => {
@@ -341,7 +340,7 @@ impl Reader {
         }
     }
 
-    /// Waits for room, then hands the change on.
+    /// Waits for room, then delivers the change.
     async fn deliver(&self, change: Change, bytes: usize) -> Result<(), Gone> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(1, self.outlet.budget_bytes);
         let budget = self.outlet.budget.clone().acquire_many_owned(bytes).await.map_err(|_| Gone)?;
@@ -354,7 +353,7 @@ impl Reader {
         self.outlet.queue.send(parcel).await.map_err(|_| Gone)
     }
 
-    /// A watch that is gone is noticed with the next frame.
+    /// If the watch was dropped, the next frame detects it.
     async fn notify(&self, notice: WatchNotice) {
         let parcel = Parcel { item: WatchItem::Notice(notice), _budget: None };
         drop(self.outlet.queue.send(parcel).await);
@@ -382,7 +381,7 @@ impl Reader {
 
 fn change(shard: u32, event: &CacheEvent<'_>, current: bool) -> Change {
     let expires = event.expires_at_millis;
-    // A time that the system cannot say is as good as none.
+    // A time that `SystemTime` cannot represent is treated as no expiry.
     let expires_at = (expires > 0).then(|| UNIX_EPOCH.checked_add(Duration::from_millis(expires))).flatten();
     let (key, value, offset) = (event.key.to_string(), event.value.clone(), event.offset);
     Change { shard, key, value, offset, expires_at, current }

@@ -1,6 +1,6 @@
-//! What comes back to a lane and goes again, and what is given up. Scope: functions of a lane.
-//! Invariants: what comes back keeps its order and its number; a frame whose number was used up without being written
-//! leaves it to the one behind it; one that may have been written takes the producer with it.
+//! Retries or fails the frames that a lane could not get stored. Scope: functions of a lane.
+//! Invariants: a retried frame keeps its order and sequence number; a failed frame that was never written passes its
+//! number to the next frame; failing a frame that may have been written retires the producer.
 //! Not here: the flights themselves (`lane`).
 
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use crate::limits::REROUTES_MAX;
 use crate::publish::numbers::{Batch, Numbering, Numbers};
 
 impl Lane {
-    /// The broker refused a frame's number. That may only follow from an earlier frame which was not taken.
+    /// Handles a refused sequence number, which may merely result from an earlier frame not being accepted.
     pub(super) fn producer_ended(&mut self, request: RequestId, batch: Batch, reason: ProducerEnd) {
         let oldest = self.oldest_number();
         // A shard that has seen nothing of the producer expects its first frame.
@@ -34,7 +34,7 @@ impl Lane {
         if forgotten && !batch.maybe_written && self.ended.is_none() {
             self.numbers_after.get_or_insert(Numbers::Wanted);
         }
-        // A producer that is left anyway is not asked.
+        // A producer that is about to be replaced does not end the lane.
         if (follows || self.numbers_after.is_some()) && self.ended.is_none() {
             return self.returned.push((request, batch));
         }
@@ -56,7 +56,7 @@ impl Lane {
         }
     }
 
-    /// The lowest number on its way or back from it.
+    /// The lowest sequence number in flight or returned.
     fn oldest_number(&self) -> Option<Sequence> {
         let flying = self.flights.iter().filter_map(|flight| flight.batch.as_ref());
         let returned = self.returned.iter().map(|(_, batch)| batch);
@@ -82,7 +82,7 @@ impl Lane {
         if !self.comes_back(&batch, &refusal, now) {
             return self.give_up(batch, PublishError::Refused(refusal));
         }
-        // The first look at an outdated route costs no wait; a broker that learns it later than others does.
+        // The first stale route is retried at once. Later retries back off, for a broker whose route lags.
         let identity = is_about_session(&refusal);
         let at_once = identity || (refusal.is(&ErrorCode::StaleWidth) && returns == 0) || self.fell_back;
         if !at_once {
@@ -108,7 +108,7 @@ impl Lane {
         }
     }
 
-    /// A refused frame is sent again. Decides too what must be looked at before.
+    /// Whether to retry a refused frame. Also flags what must be refreshed first.
     fn comes_back(&mut self, batch: &Batch, refusal: &Refusal, now: Instant) -> bool {
         let first = batch.items.as_slice().first();
         let retry_for = self.retry_for();
@@ -142,7 +142,7 @@ impl Lane {
         (unknown || refusal.is_retryable()) && young
     }
 
-    /// A frame that will not be sent again. What is behind it can go on only under other numbers.
+    /// Fails a frame permanently. Later frames need new sequence numbers.
     fn give_up(&mut self, batch: Batch, error: PublishError) {
         let Some(number) = batch.number else { return batch.items.settle_failed(&error) };
         if let Some(reason) = self.ended {
@@ -156,30 +156,30 @@ impl Lane {
         settle_given_up(batch, &error);
     }
 
-    /// Of what waits to be sent again, gives up what is `doomed`. Nothing may be in flight.
+    /// Fails the frames awaiting a resend that are `doomed`. Nothing may be in flight.
     pub(super) fn give_up_again(&mut self, error: &PublishError, doomed: impl Fn(&Batch) -> bool) {
         let Some(numbering) = self.numbers.numbering_mut() else { return };
         let unknown = numbering.find_again(|batch| batch.maybe_written && doomed(batch)).is_some();
         if unknown {
-            // Whether the shard has the doomed frame is not known, so neither is the number it expects next.
+            // The shard may or may not have the doomed frame, so the next number that it expects is unknown.
             return self.forsake(Numbers::Wanted, &cause_of(error));
         }
-        // Never written, so nothing behind it was either: those wait again, and fail or not by themselves.
+        // It was never written, so neither were later frames. They are requeued, and fail or succeed individually.
         if let Some(number) = numbering.find_again(doomed).and_then(|batch| batch.number) {
             numbering.give_up(number);
             self.close_hole();
         }
     }
 
-    /// What is behind a number that was given up waits again, to be numbered anew.
+    /// Requeues the frames after an abandoned sequence number, to be renumbered.
     pub(super) fn close_hole(&mut self) {
         let Some(numbering) = self.numbers.numbering_mut() else { return };
         let behind = numbering.close_hole();
         self.wait_again(behind);
     }
 
-    /// Leaves the producer: frames that may have been written have an unknown outcome, the rest waits again. Nothing
-    /// may be in flight.
+    /// Abandons the producer. Frames that may have been written get an unknown outcome, and the rest are requeued.
+    /// Nothing may be in flight.
     pub(super) fn forsake(&mut self, next: Numbers, cause: &str) {
         self.numbers_after = None;
         let old = std::mem::replace(&mut self.numbers, next);
@@ -196,7 +196,7 @@ impl Lane {
         self.wait_again(rest);
     }
 
-    /// Puts the items of `batches` before all that waits, in order.
+    /// Puts the items of `batches` at the front of the queue, in order.
     pub(super) fn wait_again(&mut self, batches: VecDeque<Batch>) {
         for batch in batches.into_iter().rev() {
             for item in batch.items.into_vec().into_iter().rev() {
@@ -206,7 +206,7 @@ impl Lane {
         }
     }
 
-    /// Once every flight has ended, what came back goes to the front, in its old order.
+    /// Once every flight has ended, moves the returned frames to the front in their original order.
     pub(super) fn requeue_if_landed(&mut self) {
         if !self.flights.is_empty() {
             return;
@@ -233,18 +233,18 @@ impl Lane {
     }
 }
 
-/// The broker wants to see a newer token.
+/// Whether the broker requires a newer token.
 fn is_about_session(refusal: &Refusal) -> bool {
     refusal.is(&ErrorCode::Unauthenticated) || refusal.is(&ErrorCode::Revoked)
 }
 
-/// A numbered frame of a producer that was ended.
+/// Fails a frame whose producer was rejected.
 fn settle_ended(batch: Batch, reason: ProducerEnd) {
     let outcome_unknown = batch.maybe_written;
     batch.items.settle_failed(&PublishError::ProducerEnded { reason, outcome_unknown });
 }
 
-/// A frame that is not tried any more because of `error`.
+/// Fails a frame that `error` keeps from being retried.
 fn settle_given_up(batch: Batch, error: &PublishError) {
     if batch.maybe_written {
         let refusal = error.refusal().cloned();

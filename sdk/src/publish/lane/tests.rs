@@ -75,7 +75,7 @@ impl Rig {
         self.receipts.push(receipt);
     }
 
-    /// Starts and encodes every frame that may go, and answers their records.
+    /// Starts and encodes every frame that may be sent, and returns their records.
     fn send(&mut self) -> Vec<(u64, Vec<String>)> {
         let mut frames = Vec::new();
         while let Some(frame) = self.lane.start_frame(self.now) {
@@ -235,7 +235,7 @@ fn a_lost_stream_leaves_whole_frames_unknown_and_sends_the_rest_again_in_order()
         rig.offer(record);
     }
     rig.send();
-    // a whole, b in part, c and d not at all.
+    // The transport takes all of a, part of b, and none of c and d.
     rig.lane.bytes_written(FRAME + FRAME / 2);
     rig.lane.stream_lost("cable cut");
     assert!(rig.result(0).unwrap().unwrap_err().is_outcome_unknown());

@@ -31,7 +31,7 @@ fn a_durable_subscription_goes_on_after_its_last_event() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
     assert_eq!(cursor.request(), StartPosition::Latest);
     assert_eq!(cursor.subscribed(&answer(Some(5), None)), Joined::Read { gap: None });
-    // Lost before any event: the start offset says where it was.
+    // Disconnected before any event: it resumes at the start offset.
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(5)));
     cursor.subscribed(&answer(Some(5), None));

@@ -1,5 +1,5 @@
-//! The `felix` program and a `felix dev` of its own for each test. Invariants: everything started here is ended, also
-//! when the test fails; nothing touches the home folder.
+//! Runs `felix`, and a separate `felix dev` for each test. Invariants: every process started here is stopped, even if
+//! the test fails; nothing touches the home directory.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 pub const DEADLINE: Duration = Duration::from_secs(60);
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
 
-/// What a command did.
+/// The result of a command.
 #[derive(Debug)]
 pub struct Done {
     pub status: i32,
@@ -48,7 +48,7 @@ impl Done {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    /// A command that must fail with this status and say something with `words` in it.
+    /// Asserts that the command failed with this status and a message containing `words`.
     #[track_caller]
     pub fn fails(self, status: i32, words: &str) {
         assert_eq!(self.status, status, "{self:?}");
@@ -91,7 +91,7 @@ pub fn run_with_input(contexts: &Path, arguments: &[&str], input: &[u8]) -> Done
     done
 }
 
-/// Waits until `condition` gives something.
+/// Waits until `condition` returns a value.
 #[track_caller]
 pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + DEADLINE;
@@ -120,7 +120,7 @@ impl Ended {
         signal(u64::from(self.0.id()), name);
     }
 
-    /// Waits for its end by itself.
+    /// Waits for it to exit by itself.
     #[track_caller]
     pub fn status(&mut self) -> i32 {
         wait_for("the end of the process", || self.0.try_wait().unwrap()).code().unwrap_or(-1)
@@ -132,16 +132,16 @@ pub fn signal(pid: u64, name: &str) {
     assert!(sent.success(), "kill -{name} {pid}");
 }
 
-/// Whether the process is there and no zombie. Asked of the kernel: `/proc` may be that of another PID namespace.
+/// Whether the process exists and is not a zombie. Avoids `/proc`, which may belong to another PID namespace.
 pub fn lives(pid: u64) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a process id");
     let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
-    // Readable from its end on, whether or not somebody has waited for it.
+    // The descriptor is readable once the process exits, whether or not it was reaped.
     let mut asked = [PollFd::new(&process, PollFlags::IN)];
     poll(&mut asked, Some(&Timespec::default())).expect("it can be asked") == 0
 }
 
-/// A folder for one development cluster and the contexts of its commands.
+/// A directory for one development cluster and the contexts of its commands.
 pub struct Place(TempDir);
 
 impl Place {
@@ -185,14 +185,14 @@ impl Place {
         felix(&self.contexts(), &arguments)
     }
 
-    /// A cluster that serves.
+    /// Starts a cluster and waits until it serves.
     pub fn start(&self, more: &[&str]) -> Dev<'_> {
         self.start_in(&self.contexts(), more)
     }
 
-    /// The same, which saves its context in a folder of others.
+    /// Like `start`, but saves the context in a shared directory.
     pub fn start_in(&self, contexts: &Path, more: &[&str]) -> Dev<'_> {
-        // Left by one that was killed.
+        // A killed cluster may have left one.
         let _ = std::fs::remove_file(self.ready_file());
         let log = std::fs::File::create(self.0.path().join("dev.log")).unwrap();
         let mut command = self.dev(more);
@@ -218,7 +218,7 @@ impl Place {
         run_with_input(&self.contexts(), arguments, input)
     }
 
-    /// A `felix sub` that has registered; it reads until it has what it was asked for.
+    /// Starts a `felix sub` and waits until it has subscribed. It runs until its arguments end it.
     pub fn subscribe(&self, arguments: &[&str]) -> Child {
         use std::io::Read;
         let mut all = vec!["sub"];
@@ -258,7 +258,7 @@ impl Dev<'_> {
         self.file()["pids"][server].as_u64().unwrap()
     }
 
-    /// Ends it in order.
+    /// Shuts it down gracefully.
     #[track_caller]
     pub fn stop(mut self) {
         self.process.signal("TERM");

@@ -1,4 +1,4 @@
-//! The cache and the counters of the test broker: any cache name is this one.
+//! The test broker's cache and counters. Every cache name refers to this one cache.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -25,22 +25,22 @@ pub struct Write {
 /// Key, what was added, and the sum that was answered.
 pub type Added = (String, i64, i64);
 
-/// See the module. Offsets count from 0 in each shard.
+/// The state of the cache and its counters. Offsets count from 0 in each shard.
 #[derive(Debug)]
 pub struct Caches {
     pub known: bool,
     pub shards: u32,
     pub log: Vec<Vec<Write>>,
-    /// Value, version, and the life that was asked for.
+    /// Value, version and requested TTL.
     pub values: BTreeMap<String, (Bytes, u64, Option<u64>)>,
-    /// History below is gone.
+    /// History below this offset is gone.
     pub compacted: u64,
     pub counters: HashMap<String, i64>,
     /// By shard and producer, in the order of its numbers.
     pub numbers: HashMap<(u32, u64), Vec<Added>>,
-    /// Adds as they came: key and number.
+    /// Adds in arrival order: key, and producer and sequence.
     pub adds: Vec<(String, Option<(u64, u64)>)>,
-    /// Of watches: where they began, and whether current values were asked for.
+    /// Each watch's start offset, and whether it requested current values.
     pub watches: Vec<(Option<u64>, bool)>,
     /// Current values of a watch that are sent before it is cut off, once.
     pub cut_after: Option<usize>,
@@ -119,7 +119,7 @@ impl Caches {
     }
 }
 
-/// What a cache or counter request is answered with; `None` for any other.
+/// The response to a cache or counter request; `None` for any other.
 pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
     if !s.caches.known {
         return Some(Err(No::Code(ErrorCode::NotFound, None)));

@@ -15,7 +15,7 @@ use super::session::No;
 /// Records of one page.
 const PAGE: usize = 4;
 
-/// By shard and key, and what producers have committed.
+/// The keyed state by shard and key, and each producer's commits.
 #[derive(Debug, Default)]
 pub struct Commits {
     pub values: BTreeMap<(u32, String), (Bytes, u64)>,
@@ -29,7 +29,7 @@ fn appended(offset: u64) -> u64 {
     1_000_000 + offset * 1_000
 }
 
-/// What such a request is answered with; `None` for any other.
+/// The response to a commit, state or log request; `None` for any other.
 pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
     Some(match message {
         Message::Commit(m) => commit(s, m),
@@ -129,7 +129,7 @@ fn read(s: &State, m: &StreamRead<'_>) -> Message<'static> {
     Message::SubscribeCursorError(SubscribeCursorError { reason, requested, available })
 }
 
-/// What a stream that keeps no such thing says.
+/// The refusal of an in-memory stream.
 pub fn not_durable() -> No {
     No::Code(ErrorCode::InvalidRequest, Some("not_durable"))
 }

@@ -1,4 +1,4 @@
-//! The groups of the test broker, over its stream: each shard of each group by itself.
+//! The test broker's consumer groups. Each shard of each group is independent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -13,11 +13,11 @@ use quinn::SendStream;
 use super::State;
 use super::session::{No, Outcome, Session, write};
 
-/// Claims hold so long unless a poll says otherwise.
+/// The default visibility timeout.
 const VISIBILITY: Duration = Duration::from_secs(30);
-/// The last delivery of a record.
+/// The most deliveries of a record.
 const ATTEMPTS_MAX: u32 = 3;
-/// Between two looks of a poll that waits.
+/// The interval between checks of a waiting poll.
 const LOOK: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
@@ -33,22 +33,22 @@ pub struct Shard {
     pub next: u64,
     pub finished: BTreeSet<u64>,
     pub held: BTreeMap<u64, Held>,
-    /// Attempts so far, and when it may go out.
+    /// Attempts so far, and when the record may be redelivered.
     pub owed: BTreeMap<u64, (u32, Instant)>,
     pub dead: BTreeSet<u64>,
 }
 
-/// By group and shard, and what was asked.
+/// The state of each group and shard, and the requests seen.
 #[derive(Debug, Default)]
 pub struct Groups {
     pub shards: HashMap<(String, u32), Shard>,
-    /// Records asked for by each poll.
+    /// The record limit of each poll.
     pub polls: Vec<u32>,
     pub reclaims: Vec<(u32, String)>,
     pub extensions: usize,
     /// Most claims at a time.
     pub held_most: usize,
-    /// So many acks find their claim lost.
+    /// This many acks fail with a stale claim.
     pub stale_acks: usize,
     /// Acks in order.
     pub acked: Vec<(u32, u64)>,
@@ -154,7 +154,7 @@ fn claim(s: &mut State, poll: &GroupPoll<'_>, first: bool) -> Vec<GroupRecord<'s
     records
 }
 
-/// Groups of one answer, fewer than a broker gives.
+/// Groups per page, fewer than a real broker returns.
 const PAGE: usize = 2;
 
 fn list(s: &State, m: &GroupList<'_>) -> Message<'static> {
@@ -175,7 +175,7 @@ fn list(s: &State, m: &GroupList<'_>) -> Message<'static> {
     Message::GroupListPage(GroupListPage { groups, start, tail, more, request_id: m.request_id })
 }
 
-/// What a group request is answered with; `None` for any other, and for polls.
+/// The response to a group request; `None` for polls and any other request.
 pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
     let (group, index) = match message {
         Message::GroupList(m) => return Some(Ok(list(s, m))),
@@ -239,7 +239,7 @@ pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'st
     })
 }
 
-/// All of them or none.
+/// Acks the whole range or nothing.
 fn ack_range(s: &mut State, group: &str, m: &GroupOffset<'_>) -> Result<Message<'static>, No> {
     let offsets = m.offset.get()..m.offset.get() + u64::from(m.count.unwrap_or(0));
     let shard = s.groups.shards.entry((group.to_owned(), m.shard.get())).or_default();

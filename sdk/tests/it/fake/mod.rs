@@ -1,6 +1,6 @@
 //! A small broker for tests: one process, in memory, scripted through its state.
 //! Owns: a QUIC endpoint on the loopback, its certificate, the records published to it, and what it saw.
-//! Invariants: what a test reads from the state happened; the endpoint ends with the value.
+//! Invariants: the state records only what really happened; dropping the broker closes the endpoint.
 //! Not here: anything a real broker does beyond the requests the client makes.
 
 pub mod caches;
@@ -37,14 +37,14 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 /// For a timeout that a test waits out, but that healthy requests must meet on a busy machine.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How answers to publishes come.
+/// When publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answers {
     /// At once, in order.
     Prompt,
     /// None until this is changed; publishes are taken and stored.
     Held,
-    /// When this many have been taken, all of them, newest first.
+    /// In reverse order, once this many have arrived.
     ReversedInGroups(usize),
 }
 
@@ -70,7 +70,7 @@ pub struct SeenPublish {
     pub number: Option<(u64, u64)>,
 }
 
-/// What is done with one publish instead of the usual.
+/// A fault to inject for one publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trick {
     /// Stored; the connection ends without the answer.
@@ -81,7 +81,7 @@ pub enum Trick {
     Swallow,
     /// Stored and answered twice.
     AnswerTwice,
-    /// Stored; the answer names a request that was never made.
+    /// Stored; the ack names a request that was never sent.
     AnswerUnknown,
     /// Stored; the answer names this offset.
     AnswerAt(u64),
@@ -97,9 +97,9 @@ pub struct State {
     pub flags: Flags,
     pub features: Features,
     pub window: u32,
-    /// Cores announced; connections claim to be on the core their first connection id asked for.
+    /// The announced core count. Each connection reports the core that its first connection id requested.
     pub cores: Option<u32>,
-    /// Every connection claims to be on core 0, whatever it asked for.
+    /// Every connection reports core 0, whatever it requested.
     pub ignore_aim: bool,
     /// First byte of the first connection id of every connection.
     pub aims: Vec<u8>,
@@ -116,15 +116,15 @@ pub struct State {
     pub held_from: u64,
     /// Set for a stream in memory.
     pub boot: Option<u64>,
-    /// Offsets are told.
+    /// Offsets are reported.
     pub numbered: bool,
     pub answers: Answers,
     pub refuse_next: VecDeque<ErrorCode>,
     /// For the publishes that come next, in order.
     pub tricks: VecDeque<Trick>,
-    /// Told of the stream.
+    /// The reported durability of the stream.
     pub durable: Option<bool>,
-    /// Numbers are kept; without, they are refused.
+    /// Sequence numbers are tracked; otherwise they are refused.
     pub keeps_producers: bool,
     pub producers: Producers,
     /// Requests for a producer, and what they are refused with.
@@ -137,7 +137,7 @@ pub struct State {
     pub hello_after_answer: bool,
     pub event_frame_records: usize,
     pub ending: Option<(u64, Ending)>,
-    /// Offsets from here to the end of the log hold no record, and readers are told so with an empty batch.
+    /// Offsets from here to the end of the log hold no record, which readers learn from an empty batch.
     pub empty_from: Option<u64>,
     pub event_bytes_written: usize,
     pub event_streams: usize,
@@ -217,7 +217,7 @@ impl State {
     }
 }
 
-/// State that wakes whoever waits for a change of it.
+/// State that notifies waiters when it changes.
 #[derive(Clone)]
 pub struct Shared {
     state: Arc<Mutex<State>>,
@@ -239,7 +239,7 @@ impl Shared {
         self.changed.subscribe()
     }
 
-    /// Until the condition gives a value, with the test's deadline.
+    /// Waits until the condition returns a value, up to the test's deadline.
     pub async fn when<T>(&self, what: &str, condition: impl Fn(&State) -> Option<T>) -> T {
         let mut changes = self.changed.subscribe();
         let wait = async {
@@ -279,7 +279,7 @@ impl FakeBroker {
         Self::with_certificates(Ipv4Addr::LOCALHOST.into(), 1, ca_pem, config)
     }
 
-    /// One whose connections may have only so many streams of the client.
+    /// A broker that limits the client's streams per connection.
     pub async fn start_with_streams(shards: u32, streams: u32) -> Self {
         let (ca_pem, mut config) = certificates(LOOPBACK_NAMES);
         let mut transport = TransportConfig::default();

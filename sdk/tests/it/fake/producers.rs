@@ -1,4 +1,4 @@
-//! What the test broker remembers of producers, by the table of client-protocol 10.8.
+//! The test broker's producer state: it deduplicates batches and checks their sequence numbers.
 
 use std::collections::HashMap;
 
@@ -17,7 +17,7 @@ type Batch = (u64, Vec<Bytes>);
 pub struct Producers(HashMap<(u32, u64), Vec<Batch>>);
 
 impl Producers {
-    /// Where a batch is that came before; `None` when it must be appended.
+    /// The offset of a duplicate batch; `None` if the batch must be appended.
     pub fn find(
         &self,
         (shard, producer): (u32, u64),

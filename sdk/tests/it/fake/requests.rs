@@ -1,4 +1,4 @@
-//! How the test broker treats requests about data: tricks, holding, and what it saw.
+//! How the test broker handles data requests: injected faults, held responses, and a record of what it saw.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use quinn::SendStream;
 use super::session::{No, Outcome, Session, write};
 use super::{caches, commits, groups};
 
-/// What is done with one request instead of the usual.
+/// A fault to inject for one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestTrick {
     /// None.
@@ -25,22 +25,22 @@ pub enum RequestTrick {
     Swallow,
     /// Not applied, with this code, its usual class, and a time to wait in milliseconds.
     Refuse(ErrorCode, Option<u64>),
-    /// Applied, and answered that nobody knows.
+    /// Applied, but reported as an unknown outcome.
     ApplyAndDoubt,
-    /// Answered with another request's number.
+    /// Answered with another request's id.
     WrongId,
-    /// Answered with a message that answers nothing.
+    /// Answered with a message that is not a response.
     Nonsense,
 }
 
-/// See the module.
+/// The script for data requests, and a record of those seen.
 #[derive(Debug, Default)]
 pub struct Requests {
     /// For the requests that come next, in order.
     pub tricks: VecDeque<RequestTrick>,
     /// Requests are read and not answered.
     pub held: bool,
-    /// Read and not answered now, and the most of them that were on one stream.
+    /// Requests now read but unanswered, and the most that were ever on one stream.
     pub waiting: usize,
     pub waiting_most_on_one: usize,
     /// Names of the requests that were read.

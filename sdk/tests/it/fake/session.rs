@@ -110,7 +110,7 @@ impl Session {
                     Some(frame) => frame,
                     None => break,
                 },
-                // Held answers go when the test lets them.
+                // Held acks are sent when the test releases them.
                 () = self.released(), if !owed.is_empty() => {
                     self.answer_all(&mut send, &mut owed).await?;
                     continue;

@@ -1,4 +1,4 @@
-//! The `felix` program beside a scripted broker.
+//! Runs `felix` against a scripted broker.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Stdio};
@@ -48,7 +48,7 @@ impl Rig {
         ended(child).await
     }
 
-    /// A file in the folder.
+    /// Writes a file in the test's directory.
     pub fn file(&self, name: &str, bytes: &[u8]) -> String {
         let path = self.folder.path().join(name);
         std::fs::write(&path, bytes).unwrap();

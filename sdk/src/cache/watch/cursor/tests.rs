@@ -1,4 +1,4 @@
-//! Each rule by itself, and random histories against the log they follow.
+//! Tests each rule alone, then checks random histories against a model log.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ fn a_live_watch_goes_on_after_its_last_change_and_repeats_none() {
     let mut cursor = Cursor::new(WatchStart::Live);
     wants(&cursor, None, false);
     assert_eq!(cursor.started(&answer(10, None, false)), Begun { anew: false, values: None });
-    // Lost before anything changed: nothing since the registration is missed.
+    // Disconnected before any change: the watch resumes where it was registered.
     wants(&cursor, Some(10), false);
     assert_eq!(
         [cursor.event(Offset(12)), cursor.event(Offset(12)), cursor.event(Offset(9))],
@@ -58,7 +58,7 @@ fn compacted_history_is_told_and_its_values_come_before_the_changes() {
     wants(&cursor, Some(3), false);
     assert_eq!(cursor.started(&answer(50, None, true)), Begun { anew: true, values: None });
     assert_eq!((cursor.event(Offset(40)), cursor.event(Offset(31))), (CURRENT, CURRENT));
-    // Lost in the middle of the values: all of them are asked for again.
+    // Disconnected partway through the values: all of them are requested again.
     wants(&cursor, None, true);
     assert_eq!(cursor.started(&answer(60, Some(1), false)), Begun { anew: true, values: Some(1) });
     assert_eq!((cursor.event(Offset(40)), cursor.event(Offset(60))), (CURRENT, CHANGE));
@@ -100,7 +100,7 @@ impl Log {
         values
     }
 
-    /// What a broker answers, and everything it will send by now: offset, key, value.
+    /// The broker's response, and every event that it would send so far: offset, key, value.
     #[allow(clippy::type_complexity, reason = "said once")]
     fn watch(&self, wanted: Wanted) -> (CacheWatchStarted, Vec<(u64, u8, Option<u64>)>) {
         let live = self.writes.len();
@@ -119,7 +119,7 @@ impl Log {
     }
 }
 
-/// What an application knows that takes every item as it comes.
+/// The state of an application that applies every item in order.
 #[derive(Default)]
 struct View {
     values: BTreeMap<u8, u64>,
@@ -157,7 +157,7 @@ fn random_histories_with_cuts_and_compaction_end_with_the_values_of_the_log() {
             if begun.anew {
                 view.values.clear();
             }
-            // Writes come while the watch stands; what it gets is what a broker sends from where it began.
+            // Writes arrive during the watch, which receives them from its starting offset.
             let mut late = Log { writes: log.writes.clone(), compacted: log.compacted };
             for number in 0..pick(6) {
                 let value = (pick(3) > 0).then_some(round * 100 + number);

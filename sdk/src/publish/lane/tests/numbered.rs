@@ -22,7 +22,7 @@ impl Rig {
         rig
     }
 
-    /// Starts every frame that may go and has the transport take `whole` of them.
+    /// Starts every frame that may be sent, and has the transport take `whole` of them.
     fn send_numbered_of(&mut self, whole: usize) -> Vec<Sent> {
         let mut sent = Vec::new();
         while let Some(frame) = self.lane.start_frame(self.now) {
@@ -115,7 +115,7 @@ fn no_more_frames_are_open_than_the_shard_remembers() {
     assert_eq!(rig.send_numbered().len(), 64);
     rig.answer(1, stored(0)).unwrap();
     assert_eq!(rig.send_numbered().len(), 1);
-    // Answers in any order: the oldest one counts.
+    // With unordered responses, the oldest unanswered frame sets the limit.
     rig.lane.stream_lost("lost");
     rig.lane.stream_opened(StreamGrant { window: 1_024, ordered: false, merge_keys: true, metadata: true });
     assert_eq!(rig.send_numbered().len(), 64);
@@ -135,7 +135,7 @@ fn what_was_refused_for_now_and_what_came_behind_it_goes_again_in_order() {
     rig.answer(1, refuse(ErrorCode::Overloaded)).unwrap();
     assert!(rig.send_numbered().is_empty(), "nothing may pass what came back");
     rig.answer(2, gap(0)).unwrap();
-    // A shard that has never taken anything of the producer does not know it.
+    // A shard does not know a producer until it accepts one of its frames.
     rig.answer(3, Answer::Ended(ProducerEnd::UnknownProducer)).unwrap();
     rig.later();
     assert_eq!(sequences(&rig.send_numbered()), [(0, "a"), (1, "b"), (2, "c")]);
@@ -152,7 +152,7 @@ fn an_unknown_outcome_is_asked_again_under_the_same_number() {
         assert_eq!(rig.result(0), None, "{code}");
         rig.later();
         assert_eq!(sequences(&rig.send_numbered()), [(0, "a")]);
-        // It lies before what was acknowledged meanwhile, so this cannot be its place.
+        // This offset precedes records acknowledged since, so it is impossible.
         let contradiction = Err(UnexpectedAnswer::Contradiction(RequestId(3)));
         assert_eq!(rig.answer(3, stored(1)), contradiction, "{code}");
         rig.answer(3, stored(0)).unwrap();
@@ -204,7 +204,7 @@ fn each_end_of_a_producer_is_typed_and_says_what_is_unknown() {
     for reason in ends {
         let mut rig = Rig::numbered();
         rig.offer_all(&["a", "b", "c", "d", "e"]);
-        // b may be written when it comes again, the rest not.
+        // When resent, b may have been written; the rest have not.
         rig.send_numbered_of(2);
         rig.answer(1, stored(0)).unwrap();
         rig.lane.stream_lost("lost");
@@ -215,11 +215,11 @@ fn each_end_of_a_producer_is_typed_and_says_what_is_unknown() {
         let ended = |outcome_unknown| PublishError::ProducerEnded { reason, outcome_unknown };
         assert_eq!(rig.error(1), ended(true));
         assert_eq!(rig.error(5), ended(false), "what waited is not sent");
-        // A frame that is on its way can still be answered.
+        // A frame in flight can still get a response.
         rig.answer(2, Answer::Ended(ProducerEnd::SequenceGap { expected: 1 })).unwrap();
         assert_eq!(rig.error(2), ended(false));
         rig.lane.stream_lost("lost");
-        // d was with the transport whole, e was not.
+        // The transport took all of d, but not of e.
         assert_eq!((rig.error(3), rig.error(4)), (ended(true), ended(false)));
         rig.offer("g");
         assert_eq!(rig.error(6), ended(false));
@@ -266,7 +266,7 @@ fn a_stream_that_keeps_no_producers_gets_the_same_records_without_numbers() {
     assert_eq!(names(&rig.send_whole()), ["a", "b", "c"]);
     rig.lane.set_numbered(true);
     assert!(!rig.lane.wants_producer(), "it is not asked again");
-    // Who insists is told.
+    // If idempotence is required, the refusal is reported.
     let mut rig = Rig::numbered();
     rig.lane.rules.may_fall_back = false;
     rig.offer("a");
@@ -372,7 +372,7 @@ fn other_shards_or_a_broker_without_producers_leave_unknown_only_what_may_be_wri
     }
 }
 
-/// A shard as client-protocol 10.8 has it.
+/// A model of a shard that checks producers' sequence numbers.
 #[derive(Default)]
 struct Shard {
     log: Vec<String>,
@@ -435,7 +435,7 @@ fn arbitrary_answers_and_losses_store_every_numbered_send_at_most_once_and_in_or
         let (mut offered, mut producers) = (0, 100);
         let away = Error::lost("away");
         for step in 0..400 {
-            // The end: time passes until nothing is tried any more.
+            // Finally, time passes until all retries have ended.
             let ending = step > 300;
             rig.now += Duration::from_millis(if ending { 5_000 } else { 20 });
             match random.below(10) {
@@ -459,7 +459,7 @@ fn arbitrary_answers_and_losses_store_every_numbered_send_at_most_once_and_in_or
                     outstanding.extend(sent.into_iter().take(whole));
                     if whole == 1 {
                         rig.lane.stream_lost("lost in a frame");
-                        // What was whole may still be read by the broker.
+                        // The broker may still read frames that were written whole.
                         for sent in outstanding.drain(..) {
                             if random.below(2) == 0 {
                                 act(&mut shard, &mut random, &sent);
@@ -495,7 +495,7 @@ fn arbitrary_answers_and_losses_store_every_numbered_send_at_most_once_and_in_or
     }
 }
 
-/// Everything is settled, truthfully, and stored at most once and in order.
+/// Checks that every send has a correct result, and is stored at most once and in order.
 fn check(seed: u64, rig: &mut Rig, shard: &Shard, offered: usize) {
     assert!(shard.log.is_sorted(), "seed {seed}: {:?}", shard.log);
     for index in 0..offered {
