@@ -1,6 +1,6 @@
 //! The HTTP surface: one file per resource under `/v1`, and the bootstrap and operations listeners. Scope: per process.
-//! Owns: the order of checks. Invariants: the credential is checked before anything is looked up, the right before
-//! existence; every answer that is not a success carries an `ErrorBody` and a request id.
+//! Owns: the order of checks. Invariants: the credential is checked before any lookup, and permission before existence;
+//! every error response carries an `ErrorBody` and a request id.
 //! Not here: decisions (`catalog`, `registry`, `assignment`), sockets (`service`).
 
 mod assignments;

@@ -1,7 +1,7 @@
-//! Writing planned seats. Scope: decisions over rows, no state of its own.
-//! Owns: generations of assignments. Invariants: a seat is written only if the shard is still at the generation the plan
-//! was made on, its stream is the same life, and the placement token is still the planner's; each write takes the next
-//! generation, and a generation of one shard is never used twice, also over a deletion (I20).
+//! Writes planned placements. Scope: decisions over rows, no state of its own.
+//! Owns: assignment generations. Invariants: a placement is written only if the shard's generation and its stream's
+//! incarnation are those that the plan saw, and the planner still holds the placement token; each write takes the next
+//! generation, and a shard never reuses a generation, even after a deletion.
 //! Not here: where shards should go (`placement`), ending assignments (`catalog`).
 
 use felix_wire::control::{Assignment, AssignmentChange, AssignmentOp, Cache, ResourceKind, Stream};
@@ -14,10 +14,10 @@ use crate::redundancy::Redundancy;
 use crate::row;
 use crate::store::StoreError;
 
-/// Seats written in one batch: bounds the batch, not the plan.
+/// Placements per write batch. A plan may have more.
 pub const SEATS_PER_WRITE_MAX: usize = 4_096;
 
-/// The right to write plans, taken once per process.
+/// Permission to write plans, acquired once per process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacementToken(u64);
 
@@ -28,18 +28,18 @@ impl PlacementToken {
     }
 }
 
-/// What became of a plan.
+/// The result of applying a plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     pub written: usize,
-    /// Decided on a state that is over: decide again.
+    /// Placements that were planned on outdated state and must be planned again.
     pub stale: usize,
 }
 
 /// Why a plan was not written.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// Another process places now.
+    /// Another process has taken over placement.
     #[error("another process took over placement")]
     Fenced,
     #[error(transparent)]
@@ -52,14 +52,14 @@ impl From<StoreError> for ApplyError {
     }
 }
 
-/// Takes placement over: plans made under any earlier token are refused from here on.
+/// Takes over placement. Plans under any earlier token are refused from now on.
 pub fn take_over(tx: &mut Tx<'_>) -> Result<PlacementToken, WriteError> {
     let next = tx.counter(Counter::PlacementToken)? + 1;
     tx.raise(Counter::PlacementToken, next)?;
     Ok(PlacementToken(next))
 }
 
-/// Writes the seats that are still wanted and skips the stale ones.
+/// Writes the placements that are still valid and skips the stale ones.
 pub fn apply(tx: &mut Tx<'_>, token: PlacementToken, seats: &[PlannedSeat]) -> Result<Applied, ApplyError> {
     token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
@@ -140,7 +140,7 @@ fn put(tx: &mut Tx<'_>, op: AssignmentOp, row: Assignment) -> Result<(), StoreEr
     })
 }
 
-/// Whether the seat's stream or cache still exists, with settings that fit the seat.
+/// Whether the placement's stream or cache still exists, with settings that fit the placement.
 fn is_wanted(tx: &mut Tx<'_>, seat: &PlannedSeat) -> Result<bool, StoreError> {
     let key = &seat.key;
     let fits = |incarnation, redundancy: Redundancy<'_>| {

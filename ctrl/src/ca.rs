@@ -62,7 +62,7 @@ struct Ca {
     key: String,
 }
 
-/// What a new certificate says. Times are seconds since 1970.
+/// The contents of a new certificate. Times are seconds since 1970.
 pub struct Leaf<'a> {
     pub purpose: Purpose,
     pub common_name: &'a str,

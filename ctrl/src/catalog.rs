@@ -1,8 +1,8 @@
-//! Tenants, namespaces, streams and caches: what may be created, changed and deleted (control-plane-api 4).
-//! Scope: decisions over rows, no state of its own. Owns: validation, incarnations, and what a deletion takes along.
+//! The rules for creating, changing and deleting tenants, namespaces, streams and caches.
+//! Scope: decisions over rows, no state of its own. Owns: validation, incarnations, and cascading deletes.
 //! Invariants: each creation of a stream or cache gets an incarnation above all earlier ones; a deletion removes every
 //! row of the resource, leaves a tombstone and updates every feed, in one batch.
-//! Not here: rights (`api`), where shards go (`placement`).
+//! Not here: permissions (`api`), where shards go (`placement`).
 
 mod cache;
 mod orphan;
@@ -30,7 +30,7 @@ use crate::tokens::SigningKeys;
 /// Tenant ids whose `/v1/tenants/{t}` would be the route of a feed.
 const RESERVED_TENANTS: [&str; 2] = ["snapshot", "changes"];
 
-/// Why the catalog is as it was.
+/// Why a catalog change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
     #[error(transparent)]
@@ -57,15 +57,15 @@ impl From<StoreError> for CatalogError {
     }
 }
 
-/// Outcome of a creation that may be repeated (control-plane-api 1.4).
+/// The outcome of an idempotent creation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Creation<T> {
     Created(T),
-    /// It was there with the same settings.
+    /// It already existed with the same settings.
     Unchanged(T),
 }
 
-/// Creates a tenant that is not there, with `keys` to sign its tokens.
+/// Creates a tenant if it is missing, with `keys` to sign its tokens.
 pub fn create_tenant(
     tx: &mut Tx<'_>,
     body: &TenantCreate,
@@ -83,7 +83,7 @@ pub fn create_tenant(
     Ok(body.clone())
 }
 
-/// Writes a tenant that is known not to be there.
+/// Writes a tenant that is known not to exist.
 pub fn put_tenant(tx: &mut Tx<'_>, tenant: &Tenant, keys: &SigningKeys) -> Result<(), CatalogError> {
     tx.put(row::tenant(&tenant.tenant_id), tenant);
     tx.put(row::signing_keys(&tenant.tenant_id), keys);
@@ -124,7 +124,7 @@ pub fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> 
     Ok(())
 }
 
-/// Creates a namespace that is not there.
+/// Creates a namespace if it is missing.
 pub fn create_namespace(
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -173,7 +173,7 @@ pub fn delete_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Resul
     Ok(())
 }
 
-/// Refuses when the namespace is not there.
+/// Fails if the namespace does not exist.
 pub fn require_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Result<(), CatalogError> {
     match tx.get::<Namespace>(&row::namespace(tenant, namespace))? {
         Some(_) => Ok(()),
@@ -181,15 +181,15 @@ pub fn require_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Resu
     }
 }
 
-/// The next incarnation, never given before.
+/// Allocates an incarnation that was never used before.
 fn next_incarnation(tx: &mut Tx<'_>) -> Result<u64, CatalogError> {
     let next = tx.counter(Counter::Incarnation)?;
     tx.raise(Counter::Incarnation, next + 1)?;
     Ok(next)
 }
 
-/// Deletes the assignments of one stream or cache and tells their feed. Later assignments of any name get generations
-/// above those that end here.
+/// Deletes the assignments of one stream or cache and records that in their feed. Later assignments of any name get
+/// higher generations than the deleted ones.
 fn release_shards(
     tx: &mut Tx<'_>,
     tenant: &str,

@@ -1,8 +1,8 @@
-//! The two clocks of the control plane. The only file here that reads one.
+//! The control plane's two clocks. No other file here reads a clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time since boot, suspension included: what silence and leases are measured with.
+/// Time since boot, including suspension. Used to measure silence and leases.
 pub fn since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
@@ -10,7 +10,7 @@ pub fn since_boot() -> Duration {
     Duration::new(seconds, nanos)
 }
 
-/// Time since the Unix epoch: for what people and tokens read, never for silence.
+/// Time since the Unix epoch. Used for display and in tokens, never to measure silence.
 pub fn wall() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

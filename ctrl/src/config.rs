@@ -1,4 +1,4 @@
-//! The settings of the process: flag over environment over file over default, each value with its origin.
+//! The process's settings and their origins. Precedence: flag, environment, file, default.
 //! Owns: names, defaults, validation. Invariants: an unknown key in the file is an error that names the nearest one; an
 //! unknown `FELIX_*` variable is a warning, since brokers read theirs from the same environment.
 //! Not here: what the settings do.
@@ -47,11 +47,11 @@ pub enum LogFormat {
 pub struct Config {
     pub bind: SocketAddr,
     pub metrics_bind: SocketAddr,
-    /// Folder of the sled store; needed unless the backend is memory.
+    /// The directory of the sled store; required unless the backend is memory.
     pub data_dir: Option<PathBuf>,
     /// Absent: see [`Config::backend`].
     pub storage_backend: Option<StorageBackend>,
-    /// Written once everything listens, with the real addresses.
+    /// Written with the bound addresses once every listener is up.
     pub ready_file: Option<PathBuf>,
     /// Development: only loopback binds are allowed.
     pub dev: bool,
@@ -68,7 +68,7 @@ pub struct Config {
     pub token_ttl_seconds: u64,
     pub heartbeat_interval_ms: u64,
     pub expiry_timeout_ms: u64,
-    /// Absent: a quarter of the expiry, which is also the least.
+    /// The default and the minimum are a quarter of the expiry.
     pub regrant_margin_ms: Option<u64>,
     pub expiry_sweep_interval_ms: u64,
     pub reconcile_interval_ms: u64,
@@ -78,9 +78,9 @@ pub struct Config {
     pub region_bridges: Option<String>,
     pub changes_limit: u64,
     pub change_retention_rows: u64,
-    /// After a signal: not ready, and still serving. Absent: 5000, in development 0.
+    /// How long to keep serving after a signal while reporting not ready. The default is 5000, or 0 in development.
     pub shutdown_predrain_ms: Option<u64>,
-    /// After that: for requests that run.
+    /// How long requests in flight then have to finish.
     pub shutdown_drain_timeout_ms: u64,
     pub peer_bind: Option<SocketAddr>,
     pub advertise_host: Option<String>,
@@ -218,7 +218,7 @@ impl Default for Config {
 #[derive(Debug)]
 pub struct Loaded {
     pub config: Config,
-    /// Things worth a warning, one line each.
+    /// Warnings, one line each.
     pub warnings: Vec<String>,
     origins: BTreeMap<&'static str, String>,
 }
@@ -269,7 +269,7 @@ pub fn load(
 }
 
 impl Loaded {
-    /// One `key = value` line per setting, with its origin when asked for. Secrets are shown as `"***"`.
+    /// One `key = value` line per setting, optionally with its origin. Secrets are shown as `"***"`.
     pub fn print(&self, with_origin: bool) -> String {
         let values = serde_json::json!(self.config);
         let mut text = String::new();
@@ -310,7 +310,7 @@ fn read_file(path: &Path) -> Result<toml::Table, ConfigError> {
     Ok(table)
 }
 
-/// Variables of other programs that begin like ours.
+/// Other binaries' variables that share our prefix.
 const OF_OTHERS: [&str; 5] = [
     "FELIX_CONTROLPLANE_URL",
     "FELIX_CONTROLPLANE_CA",
@@ -319,7 +319,7 @@ const OF_OTHERS: [&str; 5] = [
     "FELIX_CONTROLPLANE_TOKEN_FILE",
 ];
 
-/// Variables of the control plane's own families that name no setting.
+/// Warns about variables that have a control-plane prefix but name no setting.
 fn unknown_variables(environment: &BTreeMap<String, String>) -> Vec<String> {
     let known = || SETTINGS.iter().map(|(_, variable, _)| *variable).chain([CONFIG_ENV]);
     let ours = ["FELIX_CONTROLPLANE_", "FELIX_BOOTSTRAP_"];

@@ -164,7 +164,7 @@ async fn write(plane: &Plane, token: PlacementToken, decisions: Vec<Decision>) -
     Ok(count)
 }
 
-/// Logs and counts decisions that were made at `began` and have been written.
+/// Logs and counts written decisions. `began` is when they were made.
 pub(crate) fn announce(plane: &Plane, written: &[Decision], began: Duration) -> Result<(), StoreError> {
     let took_ms = clock::since_boot().saturating_sub(began).as_millis();
     for (Transfer { cause, from, to }, shards) in group(written) {

@@ -1,6 +1,6 @@
-//! Snapshot, then changes. Scope: one feed per kind, per process.
-//! Owns: the order of changes and how many are kept. Invariants: a snapshot and its `next_seq` are of one point;
-//! following from there gives every change once, or a sign that some were dropped (control-plane-api 5).
+//! Change feeds: a snapshot followed by changes. Scope: one feed per kind, per process.
+//! Owns: the order of changes and how many are kept. Invariants: a snapshot and its `next_seq` are consistent; a reader
+//! that follows from there gets every change once, or can detect that some were dropped.
 //! Not here: the documents, who may read them (`api`).
 
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::ledger::{Ledger, Tx, parse};
 use crate::row;
 use crate::store::{Key, Row, StoreError, Want, past};
 
-/// Longest wait for a change that one request may ask for.
+/// The longest that a request may wait for a change.
 pub const WAIT_MAX: Duration = Duration::from_secs(25);
 
-/// What a feed tells of.
+/// The kind of resource that a feed reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feed {
     Tenants,
@@ -27,7 +27,7 @@ pub enum Feed {
 }
 
 impl Feed {
-    /// Every feed; `feed as usize` is its place here.
+    /// Every feed, indexed by `feed as usize`.
     pub const ALL: [Feed; 5] =
         [Feed::Tenants, Feed::Namespaces, Feed::Streams, Feed::Caches, Feed::Assignments];
 
@@ -80,7 +80,7 @@ pub fn snapshot_with<T: DeserializeOwned>(
     Ok((Snapshot { items, next_seq }, more))
 }
 
-/// Changes from `since` on, at most `limit`. With a page cut short `next_seq` is that of the next change.
+/// At most `limit` changes from `since` on. If the page is truncated, `next_seq` is that of the first change left out.
 pub fn changes<T: DeserializeOwned>(
     ledger: &Ledger,
     feed: Feed,
@@ -88,7 +88,7 @@ pub fn changes<T: DeserializeOwned>(
     limit: usize,
 ) -> Result<Changes<T>, StoreError> {
     let until = past(&row::changes(feed));
-    // One more than asked tells where the next page begins.
+    // One extra row shows where the next page begins.
     let range = Want { from: row::change(feed, since), until, limit: limit.saturating_add(1) };
     let mut found = ledger.read(&[range, Want::one(seq_key(feed))])?;
     let cut = match found.first_mut() {
@@ -118,7 +118,7 @@ pub(crate) async fn wait_for_change(
     }
 }
 
-/// Drops what is past the bound of each feed, which may have been lowered since the entries were written.
+/// Trims each feed to its retention limit, which may have been lowered since the entries were written.
 pub fn trim_all(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     for feed in Feed::ALL {
         let next: u64 = tx.get(&seq_key(feed))?.unwrap_or(0);

@@ -23,7 +23,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 64 << 10;
 /// The least time from one fetch to the next, and so the longest that a provider's new key is rejected.
 const REFETCH_GAP: Duration = Duration::from_secs(5);
-/// Keys are fetched again at this age, and keep working through an outage up to the second.
+/// Keys are refetched after `KEYS_FRESH`, and keep working through an outage until `KEYS_USABLE`.
 const KEYS_FRESH: Duration = Duration::from_secs(300);
 const KEYS_USABLE: Duration = Duration::from_secs(24 * 3_600);
 const PROVIDERS_MAX: usize = 4_096;

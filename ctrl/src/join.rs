@@ -25,7 +25,7 @@ struct Invitation {
 pub struct Enrolled {
     pub node_id: String,
     pub key: String,
-    /// Of its latest certificates.
+    /// The CA version of its latest certificates.
     pub ca_version: u64,
 }
 

@@ -1,8 +1,8 @@
-//! Who was heard of, and when. Scope: one per process, behind its lock.
-//! Owns: the time of each broker's last heartbeat on our own clock. Invariants: a broker is condemned only after a whole
-//! lease and margin of silence seen by this process; a condemned registration is never renewed again, so a heartbeat
-//! that crosses the sweep is told so; times written by anybody else count for nothing here (control-plane-api 6.3).
-//! A broker that is down may still lead its in-memory shards for a lease after it last reached a majority of the brokers.
+//! Tracks brokers' heartbeats and leases. Scope: one per process, behind its lock.
+//! Owns: the time of each broker's last heartbeat on our own clock. Invariants: a broker is condemned only after this
+//! process has seen it silent for a whole lease plus margin; a condemned registration is never renewed, so a heartbeat
+//! that races with the sweep is rejected; times written by other processes are ignored. A broker that is down may still
+//! lead its in-memory shards for a lease after it last reached a majority of the brokers.
 //! Not here: the node rows (`registry`), clocks (time is an argument).
 
 use std::collections::HashMap;
@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use felix_wire::control::{Lifecycle, Node};
 
-/// Lengths that decide about a silent broker.
+/// The timeouts for a silent broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRules {
     /// Length of a lease.
     pub expiry: Duration,
-    /// Added before anything of a silent broker is handed on; at least a quarter of `expiry`.
+    /// Extra wait before a silent broker's shards are reassigned; at least a quarter of `expiry`.
     pub margin: Duration,
 }
 
@@ -30,7 +30,7 @@ impl LeaseRules {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
     Renewed,
-    /// This registration was given up; the broker must register anew.
+    /// This registration has expired; the broker must register again.
     Condemned,
 }
 
@@ -46,7 +46,7 @@ struct Entry {
 #[derive(Debug)]
 pub struct Leases {
     rules: LeaseRules,
-    /// When this process began to listen: silence before that is not silence.
+    /// When this process began to listen. Silence before that does not count.
     since: Duration,
     entries: HashMap<String, Entry>,
     /// When each broker may last have been in contact with others.
@@ -58,7 +58,7 @@ impl Leases {
         Leases { rules, since: now, entries: HashMap::new(), witnessed: HashMap::new() }
     }
 
-    /// A broker registered: its lease begins, whatever was before.
+    /// Starts a new lease for a broker that registered, replacing any earlier state.
     pub fn registered(&mut self, node_id: &str, incarnation: u64, now: Duration, wall_millis: u64) {
         let entry = Entry { incarnation, at: now, wall_millis, condemned: false };
         self.entries.insert(node_id.to_owned(), entry);
@@ -104,8 +104,8 @@ impl Leases {
         self.silence(node, now) >= self.rules.window()
     }
 
-    /// Gives up the registration of a serving node whose silence is over; false leaves it as it is. A node read before
-    /// it registered anew is left alone.
+    /// Condemns the registration of a serving node that has been silent past lease and margin. Returns false, changing
+    /// nothing, otherwise or if the node has registered again since `node` was read.
     pub fn condemn(&mut self, node: &Node, now: Duration) -> bool {
         let serving = matches!(node.status.lifecycle, Lifecycle::Live | Lifecycle::Draining);
         let newer = self.entries.get(&node.node_id).is_some_and(|e| e.incarnation > node.status.incarnation);
@@ -142,7 +142,7 @@ impl Leases {
             .filter(|node| node.status.lifecycle != Lifecycle::Left)
             .partition(|node| node.is_serving() && !self.is_late(node, now));
         for node in &silent {
-            // It does not count on the brokers that it knew to be down.
+            // A broker does not count on peers that it knew to be down.
             let known_down = self.silence(node, now) + 2 * self.rules.window();
             if silent.iter().filter(|other| self.silence(other, now) <= known_down).count() > heard.len() {
                 self.witness(&node.node_id, now);

@@ -1,7 +1,7 @@
 //! Reading and writing typed rows. Scope: one per process.
-//! Owns: the turn to write (one writer at a time), the counters that only rise, and who is woken by a change.
-//! Invariants: a decision is made on rows that are still the same when its batch is applied; feed entries are written in
-//! the batch of the rows they tell of; waiters are woken only after that batch is durable.
+//! Owns: the write lock (one writer at a time), the monotonic counters, and change notifications.
+//! Invariants: a batch is applied only if the rows that its decision read are unchanged; feed entries are written in
+//! the same batch as the rows they describe; waiters are woken only after that batch is durable.
 //! Not here: what a write means (`catalog`, `registry`, `assignment`), how rows are kept (`store`).
 
 use std::collections::BTreeMap;
@@ -16,9 +16,9 @@ use crate::feed::{self, Feed};
 use crate::row;
 use crate::store::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want};
 
-/// Longest wait for the turn to write; then nothing was written and the caller is told so.
+/// The longest wait for the write lock. After that the write fails with nothing written.
 pub const TURN_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Decisions made anew because another writer of the same store was faster, before giving up.
+/// Attempts at a decision that conflicts with another writer of the same store.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// Counters that survive restarts and never fall.
@@ -28,7 +28,7 @@ pub enum Counter {
     Incarnation,
     /// New generations exceed this: the highest deleted generation, or the time of the last start in milliseconds.
     GenerationFloor,
-    /// Held by the instance that runs placement; a plan made under an older one is refused.
+    /// Held by the instance that runs placement. A plan under an older token is refused.
     PlacementToken,
 }
 
@@ -42,7 +42,7 @@ impl Counter {
     }
 }
 
-/// Why a write that was decided did not (knowingly) happen.
+/// Why a write failed or has an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// Nothing was written; safe to try again.
@@ -53,7 +53,7 @@ pub enum WriteError {
     Store(#[from] StoreError),
 }
 
-/// The store, and the order of writing to it.
+/// The store, with its writes serialized.
 pub struct Ledger {
     cluster_id: String,
     store: Arc<dyn Store>,
@@ -69,8 +69,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Takes over a store. A fresh one gets counters that begin at `birth` (a wall clock in microseconds), so that
-    /// sequences, incarnations and generations rise even over a store that was thrown away.
+    /// Opens a store. A new store's counters start at `birth` (wall-clock microseconds), so that sequences,
+    /// incarnations and generations keep rising even if an earlier store was discarded.
     pub fn open(store: Arc<dyn Store>, retention_rows: u64, birth: u64) -> Result<Ledger, StoreError> {
         let mut tx = Tx::new(&*store, retention_rows);
         if tx.counter(Counter::Incarnation)? == 0 {
@@ -135,13 +135,13 @@ impl Ledger {
         rows.map(|(_, row)| parse(&row)).collect()
     }
 
-    /// Ranges at one point between two writes.
+    /// Reads several ranges from one consistent snapshot.
     pub fn read(&self, wants: &[Want]) -> Result<Vec<Vec<(Key, Row)>>, StoreError> {
         self.store.read(wants)
     }
 
-    /// Decides on the rows as they are and writes the outcome. `decide` runs on a blocking thread, again when another
-    /// writer was faster; on Ok the write is durable, and on its own error nothing was written.
+    /// Runs `decide` on the current rows and commits its writes. `decide` runs on a blocking thread, and runs again
+    /// after a conflict with another writer. On `Ok` the write is durable; if `decide` fails, nothing is written.
     pub async fn write<T, E>(
         self: &Arc<Self>,
         decide: impl Fn(&mut Tx<'_>) -> Result<T, E> + Send + 'static,
@@ -217,13 +217,13 @@ impl Ledger {
         self.auth_version.subscribe()
     }
 
-    /// Tells the next sequence of a feed, now and after every change.
+    /// Watches a feed's next sequence.
     pub fn watch(&self, feed: Feed) -> watch::Receiver<u64> {
         self.next_seqs[feed as usize].subscribe()
     }
 }
 
-/// Rows as one decision sees and leaves them.
+/// The reads and writes of one decision.
 pub struct Tx<'a> {
     store: &'a dyn Store,
     expect: BTreeMap<Key, Expect>,
@@ -238,7 +238,7 @@ impl<'a> Tx<'a> {
         Tx { store, expect, writes, next_seqs: [None; Feed::ALL.len()], retention_rows }
     }
 
-    /// One row, own writes included. The write fails and is decided anew if the row changes meanwhile.
+    /// Reads one row, including this transaction's writes. If the row changes meanwhile, the decision is retried.
     pub fn get<T: DeserializeOwned>(&mut self, key: &Key) -> Result<Option<T>, StoreError> {
         if let Some(written) = self.writes.get(key) {
             return written.as_deref().map(|value| parse_value(value)).transpose();
@@ -316,7 +316,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Appends to a feed the change that `make` builds for its sequence, and drops what is past the feed's bound.
+    /// Appends the change that the closure builds from its sequence, and trims the feed to its retention limit.
     pub fn append<T: Serialize>(
         &mut self,
         feed: Feed,

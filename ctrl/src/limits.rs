@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Shards of one stream or cache: creating or deleting one writes a row and a change for each, in one batch.
 pub const SHARDS_MAX: u32 = 16_384;
-/// Copies of one shard, leader included.
+/// Replicas of one shard, including the leader.
 pub const REPLICATION_MAX: u32 = 16;
 /// Replicas that a shard really gets. More would slow every write for little gain.
 pub const VOTERS_MAX: u32 = 5;
@@ -39,22 +39,22 @@ pub const ORPHAN_REPORT_BYTES_MAX: usize = 16 << 20;
 pub const BOOTSTRAP_ITEMS_MAX: usize = 1_024;
 /// Permissions in one minted token: a token must fit the frame a broker reads before authentication (64 KiB).
 pub const TOKEN_PERMISSIONS_MAX: usize = 256;
-/// Longest life of a minted token.
+/// The longest lifetime of a minted token.
 pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// Longest token read from a request; hyper's own bound on a request head is larger.
+/// The longest token read from a request; hyper's own limit on request headers is larger.
 pub const TOKEN_BYTES_MAX: usize = 64 << 10;
 /// Largest request body. A batch of 256 resources is far below.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
-/// Items of one batch creation (control-plane-api 4.4).
+/// Items of one batch creation.
 pub const BATCH_ITEMS_MAX: usize = 256;
-/// Page sizes (control-plane-api 1.3).
+/// Page sizes.
 pub const PAGE_ITEMS_MAX: usize = 10_000;
 pub const PAGE_ITEMS_DEFAULT: usize = 1_000;
-/// Connections open at one listener; one more waits to be accepted.
+/// Open connections per listener. Further ones wait to be accepted.
 pub const CONNECTIONS_MAX: usize = 1_024;
-/// From the first byte of a request head, or the end of the request before, to the end of the head.
+/// Timeout for a request's headers, from their first byte or the end of the previous request.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A request, from its head to its answer. Above the longest wait for a change.
+/// Timeout for a request, from its headers to its response. Longer than the longest wait for a change.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::feed::WAIT_MAX.as_secs());
 /// Replicas of the cache for Kafka groups, and of a new topic by default.
@@ -62,7 +62,7 @@ pub const KAFKA_REPLICAS: u32 = 3;
 /// Backup steps in flight, in all and of one tenant. Most hold a request open.
 pub const STORE_TASKS_MAX: usize = 128;
 pub const STORE_TASKS_PER_TENANT_MAX: usize = 32;
-/// A backup step, from its request to the broker's result.
+/// Timeout for a backup step, from its request to the broker's result.
 pub const STORE_TASK_TIMEOUT: Duration = Duration::from_secs(25);
 const _: () = assert!(REQUEST_TIMEOUT.as_secs() > STORE_TASK_TIMEOUT.as_secs());
 /// Largest descriptor of a stream's backup: about 50,000 group positions.

@@ -20,7 +20,7 @@ const REPORT_TTL: Duration = Duration::from_millis(3_500);
 /// The weight of the latest second in an average.
 const SMOOTHING: f64 = 0.3;
 
-/// See the module.
+/// The latest load report of each broker.
 #[derive(Debug, Default)]
 pub struct Loads {
     brokers: BTreeMap<String, Reported>,

@@ -1,4 +1,4 @@
-//! Which node should serve which shard. Pure: facts in, a plan out; same facts, same plan, on every build.
+//! Decides which node should serve which shard. Pure: the same facts give the same plan on every build.
 //! Owns: nothing. Invariants: a shard that has a serving leader stays where it is; a shard with a log is never led from
 //! a node that may miss some of it; no node gets more than its cap; hashing is integer arithmetic only.
 //! Not here: writing the plan (`assignment`), when to make one (`reconcile`), moving a shard later (`supervisor`).
@@ -36,7 +36,7 @@ pub enum Standing {
 pub struct NodeFacts {
     pub node_id: String,
     pub region: String,
-    /// None counts as a zone of its own.
+    /// A node without a zone counts as a zone of its own.
     pub zone: Option<String>,
     /// Most shards led and followed together; None is no cap.
     pub shards_max: Option<u32>,
@@ -68,7 +68,7 @@ pub struct Seat {
 pub struct ShardFacts {
     pub key: AssignmentKey,
     pub incarnation: u64,
-    /// Copies wanted, leader included; at least 1.
+    /// The requested replicas, including the leader; at least 1.
     pub replication_factor: u32,
     /// If set, only nodes of that region or, failing that, of one that it is bridged to.
     pub region: Option<String>,
@@ -80,7 +80,7 @@ pub struct ShardFacts {
     pub seat: Option<Seat>,
 }
 
-/// A seat to write.
+/// A placement to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedSeat {
     pub key: AssignmentKey,
@@ -89,7 +89,7 @@ pub struct PlannedSeat {
     pub replicas: Vec<String>,
     pub state: AssignmentState,
     pub routing: Option<KeyRouting>,
-    /// Generation the plan was made on; None for a shard that has no assignment.
+    /// The generation that the plan saw; `None` for an unassigned shard.
     pub replaces: Option<u64>,
     pub quorum: Option<Quorum>,
 }
@@ -101,18 +101,18 @@ pub enum Unplaceable {
     NoNode,
     /// Every eligible node is at its cap.
     NoRoom,
-    /// Its leader is gone, and only that one has its log.
+    /// Its leader is gone, and no other node has its log.
     LeaderGone,
     /// It needs more brokers than have registered, and brokers are still starting.
     ClusterStarting,
 }
 
-/// What should be written, and what cannot be.
+/// The placements to write, and the shards that cannot be placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub seats: Vec<PlannedSeat>,
     pub unplaceable: Vec<(AssignmentKey, Unplaceable)>,
-    /// Shards that have, or would have after this plan, fewer copies than wanted.
+    /// Shards that have, or would have after this plan, fewer replicas than requested.
     pub under_replicated: usize,
 }
 
@@ -143,7 +143,7 @@ impl Plan {
     }
 }
 
-/// Plans seats for the shards that need one.
+/// Plans placements for the shards that need one.
 pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
     let mut planner = Planner::new(nodes, shards);
     let mut plan = Plan::default();
@@ -184,7 +184,7 @@ pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
     plan
 }
 
-/// Counts that change while seats are planned.
+/// Counts that change during planning.
 struct Planner<'a> {
     nodes: Vec<Candidate<'a>>,
     index: HashMap<&'a str, usize>,

@@ -33,17 +33,17 @@ use crate::{clock, setup};
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub region_id: String,
-    /// Whether the store outlives the process; told by `/v1/system/info`.
+    /// Whether the store outlives the process; reported by `/v1/system/info`.
     pub durable_storage: bool,
     pub heartbeat_interval: Duration,
     pub lease: LeaseRules,
     pub sweep_interval: Duration,
     pub reconcile_interval: Duration,
-    /// Changes in one answer.
+    /// The most changes per response.
     pub changes_limit: usize,
     /// Changes a feed keeps.
     pub change_retention_rows: u64,
-    /// Life of a token that names none.
+    /// The default token lifetime.
     pub token_ttl: Duration,
     pub moves: Policy,
     pub bootstrap: Option<BootstrapSettings>,
@@ -52,7 +52,7 @@ pub struct Settings {
     pub needs_authority: bool,
     pub certificate_ttl: Duration,
     pub refresh_ttl: Duration,
-    /// Exchanges, refreshes and joins from one address.
+    /// The rate limit for exchanges, refreshes and joins from one address.
     pub token_requests_per_second: NonZeroU32,
     pub delegate_unbound_tokens: bool,
     pub kafka_admin: bool,
@@ -76,7 +76,7 @@ impl std::fmt::Debug for BootstrapSettings {
 }
 
 impl Default for Settings {
-    /// The defaults of control-plane-api 12, without bootstrap.
+    /// The documented defaults, without bootstrap.
     fn default() -> Settings {
         Settings {
             region_id: "local".to_owned(),
@@ -132,7 +132,7 @@ pub struct Plane {
 }
 
 impl Plane {
-    /// Takes over a store.
+    /// Opens a plane on a store.
     pub fn open(store: Arc<dyn Store>, settings: Settings) -> Result<Arc<Plane>, StoreError> {
         let ledger = Arc::new(Ledger::open(store, settings.change_retention_rows, clock::wall_micros())?);
         ledger.write_now(|tx| setup::update(tx, &settings)).map_err(|error| match error {
@@ -217,17 +217,17 @@ impl Plane {
         self.tiers().forget(node_id);
     }
 
-    /// Asks for a placement pass soon. Asking again before it runs changes nothing.
+    /// Requests a placement pass soon. Requests before it runs are merged.
     pub fn wake_placement(&self) {
         self.to_place.notify_one();
     }
 
-    /// Returns when a pass was asked for since the last call.
+    /// Returns once a pass has been requested since the last call.
     pub async fn placement_wanted(&self) {
         self.to_place.notified().await;
     }
 
-    /// Readiness off; waiting polls are answered at once. Cannot be undone.
+    /// Turns readiness off and ends waiting long polls at once. Cannot be undone.
     pub fn begin_drain(&self) {
         self.drain.send_replace(true);
     }

@@ -1,4 +1,4 @@
-//! The two loops of the control plane: placing shards, and giving silent brokers up. Scope: one each per process.
+//! The control plane's two loops: placing shards, and marking silent brokers down. Scope: one each per process.
 //! Owns: when to act. The decisions are `placement`, `assignment`, `lease` and `registry`.
 
 use std::collections::HashSet;
@@ -68,7 +68,7 @@ async fn run_passes(plane: &Arc<Plane>, token: PlacementToken) {
             Err(ApplyError::Write(WriteError::Busy)) => plane.wake_placement(),
             Err(ApplyError::Write(WriteError::Store(error))) => plane.note_store_failure(&error),
         }
-        // As long again as the pass took: at most half of a core goes to placing.
+        // Sleep as long as the pass took, so that placement uses at most half a core.
         let took = clock::since_boot().saturating_sub(began);
         tokio::time::sleep(took.max(PASS_PAUSE_MIN)).await;
     }
@@ -129,7 +129,7 @@ fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
     shards.iter_mut().for_each(|shard| shard.wants_quorum &= replication);
     let may_still_lead = |node: &&Node| plane.leases().may_still_lead(node, now);
     let unfenced: HashSet<&String> = nodes.iter().filter(may_still_lead).map(|node| &node.node_id).collect();
-    // Both sides are in the order of keys. Parsing one row at a time keeps a second copy of them out of memory.
+    // Both lists are sorted by key. Parsing one row at a time keeps a second copy of them out of memory.
     let mut rest = shards.iter_mut().peekable();
     for (_, row) in assignments {
         let Assignment { key, leader, replicas, generation, quorum, .. } = parse(&row)?;
@@ -199,7 +199,7 @@ fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
         replication_factor: cache.replication_factor,
         region: cache.region.clone(),
         routing: None,
-        // Whether a cache is kept in a log is the broker's setting; the safe answer holds for both.
+        // Whether a cache has a log is the broker's setting. Assuming that it does is safe either way.
         has_log: true,
         wants_quorum: Redundancy::from(cache).wants_quorum(),
         seat: None,
@@ -232,7 +232,7 @@ pub async fn sweep_leases(plane: Arc<Plane>) {
     }
 }
 
-/// Marks down every broker whose silence is over at `now` (since boot); answers how many.
+/// Marks down every broker that is silent past lease and margin at `now` (since boot), and returns how many.
 pub async fn sweep(plane: &Arc<Plane>, now: Duration) -> Result<usize, RegistryError> {
     let nodes: Vec<Node> = list_nodes(&plane.ledger)?;
     plane.leases().suppose_majorities(&nodes, now);

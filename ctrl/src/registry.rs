@@ -1,7 +1,7 @@
-//! The brokers: registering, draining, leaving (control-plane-api 6). Scope: decisions over rows, no state of its own.
+//! The brokers: registering, draining, leaving. Scope: decisions over rows, no state of its own.
 //! Owns: node rows and their lifecycle. Invariants: each registration has a higher incarnation, even after a deletion; `down` and
 //! `left` end only by registering again; two serving nodes never share an address.
-//! Not here: heartbeats and silence (`lease`), rights (`api`).
+//! Not here: heartbeats and silence (`lease`), permissions (`api`).
 
 mod admission;
 
@@ -22,10 +22,10 @@ use crate::limits::{NODE_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::store::StoreError;
 use crate::{join, row};
 
-/// Features every broker of this control plane has to know of; what is announced here is served here.
+/// Features that every broker of this control plane must know. The control plane supports everything listed here.
 pub const FLEET_FEATURES: [&str; 3] = ["jump_hash_routing", "stream_incarnations", "cache_incarnations"];
 
-/// Why the registry is as it was.
+/// Why a registry change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     #[error(transparent)]

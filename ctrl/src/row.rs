@@ -1,4 +1,4 @@
-//! Keys of the rows: which family a row is of and where it stands in a listing.
+//! Row keys, which determine a row's family and its order in listings.
 //! Invariants: parts are joined by a zero byte, which no valid name holds, so byte order is the order of names part by
 //! part, and no name given in a request can reach the row of another resource.
 
@@ -106,7 +106,7 @@ pub fn next_tombstone_slot() -> Key {
     key(&["cluster", "next-tombstone-slot"])
 }
 
-/// The directories in a store whose streams were deleted.
+/// The id of an object store.
 pub fn store_id(store: &str) -> Key {
     key(&["store-id", store])
 }

@@ -1,4 +1,4 @@
-//! The process: listeners, loops, ready file, ordered end. Scope: per process.
+//! The process: listeners, loops, ready file and graceful shutdown. Scope: per process.
 //! Owns: sockets and tasks. Invariants: after a signal the process ends within its budgets, whatever clients do; a second
 //! signal ends it at once.
 //! Not here: connections (`listener`), routing between instances (`front`), the role of this one (`duties`).
@@ -43,7 +43,7 @@ pub enum ServiceError {
     Store(#[from] StoreError),
 }
 
-/// What the ready file says: the real addresses, also for port 0.
+/// The contents of the ready file: the bound addresses, even if port 0 was configured.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Ready {
     pub controlplane_url: String,
@@ -85,7 +85,7 @@ pub async fn run(config: &Config) -> Result<(), ServiceError> {
         }
     }
     if let Some(path) = &config.ready_file {
-        // The addresses in it are nobody's any more; a file that is gone already is as good.
+        // Its addresses are stale now. A missing file is fine.
         let _ = std::fs::remove_file(path);
     }
     failure.map_or(Ok(()), Err)
@@ -217,7 +217,8 @@ pub async fn end(config: &Config, plane: Arc<Plane>, running: Running) {
     shut_down(config, running).await;
 }
 
-/// The order of ending: hand over, not ready, a pause, no new requests, the running ones, the loops, probes and metrics last.
+/// Shuts down in order: hands over, reports not ready, pauses, stops accepting requests, waits for those in flight,
+/// stops the loops, and closes probes and metrics last.
 async fn shut_down(config: &Config, running: Running) {
     if let Some(group) = &running.front.group {
         group.resign().await;
@@ -232,7 +233,7 @@ async fn shut_down(config: &Config, running: Running) {
             listener.close().await;
         }
         for task in running.loops {
-            // A loop that panicked has said so.
+            // A loop that panicked has already printed its message.
             let _ = task.await;
         }
     };

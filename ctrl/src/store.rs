@@ -1,7 +1,7 @@
 //! Where the control plane keeps its rows. Scope: one store per process.
 //! Owns: versioned rows under byte-string keys, read at one point and written in atomic batches.
-//! Invariants: a batch is there whole or not at all; `commit` returns Ok only when the batch survives the death of the
-//! process (and, for a durable store, of the machine); a reader sees only committed rows.
+//! Invariants: a batch is atomic; `commit` returns `Ok` only once the batch survives a crash of the process (and, for a
+//! durable store, of the machine); a reader sees only committed rows.
 //! Not here: what the rows mean (`row`), who may write when (`ledger`).
 
 mod directory;
@@ -37,7 +37,7 @@ fn format_for<'a>(mut keys: impl Iterator<Item = &'a Key>) -> u32 {
 /// One stored value and the commit that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Number of the commit that wrote the row; rises over the life of the store and is never used twice.
+    /// The number of the commit that wrote the row. Commit numbers only rise and are never reused.
     pub version: u64,
     pub value: Arc<[u8]>,
 }
@@ -77,7 +77,7 @@ pub fn past(prefix: &[u8]) -> Key {
 /// What must hold when a batch is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// The row is there at this version.
+    /// The row exists at this version.
     Version(u64),
     Absent,
 }
@@ -108,7 +108,7 @@ pub enum StoreError {
     Unavailable(String),
 }
 
-/// Why a batch was not (knowingly) applied.
+/// Why a batch failed or has an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
     /// A condition did not hold; nothing was written.
@@ -119,9 +119,9 @@ pub enum CommitError {
     Store(#[from] StoreError),
 }
 
-/// Rows behind one small surface. Calls may block on the disk: async code runs them on a blocking thread.
+/// A store of rows. Calls may block on the disk, so async code runs them on a blocking thread.
 pub trait Store: Send + Sync {
-    /// All ranges, read at one point between two commits.
+    /// Reads all ranges from one consistent snapshot.
     fn read(&self, wants: &[Want]) -> Result<Vec<Vec<(Key, Row)>>, StoreError>;
 
     /// Applies the batch if all of its conditions hold. On return it is durable.

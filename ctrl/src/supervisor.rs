@@ -81,7 +81,7 @@ impl Default for Policy {
     }
 }
 
-/// What a stream or cache asks of its shards.
+/// A stream's or cache's requirements for its shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spec {
     pub replicas: usize,
@@ -402,7 +402,7 @@ impl Shard {
             || self.row.members().all(|member| !self.may_vote(member) || vote(member).is_some())
     }
 
-    /// Whether the member has another replica than the one that votes.
+    /// Whether the member's replica differs from the one that holds its vote.
     fn is_lost(&self, node_id: &str, status: &ReplicaStatus) -> bool {
         let listed = self.row.quorum.as_ref().and_then(|quorum| quorum.replica_of(node_id));
         listed.is_some_and(|listed| Some(listed) != status.replica)

@@ -23,7 +23,7 @@ const REPORT_TTL: Duration = Duration::from_secs(6);
 /// How long after its registration, or the start of this instance, a broker's first report may take.
 const FIRST_REPORT_WAIT_MS: u64 = 5_000;
 
-/// See the module.
+/// The latest tier report of each broker.
 #[derive(Debug)]
 pub struct Tiers {
     started_at_millis: u64,

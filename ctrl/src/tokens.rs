@@ -1,7 +1,7 @@
-//! Signing and checking Felix tokens (control-plane-api 2.1). Scope: pure over keys and time.
-//! Owns: what a valid token is. Invariants: EdDSA over Ed25519 only, whatever the token asks for; `exp` is always
-//! checked, `nbf` when there, both with 5 s of leeway; the audience is one exact string; a caller learns only that a
-//! token is not valid, the reason is for metrics.
+//! Signing and checking Felix tokens. Scope: pure over keys and time.
+//! Owns: what makes a token valid. Invariants: only EdDSA over Ed25519 is accepted, whatever the token's header says;
+//! `exp` is always checked and `nbf` if present, both with 5 s of leeway; the audience is one exact string; a caller
+//! learns only that a token is invalid, and the reason goes to metrics.
 //! Not here: which tenant's keys to take (`api::auth`), key storage (`store`).
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::indexing_slicing))]
 
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{SIGNING_KEYS_MAX, TOKEN_BYTES_MAX};
 use crate::vault::{Vault, VaultError};
 
-/// How far a verifier's clock may be off (architecture 7).
+/// How far a verifier's clock may be off.
 pub const LEEWAY_SECONDS: u64 = 5;
 
 /// The signing keys of one tenant, as stored.
@@ -65,7 +65,7 @@ impl std::fmt::Debug for SigningKey {
     }
 }
 
-/// Why no key was made or nothing was signed: the crypto library failed, or the stored key is damaged.
+/// Why key generation or signing failed: the crypto library failed, or the stored key is damaged.
 #[derive(Debug, thiserror::Error)]
 #[error("signing failed: {0}")]
 pub struct SigningError(pub(crate) String);
@@ -211,7 +211,7 @@ impl SigningKeys {
         let kid = header.kid.ok_or(TokenError::UnknownKey)?;
         let (_, x) = self.verifying().find(|(k, _)| *k == kid).ok_or(TokenError::UnknownKey)?;
         let key = DecodingKey::from_ed_components(x).map_err(|_| TokenError::UnknownKey)?;
-        // Signature only: the claims are checked below, on the caller's clock and with the rules of this page.
+        // Check only the signature. The claims are checked below, with the caller's clock and this module's rules.
         let mut signature_only = Validation::new(Algorithm::EdDSA);
         signature_only.required_spec_claims.clear();
         signature_only.validate_exp = false;
@@ -228,7 +228,7 @@ impl SigningKeys {
     }
 }
 
-/// The tenant a token says it is of. It only selects the keys to verify the token with.
+/// The tenant that a token claims. It only selects the keys to verify the token with.
 pub fn unverified_tenant(token: &str) -> Result<String, TokenError> {
     unverified_claim(token, "tid")
 }

@@ -1,5 +1,5 @@
-//! `/v1/shard-assignments`: page, snapshot, long-polled changes (control-plane-api 7).
-//! Snapshot and changes are JSON, or FlatBuffers when `Accept` names `application/x-flatbuffers`.
+//! `/v1/shard-assignments`: page, snapshot, long-polled changes. Snapshot and changes are JSON, or FlatBuffers when
+//! `Accept` names `application/x-flatbuffers`.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! Who is calling, and what they may do.
-//! Invariants: a token is verified with the keys of the tenant in the path, or of its own tenant on other routes; a
-//! tenant that does not exist answers like a bad token; a broker's certificate counts only with the key that it joined with.
+//! Invariants: a token is verified with the keys of the tenant in the path, or of its own tenant on other routes; an
+//! unknown tenant gets the same response as a bad token; a broker's certificate counts only with the key that it joined
+//! with.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -45,7 +46,7 @@ impl Caller {
             .ok_or_else(|| self.deny(format_args!("{action} on {object}")))
     }
 
-    /// Refuses unless the token grants the action on something of the family: what a filtered listing asks for.
+    /// Refuses unless the token grants the action on some object of this kind, as a filtered listing requires.
     pub fn require_any(&self, action: Action, kind: ObjectKind) -> Result<(), ApiError> {
         self.allows_any(action, kind)
             .then_some(())
@@ -80,7 +81,7 @@ impl Caller {
         Ok(plane.ledger.get(row::tenant_deletion(tenant))?.filter(|_| !self.is_operator()))
     }
 
-    /// For what gives access to private keys, and so to everything.
+    /// Guards operations that expose private keys, and therefore everything.
     pub fn require_root(&self) -> Result<(), ApiError> {
         self.require(Action::TenantManage, Object::Cluster)?;
         self.require(Action::NodeManage, Object::Cluster)

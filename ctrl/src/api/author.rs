@@ -40,10 +40,10 @@ pub enum Peer {
     },
 }
 
-/// Whoever sent a request.
+/// The sender of a request.
 #[derive(Clone)]
 pub struct Author {
-    /// Without its object.
+    /// The audit entry, without its object.
     entry: AuditEntry,
     token: Option<Arc<Presented>>,
 }

@@ -1,4 +1,4 @@
-//! `/internal/bootstrap`: a tenant's first day, and development tokens (control-plane-api 2.6). Own listener, own token.
+//! `/internal/bootstrap`: tenant initialization and development tokens, with a separate listener and token.
 //! Invariants: a tenant is bootstrapped once, in one write; development tokens exist only where they were switched on,
 //! which the configuration allows on a loopback bind only.
 
@@ -27,7 +27,7 @@ use crate::tokens::SigningKeys;
 use crate::{rbac, row};
 
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-felix-bootstrap-token");
-/// Role of the principals a tenant begins with.
+/// The role of a tenant's initial principals.
 const ADMIN_ROLE: &str = "role:tenant-admin";
 
 /// A caller that holds the bootstrap token.
@@ -59,7 +59,7 @@ impl FromRequestParts<Arc<Plane>> for Operator {
         };
         let given = parts.headers.get(TOKEN_HEADER).map(|value| value.as_bytes()).unwrap_or_default();
         let accepted = [Some(&settings.token), settings.token_previous.as_ref()];
-        // Both are compared, in a time that does not depend on where they differ.
+        // Both tokens are compared, in constant time.
         let matches =
             accepted.into_iter().flatten().filter(|token| same_secret(given, token.as_bytes())).count();
         if matches == 0 {
@@ -115,7 +115,7 @@ fn check_tenant(tenant: &str, object: &ObjectPattern) -> Result<(), ApiError> {
     }
 }
 
-/// Writes tenant, keys and rules. None when the tenant was bootstrapped before.
+/// Writes the tenant, its keys and its rules. Returns `None` if it was already bootstrapped.
 fn seed(
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -187,7 +187,7 @@ fn check_bootstrap(tenant: &str, body: &BootstrapRequest) -> Result<(), ApiError
     Ok(())
 }
 
-/// Compares fingerprints, so that the time tells neither where secrets differ nor how long they are.
+/// Compares hashes, so that timing reveals neither where the secrets differ nor how long they are.
 fn same_secret(given: &[u8], expected: &[u8]) -> bool {
     let (given, expected) = (digest(&SHA256, given), digest(&SHA256, expected));
     aws_lc_rs::constant_time::verify_slices_are_equal(given.as_ref(), expected.as_ref()).is_ok()

@@ -1,4 +1,4 @@
-//! `.../namespaces/{ns}/caches` (control-plane-api 4.3).
+//! `.../namespaces/{ns}/caches`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Refusals of the API (control-plane-api 1.2): what each error of the inner modules is called outside.
+//! API error responses, and the mapping from the inner modules' errors to them.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -12,13 +12,13 @@ use crate::store::{MemberError, StoreError};
 use crate::supervisor::Refusal;
 use crate::tokens::SigningError;
 
-/// A refusal. `request::finish` makes the body of it, since only that knows the request id.
+/// An error response. `request::finish` builds its body, because only that function knows the request id.
 #[derive(Clone, Debug)]
 pub struct ApiError {
     pub status: StatusCode,
     pub code: &'static str,
     pub message: String,
-    /// The store failed with this: logged and remembered where the answer is made, never sent.
+    /// The underlying store error. It is logged and recorded when the response is built, and never sent.
     pub store_failure: Option<std::sync::Arc<StoreError>>,
 }
 
@@ -31,12 +31,12 @@ impl ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, "validation_error", message)
     }
 
-    /// One answer for every token that is missing or not valid.
+    /// The single response for every missing or invalid token.
     pub fn unauthorized() -> ApiError {
         ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "a valid token is required")
     }
 
-    /// `right`: an action, and the object that the request names.
+    /// `right` is an action and the object that the request names.
     pub fn forbidden(right: std::fmt::Arguments<'_>) -> ApiError {
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", format!("the token does not grant {right}"))
     }
@@ -81,7 +81,7 @@ impl ApiError {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "validation_error", "the body is too large")
     }
 
-    /// The request took too long; what it asked for may have happened.
+    /// The request timed out, and may have been applied.
     pub fn timed_out() -> ApiError {
         let message = "timed out; the write may have been applied";
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
@@ -101,7 +101,7 @@ impl ApiError {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
     }
 
-    /// The refusal that belongs to a status which the HTTP layer chose by itself.
+    /// The error for a status that the HTTP layer chose by itself.
     pub fn of_status(status: StatusCode) -> ApiError {
         match status {
             StatusCode::NOT_FOUND => ApiError::not_found("there is no such route"),

@@ -1,5 +1,5 @@
-//! `/v1/{tenants,namespaces,streams,caches}/{snapshot,changes}`: what brokers follow (control-plane-api 5).
-//! `changes` also takes `wait_ms`, as the assignment feed does.
+//! `/v1/{tenants,namespaces,streams,caches}/{snapshot,changes}`: what brokers follow. `changes` also takes `wait_ms`,
+//! as the assignment feed does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +72,7 @@ pub async fn snapshot_of<T: Send + 'static>(
     }
 }
 
-/// `since`, and `wait_ms`: with it an empty answer at an unchanged sequence waits for the next change.
+/// Returns the changes from `since`. With `wait_ms`, waits for the next change if there is none yet.
 pub async fn changes_of<C: DeserializeOwned>(
     plane: Arc<Plane>,
     feed: Feed,

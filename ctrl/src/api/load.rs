@@ -67,7 +67,7 @@ async fn report(
         .ok_or_else(|| ApiError::conflict("the report is not from the registered process of this node"))
 }
 
-/// Whoever may view the cluster sees everything. Others see the streams and caches that they manage.
+/// A caller who may view the cluster sees everything. Others see the streams and caches that they manage.
 async fn view(
     State(plane): State<Arc<Plane>>,
     caller: Caller,

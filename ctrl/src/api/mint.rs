@@ -15,7 +15,7 @@ use crate::{clock, credentials, row};
 /// The longest action, object or permission: names of the greatest length and a short cache key.
 const PERMISSION_BYTES_MAX: usize = 1_024;
 
-/// What a new token says.
+/// The contents of a new token.
 pub struct Mint<'a> {
     pub subject: &'a str,
     pub permissions: &'a [Permission],

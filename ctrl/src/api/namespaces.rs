@@ -1,4 +1,4 @@
-//! `/v1/tenants/{t}/namespaces` (control-plane-api 4.1).
+//! `/v1/tenants/{t}/namespaces`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! `/v1/nodes`: brokers and their leases (control-plane-api 6).
+//! `/v1/nodes`: brokers and their leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,7 +101,7 @@ async fn register(
             Some(defaults) => tx.put(row::node_retention(&node.node_id), &defaults),
             None => tx.delete(row::node_retention(&node.node_id)),
         }
-        // Before the row is there: a sweep must never see the new registration without its lease.
+        // Before the row is written: a sweep must never see the new registration without its lease.
         sharing.leases().registered(&node.node_id, node.status.incarnation, clock::since_boot(), wall);
         Ok::<_, RegistryError>(node)
     });
@@ -233,7 +233,7 @@ fn changed(plane: &Plane, node: Node) -> Json<Node> {
     Json(heard(node, &plane.leases()))
 }
 
-/// The node with the last heartbeat this process heard: rows are not written for heartbeats.
+/// Fills in the last heartbeat that this process received, since heartbeats are not written to rows.
 fn heard(mut node: Node, leases: &Leases) -> Node {
     if let Some(wall_millis) = leases.last_wall_millis(&node) {
         node.status.last_heartbeat_at_millis = wall_millis;

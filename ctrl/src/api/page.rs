@@ -1,4 +1,4 @@
-//! Keyset paging of listings (control-plane-api 1.3).
+//! Keyset paging of listings.
 
 use axum::extract::FromRequestParts;
 use axum::extract::Query;
@@ -67,10 +67,10 @@ impl Params {
     }
 }
 
-/// Which page of a listing is wanted.
+/// The requested page of a listing.
 pub struct PageAsk {
     limit: usize,
-    /// Key of the last entry of the page before, without the listing's prefix.
+    /// The key of the previous page's last entry, without the listing's prefix.
     after: Option<Vec<u8>>,
 }
 
@@ -80,7 +80,8 @@ impl PageAsk {
         PageAsk { after: self.after.max(key), ..self }
     }
 
-    /// The page of rows under `prefix` that `keep` takes, filled after filtering: only the last page is short.
+    /// Reads a page of the rows under `prefix` that `keep` accepts. It is filled after filtering, so only the last page
+    /// is short.
     pub fn read<T: DeserializeOwned>(
         &self,
         ledger: &Ledger,
@@ -94,7 +95,7 @@ impl PageAsk {
             from.push(0);
         }
         let mut kept: Vec<(Key, T)> = Vec::new();
-        // One more than asked tells whether another page follows.
+        // One extra row shows whether another page follows.
         while kept.len() <= self.limit {
             let want = Want { from, until: until.clone(), limit: self.limit + 1 };
             let rows = ledger.read(&[want])?.into_iter().next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What happens around every handler: request ids, time limit, error bodies, counting; and reading JSON bodies.
+//! Middleware for every handler (request ids, time limit, error bodies, metrics), and reading JSON bodies.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const LONG_READ: Duration = Duration::from_secs(1);
 /// Deepest nesting of a body.
 const NESTING_MAX: usize = 32;
-/// Longest request id taken over from a caller.
+/// The longest request id accepted from a caller.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// A request extension.
@@ -108,7 +108,7 @@ pub fn request_id(headers: &HeaderMap) -> String {
     }
 }
 
-/// Counts a request while it runs, also when its caller goes away.
+/// Counts a request while it runs, and stops counting even if it is cancelled.
 struct Inflight<'a>(&'a Plane);
 
 impl<'a> Inflight<'a> {
@@ -205,7 +205,7 @@ impl<S: Send + Sync> FromRequest<S> for RawDocument {
     }
 }
 
-/// Whether brackets outside strings go deeper than [`NESTING_MAX`]; also true in members that would be ignored.
+/// Whether brackets outside strings nest deeper than [`NESTING_MAX`], even inside fields that would be ignored.
 fn is_nested_too_deep(json: &[u8]) -> bool {
     let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
     for byte in json {

@@ -1,4 +1,4 @@
-//! `.../namespaces/{ns}/resources`: many streams and caches in one write (control-plane-api 4.4).
+//! `.../namespaces/{ns}/resources`: many streams and caches in one write.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! `.../namespaces/{ns}/streams` (control-plane-api 4.2).
+//! `.../namespaces/{ns}/streams`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Probes, metrics and what this deployment is (control-plane-api 11). No credential.
+//! Probes, metrics and deployment information. No credential is needed.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub async fn health(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth
     }
 }
 
-/// The process runs: nothing else is looked at.
+/// Liveness: checks only that the process is running.
 pub async fn live() -> Json<SystemHealth> {
     ok()
 }

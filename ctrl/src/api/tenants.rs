@@ -1,4 +1,4 @@
-//! `/v1/tenants`: for operators of the whole cluster (control-plane-api 4.1).
+//! `/v1/tenants`: for operators of the whole cluster.
 
 use std::sync::Arc;
 

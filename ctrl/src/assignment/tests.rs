@@ -24,7 +24,7 @@ async fn world() -> Arc<Ledger> {
     ledger
 }
 
-/// Creates the stream and answers its incarnation.
+/// Creates the stream and returns its incarnation.
 async fn create(ledger: &Arc<Ledger>) -> u64 {
     let body = StreamCreate {
         stream: "s".into(),

@@ -1,5 +1,5 @@
-//! `felix-ctrl`: arguments, configuration, logs, then the service.
-//! Exit status: 0 ended in order, 1 could not start or ended by itself, 2 wrong usage or configuration.
+//! `felix-ctrl`: parses arguments and configuration, sets up logging, and runs the service. Exit status: 0 after a
+//! graceful shutdown, 1 if it failed to start or stopped by itself, 2 for a usage or configuration error.
 
 use std::process::ExitCode;
 
@@ -73,7 +73,7 @@ enum ConfigCommand {
     },
 }
 
-/// Why there was nothing to run, or it ended by itself.
+/// Why the process failed to start or stopped by itself.
 enum Failure {
     Configuration(anyhow::Error),
     Service(anyhow::Error),
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
         Err(Failure::Configuration(error)) => (error, 2),
         Err(Failure::Service(error)) => (error, 1),
     };
-    // Some parsers explain themselves over several lines.
+    // Some parsers return multi-line errors.
     eprintln!("felix-ctrl: {}", format!("{error:#}").replace('\n', " "));
     ExitCode::from(status)
 }
@@ -140,7 +140,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         println!("{report}");
         Ok(())
     });
-    // Blocking calls that still run belong to requests nobody waits for.
+    // Any blocking calls still running belong to abandoned requests.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     ended.map_err(Failure::Service)
 }

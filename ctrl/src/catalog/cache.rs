@@ -14,7 +14,7 @@ use crate::ledger::Tx;
 use crate::limits::KAFKA_REPLICAS;
 use crate::{recovery, row, tombstones};
 
-/// Creates the cache, or finds it there with the same settings.
+/// Creates the cache, or returns the existing one if its settings match.
 pub fn create_cache(
     tx: &mut Tx<'_>,
     tenant: &str,

@@ -13,8 +13,8 @@ use crate::feed::Feed;
 use crate::ledger::Tx;
 use crate::{recovery, row, tombstones};
 
-/// Creates the stream, or finds it there with the same settings. Without a `routing` in the request a new stream hashes
-/// by `jump_hash`, and an existing one is the same whatever its routing is.
+/// Creates the stream, or returns the existing one if its settings match. If the request has no `routing`, a new stream
+/// uses `jump_hash`, and an existing stream matches whatever its routing.
 pub fn create_stream(
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -153,7 +153,7 @@ fn stream_of(
     }
 }
 
-/// Modulo is stored as nothing, as answers leave it out.
+/// Modulo is stored as `None`, because responses omit it.
 fn stored_routing(routing: KeyRouting) -> Option<KeyRouting> {
     (routing != KeyRouting::Modulo).then_some(routing)
 }

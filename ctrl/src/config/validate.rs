@@ -1,4 +1,4 @@
-//! Settings that do not go together, and their conversion into what the running process uses.
+//! Validates combinations of settings, and converts them to their runtime form.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -17,7 +17,7 @@ use crate::vault::Vault;
 
 /// Brokers report once a second, so a shorter time would mistake a working replica for a lost one.
 const RESTORE_MS_MIN: u64 = 3_000;
-/// Shortest bootstrap token: below it, guessing is a matter of patience.
+/// The shortest bootstrap token. A shorter one could be brute-forced.
 const BOOTSTRAP_TOKEN_BYTES_MIN: usize = 16;
 /// Pause between a signal and draining, for load balancers to notice.
 const PREDRAIN_MS: u64 = 5_000;
@@ -41,7 +41,7 @@ fn suggestion(nearest: Option<&str>) -> String {
     nearest.map(|name| format!(" (did you mean `{name}`?)")).unwrap_or_default()
 }
 
-/// Refuses settings that do not go together.
+/// Rejects invalid combinations of settings.
 pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     let refuse = |why: String| Err(ConfigError::Pair(why));
     if let Err(error) = tracing_subscriber::EnvFilter::try_new(&config.log_level) {
@@ -117,20 +117,20 @@ fn check_numbers(config: &Config) -> Result<(), ConfigError> {
 }
 
 impl Config {
-    /// Where rows are kept: the folder of the durable store, or None for memory and PostgreSQL.
+    /// The directory of the durable store, or `None` for memory and PostgreSQL.
     pub fn store_folder(&self) -> Option<PathBuf> {
         self.data_dir
             .clone()
             .filter(|_| matches!(self.backend(), StorageBackend::Sled | StorageBackend::Raft))
     }
 
-    /// From the signal to draining.
+    /// The pause between the signal and draining.
     pub fn predrain(&self) -> Duration {
         let default = if self.dev { 0 } else { PREDRAIN_MS };
         Duration::from_millis(self.shutdown_predrain_ms.unwrap_or(default))
     }
 
-    /// For requests that run when draining begins.
+    /// How long requests in flight have to finish once draining begins.
     pub fn drain_timeout(&self) -> Duration {
         Duration::from_millis(self.shutdown_drain_timeout_ms)
     }
@@ -140,7 +140,7 @@ impl Config {
         self.bootstrap_enabled.then_some(self.bootstrap_bind)
     }
 
-    /// What routes and loops read, without the store key.
+    /// The settings for routes and loops, without the store key.
     pub fn settings(&self) -> Settings {
         let margin = self.regrant_margin_ms.unwrap_or(self.expiry_timeout_ms.div_ceil(4));
         let bootstrap = self.bootstrap_token.clone().filter(|_| self.bootstrap_enabled);

@@ -53,7 +53,7 @@ async fn a_decision_sees_its_own_writes_and_is_whole() {
     assert_eq!(ledger.list::<u32>(b"k\0").unwrap(), [1]);
 }
 
-/// A store in which somebody else writes the same row just before our first commits.
+/// A store in which another writer changes the same row just before our first commits.
 struct Contended {
     inner: MemoryStore,
     interruptions: AtomicU32,
@@ -125,7 +125,7 @@ async fn a_follower_sees_every_change_once_or_a_sign() {
     let page = changes::<(u64, u64)>(&ledger, Feed::Streams, page.next_seq, 3).unwrap();
     assert_eq!((page.items.len(), page.next_seq), (0, 1_004));
 
-    // Past the bound: the first sequence is greater than asked for.
+    // Past the retention limit, the first sequence is greater than the requested one.
     append(&ledger, 4).await;
     let page = changes::<(u64, u64)>(&ledger, Feed::Streams, start, 100).unwrap();
     assert_eq!((page.items.first().unwrap().0, page.items.len(), page.next_seq), (1_003, 5, 1_008));

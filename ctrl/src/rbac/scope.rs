@@ -4,7 +4,7 @@
 use felix_wire::control::{Action, ObjectKind, ObjectPattern, Permission};
 use serde::{Deserialize, Serialize};
 
-/// What an exchange asked to keep. An absent list keeps everything.
+/// The permissions that an exchange requested. An absent list keeps everything.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Filter {
     pub actions: Option<Vec<String>>,

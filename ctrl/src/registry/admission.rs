@@ -1,8 +1,9 @@
 //! Decides whether a process may register under a node id.
 //! Owns: each node's process and volume ids, and the list of retired processes. These are separate from the node rows,
 //! which an older release would rewrite without them.
-//! Invariants: a broker is admitted with another cluster's logs, only on the operator's order. Without a volume that may
-//! hold its own, it is admitted only for its replicated shards. A superseded or deregistered process is not admitted again.
+//! Invariants: a broker with another cluster's logs is admitted only on the operator's order. A broker that lacks a
+//! volume that may hold its own logs is admitted only for its replicated shards. A superseded or deregistered process
+//! is not admitted again.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -30,7 +30,7 @@ use crate::limits::{CONNECTIONS_MAX, HEAD_TIMEOUT};
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// For a handshake, and for the whole connection of a client without a certificate on the peer listener.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
-/// One more such connection closes the oldest.
+/// The limit on such connections. One more closes the oldest.
 const STRANGERS_MAX: usize = 512;
 /// Each broker keeps up to a dozen.
 const PEER_CONNECTIONS_MAX: usize = 16_384;
@@ -62,7 +62,7 @@ impl Listening {
         Ok(Listening { closing, task })
     }
 
-    /// Takes no new connection or request, and waits for the running ones.
+    /// Stops accepting connections and requests, and waits for those in flight.
     pub async fn close(self) {
         self.closing.send_replace(true);
         let _ = self.task.await;
@@ -151,7 +151,7 @@ impl Connection {
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
             .serve_connection(TokioIo::new(stream), service);
-        // A connection that breaks is the client's business.
+        // A broken connection is the client's problem.
         let _ = watcher.watch(connection).await;
     }
 }

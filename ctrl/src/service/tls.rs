@@ -1,6 +1,6 @@
 //! The instance's certificates: from files, or issued to itself by the cluster's CA. Scope: one per process.
-//! Invariants: files that cannot be used never replace ones that work; an own certificate is renewed halfway through its
-//! life and after each step of a CA rotation.
+//! Invariants: unusable files never replace working ones; a self-issued certificate is renewed halfway through its
+//! lifetime and after each step of a CA rotation.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};

@@ -74,7 +74,7 @@ const COMMIT: &str = "
     )
     SELECT commit_seq FROM head";
 
-/// Starts the holder of a lease that records a rollback.
+/// The prefix of a lease holder that records a rollback.
 const ROLLED_BACK: &str = "the database went back";
 /// Deposes the active instance, and gives the lease to `$1` forever. That also stops the instances of older releases.
 const BLOCK: &str =
@@ -95,7 +95,7 @@ pub struct PostgresStore {
     pub(super) runtime: Handle,
 }
 
-/// Where the database stands.
+/// The database's current epoch and commit number.
 #[derive(Clone, Copy)]
 struct Head {
     epoch: i64,

@@ -274,7 +274,7 @@ impl RaftStore {
 /// The store during one period of being active.
 struct Session {
     store: Arc<RaftStore>,
-    /// Of the last commit, which this session made or started from. `None` after a failed one.
+    /// The version of the last commit that this session wrote or started from. `None` after a failed commit.
     version: Mutex<Option<u64>>,
     /// The newest commit that can be this session's.
     proposed: AtomicU64,

@@ -2,9 +2,9 @@
 //! Invariants: readers see only durable rows; a failed write stops all writes until a restart; a newer format is refused
 //! untouched; at startup the newer intact copy repairs the other, and a damaged store never passes for a new one.
 //!
-//! sled's own `flush` asks the kernel to write but not the device to keep: after it the data file is synced through a
-//! second descriptor (and the files of values too large for it one by one). Its timed background flush is off, since
-//! every commit flushes.
+//! sled's own `flush` writes to the kernel but does not sync the device. The data file is therefore synced afterwards
+//! through a second descriptor, as is each file of a value too large for it. sled's timed background flush is off,
+//! since every commit flushes.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -165,7 +165,7 @@ impl Store for SledStore {
     }
 
     fn commit(&self, batch: &Batch) -> Result<(), CommitError> {
-        // The disk's lock is held from the check to the application, so commits are one after the other.
+        // The disk lock is held from the check until the batch is applied, which serializes commits.
         let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
         let image = self.image.read().unwrap_or_else(PoisonError::into_inner);
         if !image.holds(batch) {
@@ -291,7 +291,7 @@ fn fixed<const N: usize>(bytes: &[u8], what: &str) -> Result<[u8; N], StoreError
     bytes.try_into().map_err(|_| StoreError::Damaged(format!("its {what} has the wrong size")))
 }
 
-/// Syncs every file of a folder that usually is empty or absent.
+/// Syncs every file in a directory that is usually empty or absent.
 fn sync_files(folder: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,

@@ -47,7 +47,7 @@ fn behaves_as_a_store(store: &dyn Store) {
     assert_eq!(under(store, "a/"), [("a/1".into(), "changed".into())]);
     assert!(version(store, "a/1").unwrap() > first);
 
-    // A version is not given twice, also when the row went away meanwhile.
+    // A version is never reused, even if the row was deleted meanwhile.
     let second = version(store, "a/1").unwrap();
     write(store, vec![(key("a/1"), None)]);
     write(store, vec![put("a/1", "again")]);

@@ -81,7 +81,7 @@ impl Cause {
         self <= Cause::Forced || self == Cause::VotersRecovered
     }
 
-    /// The kind and message of the event for so many shards, if there is one.
+    /// The kind and message of the event for this many shards, if the cause has an event.
     pub fn event(self, to: &str, shards: u64) -> Option<(&'static str, String)> {
         let why = self.as_str();
         Some(match self {

@@ -208,7 +208,7 @@ impl Supervisor {
         let loss =
             format!("the acknowledged records that only the old files on {} hold", holders.join(" and "));
         for replica in conflicts {
-            // One that is not replaced yet goes when its rebuild ends.
+            // A replica that is not replaced yet is deleted when its rebuild ends.
             if row.has_member(&replica.node_id) && edit.quorum.current(&replica.node_id) == replica {
                 edit.quorum.forfeited.push(replica);
             } else if !edit.quorum.set_aside.contains(&replica) {

@@ -1,4 +1,4 @@
-//! Takes the next step for a shard whose leader is serving: seats learners, changes voters, and prepares handovers.
+//! Takes the next step for a shard whose leader is serving: promotes learners, changes voters, and prepares handovers.
 //! Invariants: one voter change runs at a time, and never changes the leader's vote; a replica gets a vote only when it is
 //! in sync; a change ends only after both sets hold everything and have stored it.
 

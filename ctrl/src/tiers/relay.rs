@@ -20,7 +20,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A broker gives up on a task after 30 s.
 const BROKER_DEADLINE: Duration = Duration::from_secs(35);
 
-/// See the module.
+/// The backup steps that are queued or running.
 #[derive(Default)]
 pub struct Relay {
     tasks: Mutex<BTreeMap<u64, Pending>>,

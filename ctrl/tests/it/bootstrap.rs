@@ -1,4 +1,4 @@
-//! The bootstrap listener (control-plane-api 2.6), and what its tokens hold.
+//! The bootstrap listener, and what its tokens hold.
 
 use std::sync::Arc;
 

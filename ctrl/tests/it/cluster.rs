@@ -1,4 +1,4 @@
-//! Brokers, assignments and the feeds they follow (control-plane-api 5-7).
+//! Brokers, assignments and the feeds they follow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -284,7 +284,7 @@ async fn a_silent_broker_goes_down_and_its_shards_without_a_log_go_elsewhere() {
         assert_eq!(item["leader"], if moved { "b" } else { "a" });
         assert_eq!(item["generation"], first + u64::from(moved));
     }
-    // Back again: it serves its log at the generation it had.
+    // After it returns, it serves its log at its old generation.
     world.register("a", 7_000).await;
     assert_eq!(reconcile::run_pass(&world.plane, token).await.unwrap().written, 0);
     assert_eq!(world.delete("/v1/nodes/a").await.outcome(), (409, "conflict".into()));

@@ -1,8 +1,8 @@
-//! kill -9 during writes: nothing acknowledged is lost, nothing is there by half, and the same folder opens every time.
+//! kill -9 during writes: nothing acknowledged is lost, no write is partial, and the directory always opens again.
 //!
-//! Several writers create, patch and delete streams of their own names, one request at a time, and keep a model: what
-//! was acknowledged, and at most one request whose outcome is not known. The process is killed at random times, started
-//! again over the same folder, and everything it then says is compared with the models. `SEED=n` replays the times.
+//! Several writers create, patch and delete their own streams, one request at a time. Each keeps a model of what was
+//! acknowledged, plus at most one request with an unknown outcome. The process is killed at random times and restarted
+//! on the same directory, and its responses are compared with the models. `SEED=n` replays the times.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ const WRITERS: u32 = 4;
 const NAMES: u32 = 5;
 const LIFE_MS: std::ops::RangeInclusive<u64> = 1..=160;
 
-/// A stream's life as its writer knows it.
+/// A stream's state as its writer knows it.
 #[derive(Clone, Debug, PartialEq)]
 enum State {
     Absent,
     Present { incarnation: u64, shards: u64 },
 }
 
-/// The one request that was on its way when the process died.
+/// The request that was in flight when the process died.
 #[derive(Clone, Copy, Debug)]
 enum Doubt {
     Create { shards: u64 },
@@ -44,7 +44,7 @@ struct Model {
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 
-/// Writes until told to stop or until the process is gone.
+/// Writes until stopped or until the process is gone.
 fn write(
     program: &Program,
     token: &str,
@@ -82,7 +82,7 @@ fn write(
     model
 }
 
-/// Compares what the restarted process says with what its writer knows; settles the doubt by what is there.
+/// Compares the restarted process's state with a writer's model, and resolves the unknown outcome from that state.
 fn check(model: &mut Model, found: &BTreeMap<String, State>, life: u32) {
     let doubt = model.doubt.take();
     if let Some((name, doubt)) = &doubt {
@@ -119,7 +119,7 @@ fn consistent_streams(program: &Program, token: &str, life: u32) -> BTreeMap<Str
         let (incarnation, shards) = (row["incarnation"].as_u64().unwrap(), row["shards"].as_u64().unwrap());
         found.insert(row["stream"].as_str().unwrap().to_owned(), State::Present { incarnation, shards });
     }
-    // The newest change of each name in the feed says what the row says, and sequences have no hole.
+    // The newest change of each name in the feed matches its row, and sequences have no gaps.
     let (changes, told_next) =
         items(program, &format!("/v1/streams/changes?since={}", next_seq - 100), token);
     assert_eq!(told_next, next_seq);
@@ -141,7 +141,8 @@ fn consistent_streams(program: &Program, token: &str, life: u32) -> BTreeMap<Str
     found
 }
 
-/// Each assignment names a live shard of a stream at its incarnation; generations per shard only rise over all lives.
+/// Each assignment names a live shard of a stream at its incarnation; a shard's generations only rise, across all
+/// incarnations.
 fn check_assignments(program: &Program, token: &str, generations: &mut BTreeMap<(String, u64), (u64, u64)>) {
     let (assignments, _) = items(program, "/v1/shard-assignments/snapshot", token);
     for item in &assignments {
@@ -181,7 +182,7 @@ fn kills_during_writes_lose_nothing_acknowledged() {
                 thread::spawn(move || write(&running, &token, writer, model, rng, &stop))
             })
             .collect();
-        // The time of death is what is random here.
+        // The time of the kill is the random input.
         thread::sleep(Duration::from_millis(rng.random_range(LIFE_MS)));
         running.signal("KILL");
         stop.store(true, Ordering::Relaxed);

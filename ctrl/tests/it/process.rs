@@ -68,7 +68,7 @@ fn a_signal_answers_waiting_polls_and_ends_within_the_budget() {
     polling.set_read_timeout(Some(DEADLINE)).unwrap();
     let path = format!("/v1/shard-assignments/changes?since={since}&wait_ms=25000");
     write!(polling, "GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\r\n").unwrap();
-    // A connection that says nothing must not hold the end up.
+    // An idle connection must not delay the shutdown.
     let _silent = TcpStream::connect(program.address("controlplane_url")).unwrap();
     wait_for("the poll to be inside", || {
         let mut metrics = program.raw("metrics_url", "/metrics");

@@ -1,4 +1,4 @@
-//! Tenants, namespaces, streams and caches over HTTP: what a command line relies on (control-plane-api 4, 13.4).
+//! Tenants, namespaces, streams and caches over HTTP: the behavior that a CLI relies on.
 
 use crate::harness::{World, call, stream};
 use serde_json::{Value, json};
@@ -160,7 +160,7 @@ async fn pages_are_full_until_the_last_and_hold_every_entry_once() {
         let items = page["items"].as_array().unwrap();
         seen.extend(items.iter().map(|item| item["stream"].as_str().unwrap().to_owned()));
         sizes.push(items.len());
-        // An insert and a deletion behind the cursor move nothing that is still to come.
+        // An insert and a deletion before the cursor do not affect the remaining pages.
         world.create_stream(stream("a0")).await;
         world.delete(&format!("{STREAMS}/a0")).await;
         match page.get("next_cursor") {

@@ -15,7 +15,7 @@ struct Route {
     body: Option<Value>,
     /// Any one of these suffices.
     rights: &'static [&'static str],
-    /// Valid rights that are not enough.
+    /// Valid permissions that are not enough.
     others: &'static [&'static str],
 }
 
@@ -347,7 +347,7 @@ async fn each_right_of_the_table_opens_its_routes_and_no_other_does() {
     }
 }
 
-/// Credentials that are never valid, with the reason they are in the list for.
+/// Credentials that are never valid, each with the reason.
 async fn bad_tokens(world: &World) -> Vec<(&'static str, String)> {
     let good = world.admin.clone();
     let parts: Vec<&str> = good.split('.').collect();
@@ -438,7 +438,7 @@ async fn the_right_is_checked_before_existence() {
     for path in ["/v1/tenants/t/namespaces/n/streams/secret", "/v1/tenants/t/namespaces/gone/streams/x"] {
         let refused = world.send("GET", path, Some(&token), None).await;
         assert_eq!(refused.outcome(), (403, "forbidden".into()), "{path}");
-        // The missing right is named as the request named it.
+        // The error names the missing permission's object as the request did.
         let object =
             path.trim_start_matches("/v1/tenants/").replace("/namespaces", "").replace("/streams", "");
         let lacks = format!("the token does not grant stream.manage on stream:{object}");

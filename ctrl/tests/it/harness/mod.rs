@@ -30,7 +30,7 @@ impl Answer {
         serde_json::from_slice(&self.bytes).unwrap_or_else(|e| panic!("{e}: {}", text()))
     }
 
-    /// The status and, for a refusal, its code. Checks that a refusal has the whole form.
+    /// The status and, for an error, its code. Checks that an error body has every field.
     pub fn outcome(&self) -> (u16, String) {
         if self.status.is_success() {
             return (self.status.as_u16(), String::new());
@@ -161,7 +161,7 @@ pub async fn call(router: &Router, request: Request<Body>) -> Answer {
     Answer { status: parts.status, headers: parts.headers, bytes }
 }
 
-/// Asks until there is an answer, for at most ten seconds.
+/// Polls until there is a result, for at most ten seconds.
 pub async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let asking = async {
         loop {

@@ -1,4 +1,4 @@
-//! The real `felix-ctrl`, started as a process and always ended.
+//! Runs the real `felix-ctrl` as a process, and always stops it.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -26,10 +26,10 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts it over `folder`/data and waits for the ready file.
+    /// Starts it on `folder`/data and waits for the ready file.
     pub fn start(folder: &Path, start: Start<'_>) -> Program {
         let ready_file = folder.join("ready.json");
-        // What an earlier process left behind says nothing about this one.
+        // Remove an earlier process's ready file.
         let _ = std::fs::remove_file(&ready_file);
         let log = std::fs::OpenOptions::new().create(true).append(true).open(folder.join("log")).unwrap();
         let mut child = Command::new(BINARY)
@@ -110,7 +110,7 @@ impl Program {
         assert!(sent.unwrap().success());
     }
 
-    /// Asks it to end and waits, at most as long as said.
+    /// Sends SIGTERM and waits up to `within`.
     pub fn terminate(&mut self, within: Duration) -> ExitStatus {
         self.signal("TERM");
         let deadline = Instant::now() + within;
@@ -123,7 +123,7 @@ impl Program {
         }
     }
 
-    /// Kills it without a chance to do anything, and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
