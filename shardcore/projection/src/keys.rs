@@ -1,7 +1,7 @@
 //! The keys of one shard, each with a small value. Scope: one table per cache, counter or state shard.
 //! Owns: the keys' bytes and the hash index over them.
-//! Invariants: a key is there once; a slot names the same key until it is removed; a lookup allocates nothing; no insert
-//! moves more than one part of the index (`PART_KEYS_MAX` keys), however many keys there are.
+//! Invariants: keys are unique; a key keeps its slot until it is removed; a lookup allocates nothing; an insert moves
+//! at most one part of the index (`PART_KEYS_MAX` keys), however many keys there are.
 //! Not here: what the values mean.
 
 use std::hash::BuildHasher;
@@ -10,25 +10,25 @@ use hashbrown::HashTable;
 
 use crate::hash::HashState;
 
-/// Keys of one part of the index; a full part is split in two.
+/// The most keys in one part of the index; a full part is split in two.
 const PART_KEYS_MAX: usize = 14_336;
-/// Parts are split by so many bits of the hash at most; behind that they grow.
+/// Parts are split on at most this many hash bits; beyond that they grow instead.
 const DEPTH_MAX: u32 = 20;
-/// Slots that are allocated together, once the first so many have grown one by one.
+/// Slots per allocation. The first chunk grows gradually.
 const CHUNK_SLOTS: usize = 1_024;
 /// Keys a table may hold.
 pub const KEYS_MAX: usize = 1 << 31;
 
-/// What a key costs beside its bytes and its value: a slot holds a pointer and a length, the index 9 bytes at a load of
-/// 7/16 to 7/8, and the allocator rounds the key up.
+/// Memory per key in addition to its bytes and value: a pointer and length in the slot, 9 bytes of index at a load
+/// factor of 7/16 to 7/8, and allocator rounding.
 pub const KEY_OVERHEAD_BYTES: usize = 16 + 21 + 8;
 
-/// Where a key is, until it is removed.
+/// A key's location, valid until the key is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(u32);
 
 impl Slot {
-    /// Its number: slots are numbered from 0 without gaps, used or not.
+    /// The slot's index. Slots, used or free, count up from 0 without gaps.
     pub fn number(self) -> u32 {
         self.0
     }
@@ -56,16 +56,16 @@ enum Place<V> {
 
 const NONE: u32 = u32::MAX;
 
-/// See the module.
+/// A hash table from byte keys to values, with stable slots and an index that grows one part at a time.
 #[derive(Debug)]
 pub struct KeyTable<V> {
     hasher: HashState,
-    /// The part of each beginning of `depth` bits.
+    /// Maps each hash prefix of `depth` bits to its part.
     directory: Vec<u32>,
     depth: u32,
     parts: Vec<Part>,
     chunks: Vec<Vec<Place<V>>>,
-    /// First of the slots that are free.
+    /// The head of the list of free slots.
     free: u32,
     slots: u32,
     len: usize,
@@ -78,7 +78,7 @@ impl<V> Default for KeyTable<V> {
     }
 }
 
-/// All 64 bits that a table wants, out of the 32 that are kept.
+/// Expands the stored 32-bit hash to the 64 bits that the table needs.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -99,12 +99,12 @@ impl<V> KeyTable<V> {
         }
     }
 
-    /// How many keys.
+    /// The number of keys.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no key.
+    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -114,7 +114,7 @@ impl<V> KeyTable<V> {
         self.key_bytes
     }
 
-    /// Slots there are, free ones included; [`Self::at`] walks them.
+    /// The number of slots, including free ones; [`Self::at`] reads them.
     pub fn slots(&self) -> u32 {
         self.slots
     }
@@ -127,7 +127,7 @@ impl<V> KeyTable<V> {
         parts + chunks + self.directory.capacity() * size_of::<u32>()
     }
 
-    /// Where the key is. Allocates nothing.
+    /// Finds a key's slot. Allocates nothing.
     pub fn find(&self, key: &[u8]) -> Option<Slot> {
         self.find_hashed(self.hash(key), key)
     }
@@ -139,7 +139,7 @@ impl<V> KeyTable<V> {
         found.map(|entry| Slot(entry.slot))
     }
 
-    /// What is in the slot with this number.
+    /// The key and value in the slot with this number.
     pub fn at(&self, number: u32) -> Option<(&[u8], &V)> {
         self.place(number)
     }
@@ -152,23 +152,23 @@ impl<V> KeyTable<V> {
     /// The key in a slot.
     ///
     /// # Panics
-    /// When it was removed.
+    /// If the key was removed.
     pub fn key(&self, slot: Slot) -> &[u8] {
         self.place(slot.0).expect("a slot names a key until it is removed").0
     }
 
-    /// What is known of the key in a slot.
+    /// The value in a slot.
     ///
     /// # Panics
-    /// When it was removed.
+    /// If the key was removed.
     pub fn value(&self, slot: Slot) -> &V {
         self.place(slot.0).expect("a slot names a key until it is removed").1
     }
 
-    /// The same, to be changed.
+    /// The value in a slot, mutably.
     ///
     /// # Panics
-    /// When it was removed.
+    /// If the key was removed.
     pub fn value_mut(&mut self, slot: Slot) -> &mut V {
         let (chunk, at) = position(slot.0);
         match self.chunks.get_mut(chunk).and_then(|chunk| chunk.get_mut(at)) {
@@ -180,16 +180,16 @@ impl<V> KeyTable<V> {
     /// Adds a key.
     ///
     /// # Panics
-    /// When it is there, or [`KEYS_MAX`] keys are.
+    /// If the key exists, or the table holds [`KEYS_MAX`] keys.
     pub fn insert(&mut self, key: Box<[u8]>, value: V) -> Slot {
         debug_assert!(self.find(&key).is_none(), "a key is there once");
         self.insert_hashed(self.hash(&key), key, value)
     }
 
-    /// Adds a key or gives it another value. Gives the one it had, too.
+    /// Adds a key or replaces its value. Returns its slot and the previous value.
     ///
     /// # Panics
-    /// When the key is new and [`KEYS_MAX`] keys are there.
+    /// If the key is new and the table holds [`KEYS_MAX`] keys.
     pub fn put<K: AsRef<[u8]> + Into<Box<[u8]>>>(&mut self, key: K, value: V) -> (Slot, Option<V>) {
         let hash = self.hash(key.as_ref());
         match self.find_hashed(hash, key.as_ref()) {
@@ -215,7 +215,7 @@ impl<V> KeyTable<V> {
     /// Removes a key.
     ///
     /// # Panics
-    /// When it was removed before.
+    /// If the key was already removed.
     pub fn remove(&mut self, slot: Slot) -> (Box<[u8]>, V) {
         let hash = self.hash(self.key(slot));
         let part = self.part_of(hash);
@@ -240,7 +240,7 @@ impl<V> KeyTable<V> {
     }
 
     fn part_of(&self, hash: u32) -> usize {
-        // Shifting by all 32 bits would overflow: without a depth everything is in the first part.
+        // At depth 0 this shifts by all 32 bits, which would overflow a `u32`.
         let at = u64::from(hash) >> (u32::BITS - self.depth);
         self.directory[at as usize] as usize
     }
@@ -292,7 +292,7 @@ impl<V> KeyTable<V> {
         let new = self.parts.len();
         self.parts[part] = Part { depth: depth + 1, table: low };
         self.parts.push(Part { depth: depth + 1, table: high });
-        // All beginnings that the two share lie together; the upper half has the bit.
+        // The directory entries of the two parts are contiguous; the upper half has the bit set.
         let width = 1_usize << (self.depth - depth);
         let first = ((u64::from(hash) >> (u32::BITS - self.depth)) as usize) & !(width - 1);
         self.directory[first + width / 2..first + width].fill(new as u32);

@@ -1,5 +1,5 @@
-//! What is derived from a shard's records. Scope: modules. Streams (cursors of subscribers), producers, caches, counters,
-//! consumer groups and atomic commits; each is a machine over log records that its log alone can rebuild.
+//! State derived from a shard's records. Scope: modules. Streams (subscribers' cursors), producers, caches, counters,
+//! consumer groups and atomic commits; each is a state machine that can be rebuilt from its log alone.
 
 pub mod cache;
 pub mod commit;

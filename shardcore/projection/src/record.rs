@@ -1,6 +1,7 @@
 //! What the records of caches, counters, groups and commits have in common. Scope: values.
-//! Owns: the first two bytes of such a record (version, kind), reading numbers out of bytes nobody vouches for.
-//! Invariants: reading past the end is a fault, never a panic; a record has one encoding, and bytes behind it are a fault.
+//! Owns: the first two bytes of such a record (version, kind), and reading fields from untrusted bytes.
+//! Invariants: reading past the end is a fault, never a panic; a record has one encoding, and trailing bytes are a
+//! fault.
 //! Not here: what the records mean (each projection), the batches that hold them (`felix_logstore::record`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -9,22 +10,22 @@ use felix_wire::id::Offset;
 /// Version of all record layouts of this build (`docs/log-format.md`).
 pub const RECORD_VERSION: u8 = 1;
 
-/// Longest key of a cache, counter or state, bytes: its length is stored in 16 bits.
+/// The maximum length in bytes of a cache, counter or state key, since the length is stored in 16 bits.
 pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
 
-/// Why bytes are not a record.
+/// Why a record cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordFault {
     /// It ends inside a field.
     #[error("the record is too short")]
     Short,
-    /// Written by a later version of this program.
+    /// Written by a later version of the broker.
     #[error("unsupported record version {0}")]
     Version(u8),
-    /// A kind of a later version.
+    /// A record kind from a later version.
     #[error("unknown record kind {0}")]
     Kind(u8),
-    /// A field says what cannot be.
+    /// A field has an impossible value.
     #[error("malformed record: {0}")]
     Malformed(&'static str),
 }
@@ -44,7 +45,7 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Checks the version of a record and gives its kind and the rest.
+    /// Checks a record's version, and returns its kind and the remaining fields.
     ///
     /// # Errors
     /// `Short` and `Version`.
@@ -68,12 +69,12 @@ impl<'a> Fields<'a> {
         Ok(head)
     }
 
-    /// All that is left.
+    /// All remaining bytes.
     pub fn rest(self) -> &'a [u8] {
         self.left
     }
 
-    /// Nothing may be left.
+    /// Fails if any bytes remain.
     pub fn end(self) -> Result<(), RecordFault> {
         if self.left.is_empty() {
             Ok(())

@@ -13,7 +13,7 @@ pub struct TestLog {
 }
 
 impl TestLog {
-    /// Appends a batch; gives its first offset.
+    /// Appends a batch and returns its first offset.
     pub fn append(&mut self, payloads: &[Vec<u8>], now_ms: u64) -> Offset {
         self.append_as(BatchKind::Data, payloads, now_ms, None)
     }
@@ -60,7 +60,7 @@ impl TestLog {
         records.find(|record| record.offset == at).map(|record| record.payload)
     }
 
-    /// Whole batches below `start` go.
+    /// Removes the batches wholly below `start`.
     pub fn trim(&mut self, start: Offset) {
         self.start = self.start.max(start);
         self.batches.retain(|batch| batch.head().end() > start);
@@ -70,7 +70,7 @@ impl TestLog {
         self.batches.iter().map(|batch| batch.bytes().len() as u64).sum()
     }
 
-    /// The log as if it ended at `end`; batches that reach above it are not there.
+    /// A copy of the log without the batches that extend past `end`.
     pub fn prefix(&self, end: Offset) -> TestLog {
         let mut log = self.clone();
         log.batches.retain(|batch| batch.head().end() <= end);

@@ -1,7 +1,7 @@
 //! Writes of one cache shard that have an offset and are not settled. Scope: one per cache shard.
-//! Owns: the writes in offset order, and which of them is the newest of its key.
-//! Invariants: offsets rise; copies made by compaction are in order too, but are no writes.
-//! Not here: deciding writes, and what a settled one does (`super`).
+//! Owns: the writes in offset order, and an index of each key's newest write.
+//! Invariants: offsets increase; compaction's copies are queued in order too, but do not count as writes of their key.
+//! Not here: deciding writes, and applying settled ones (`super`).
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -23,23 +23,23 @@ pub struct Pending {
 /// The newest state of a key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Newest {
-    /// None when there is no value.
+    /// `None` if the key has no value.
     pub version: Option<Offset>,
-    /// When it is in memory.
+    /// The value, if it is in memory.
     pub value: Option<Bytes>,
     /// The record that holds the value.
     pub at: Offset,
-    /// Settled when the settled end has reached it.
+    /// This state is settled once the settled end reaches this offset.
     pub after: Offset,
 }
 
 impl Newest {
-    /// There is no value.
+    /// The state of a key without a value.
     pub fn absent(after: Offset) -> Newest {
         Newest { version: None, value: None, at: Offset(0), after }
     }
 
-    /// Whether it contradicts a condition.
+    /// Returns `Some` if this state fails `condition`.
     pub fn unmet(&self, condition: Condition) -> Option<Unmet> {
         let met = match condition {
             Condition::Always => true,
@@ -50,11 +50,11 @@ impl Newest {
     }
 }
 
-/// See the module.
+/// The queue of writes that are claimed but not yet settled.
 #[derive(Debug)]
 pub struct Claimed {
     queue: VecDeque<Pending>,
-    /// Writes that have left the queue: the number of its first.
+    /// The running number of the first write in the queue: how many writes have left it.
     first: u64,
     /// The number of the newest write of each key in the queue.
     newest: HashTable<u64>,
@@ -64,7 +64,7 @@ pub struct Claimed {
 }
 
 impl Claimed {
-    /// Nothing is claimed at or above `end`.
+    /// An empty queue whose next claim is at or above `end`.
     pub fn new(end: Offset) -> Claimed {
         Claimed {
             queue: VecDeque::new(),
@@ -80,12 +80,12 @@ impl Claimed {
         self.end
     }
 
-    /// How many writes.
+    /// The number of queued writes.
     pub fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Everything below `end` was claimed, by whomever.
+    /// Records that every offset below `end` has been claimed, here or elsewhere.
     pub fn reach(&mut self, end: Offset) {
         self.end = self.end.max(end);
     }
@@ -114,7 +114,7 @@ impl Claimed {
         }
     }
 
-    /// Takes the oldest write out, when it lies below `end`.
+    /// Removes the oldest write if its offset is below `end`.
     pub fn pop_below(&mut self, end: Offset) -> Option<Pending> {
         let oldest = self.queue.front().filter(|pending| pending.at < end)?;
         let hash = self.hasher.hash_one(&*oldest.draft.key);
@@ -125,7 +125,7 @@ impl Claimed {
         self.queue.pop_front()
     }
 
-    /// The newest write of a key that is in flight.
+    /// The state left by the key's newest in-flight write, if it has one.
     pub fn newest(&self, key: &[u8], now_ms: u64) -> Option<Newest> {
         let pending = self.find(key)?;
         let after = Offset(pending.at.0 + 1);
@@ -142,7 +142,7 @@ impl Claimed {
         self.find(key).is_some()
     }
 
-    /// Forgets all. Gives how many writes.
+    /// Drops all writes and returns how many there were.
     pub fn clear(&mut self) -> usize {
         let count = self.queue.len();
         self.first += count as u64;

@@ -1,9 +1,10 @@
-//! Making the log of a cache shorter: what lives in its oldest segments is copied to its end, then they go. Sans-io.
-//! Scope: one [`Compaction`] per cache shard with a log. Owns: how far the copying is.
-//! Invariants: nothing goes before all that lived in it is on the device elsewhere; only what is neither overwritten nor
-//! deleted by anything claimed is copied, so a copy never lies behind the write that ended its value; a copy keeps the
-//! version; oldest first, so the delete of a key goes after every older value of it.
-//! Not here: the pace (`host::compaction`); reading, appending and removing (`shard`); which segments there are
+//! Cache log compaction: copies the live values of the oldest segments to the end, then removes those segments.
+//! Sans-io.
+//! Scope: one [`Compaction`] per cache shard with a log. Owns: the progress of copying.
+//! Invariants: a segment is removed only after all its live values are durable elsewhere; a value is copied only if no
+//! claimed write overwrites or deletes it, so a copy never follows the write that ended its value; a copy keeps the
+//! version; segments are removed oldest first, so a delete outlasts every older value of its key.
+//! Not here: pacing (`host::compaction`); reading, appending and removing (`shard`); the list of segments
 //! (`felix_logstore`).
 
 use felix_logstore::record::{Batch, BatchKind};
@@ -13,52 +14,53 @@ use super::record::CacheRecord;
 use super::{CacheCore, Change, Draft};
 use crate::record::BadRecord;
 
-/// The log may be this many times as long as what lives in it.
+/// The log may grow to this multiple of its live bytes.
 const LOG_PER_LIVE: u64 = 2;
-/// A log that is so many times longer than it may be is compacted so many times as fast, and one that is longer still no
-/// faster: that leaves the core to its clients.
+/// A log that is N times its allowed size is compacted N times as fast, up to this limit, which leaves the core time
+/// for clients.
 const HASTE_MAX: u64 = 4;
-/// A pass over the whole log must shorten it by one part of so many, else it is left alone until it has grown by half.
+/// A full pass must shrink the log by at least one part in this many, or the log is left alone until it has grown by
+/// half.
 const GAIN_PART: u64 = 8;
-/// Bytes read at once, so that no write waits long behind the copies of a page.
+/// Bytes per read; small enough that no write waits long behind one page's copies.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// The log as it is.
+/// A log's current offsets and size.
 #[derive(Debug, Clone, Copy)]
 pub struct LogShape {
     pub start: Offset,
-    /// Where the sealed segments end that are to go together; none when only the open one is left.
+    /// The end of the sealed segments to remove together; `None` if only the open segment is left.
     pub sealed_end: Option<Offset>,
     pub bytes: u64,
-    /// Everything below is on the device.
+    /// Everything below this offset is durable.
     pub durable_end: Offset,
 }
 
 impl LogShape {
-    /// How much faster than usual a log in which `live_bytes` are in use should get shorter: 1 for one that is hardly longer
-    /// than it may be.
+    /// The factor by which to speed up compaction of a log with `live_bytes` in use: 1 if it is barely over its allowed
+    /// size.
     pub fn haste(&self, live_bytes: u64, log_bytes_min: u64) -> u64 {
         (self.bytes / may_have(live_bytes, log_bytes_min).max(1)).clamp(1, HASTE_MAX)
     }
 }
 
-/// Bytes up to which a log is left alone.
+/// The size in bytes up to which a log is not compacted.
 pub fn may_have(live_bytes: u64, log_bytes_min: u64) -> u64 {
     log_bytes_min.max(live_bytes.saturating_mul(LOG_PER_LIVE))
 }
 
-/// What is to be done.
+/// The next step of a cache log's compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CompactStep {
-    /// Nothing, until the log has grown.
+    /// Nothing to do until the log grows.
     Idle,
-    /// Nothing until the log's durable end has reached this.
+    /// Wait until the log's durable end reaches this offset.
     WaitDurable(Offset),
-    /// Read a page and give it to [`CacheCore::compact_page`].
+    /// Read a page and pass it to [`CacheCore::compact_page`].
     Read { from: Offset, until: Offset, bytes_max: usize },
     /// A page is being read.
     Reading,
-    /// Let the log begin here, then say [`CacheCore::log_starts`].
+    /// Trim the log to this offset, then call [`CacheCore::log_starts`].
     Trim { start: Offset },
 }
 
@@ -66,22 +68,23 @@ pub enum CompactStep {
 #[derive(Debug, Default)]
 pub struct Threshold {
     pass: Option<Pass>,
-    /// The last pass gained next to nothing: what is there is in use, or small batches take more than was reckoned.
+    /// No pass starts below this log size. Set when a pass gained almost nothing, because the data is live or small
+    /// batches take more space than estimated.
     quiet_below: u64,
 }
 
-/// Going once over everything that was there at its beginning.
+/// One pass over everything that the log held when the pass began.
 #[derive(Debug, Clone, Copy)]
 struct Pass {
     end: Offset,
-    /// How long the log was.
+    /// The log's size when the pass began.
     bytes: u64,
     copied_bytes: u64,
 }
 
 impl Threshold {
-    /// Whether sealed segments of a log in which `live_bytes` are in use should go. A log shorter than `log_bytes_min` is left
-    /// alone.
+    /// Whether to remove sealed segments from a log with `live_bytes` in use. A log shorter than `log_bytes_min` is
+    /// left alone.
     pub fn exceeded(&mut self, shape: LogShape, live_bytes: u64, log_bytes_min: u64) -> bool {
         if shape.bytes <= may_have(live_bytes, log_bytes_min) {
             *self = Threshold::default();
@@ -101,7 +104,7 @@ impl Threshold {
         }
     }
 
-    /// So many bytes of what was there were written to the end.
+    /// Records that `bytes` of existing data were copied to the end of the log.
     pub fn copied(&mut self, bytes: u64) {
         if let Some(pass) = &mut self.pass {
             pass.copied_bytes += bytes;
@@ -114,21 +117,21 @@ struct Run {
     next: Offset,
     end: Offset,
     reading: bool,
-    /// What has to be durable before the segment goes.
+    /// The log must be durable up to here before the segment is removed.
     durable: Offset,
 }
 
-/// See the module.
+/// The compaction state of one cache log.
 #[derive(Debug, Default)]
 pub struct Compaction {
     run: Option<Run>,
     threshold: Threshold,
-    /// Something could not be read; nothing is removed any more.
+    /// A read failed, so no more segments are removed.
     stopped: bool,
 }
 
 impl CacheCore {
-    /// What compaction is to do now.
+    /// Returns the next compaction step.
     pub fn compact(&mut self, shape: LogShape, log_bytes_min: u64) -> CompactStep {
         let live_bytes = self.live_bytes();
         let compaction = &mut self.compaction;
@@ -157,11 +160,11 @@ impl CacheCore {
         CompactStep::Read { from: run.next, until: run.end, bytes_max: PAGE_BYTES }
     }
 
-    /// The page that was wanted, read up to `end`: gives the copies to append. Claim them all, then say
-    /// [`Self::copies_claimed`]; or none, then say [`Self::copies_put_off`].
+    /// Takes the requested page, read up to `end`, and returns the copies to append. Either claim them all and call
+    /// [`Self::copies_claimed`], or claim none and call [`Self::copies_put_off`].
     ///
     /// # Errors
-    /// A record that cannot be read: nothing is removed from this log any more.
+    /// A record cannot be decoded. Compaction of this log then stops for good.
     pub fn compact_page(
         &mut self,
         batches: &[Batch],
@@ -188,7 +191,7 @@ impl CacheCore {
         Ok(copies)
     }
 
-    /// The value of a record, if it lives there and nothing claimed ends it.
+    /// Drafts a copy of the record's value, if it is the live value and no claimed write replaces it.
     fn copy_of(
         &mut self,
         found: CacheRecord<'_>,
@@ -204,7 +207,7 @@ impl CacheCore {
             return None;
         }
         if entry.expiry.is_past(now_ms) {
-            // Its record goes, so the key must.
+            // The record is about to be removed, so the key must go too.
             self.forget(slot);
             return None;
         }
@@ -213,31 +216,31 @@ impl CacheCore {
         Some(Draft { key: key.into(), change })
     }
 
-    /// All copies of the page have offsets; they take `bytes` of the log.
+    /// Records that all of the page's copies have offsets and take `bytes` of the log.
     pub fn copies_claimed(&mut self, bytes: u64) {
         let end = self.claimed.end();
         self.compaction.threshold.copied(bytes);
         if let Some(run) = &mut self.compaction.run {
-            // What was not copied because of a claim must be durable too.
+            // A claimed write that made a copy unnecessary must be durable too.
             run.durable = end;
             run.reading = false;
         }
     }
 
-    /// There was no room for all of the copies: the page beginning at `from` is read again later. Copies that were claimed may
-    /// be made once more.
+    /// Postpones a page whose copies did not all fit: it is read again later, from `from`. Copies already claimed may
+    /// be repeated.
     pub fn copies_put_off(&mut self, from: Offset) {
         if let Some(run) = &mut self.compaction.run {
             (run.next, run.reading) = (from, false);
         }
     }
 
-    /// The page could not be read. Nothing is removed from this log any more: what it holds may be all there is.
+    /// Stops compaction for good after a failed read: the unread page may hold the only copy of some values.
     pub fn compaction_failed(&mut self) {
         self.compaction = Compaction { stopped: true, ..Compaction::default() };
     }
 
-    /// The log begins at `start` now.
+    /// Records that the log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
         self.log_start = self.log_start.max(start);
         if self.compaction.run.is_some_and(|run| run.end <= start) {

@@ -1,9 +1,9 @@
-//! One watch on the core of its connection: what is on its way to its stream, and from where another one goes on. Sans-io.
-//! Scope: one per watch. Owns: the events that its shard has sent and that are not written.
-//! Invariants: events leave in the order in which they came, behind the hello; the shard is asked for more only when less
-//! than half of what one answer may bring is left, so what a client that does not read holds is bounded by that; nothing
-//! comes behind the end, and what it says of where to go on is behind what left, never behind what was dropped.
-//! Not here: which events there are (`watch`), the QUIC stream (`turn`).
+//! The connection's side of a watch: the events waiting for its stream, and the offset to resume from. Sans-io.
+//! Scope: one per watch. Owns: the events that the shard has sent and that are not yet written.
+//! Invariants: events are written in arrival order, after the hello; more are pulled from the shard only when at most
+//! half of one pull is left, which bounds the memory held for a client that does not read; nothing follows the closing
+//! frame, and its resume offset covers the events that were written, never those that were dropped.
+//! Not here: choosing the events (`watch`), the QUIC stream (`turn`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use felix_wire::id::Offset;
 use super::event::KeyEvent;
 use super::watch::Started;
 
-/// Bytes of events that a shard is asked for at once. It answers with one event at least.
+/// Bytes of events requested from a shard per pull. The shard always returns at least one event.
 pub const PULL_BYTES: usize = 64 << 10;
 
-/// How far a watch has come: what is left of the current values, and the first change that was not counted here.
+/// A watch's progress: how many current values remain, and the offset after the last change counted.
 #[derive(Clone, Copy, Debug)]
 struct Reached {
     values_left: u64,
@@ -32,26 +32,26 @@ impl Reached {
         }
     }
 
-    /// No offset says where to go on while current values are missing.
+    /// There is no resume offset until all current values have been delivered.
     fn resume_from(self) -> Option<Offset> {
         (self.values_left == 0).then_some(self.next)
     }
 }
 
-/// See the module.
+/// The outgoing event queue of one watch.
 #[derive(Debug)]
 pub struct Delivery {
     queue: VecDeque<Arc<KeyEvent>>,
     queue_bytes: usize,
-    /// What is being written, and how long it was.
+    /// The unwritten rest of the current frame; `staged_len` is the frame's full length.
     staged: Bytes,
     staged_len: usize,
-    /// What is being written is the hello.
+    /// The staged frame is the hello.
     opens: bool,
-    /// What was sent before it.
+    /// The progress before the staged frame.
     before: Reached,
     asked: bool,
-    /// With everything that was queued, and with what was staged.
+    /// The progress including all queued events; `sent` includes only those staged so far.
     queued: Reached,
     sent: Reached,
     ending: Option<Bytes>,
@@ -60,7 +60,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// A watch that has begun. `hello` leaves before everything else.
+    /// A watch that has just started. `hello` is written first.
     pub fn new(hello: Bytes, started: Started) -> Delivery {
         let reached = Reached { values_left: started.values, next: started.resume };
         Delivery {
@@ -79,14 +79,14 @@ impl Delivery {
         }
     }
 
-    /// Whether the shard is to be asked for `bytes_max` more; it is taken for asked then.
+    /// Whether to pull another `bytes_max` from the shard. If so, the pull is marked as in flight.
     pub fn wants_pull(&mut self, bytes_max: usize) -> bool {
         let wants = !self.asked && self.ending.is_none() && self.queue_bytes <= bytes_max / 2;
         self.asked |= wants;
         wants
     }
 
-    /// What it answered.
+    /// Queues the events that a pull returned.
     pub fn take(&mut self, events: Vec<Arc<KeyEvent>>) {
         self.asked = false;
         if self.ending.is_some() {
@@ -99,15 +99,15 @@ impl Delivery {
         }
     }
 
-    /// Where another watch goes on that begins behind what is queued (`after_queue`), or behind what is on its way. None
-    /// while not all current values are among that.
+    /// The offset from which a new watch resumes after the queued events (`after_queue`) or after the staged frame.
+    /// `None` unless those include all current values.
     pub fn resume_from(&self, after_queue: bool) -> Option<Offset> {
         if after_queue { self.queued.resume_from() } else { self.sent.resume_from() }
     }
 
-    /// Ends it after what is queued (`after_queue`) or after the frame on its way. `last` is the closing frame, may be
-    /// empty. The first end counts, unless something was to leave before it that is dropped now: that one would say to go on
-    /// behind what never left.
+    /// Ends the watch after the queued events (`after_queue`) or after the staged frame. `last` is the closing frame
+    /// and may be empty. The first end wins, unless this call drops events that were queued before it: its resume
+    /// offset would then skip them.
     pub fn end(&mut self, last: Bytes, after_queue: bool) {
         if after_queue || self.queue.is_empty() {
             self.ending.get_or_insert(last);
@@ -117,17 +117,17 @@ impl Delivery {
         }
     }
 
-    /// Whether [`Self::give_up`] makes it hold less.
+    /// Whether [`Self::give_up`] would free memory.
     pub fn can_give_up(&self) -> bool {
         !self.queue.is_empty() || !(self.staged.is_empty() || self.opens || self.ended)
     }
 
-    /// Ends it, and gives up everything it holds but the hello and what is partly written. `last` makes the closing frame from where
-    /// another watch goes on; it replaces one that was to come behind what is given up. False when nothing was done, because
-    /// the frame that is being written cannot be given up: only a reset ends its stream in bounded memory.
+    /// Ends the watch and drops everything but the hello and a partly written frame. `last` builds the closing frame
+    /// from the resume offset; it replaces any closing frame that was to follow the dropped events. Returns false and
+    /// does nothing if an event frame is partly written: only a reset can then end the stream in bounded memory.
     pub fn give_up(&mut self, last: impl FnOnce(Offset) -> Bytes) -> bool {
         if self.ended {
-            // Nothing but its closing frame is left, which says what is so.
+            // Only the closing frame is left, and its resume offset is correct.
             return true;
         }
         if !self.staged.is_empty() && !self.opens {
@@ -138,7 +138,7 @@ impl Delivery {
             self.sent = self.before;
         }
         self.drop_queue();
-        // From the very beginning there are either all changes or the current values.
+        // Resuming from offset 0 yields either all changes or the current values.
         self.ending = Some(last(self.sent.resume_from().unwrap_or(Offset(0))));
         true
     }
@@ -148,12 +148,12 @@ impl Delivery {
         self.queue_bytes = 0;
     }
 
-    /// Bytes it holds.
+    /// Bytes queued or staged.
     pub fn held_bytes(&self) -> usize {
         self.queue_bytes + self.staged.len()
     }
 
-    /// The bytes to write now; what is taken of them goes from their front. None when nothing is there.
+    /// The bytes to write next, or `None` if there are none. The caller removes what it writes from the front.
     pub fn chunk(&mut self) -> Option<&mut Bytes> {
         if self.staged.is_empty() {
             self.stage();
@@ -161,12 +161,12 @@ impl Delivery {
         (!self.staged.is_empty()).then_some(&mut self.staged)
     }
 
-    /// Whether everything is written, and the stream is to be finished.
+    /// Whether everything is written, so the stream should be finished.
     pub fn is_done(&self) -> bool {
         self.ended && self.staged.is_empty()
     }
 
-    /// Frames of events that were given to the stream since the last call.
+    /// The number of event frames handed to the stream since the last call.
     pub fn take_frames(&mut self) -> u64 {
         std::mem::take(&mut self.frames)
     }
@@ -207,7 +207,7 @@ mod tests {
         format!("from {}", next.0).into()
     }
 
-    /// Everything that leaves, one piece at a time.
+    /// All output, one chunk at a time.
     fn written(delivery: &mut Delivery) -> Vec<Bytes> {
         std::iter::from_fn(|| delivery.chunk().map(std::mem::take)).collect()
     }
@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(written(&mut cut).concat(), rest, "nothing was done");
     }
 
-    /// Its shard has moved and said to go on behind what is queued, of which nothing is read.
+    /// A watch whose shard has moved, with a resume offset after two queued events that the client has not read.
     fn moved() -> Delivery {
         let mut delivery = begun(0);
         delivery.chunk().map(std::mem::take);

@@ -1,6 +1,6 @@
-//! What a watch is told of a key (client-protocol 13). Scope: values, shared by all watches of the key on all cores.
-//! Invariants: the frame of an event is made once, however many watches get it.
-//! Not here: who gets it (`watch`), the stream it is written to (`delivery`).
+//! The events that a watch receives. Scope: values, shared by all watches of the key on all cores.
+//! Invariants: an event's frame is encoded once, however many watches receive it.
+//! Not here: choosing the recipients (`watch`), writing to the stream (`delivery`).
 
 use std::sync::OnceLock;
 
@@ -10,34 +10,34 @@ use felix_wire::id::Offset;
 
 use super::expiry::Expiry;
 
-/// What an event counts in a queue beside its key and value: the rest of it and of its frame.
+/// Bytes that an event and its frame cost in a queue, in addition to the key and value.
 pub const EVENT_OVERHEAD_BYTES: usize = 192;
 
 /// One change, or a current value.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeyEvent {
     pub key: Box<[u8]>,
-    /// None is a delete.
+    /// `None` for a delete.
     pub value: Option<Bytes>,
     /// Offset of the write.
     pub at: Offset,
     pub expiry: Expiry,
-    /// Made when it is first sent. It is the one thing here that is not there from the beginning, and many cores may send it.
+    /// Encoded on first send. This is the only field set after construction, and many cores may send the event.
     frame: OnceLock<Bytes>,
 }
 
 impl KeyEvent {
-    /// Without a value it is a delete.
+    /// A `value` of `None` means a delete.
     pub fn new(key: Box<[u8]>, value: Option<Bytes>, at: Offset, expiry: Expiry) -> KeyEvent {
         KeyEvent { key, value, at, expiry, frame: OnceLock::new() }
     }
 
-    /// Bytes it counts in a queue, its frame included.
+    /// Bytes that the event costs in a queue, including its frame.
     pub fn cost(&self) -> usize {
         event_cost(self.key.len(), self.value.as_ref().map_or(0, Bytes::len))
     }
 
-    /// Its `cache_event`.
+    /// The event's `cache_event` frame.
     pub fn frame(&self) -> Bytes {
         self.frame.get_or_init(|| self.encode(0)).clone()
     }
@@ -53,7 +53,7 @@ impl KeyEvent {
         let room = event_cost(self.key.len(), self.value.as_ref().map_or(0, Bytes::len));
         let mut frame = BytesMut::with_capacity(room - self.value.as_ref().map_or(0, Bytes::len));
         Message::CacheEvent(CacheEvent {
-            // Keys come in as text; what else a log may hold is shown as well as it can be.
+            // Keys arrive as text, but a log may hold other bytes, which are converted lossily.
             key: String::from_utf8_lossy(&self.key),
             value: self.value.clone(),
             offset: self.at,
@@ -64,7 +64,8 @@ impl KeyEvent {
     }
 }
 
-/// Bytes that an event with so long a key and value counts: both, and its frame, which holds the value as base64.
+/// The cost in bytes of an event with these key and value lengths, including its frame, which holds the value as
+/// base64.
 pub fn event_cost(key: usize, value: usize) -> usize {
     2 * key + value + value / 3 * 4 + EVENT_OVERHEAD_BYTES
 }

@@ -1,24 +1,24 @@
-//! When a value ends. Scope: values.
-//! An expiry is an absolute steady time (`felix_runtime::clock::Timeline`), so it survives restarts and clock steps.
+//! Expiry times of cached values. Scope: values. An expiry is an absolute steady time
+//! (`felix_runtime::clock::Timeline`), so it survives restarts and clock steps.
 //! Not here: what happens to an expired value (`super`).
 
-/// Milliseconds since 1970 at which a value ends; 0 is never.
+/// When a value expires, in milliseconds since 1970; 0 means never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, PartialOrd, Ord)]
 pub struct Expiry(u64);
 
-/// A life that no expiry can be made of.
+/// A TTL that cannot be converted to an expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TtlError {
-    /// It would end before it began.
+    /// The TTL is negative.
     #[error("a TTL of {ttl_ms} ms is negative")]
     Negative { ttl_ms: i64 },
-    /// Now and the life together do not fit 64 bits of milliseconds.
+    /// The current time plus the TTL overflows 64 bits of milliseconds.
     #[error("a TTL of {ttl_ms} ms is too long")]
     TooLong { ttl_ms: u64 },
 }
 
 impl Expiry {
-    /// It never ends.
+    /// Never expires.
     pub const NEVER: Expiry = Expiry(0);
 
     /// The expiry with these milliseconds since 1970; 0 is never.
@@ -31,18 +31,18 @@ impl Expiry {
         self.0
     }
 
-    /// Of a value written at `now_ms` that lives `ttl_ms`; none never ends, 0 has ended at once.
+    /// The expiry of a value written at `now_ms` with a TTL of `ttl_ms`. `None` never expires, and 0 expires at once.
     ///
     /// # Errors
     /// `TooLong`.
     pub fn after(now_ms: u64, ttl_ms: Option<u64>) -> Result<Expiry, TtlError> {
         let Some(ttl_ms) = ttl_ms else { return Ok(Expiry::NEVER) };
         let end = now_ms.checked_add(ttl_ms).ok_or(TtlError::TooLong { ttl_ms })?;
-        // 0 would be never.
+        // 0 would mean never.
         Ok(Expiry(end.max(1)))
     }
 
-    /// The same for callers whose number may be negative.
+    /// Like `after`, for a TTL that may be negative.
     ///
     /// # Errors
     /// `Negative`, `TooLong`.
@@ -51,7 +51,7 @@ impl Expiry {
         Expiry::after(now_ms, unsigned.transpose()?)
     }
 
-    /// Whether it has come.
+    /// Whether the expiry has passed at `now_ms`.
     pub fn is_past(self, now_ms: u64) -> bool {
         self.0 != 0 && self.0 <= now_ms.max(1)
     }
@@ -62,13 +62,13 @@ impl Expiry {
 pub struct Clock(u64);
 
 impl Clock {
-    /// Milliseconds since 1970; not before what it said last.
+    /// Advances to `now_ms` and returns the time, which is never earlier than the previous result.
     pub fn at(&mut self, now_ms: u64) -> u64 {
         self.0 = self.0.max(now_ms);
         self.0
     }
 
-    /// What it said last.
+    /// The latest time returned.
     pub fn last(self) -> u64 {
         self.0
     }

@@ -1,7 +1,7 @@
-//! Who watches which keys. Scope: one per cache shard.
+//! The index from keys to the watches that follow them. Scope: one per cache shard.
 //! Owns: the watched keys and prefixes, and the watches of each.
-//! Invariants: a watch is there once; looking a key up costs one hash and the length of the chain of watched prefixes that
-//! lie in one another, and allocates nothing.
+//! Invariants: each watch appears once; looking up a key costs one hash plus the length of the chain of nested watched
+//! prefixes, and allocates nothing.
 //! Not here: what the watches are sent (`watch`).
 
 use smallvec::SmallVec;
@@ -13,12 +13,12 @@ use crate::keys::KeyTable;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Interest {
     Key(Box<[u8]>),
-    /// Every key that begins so; the empty one is every key of the shard.
+    /// Every key with this prefix; the empty prefix matches the whole shard.
     Prefix(Box<[u8]>),
 }
 
 impl Interest {
-    /// Whether a key belongs to it.
+    /// Whether `key` matches.
     pub fn covers(&self, key: &[u8]) -> bool {
         match self {
             Interest::Key(own) => **own == *key,
@@ -39,22 +39,22 @@ type Ids = SmallVec<[WatchId; 2]>;
 #[derive(Debug)]
 struct Prefix {
     bytes: Box<[u8]>,
-    /// The longest other prefix that this one begins with.
+    /// The longest other watched prefix that this prefix starts with.
     within: Option<u32>,
     ids: Ids,
 }
 
-/// See the module.
+/// The watches of a shard, indexed by key and by prefix.
 #[derive(Debug, Default)]
 pub struct Interests {
     keys: KeyTable<Ids>,
-    /// Sorted. Of those a key begins with, the last one at or before the key is the longest or lies in the longest, and the
-    /// others follow by `within`.
+    /// Sorted. The last prefix at or before a key is either the longest that matches the key or nested in it, so
+    /// following `within` reaches every match.
     prefixes: Vec<Prefix>,
 }
 
 impl Interests {
-    /// Adds a watch. O(prefixes) for one of a prefix.
+    /// Adds a watch. O(prefixes) for a prefix watch.
     pub fn add(&mut self, interest: &Interest, id: WatchId) {
         match interest {
             Interest::Key(key) => match self.keys.find(key) {
@@ -76,7 +76,7 @@ impl Interests {
         }
     }
 
-    /// Removes a watch. O(prefixes) for one of a prefix.
+    /// Removes a watch. O(prefixes) for a prefix watch.
     pub fn remove(&mut self, interest: &Interest, id: WatchId) {
         match interest {
             Interest::Key(key) => {
@@ -100,12 +100,12 @@ impl Interests {
         }
     }
 
-    /// Whether nobody watches anything.
+    /// Whether there are no watches.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.prefixes.is_empty()
     }
 
-    /// The watches that follow `key`.
+    /// Calls `each` for every watch that follows `key`.
     pub fn of(&self, key: &[u8], mut each: impl FnMut(WatchId)) {
         if let Some(slot) = self.keys.find(key) {
             self.keys.value(slot).iter().copied().for_each(&mut each);
@@ -116,7 +116,7 @@ impl Interests {
         let mut at = Some(nearest as u32);
         while let Some(number) = at {
             let prefix = &self.prefixes[number as usize];
-            // All of the chain begin like the nearest one, so its length says whether the key does too.
+            // Each link of the chain is a prefix of the nearest one, so its length decides whether it matches.
             if prefix.bytes.len() <= shared {
                 prefix.ids.iter().copied().for_each(&mut each);
             }
@@ -124,7 +124,7 @@ impl Interests {
         }
     }
 
-    /// Finds out which prefix lies in which.
+    /// Recomputes `within` for every prefix.
     fn link(&mut self) {
         let mut chain: Vec<u32> = Vec::new();
         for at in 0..self.prefixes.len() {

@@ -1,9 +1,9 @@
-//! The cache projection: key to newest value (semantics 6.1, client-protocol 12 and 13). Sans-io.
+//! The cache projection: maps each key to its newest value. Sans-io.
 //! Scope: one [`CacheCore`] per shard of a cache, on the core that owns it; with a log, or in memory only.
 //! Owns: the index, the values held in memory, writes that are claimed and not settled, the watches.
-//! Invariants: reads see what is settled, conditions see what is claimed; a version is the offset of the write, which
-//! compaction keeps; a value that was deleted, overwritten or seen expired never returns; what is settled is the same
-//! whether it was claimed here or replayed from the log (`tests/model.rs`).
+//! Invariants: reads see settled writes, and conditions see claimed ones; a version is the offset of the write, which
+//! compaction preserves; a value that was deleted, overwritten or seen expired never returns; the settled state is the
+//! same whether it was claimed here or replayed from the log (`tests/model.rs`).
 //! Not here: claiming offsets and answering (`shard`), reading a value that only the log holds, JSON.
 
 mod claimed;
@@ -37,33 +37,33 @@ use retain::Collecting;
 use values::{VALUE_OVERHEAD_BYTES, ValueId, Values};
 use watch::Watches;
 
-/// Longest value, bytes: it must fit one JSON answer of 16 MiB as base64, beside its key with every byte escaped.
+/// Maximum value size in bytes. As base64, a value must fit a 16 MiB JSON response together with its fully escaped key.
 pub const VALUE_BYTES_MAX: usize = 11 << 20;
 const _: () = assert!(VALUE_BYTES_MAX / 3 * 4 + 6 * KEY_BYTES_MAX + 65_536 < 16 << 20);
 
-/// What a key costs in memory beside its bytes: [`KEY_OVERHEAD_BYTES`] and its entry.
+/// Memory per key in addition to its bytes: [`KEY_OVERHEAD_BYTES`] and its entry.
 pub const ENTRY_BYTES: usize = KEY_OVERHEAD_BYTES + size_of::<Entry>();
-/// Bytes of the log per record beside its payload.
+/// Log bytes per record in addition to its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
-/// Slots looked at for expired values with each write, so that they go at least as fast as new ones come.
+/// Slots checked for expired values on each write, so that they are removed at least as fast as new ones arrive.
 const SWEEP_PER_WRITE: u32 = 4;
-/// Slots looked at when the time for it has come.
+/// Slots checked by each periodic sweep.
 const SWEEP_SLOTS: u32 = 4_096;
-/// From one such time to the next, milliseconds.
+/// Interval between periodic sweeps.
 const SWEEP_EVERY_MS: u64 = 100;
 /// How far the steady clocks of two cores may differ.
 const CLOCK_JITTER_MS: u64 = 50;
 
-/// Where the values of a cache are.
+/// Where a cache stores its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keeping {
-    /// In its log; so many bytes of those that are read stay in memory too.
+    /// In its log, with up to `hot_bytes_max` of recently read values also in memory.
     Logged { hot_bytes_max: usize },
-    /// In memory only, all of the cache in so many bytes; what is read least makes room.
+    /// In memory only, with the whole cache limited to `bytes_max`; the least-read values are evicted.
     Memory { bytes_max: usize },
 }
 
-/// What is known of a key.
+/// A key's index entry.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     /// Offset of the record that holds the value: the write or its newest copy.
@@ -77,20 +77,21 @@ struct Entry {
 
 const _: () = assert!(size_of::<Entry>() == 32, "the cost of a key is stated");
 
-/// What a get finds.
+/// The result of a get.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found<'a> {
     /// Never written, deleted or expired.
     Absent,
-    /// What is settled has expired, and a write is in flight that may have been decided while it lived: to be answered with what
-    /// is claimed, when that is settled. Else one would see the value gone that a later answer says was there.
+    /// The settled value has expired, but an in-flight write may have been decided while it was live. Answer with the
+    /// claimed state once it settles; otherwise a client could see the value gone, and a later response say it was
+    /// there.
     Claimed(Newest),
     Here {
         value: &'a Bytes,
         version: Offset,
         expiry: Expiry,
     },
-    /// Read the record at `at` and give it to [`CacheCore::read_back`]. When the log does not have it any more, look again.
+    /// Read the record at `at` and pass it to [`CacheCore::read_back`]. If the log no longer has it, repeat the get.
     InLog {
         at: Offset,
         version: Offset,
@@ -98,7 +99,7 @@ pub enum Found<'a> {
     },
 }
 
-/// When a write applies.
+/// The condition under which a write applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Always,
@@ -108,8 +109,8 @@ pub enum Condition {
     Version(Offset),
 }
 
-/// A write that was decided and has no offset yet. Append what it encodes to, then say [`CacheCore::claimed`]; dropping
-/// it changes nothing.
+/// A write that has been decided but has no offset yet. Append its encoding, then call [`CacheCore::claimed`]. Dropping
+/// a draft changes nothing.
 #[must_use = "a write that is not claimed never happens"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Draft {
@@ -130,7 +131,7 @@ impl Draft {
         self.record().encode(out);
     }
 
-    /// Bytes of that payload.
+    /// The length of the encoded payload.
     pub fn encoded_len(&self) -> usize {
         self.record().encoded_len()
     }
@@ -156,11 +157,11 @@ impl Draft {
     }
 }
 
-/// A condition that does not hold. It may be told when the settled end has reached `after`: what contradicts it may
+/// A failed condition. Report it only once the settled end reaches `after`, because the write that contradicts it may
 /// not be settled yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unmet {
-    /// Of the value there is.
+    /// The key's current version, if it has a value.
     pub version: Option<Offset>,
     pub after: Offset,
 }
@@ -175,7 +176,7 @@ pub enum Put {
 /// What to do with a delete.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Delete {
-    /// Append it. `removed` is the answer, when the value was asked for.
+    /// Append the draft. `removed` is the deleted value, if the client requested it.
     Append {
         draft: Draft,
         removed: Option<Bytes>,
@@ -185,14 +186,14 @@ pub enum Delete {
         after: Offset,
     },
     Unmet(Unmet),
-    /// The value that goes is in the log only: read it first, then ask again with it.
+    /// The value to delete is only in the log: read it, then retry with it.
     Read {
         at: Offset,
         version: Offset,
     },
 }
 
-/// Why a write is not taken, whatever the state.
+/// Why a write is rejected, regardless of its condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRefused {
     #[error("a key must be at most {KEY_BYTES_MAX} bytes")]
@@ -205,7 +206,7 @@ pub enum WriteRefused {
     NoRoomForKeys,
 }
 
-/// See the module.
+/// The state of one cache shard: its index, values in memory, in-flight writes and watches.
 ///
 /// Memory: a key costs its bytes and [`ENTRY_BYTES`]; values in memory are bounded by [`Keeping`]; writes in flight are
 /// bounded by the log, watches by [`watch::WatchLimits`]. `get` allocates nothing.
@@ -219,17 +220,17 @@ pub struct CacheCore {
     collecting: VecDeque<Collecting>,
     compaction: Compaction,
     clock: Clock,
-    /// Everything below is settled and in the table.
+    /// Every write below this offset is settled and in the table.
     settled_end: Offset,
-    /// Where the log begins; everything else is in copies.
+    /// The log's first offset; live values from before it survive as copies.
     log_start: Offset,
     /// Bytes of the log that hold values.
     live_bytes: u64,
-    /// Keys whose value has an end.
+    /// The number of keys whose value has an expiry.
     expiring: usize,
     sweep_at: u32,
     swept_ms: u64,
-    /// Values that made room in memory.
+    /// The number of values evicted to free memory.
     evicted: u64,
     /// There is no memory for another key.
     keys_full: bool,
@@ -258,7 +259,7 @@ impl CacheCore {
         }
     }
 
-    /// The bound of what is in memory from now on; what is over it goes with the next value that comes in.
+    /// Sets the memory limit. Any excess is evicted when the next value is stored.
     pub fn set_bytes_max(&mut self, bytes: usize) {
         match &mut self.keeping {
             Keeping::Logged { hot_bytes_max } => *hot_bytes_max = bytes,
@@ -266,22 +267,22 @@ impl CacheCore {
         }
     }
 
-    /// Whether puts of keys that are not there are refused from now on.
+    /// Sets whether puts of new keys are rejected.
     pub fn set_keys_full(&mut self, full: bool) {
         self.keys_full = full;
     }
 
-    /// Everything below is settled.
+    /// Every write below this offset is settled.
     pub fn settled_end(&self) -> Offset {
         self.settled_end
     }
 
-    /// Keys with a value, expired ones included that nobody has met yet.
+    /// The number of keys with a value, including expired ones not yet removed.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether there is no key.
+    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
@@ -291,33 +292,33 @@ impl CacheCore {
         self.live_bytes
     }
 
-    /// Bytes of memory that keys take, whatever their values; writes in flight not counted.
+    /// Memory used by keys, excluding their values and in-flight writes.
     pub fn keys_memory_bytes(&self) -> usize {
         self.table.len() * ENTRY_BYTES + self.table.key_bytes()
     }
 
-    /// Bytes of memory that keys and values take; writes in flight and watches not counted.
+    /// Memory used by keys and values, excluding in-flight writes and watches.
     pub fn memory_bytes(&self) -> usize {
         self.keys_memory_bytes() + self.values.bytes()
     }
 
-    /// Values that made room for others so far, in memory only.
+    /// The number of values evicted so far from an in-memory cache.
     pub fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// Places of keys, free ones included; [`Self::key_at`] walks them.
+    /// The number of key slots, including free ones; [`Self::key_at`] reads them.
     pub fn slots(&self) -> u32 {
         self.table.slots()
     }
 
-    /// The key in a place, with the version of its value, when it has one now. A key stays in its place while it has a value.
+    /// The key in `slot` and its version, if it has a live value. A key keeps its slot while it has a value.
     pub fn key_at(&self, slot: u32, now_ms: u64) -> Option<(&[u8], Offset)> {
         let (key, entry) = self.table.at(slot)?;
         (!entry.expiry.is_past(now_ms.max(self.clock.last()))).then_some((key, entry.version))
     }
 
-    /// What is settled of a key. Allocates nothing.
+    /// Looks up a key's settled value. Allocates nothing.
     pub fn get(&mut self, key: &[u8], now_ms: u64) -> Found<'_> {
         let now_ms = self.advance(now_ms);
         let Some(slot) = self.table.find(key) else { return Found::Absent };
@@ -335,11 +336,11 @@ impl CacheCore {
         }
     }
 
-    /// The record that [`Found::InLog`] or [`Delete::Read`] named was read. Gives its value, and keeps it in memory when
-    /// the key still has it.
+    /// Takes the record that [`Found::InLog`] or [`Delete::Read`] named and returns its value. Keeps the value in
+    /// memory if it is still the key's current one.
     ///
     /// # Errors
-    /// When it is not the record of a value of that key.
+    /// The record does not hold a value of `key`.
     pub fn read_back(&mut self, key: &[u8], at: Offset, payload: &Bytes) -> Result<Bytes, BadRecord> {
         let bad = |fault| BadRecord { offset: at, fault };
         let value = match CacheRecord::decode(payload).map_err(bad)? {
@@ -358,10 +359,10 @@ impl CacheCore {
         Ok(value)
     }
 
-    /// Decides a put. The value has memory of its own, so that one that is kept pins no more.
+    /// Decides a put. `value` must have its own allocation, so that keeping it pins no larger buffer.
     ///
     /// # Errors
-    /// When it could not be kept, whatever the state.
+    /// The key or value exceeds a limit, regardless of the condition.
     pub fn put(
         &mut self,
         key: impl AsRef<[u8]> + Into<Vec<u8>>,
@@ -375,7 +376,7 @@ impl CacheCore {
             return Err(WriteRefused::NoRoomForKeys);
         }
         self.advance(now_ms);
-        // Without a condition nobody has to look.
+        // An unconditional put needs no lookup.
         if condition != Condition::Always
             && let Some(unmet) = self.newest(key.as_ref(), now_ms).unmet(condition)
         {
@@ -385,7 +386,8 @@ impl CacheCore {
         Ok(Put::Append(Draft { key, change: Change::Put { value, expiry } }))
     }
 
-    /// Decides a delete. `wanted`: the answer tells the value; `known`: the version and value that were read for that.
+    /// Decides a delete. If `wanted`, the response includes the value; `known` is a version and value already read for
+    /// that purpose.
     ///
     /// # Errors
     /// `KeyTooLong`.
@@ -414,15 +416,15 @@ impl CacheCore {
         }
     }
 
-    /// A draft has the offset `at`. It counts for conditions at once, for reads when it is settled.
+    /// Records that `draft` has the offset `at`. Conditions see it at once, and reads see it once it is settled.
     ///
     /// # Panics
-    /// When offsets do not rise.
+    /// If offsets do not increase.
     pub fn claimed(&mut self, draft: Draft, at: Offset) {
         self.claimed.push(draft, at);
     }
 
-    /// In memory a draft is settled as it is claimed. Gives its offset.
+    /// Claims and settles a draft of an in-memory cache in one step. Returns its offset.
     ///
     /// # Panics
     /// When the cache has a log.
@@ -435,8 +437,9 @@ impl CacheCore {
         at
     }
 
-    /// Puts a value as [`Self::put`] and [`Self::apply`] do, in one go: in memory, with nobody watching. False when that is not
-    /// so, or the value is not taken; nothing has changed then. `value` gives it, with memory of its own.
+    /// A fast path for [`Self::put`] followed by [`Self::apply`], for an in-memory cache without watches. Returns false
+    /// and changes nothing for any other cache, or if the value is rejected. `value` must return a value with its own
+    /// allocation.
     pub fn put_at_once(
         &mut self,
         key: &[u8],
@@ -456,7 +459,7 @@ impl CacheCore {
         true
     }
 
-    /// Everything below `end` is settled: it can be read, and watches are told.
+    /// Settles every write below `end`: it becomes readable, and watches are notified.
     pub fn settle(&mut self, end: Offset, now_ms: u64) {
         self.advance(now_ms);
         while let Some(Pending { at, draft }) = self.claimed.pop_below(end) {
@@ -489,15 +492,15 @@ impl CacheCore {
         self.watches.settled(self.settled_end);
     }
 
-    /// The log has failed, or leaves: what is claimed and not settled is not known to be there. Gives how many writes.
+    /// Drops the unsettled writes, whose outcome is unknown, when the log fails or leaves. Returns how many there were.
     pub fn stop(&mut self) -> usize {
         self.claimed.clear()
     }
 
-    /// Takes what a batch of the log says, in offset order. Nothing may be claimed meanwhile.
+    /// Applies a batch from the log. Batches must come in offset order, with no claims in between.
     ///
     /// # Errors
-    /// The first record that cannot be read; what is before it was taken.
+    /// The first record that cannot be decoded. The records before it were applied.
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         let head = batch.head();
         if head.kind == BatchKind::Data {
@@ -534,7 +537,7 @@ impl CacheCore {
         };
         let (slot, old) = self.store_entry(key, entry);
         self.values.remove(old);
-        // Values come in while there is room, and push none out: most of what is replayed is overwritten later.
+        // Keep values while there is room but evict none: most replayed values are overwritten later.
         let room = match self.keeping {
             Keeping::Logged { hot_bytes_max } => hot_bytes_max,
             Keeping::Memory { bytes_max } => bytes_max,
@@ -545,12 +548,12 @@ impl CacheCore {
         self.sweep_slots(SWEEP_PER_WRITE);
     }
 
-    /// When [`Self::sweep`] wants to be called, milliseconds since 1970; none when nothing ends.
+    /// When [`Self::sweep`] is next due, in milliseconds since 1970; `None` if no value has an expiry.
     pub fn next_sweep_ms(&self) -> Option<u64> {
         (self.expiring > 0).then(|| self.swept_ms.saturating_add(SWEEP_EVERY_MS))
     }
 
-    /// Looks at some keys and forgets those that have expired.
+    /// Checks some keys and removes the expired ones.
     pub fn sweep(&mut self, now_ms: u64) {
         self.swept_ms = self.advance(now_ms);
         self.sweep_slots(SWEEP_SLOTS);
@@ -601,7 +604,7 @@ impl CacheCore {
         if value_len > bytes_max {
             return Err(WriteRefused::ValueTooLarge { bytes_max });
         }
-        // Writes in flight may each bring a key.
+        // Each in-flight write may add a key.
         if self.table.len() + self.claimed.len() >= KEYS_MAX {
             return Err(WriteRefused::TooManyKeys);
         }
@@ -626,7 +629,7 @@ impl CacheCore {
         }
     }
 
-    /// Puts an entry and its value in. `value` gives it, with memory of its own.
+    /// Stores an entry and its value. `value` must return a value with its own allocation.
     fn store<K: AsRef<[u8]> + Into<Box<[u8]>>>(
         &mut self,
         key: K,
@@ -635,7 +638,7 @@ impl CacheCore {
     ) {
         let len = entry.value_len as usize;
         let (slot, old) = self.store_entry(key, entry);
-        // What takes as much as before needs no other place.
+        // A value of the same length reuses the old value's slot.
         if self.values.peek(old).is_some_and(|old| old.len() == len) {
             self.values.replace(old, value());
             self.table.value_mut(slot).held = old;
@@ -645,7 +648,8 @@ impl CacheCore {
         }
     }
 
-    /// Puts an entry in, whatever was there of its key. Gives the value that this had, which no key has any more.
+    /// Stores an entry, replacing any previous one. Returns its slot and the previous value, which no key refers to
+    /// now.
     fn store_entry<K: AsRef<[u8]> + Into<Box<[u8]>>>(&mut self, key: K, entry: Entry) -> (Slot, ValueId) {
         let key_len = key.as_ref().len();
         self.live_bytes += live_len(key_len, entry.value_len);
@@ -670,8 +674,8 @@ impl CacheCore {
         self.expiring -= usize::from(entry.expiry != Expiry::NEVER);
     }
 
-    /// Keeps the value of a key in memory. What is read least makes room for it first, so it is not the one that goes.
-    /// `value` gives it, with memory of its own.
+    /// Keeps a key's value in memory. Evicts the least-read values first, so the new value is never the one evicted.
+    /// `value` must return a value with its own allocation.
     fn hold(&mut self, slot: Slot, len: usize, value: impl FnOnce() -> Bytes) {
         if self.values.peek(self.table.value(slot).held).is_some() {
             return;
@@ -704,7 +708,7 @@ impl Entry {
     }
 }
 
-/// What a value takes in the log.
+/// Bytes that a value takes in the log.
 fn live_len(key: usize, value: u32) -> u64 {
     put_len(key, value as usize) as u64 + RECORD_OVERHEAD_BYTES
 }

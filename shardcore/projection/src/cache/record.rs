@@ -1,7 +1,7 @@
-//! What a record of a cache log says. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind (1 put, 2 delete, 3 copy), length of the key (2), then of a put
-//! the expiry (8), of a copy expiry (8) and version (8), then the key, then the value up to the end.
-//! Invariants: no bytes panic; what is decoded encodes to the same bytes.
+//! The records of a cache log. Scope: values.
+//! Owns: the layout (`docs/log-format.md`): version 1, kind (1 put, 2 delete, 3 copy), key length (2); the expiry (8)
+//! for a put, or expiry (8) and version (8) for a copy; the key; then the value, to the end of the payload.
+//! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what a record does to the cache (`super`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -17,11 +17,11 @@ const COPY: u8 = 3;
 /// One record of a cache log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheRecord<'a> {
-    /// The key has this value from here on; its version is the record's offset.
+    /// Sets the key's value; the version is the record's offset.
     Put { key: &'a [u8], value: &'a [u8], expiry: Expiry },
-    /// The key has no value from here on.
+    /// Removes the key's value.
     Delete { key: &'a [u8] },
-    /// The value that the key has anyway, moved here by compaction: nothing changed.
+    /// The key's existing value, moved here by compaction. It changes nothing.
     Copy { key: &'a [u8], value: &'a [u8], expiry: Expiry, version: Offset },
 }
 
@@ -29,7 +29,7 @@ impl<'a> CacheRecord<'a> {
     /// Reads the payload of a record.
     ///
     /// # Errors
-    /// What is wrong with it first.
+    /// The first fault in the payload.
     pub fn decode(payload: &'a [u8]) -> Result<CacheRecord<'a>, RecordFault> {
         let (kind, mut fields) = Fields::open(payload)?;
         let key_len = usize::from(fields.u16()?);
@@ -52,7 +52,7 @@ impl<'a> CacheRecord<'a> {
         }
     }
 
-    /// Appends it to `out`.
+    /// Appends the encoded record to `out`.
     ///
     /// # Panics
     /// When the key is longer than [`KEY_BYTES_MAX`].
@@ -82,7 +82,7 @@ impl<'a> CacheRecord<'a> {
         }
     }
 
-    /// Bytes it encodes to.
+    /// The encoded length in bytes.
     pub fn encoded_len(&self) -> usize {
         match self {
             CacheRecord::Put { key, value, .. } => put_len(key.len(), value.len()),
@@ -92,7 +92,7 @@ impl<'a> CacheRecord<'a> {
     }
 }
 
-/// Bytes of the record of a put.
+/// The encoded length of a put with these key and value lengths.
 pub fn put_len(key: usize, value: usize) -> usize {
     12 + key + value
 }

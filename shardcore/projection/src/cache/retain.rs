@@ -1,8 +1,8 @@
-//! Beginning a watch, and collecting the current values that come before its changes. Scope: methods of [`CacheCore`].
-//! Owns: collections under way; each walks the table a bounded number of slots at a time.
-//! Invariants: a current value was settled before the offset at which the changes of its watch begin; what changed since
-//! comes as a change only.
-//! Not here: telling events (`watch`).
+//! Starts watches, and collects the current values that precede their changes. Scope: methods of [`CacheCore`].
+//! Owns: the collections in progress; each walks a bounded number of table slots at a time.
+//! Invariants: a current value was settled before the offset at which the watch's changes begin; later writes arrive
+//! only as changes.
+//! Not here: sending events (`watch`).
 
 use std::sync::Arc;
 
@@ -16,12 +16,12 @@ use super::interest::Interest;
 use super::watch::{Next, Started, Stored, WatchFrom, WatchId, WatchLimits, WatchRefused};
 use super::{CacheCore, Keeping};
 
-/// Current values of a logged cache that go into the queue at once when they are in memory, bytes.
+/// Bytes of a logged cache's current values that are queued straight from memory instead of being read from the log.
 const HELD_AT_ONCE_BYTES: usize = 64 << 10;
-/// Current values of a cache in memory that all watches of a shard may hold together, bytes of events: of large values
-/// about 64 MiB.
+/// Event bytes of an in-memory cache's current values that all watches of a shard may hold together: about 64 MiB of
+/// large values.
 pub const RETAINED_BYTES_MAX: usize = 152 << 20;
-/// Current values that all watches of a shard may have left to read, 24 bytes each.
+/// How many current values all watches of a shard may still have to read from the log, at 24 bytes each.
 pub const RETAINED_RECORDS_MAX: usize = 4 << 20;
 
 /// A watch whose current values are being collected.
@@ -32,13 +32,13 @@ pub struct Collecting {
     held: Vec<Arc<KeyEvent>>,
     held_bytes: usize,
     stored: Vec<Stored>,
-    /// The client is told how many there are.
+    /// Whether the client is sent the number of values.
     counted: bool,
 }
 
 impl CacheCore {
-    /// Begins a watch. Ask [`Self::take_started`] what to tell first: at once, unless current values have to be collected
-    /// by [`Self::collect`].
+    /// Starts a watch. [`Self::take_started`] returns its first reply: at once, unless [`Self::collect`] must first
+    /// collect current values.
     ///
     /// # Errors
     /// `InFuture` and `TooMany`.
@@ -77,7 +77,7 @@ impl CacheCore {
         !self.collecting.is_empty()
     }
 
-    /// Goes on collecting current values, looking at `slots` keys.
+    /// Continues collecting current values, checking up to `slots` keys.
     pub fn collect(&mut self, mut slots: u32) {
         while slots > 0 {
             let Some(mut work) = self.collecting.pop_front() else { return };
@@ -102,7 +102,7 @@ impl CacheCore {
         }
     }
 
-    /// Collects for the watch that was added last and follows one key.
+    /// Collects the current value for the newest watch, which follows a single key.
     fn collect_last(&mut self) {
         let Some(mut work) = self.collecting.pop_back() else { return };
         let slot = match self.watches.of(work.id) {
@@ -139,7 +139,7 @@ impl CacheCore {
             }
             None => work.stored.push(Stored { at: entry.at, version: entry.version, slot: number }),
         }
-        // Asking for all watches costs too much for every key.
+        // Summing over all watches is too expensive to do for every key.
         let step = (work.held.len() + work.stored.len()).is_multiple_of(1_024);
         if (step && self.watches.queued_bytes() + work.held_bytes > RETAINED_BYTES_MAX)
             || work.held_bytes > RETAINED_BYTES_MAX
@@ -150,41 +150,41 @@ impl CacheCore {
         Ok(())
     }
 
-    /// What to tell a watch before its first event, once. A refused watch is to be removed.
+    /// Returns, once, the reply that precedes a watch's first event. The caller must remove a refused watch.
     pub fn take_started(&mut self, id: WatchId) -> Option<Result<Started, WatchRefused>> {
         self.watches.take_started(id)
     }
 
-    /// The watches with something for them that there was not when this was asked last.
+    /// The watches that have become ready since the last call.
     pub fn take_ready(&mut self) -> impl Iterator<Item = WatchId> + use<> {
         self.watches.take_ready().into_iter()
     }
 
-    /// The next thing for a watch; nothing more comes behind an end.
+    /// A watch's next event, or its end. Nothing follows an end.
     pub fn next_event(&mut self, id: WatchId) -> Next {
         self.watches.next(id)
     }
 
-    /// Whether [`Self::wants_page`] would give something.
+    /// Whether [`Self::wants_page`] would return an offset.
     pub fn needs_page(&self, id: WatchId) -> bool {
         self.watches.needs_page(id)
     }
 
-    /// Where a watch wants its log to be read. Answer with [`Self::take_page`], or [`Self::no_page`] when the log does not
-    /// have that any more.
+    /// The offset from which a watch needs the log read. Answer with [`Self::take_page`], or with [`Self::no_page`] if
+    /// the log no longer has that offset.
     pub fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
         self.watches.wants_page(id)
     }
 
-    /// The page a watch wanted: batches from there on, read up to `end`.
+    /// Gives a watch the page it requested, read up to `end`.
     pub fn take_page(&mut self, id: WatchId, batches: &[Batch], end: Offset) {
         self.watches.take_page(id, batches, end);
     }
 
-    /// The log begins at `start`, behind what a watch wanted.
+    /// Reports that the log starts at `start`, past the offset that a watch requested.
     pub fn no_page(&mut self, id: WatchId, start: Offset) {
         let table = &self.table;
-        // A slot names the same key until it is removed, so what has that version in it is the value that is looked for.
+        // A key keeps its slot until it is removed, so an entry there with the same version is the wanted value.
         let find = |stored: Stored| {
             let entry = table.at(stored.slot).map(|(_, entry)| entry);
             entry.filter(|entry| entry.version == stored.version).map(|entry| entry.at)
@@ -192,12 +192,12 @@ impl CacheCore {
         self.watches.no_page(id, start, find);
     }
 
-    /// Ends a watch; its client is gone.
+    /// Removes a watch whose client is gone.
     pub fn unwatch(&mut self, id: WatchId) {
         self.watches.remove(id);
     }
 
-    /// Changes the bounds of the queues of all watches.
+    /// Changes the queue limits of all watches.
     pub fn set_watch_limits(&mut self, limits: WatchLimits) {
         self.watches.set_limits(limits);
     }
@@ -207,17 +207,17 @@ impl CacheCore {
         self.watches.queued_bytes()
     }
 
-    /// What each of them holds.
+    /// The bytes queued for each watch.
     pub fn watch_sizes(&self) -> impl Iterator<Item = (WatchId, usize)> {
         self.watches.sizes()
     }
 
-    /// Ends a watch that holds what others need, with where another one goes on.
+    /// Ends a watch with a resume offset, to free its memory for others.
     pub fn lag_watch(&mut self, id: WatchId) {
         self.watches.lag(id);
     }
 
-    /// Whether [`Self::take_ready`] has something.
+    /// Whether [`Self::take_ready`] would return any watch.
     pub fn is_watch_ready(&self) -> bool {
         self.watches.is_ready()
     }

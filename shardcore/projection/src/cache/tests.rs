@@ -75,7 +75,7 @@ impl Logged {
         at
     }
 
-    /// Deletes and gives the value that went.
+    /// Deletes a key and returns the removed value.
     fn delete(&mut self, key: &[u8]) -> Option<Bytes> {
         let mut known = None;
         loop {
@@ -99,7 +99,7 @@ impl Logged {
     fn get(&mut self, key: &[u8]) -> Option<(Bytes, Offset)> {
         let (at, version) = match self.core.get(key, self.now_ms) {
             Found::Absent => return None,
-            // The answer waits; what is settled has expired.
+            // The response would wait; the settled value has expired.
             Found::Claimed(_) => return None,
             Found::Here { value, version, .. } => return Some((value.clone(), version)),
             Found::InLog { at, version, .. } => (at, version),
@@ -118,7 +118,7 @@ impl Logged {
         rebuilt
     }
 
-    /// Serves the reads that a watch asks for, and takes what there is for it.
+    /// Serves a watch's log reads and returns all its pending events.
     fn drain(&mut self, id: WatchId) -> Vec<Next> {
         let mut found = Vec::new();
         loop {
@@ -465,7 +465,7 @@ fn compact(cache: &mut Logged, log_bytes_min: u64, segment: u64) {
     panic!("compaction does not end");
 }
 
-/// Length up to which a log is left alone.
+/// The size up to which a log is not compacted.
 const LEFT_ALONE: u64 = 10_000;
 
 #[test]
@@ -640,7 +640,7 @@ fn a_bad_record_of_a_log_is_named_and_what_was_before_it_counts() {
     assert!(matches!(core.get(b"k", 0), Found::Here { .. }));
 }
 
-/// In memory, with a bound that is reached and lives that end.
+/// Uses an in-memory cache that reaches its limit, and values that expire.
 #[test]
 fn a_put_at_once_does_what_a_put_does_that_is_decided_first() {
     let mut rng = SimRng::new(7);

@@ -1,20 +1,19 @@
 //! Values held in memory, bounded by bytes. Scope: one per cache shard.
-//! Owns: the values and the order in which they give way (SIEVE: first in goes first, unless it was read since the hand
-//! last passed it).
-//! Invariants: `bytes` is what the values cost; one eviction looks at `EVICT_STEPS_MAX` values at most.
-//! Not here: which key has a value (`super`), what is left of a key without one.
+//! Owns: the values and their eviction order (SIEVE: oldest first, unless read since the hand last passed).
+//! Invariants: `bytes` is the total cost of the values; one eviction checks at most `EVICT_STEPS_MAX` values.
+//! Not here: which key has a value (`super`), and what happens to a key whose value is evicted.
 
 use bytes::Bytes;
 use slab::Slab;
 
 use crate::keys::Slot;
 
-/// What a value costs beside its bytes: its place in the list, the handle, the allocation.
+/// Memory per value in addition to its bytes: its list entry, handle and allocation.
 pub const VALUE_OVERHEAD_BYTES: usize = 96;
-/// Values that one eviction may pass because they were read; the next one goes, read or not.
+/// How many recently read values one eviction may skip; the next value is evicted even if it was read.
 const EVICT_STEPS_MAX: usize = 64;
 
-/// Where a value is.
+/// The handle of a value in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ValueId(u32);
 
@@ -34,13 +33,13 @@ struct Held {
 
 const END: u32 = u32::MAX;
 
-/// See the module.
+/// The values that a shard holds in memory, in eviction order.
 #[derive(Debug)]
 pub struct Values {
     held: Slab<Held>,
     newest: u32,
     oldest: u32,
-    /// Where the next eviction begins to look; the oldest when there is none.
+    /// Where the next eviction starts; `END` means the oldest value.
     hand: u32,
     bytes: usize,
 }
@@ -52,22 +51,22 @@ impl Default for Values {
 }
 
 impl Values {
-    /// What the values cost, overhead included.
+    /// The memory that the values use, including overhead.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How many values.
+    /// The number of values.
     pub fn len(&self) -> usize {
         self.held.len()
     }
 
-    /// Whether there is no value.
+    /// Whether there are no values.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// Takes a value in, which has memory of its own: it is to pin no more than its length.
+    /// Adds a value. It must have its own allocation, so that it pins no more than its length.
     pub fn insert(&mut self, owner: Slot, bytes: Bytes) -> ValueId {
         self.bytes += bytes.len() + VALUE_OVERHEAD_BYTES;
         let id = self.held.insert(Held { bytes, owner, read: false, newer: END, older: self.newest }) as u32;
@@ -79,19 +78,19 @@ impl Values {
         ValueId(id)
     }
 
-    /// The value, which counts as read.
+    /// Returns a value and marks it as read.
     pub fn read(&mut self, id: ValueId) -> Option<&Bytes> {
         let held = self.held.get_mut(id.0 as usize)?;
         held.read = true;
         Some(&held.bytes)
     }
 
-    /// The value, which does not count as read.
+    /// Returns a value without marking it as read.
     pub fn peek(&self, id: ValueId) -> Option<&Bytes> {
         self.held.get(id.0 as usize).map(|held| &held.bytes)
     }
 
-    /// Puts another value of the same length where one is, which counts as reading it. Nothing when there is none.
+    /// Replaces a value with another of the same length and marks it as read. Does nothing if `id` has no value.
     pub fn replace(&mut self, id: ValueId, bytes: Bytes) {
         if let Some(held) = self.held.get_mut(id.0 as usize) {
             debug_assert_eq!(held.bytes.len(), bytes.len());
@@ -100,7 +99,7 @@ impl Values {
         }
     }
 
-    /// Lets a value go, if it is there.
+    /// Removes a value, if present.
     pub fn remove(&mut self, id: ValueId) {
         if id == ValueId::NONE || !self.held.contains(id.0 as usize) {
             return;
@@ -120,7 +119,7 @@ impl Values {
         }
     }
 
-    /// Lets the value go that is worth least. Gives the key that had it.
+    /// Evicts one value and returns the slot of its key.
     pub fn evict(&mut self) -> Option<Slot> {
         let mut at = if self.hand == END { self.oldest } else { self.hand };
         for _ in 0..EVICT_STEPS_MAX {

@@ -1,8 +1,7 @@
-//! Watches of a cache shard: what each has been told, and what waits for it. Sans-io.
-//! Scope: one [`Watches`] per cache shard. Owns: the queues of events, the newest events for those that come from behind.
-//! Invariants: a watch gets every change of its keys from its start on, in offset order, each once, or is told where it
-//! ended; the current values come before changes; a queue grows beyond its bound only by what one page of the log or the
-//! newest events hold.
+//! The watches of a cache shard: the progress and pending events of each. Sans-io.
+//! Scope: one [`Watches`] per cache shard. Owns: the event queues, and recent events for watches that are catching up.
+//! Invariants: a watch gets every change to its keys from its start, once and in offset order, or learns where it
+//! ended; current values come before changes; a queue exceeds its limit by at most one log page or the recent events.
 //! Not here: collecting current values (`retain`), reading the log (`shard`), how events are written (`session`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,17 +18,17 @@ use super::interest::{Interest, Interests};
 use super::record::CacheRecord;
 use crate::record::BadRecord;
 
-/// Watches of one shard.
+/// The most watches that one shard may have.
 pub const WATCHES_MAX: usize = 16_384;
-/// Events kept of what was settled last, while a watch comes from behind; of a cache in memory while there is any watch,
-/// because no log has them.
+/// Bytes of recent events kept while a watch is catching up. An in-memory cache has no log, so it keeps them while it
+/// has any watch.
 pub const RECENT_BYTES_MAX: usize = 1 << 20;
 
-/// Names a watch of one shard; never used again.
+/// Identifies a watch within a shard; never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchId(pub u64);
 
-/// Bound of a watch's queue.
+/// The limits of a watch's queue.
 #[derive(Debug, Clone, Copy)]
 pub struct WatchLimits {
     pub events_max: usize,
@@ -39,44 +38,44 @@ pub struct WatchLimits {
 /// Where a watch begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchFrom {
-    /// What is settled from now on.
+    /// Changes settled from now on.
     Now,
-    /// The current values, then what is settled from now on.
+    /// The current values, then changes settled from now on.
     Retained,
     /// The change at this offset.
     Offset(Offset),
 }
 
-/// Why there is no watch.
+/// Why a watch was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchRefused {
     #[error("the shard ends at {tail}")]
     InFuture { tail: Offset },
     #[error("the shard has reached its limit of {WATCHES_MAX} watches")]
     TooMany,
-    /// Of a cache in memory: all its current values would be held for the watch.
+    /// The watch would have to hold too many current values in memory.
     #[error("too many current values for one watch; use a longer prefix")]
     TooMuch,
 }
 
-/// What is told before the first event.
+/// The reply that precedes a watch's first event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Started {
-    /// Every change from here on is told.
+    /// Every change from this offset on is sent.
     pub resume: Offset,
-    /// The offset asked for is compacted away: current values come first.
+    /// The requested offset has been compacted away, so current values come first.
     pub resnapshot: bool,
     /// How many current values come first.
     pub values: u64,
-    /// They were asked for, so the client is told how many.
+    /// The client requested the current values, so it is sent their number.
     pub counted: bool,
 }
 
-/// The next thing for a watch.
+/// A watch's next event, or its end.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
     Event(Arc<KeyEvent>),
-    /// The watch has ended: go on from here with another one.
+    /// The watch has ended; a new watch can resume from this offset.
     Lagged {
         resume_from: Offset,
     },
@@ -85,12 +84,12 @@ pub enum Next {
     Nothing,
 }
 
-/// Where the record of a current value is.
+/// The location of a current value's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stored {
     pub at: Offset,
     pub version: Offset,
-    /// The number of its key in the table; the key may be another one when the version there is another one.
+    /// The key's table slot. If the version in that slot differs, the slot may hold another key.
     pub slot: u32,
 }
 
@@ -98,12 +97,12 @@ pub struct Stored {
 enum Phase {
     /// Current values are being collected; see `retain`.
     Collecting,
-    /// Current values come from the log, in the order in which they lie there.
+    /// Current values are being read from the log, in log order.
     Values {
         left: VecDeque<Stored>,
         asked: bool,
     },
-    /// Reads the log from `next` on, or waits for room to take the newest events.
+    /// Reading the log from `next`, or waiting for room to take the recent events.
     Behind {
         next: Offset,
         asked: bool,
@@ -128,7 +127,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Gives what it costs.
+    /// Queues an event and returns its cost.
     fn push(&mut self, event: Arc<KeyEvent>) -> usize {
         let cost = event.cost();
         self.bytes += cost;
@@ -140,7 +139,7 @@ impl Watch {
         self.queue.len() >= self.limits.events_max || self.bytes >= self.limits.bytes_max
     }
 
-    /// Whether so much has left that reading should go on.
+    /// Whether the queue has drained enough to resume reading.
     fn has_room(&self) -> bool {
         self.queue.len() <= self.limits.events_max / 2 && self.bytes <= self.limits.bytes_max / 2
     }
@@ -150,7 +149,7 @@ impl Watch {
     }
 }
 
-/// See the module.
+/// All watches of one cache shard, with their event queues.
 #[derive(Debug)]
 pub struct Watches {
     in_memory: bool,
@@ -159,19 +158,19 @@ pub struct Watches {
     /// Bytes of all queues.
     queued_bytes: usize,
     interests: Interests,
-    /// Those that are not live and have not ended.
+    /// Watches that are neither live nor ended.
     behind: BTreeSet<WatchId>,
-    /// Everything that was settled from `recent_start` on.
+    /// Every change settled from `recent_start` on.
     recent: VecDeque<Arc<KeyEvent>>,
     recent_bytes: usize,
     recent_start: Offset,
     settled_end: Offset,
-    /// Watches with something for them that there was not, since it was last asked.
+    /// Watches that have become ready since the last `take_ready`.
     ready: BTreeSet<WatchId>,
 }
 
 impl Watches {
-    /// Without watches, of a shard that ends at `end`.
+    /// An empty set of watches for a shard that ends at `end`.
     pub fn new(in_memory: bool, end: Offset) -> Watches {
         Watches {
             in_memory,
@@ -188,22 +187,23 @@ impl Watches {
         }
     }
 
-    /// How many.
+    /// The number of watches.
     pub fn len(&self) -> usize {
         self.watches.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no watches.
     pub fn is_empty(&self) -> bool {
         self.watches.is_empty()
     }
 
-    /// The lowest offset from which changes can be told without the log.
+    /// The lowest offset from which changes can be sent without reading the log.
     pub fn recent_start(&self) -> Offset {
         self.recent_start
     }
 
-    /// Adds a watch whose changes begin at `resume`. `collect`: current values come first, and are being collected.
+    /// Adds a watch whose changes begin at `resume`. If `collect`, it first waits for its current values to be
+    /// collected.
     pub fn add(
         &mut self,
         interest: Interest,
@@ -232,7 +232,7 @@ impl Watches {
         Ok(id)
     }
 
-    /// The current values of a watch were collected: `held` are told first, then those in the log.
+    /// Gives a watch its collected current values: `held` is sent first, then the values in the log.
     pub fn collected(
         &mut self,
         id: WatchId,
@@ -253,7 +253,8 @@ impl Watches {
         self.join(id);
     }
 
-    /// The current values of a watch cannot be collected; whoever takes that removes the watch.
+    /// Refuses a watch whose current values cannot be collected. The caller that takes the refusal must remove the
+    /// watch.
     pub fn refuse(&mut self, id: WatchId, why: WatchRefused) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         watch.started = Some(Err(why));
@@ -267,7 +268,7 @@ impl Watches {
         self.watches.get(&id).map(|watch| (&watch.interest, watch.resume))
     }
 
-    /// Changes the bounds of all queues. What is over them already stays until it is taken.
+    /// Changes the limits of all queues. Events already over the limit stay queued.
     pub fn set_limits(&mut self, limits: WatchLimits) {
         self.watches.values_mut().for_each(|watch| watch.limits = limits);
     }
@@ -277,7 +278,7 @@ impl Watches {
         self.queued_bytes
     }
 
-    /// Records that watches will still read as current values.
+    /// How many current values the watches still have to read from the log.
     pub fn stored(&self) -> usize {
         let left = |watch: &Watch| match &watch.phase {
             Phase::Values { left, .. } => left.len(),
@@ -286,7 +287,7 @@ impl Watches {
         self.watches.values().map(left).sum()
     }
 
-    /// What is to be told before the first event, once.
+    /// Returns, once, the reply that precedes a watch's first event.
     pub fn take_started(&mut self, id: WatchId) -> Option<Result<Started, WatchRefused>> {
         self.watches.get_mut(&id)?.started.take()
     }
@@ -301,17 +302,17 @@ impl Watches {
         self.caught_up(id);
     }
 
-    /// Whether there are such as [`Self::take_ready`] gives.
+    /// Whether [`Self::take_ready`] would return any watch.
     pub fn is_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// The watches with something for them that there was not when this was asked last.
+    /// The watches that have become ready since the last call.
     pub fn take_ready(&mut self) -> BTreeSet<WatchId> {
         std::mem::take(&mut self.ready)
     }
 
-    /// A change was settled.
+    /// Notifies the matching watches of a settled change.
     pub fn tell(&mut self, key: &[u8], value: Option<&Bytes>, at: Offset, expiry: Expiry) {
         if self.watches.is_empty() {
             return;
@@ -349,13 +350,13 @@ impl Watches {
         }
     }
 
-    /// Everything below `end` is settled, and was told.
+    /// Records that every change below `end` is settled and has been passed to the watches.
     pub fn settled(&mut self, end: Offset) {
         self.settled_end = self.settled_end.max(end);
         self.let_go();
     }
 
-    /// The next thing for a watch.
+    /// Takes a watch's next event, or returns its end.
     pub fn next(&mut self, id: WatchId) -> Next {
         let Some(watch) = self.watches.get_mut(&id) else { return Next::Nothing };
         if let Some(event) = watch.queue.pop_front() {
@@ -371,7 +372,7 @@ impl Watches {
         }
     }
 
-    /// Whether [`Self::wants_page`] would give something.
+    /// Whether [`Self::wants_page`] would return an offset.
     pub fn needs_page(&self, id: WatchId) -> bool {
         let Some(watch) = self.watches.get(&id).filter(|watch| watch.has_room()) else { return false };
         match &watch.phase {
@@ -381,7 +382,7 @@ impl Watches {
         }
     }
 
-    /// Where a watch wants the log to be read, when it does; answer with [`Self::take_page`] or [`Self::no_page`].
+    /// The offset from which a watch needs the log read, if any. Answer with [`Self::take_page`] or [`Self::no_page`].
     pub fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
         let watch = self.watches.get_mut(&id)?;
         let room = watch.has_room();
@@ -398,7 +399,7 @@ impl Watches {
         }
     }
 
-    /// The page a watch wanted; the log was read up to `end`.
+    /// Gives a watch the page it requested, read up to `end`.
     pub fn take_page(&mut self, id: WatchId, batches: &[Batch], end: Offset) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         self.queued_bytes -= watch.bytes;
@@ -413,8 +414,8 @@ impl Watches {
         self.join(id);
     }
 
-    /// The log begins at `start`, behind what a watch wanted. The watch ends, unless `find` says where compaction has put
-    /// the current values that lay below.
+    /// Reports that the log starts at `start`, past the offset that a watch requested. The watch ends, unless `find`
+    /// locates the current values that compaction moved from below `start`.
     pub fn no_page(&mut self, id: WatchId, start: Offset, find: impl Fn(Stored) -> Option<Offset>) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let resume_from = match &mut watch.phase {
@@ -433,13 +434,13 @@ impl Watches {
         self.caught_up(id);
     }
 
-    /// Ends a watch that holds what others need. Nothing it has not taken is lost to another one that goes on from where it
-    /// is told to.
+    /// Ends a watch to free its memory for others. A new watch that starts at the resume offset misses nothing that
+    /// this watch had not taken.
     pub fn lag(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| !watch.has_ended()) else { return };
         let resume_from = match (&watch.phase, watch.queue.front()) {
             (Phase::Collecting, _) => return,
-            // From the very beginning there are either all changes or the current values.
+            // Resuming from offset 0 yields either all changes or the current values.
             (Phase::Values { .. }, _) => Offset(0),
             (_, Some(event)) if event.at < watch.resume => Offset(0),
             (_, Some(event)) => event.at,
@@ -453,12 +454,12 @@ impl Watches {
         self.caught_up(id);
     }
 
-    /// The watches and what their queues hold, bytes.
+    /// The bytes queued for each watch.
     pub fn sizes(&self) -> impl Iterator<Item = (WatchId, usize)> {
         self.watches.iter().map(|(id, watch)| (*id, watch.bytes))
     }
 
-    /// Lets a watch go on with the newest events when it has come to them and has room.
+    /// Makes a watch live once it has reached the recent events and has room for them.
     fn join(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let Phase::Behind { next, asked: false } = watch.phase else { return };
@@ -491,12 +492,12 @@ impl Watches {
         self.behind.insert(id);
     }
 
-    /// Whether somebody may need what was settled last.
+    /// Whether any watch may need the recent events.
     fn keeps_recent(&self) -> bool {
         !self.behind.is_empty() || (self.in_memory && !self.watches.is_empty())
     }
 
-    /// Drops what was settled last, when nobody needs it.
+    /// Drops the recent events if no watch needs them.
     fn let_go(&mut self) {
         if !self.keeps_recent() {
             self.recent.clear();
@@ -511,8 +512,8 @@ impl Watches {
     }
 }
 
-/// Looks where the values are now that lay below `start`, which are the first ones. When one of them is nowhere any more:
-/// its version, from which another watch gets all current values, because it lies below the log's start too.
+/// Relocates the values that were below `start`, which are at the front of `left`. If a value is gone, fails with its
+/// version: that is below the log's start too, so a watch resumed from it gets all current values.
 fn move_values(
     left: &mut VecDeque<Stored>,
     start: Offset,
@@ -556,7 +557,7 @@ impl Watch {
                 *asked = false;
                 match left.front() {
                     None => self.phase = Phase::Behind { next: self.resume, asked: false },
-                    // The log was read past it, and it was not there: another watch gets all current values.
+                    // The read passed the record without finding it; a resumed watch gets all current values.
                     Some(stored) if stored.at < end => {
                         self.phase = Phase::Lagged { resume_from: stored.version };
                     }

@@ -1,10 +1,10 @@
-//! The state projection: what atomic commits have put (semantics 2.6, client-protocol 15). Sans-io.
+//! The commit state projection: the keys and values that atomic commits have put. Sans-io.
 //! Scope: one [`StateCore`] per shard of a durable stream that has commits, on the core that owns it.
 //! Owns: for each key the commit that put its value, values held in memory, commits in flight.
-//! Invariants: a commit changes all of its keys or none, at its offset, which is the version of each; what the log does not
-//! hold any more is not there; what is settled is the same whether it was claimed here or replayed (`tests.rs`).
-//! Not here: the event (a record like others, see [`record::event_of`]), expected offsets, numbers of producers (both
-//! `shard`: the digest of a commit is that of its record).
+//! Invariants: a commit changes all of its keys or none, and its offset is the version of each; a value whose commit
+//! has left the log is absent; the settled state is the same whether it was claimed here or replayed (`tests.rs`).
+//! Not here: the event (an ordinary record, see [`record::event_of`]); expected offsets and producer sequence numbers
+//! (both in `shard`, where a commit's digest is that of its record).
 
 pub mod record;
 mod snapshot;
@@ -23,19 +23,19 @@ use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::record::{BadRecord, RecordFault};
 use record::CommitRecord;
 
-/// What a key costs in memory beside its bytes.
+/// Memory per key in addition to its bytes.
 pub const ENTRY_BYTES: usize = KEY_OVERHEAD_BYTES + size_of::<Entry>();
-/// Slots looked at with each commit for keys that retention has taken.
+/// Slots checked on each commit for keys that retention has removed.
 const SWEEP_PER_COMMIT: u32 = 8;
 
-/// Where the value of a key is.
+/// The location of a key's value.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     at: Offset,
     held: ValueId,
 }
 
-/// What a get finds. `as_of`: the last commit that the answer reflects.
+/// The result of a get. `as_of` is the last commit that the result reflects.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found<'a> {
     Absent {
@@ -46,15 +46,15 @@ pub enum Found<'a> {
         version: Offset,
         as_of: Option<Offset>,
     },
-    /// Read the record at `version` and give it to [`StateCore::read_back`]. When the log does not have it any more, the key
-    /// has no value.
+    /// Read the record at `version` and pass it to [`StateCore::read_back`]. If the log no longer has it, the key has
+    /// no value.
     InLog {
         version: Offset,
         as_of: Option<Offset>,
     },
 }
 
-/// See the module.
+/// The commit state of one stream shard: an index from each key to the commit that put its value.
 ///
 /// Memory: a key costs its bytes and [`ENTRY_BYTES`]; values in memory are bounded by `hot_bytes_max`; commits in flight
 /// are bounded by the log.
@@ -71,7 +71,7 @@ pub struct StateCore {
 }
 
 impl StateCore {
-    /// Without state, for a log that begins at `start`.
+    /// An empty state for a log that starts at `start`.
     pub fn new(hot_bytes_max: usize, start: Offset) -> StateCore {
         StateCore {
             hot_bytes_max,
@@ -85,12 +85,12 @@ impl StateCore {
         }
     }
 
-    /// Keys there are, those included that retention has taken and nobody has met yet.
+    /// The number of keys, including those that retention has removed but that are not yet swept.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
@@ -100,25 +100,25 @@ impl StateCore {
         self.table.len() * ENTRY_BYTES + self.table.key_bytes() + self.values.bytes()
     }
 
-    /// Whether a commit with so many changes may be claimed.
+    /// Whether there is room to claim a commit with this many changes.
     pub fn has_room(&self, changes: usize) -> bool {
         self.table.len().saturating_add(changes) < KEYS_MAX
     }
 
-    /// A commit that was encoded as `payload` has the offset `at`. It is read when it is settled.
+    /// Records that the commit encoded as `payload` has the offset `at`. Reads see it once it is settled.
     ///
     /// # Panics
-    /// When offsets do not rise.
+    /// If offsets do not increase.
     pub fn claimed(&mut self, payload: Bytes, at: Offset) {
         let end = self.claimed.back().map_or(self.settled_end, |(last, _)| Offset(last.0 + 1));
         assert!(at >= end, "commits are claimed in offset order");
         self.claimed.push_back((at, payload));
     }
 
-    /// Everything below `end` is settled.
+    /// Settles every commit below `end`.
     ///
     /// # Errors
-    /// A claimed payload that is no commit: the caller's mistake, of which nothing was taken.
+    /// A claimed payload is not a commit. This is the caller's bug, and none of that payload is applied.
     pub fn settle(&mut self, end: Offset) -> Result<(), BadRecord> {
         while let Some((at, payload)) = self.claimed.pop_front_if(|(at, _)| *at < end) {
             self.apply(&payload, at)?;
@@ -127,15 +127,16 @@ impl StateCore {
         Ok(())
     }
 
-    /// The log has failed, or leaves: what is claimed and not settled is not known to be there. Gives how many commits.
+    /// Drops the unsettled commits, whose outcome is unknown, when the log fails or leaves. Returns how many there
+    /// were.
     pub fn stop(&mut self) -> usize {
         std::mem::take(&mut self.claimed).len()
     }
 
-    /// Takes what a batch of the log says, in offset order. Nothing may be claimed meanwhile.
+    /// Applies a batch from the log. Batches must come in offset order, with no claims in between.
     ///
     /// # Errors
-    /// The first record that cannot be read; what is before it was taken.
+    /// The first record that cannot be decoded. The records before it were applied.
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         if batch.head().kind == BatchKind::Commit {
             let known_end = self.settled_end;
@@ -167,7 +168,7 @@ impl StateCore {
         Ok(())
     }
 
-    /// What is settled of a key. Allocates nothing.
+    /// Looks up a key's settled value. Allocates nothing.
     pub fn get(&mut self, key: &[u8]) -> Found<'_> {
         let as_of = self.newest;
         let Some(slot) = self.table.find(key) else { return Found::Absent { as_of } };
@@ -182,11 +183,11 @@ impl StateCore {
         }
     }
 
-    /// The record that [`Found::InLog`] named was read. Gives the value of the key, and keeps it in memory when the key still
-    /// has it.
+    /// Takes the record that [`Found::InLog`] named and returns the key's value. Keeps the value in memory if it is
+    /// still the current one.
     ///
     /// # Errors
-    /// When it is no commit that puts the key.
+    /// The record is not a commit that puts `key`.
     pub fn read_back(&mut self, key: &[u8], at: Offset, payload: &Bytes) -> Result<Bytes, BadRecord> {
         let bad = |fault| BadRecord { offset: at, fault };
         let commit = CommitRecord::decode(payload).map_err(bad)?;
@@ -200,12 +201,12 @@ impl StateCore {
         Ok(payload.slice_ref(value))
     }
 
-    /// The log begins at `start` now: values that were put below are gone.
+    /// Records that the log now starts at `start`: values put below it are gone.
     pub fn log_starts(&mut self, start: Offset) {
         self.log_start = self.log_start.max(start);
     }
 
-    /// Looks at `slots` keys and forgets those whose commit the log does not hold any more.
+    /// Checks `slots` keys and removes those whose commit has left the log.
     pub fn sweep(&mut self, slots: u32) {
         for _ in 0..slots.min(self.table.slots()) {
             if self.sweep_at >= self.table.slots() {

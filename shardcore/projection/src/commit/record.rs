@@ -1,8 +1,8 @@
-//! What a record of an atomic commit says. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind 1, length of the event (4), number of changes (4), the event,
-//! then each change: code (1 put, 2 delete), length of the key (2), of a put length of the value (4), key, value. Such
-//! records are in batches of kind 3 (commit) of a stream's log.
-//! Invariants: no bytes panic; what is decoded encodes to the same bytes.
+//! The record of an atomic commit. Scope: values.
+//! Owns: the layout (`docs/log-format.md`): version 1, kind 1, event length (4), number of changes (4), the event, then
+//! for each change: code (1 put, 2 delete), key length (2), value length (4, puts only), key, value. These records are
+//! stored in batches of kind 3 (commit) in a stream's log.
+//! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`super`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -25,7 +25,7 @@ pub enum StateChange<'a> {
 }
 
 impl<'a> StateChange<'a> {
-    /// The key it is of.
+    /// The key that it changes.
     pub fn key(&self) -> &'a [u8] {
         match self {
             StateChange::Put { key, .. } | StateChange::Delete { key } => key,
@@ -74,10 +74,10 @@ impl<'a> CommitRecord<'a> {
     /// Reads the payload of a record.
     ///
     /// # Errors
-    /// What is wrong with it first.
+    /// The first fault in the payload.
     pub fn decode(payload: &'a [u8]) -> Result<CommitRecord<'a>, RecordFault> {
         let (event, count, mut fields) = open(payload)?;
-        // The count is believed as far as there are bytes for it.
+        // Trust the count only if there are enough bytes for that many changes.
         if count > fields.left() / CHANGE_BYTES_MIN {
             return Err(RecordFault::Short);
         }
@@ -89,7 +89,7 @@ impl<'a> CommitRecord<'a> {
         Ok(CommitRecord { event, changes })
     }
 
-    /// Bytes it encodes to.
+    /// The encoded length in bytes.
     pub fn encoded_len(&self) -> usize {
         let change = |change: &StateChange<'_>| match change {
             StateChange::Put { key, value } => 7 + key.len() + value.len(),
@@ -98,10 +98,10 @@ impl<'a> CommitRecord<'a> {
         HEAD_BYTES + self.event.len() + self.changes.iter().map(change).sum::<usize>()
     }
 
-    /// Its bytes.
+    /// Encodes the commit.
     ///
     /// # Errors
-    /// When a key is too long, or all of it is longer than `bytes_max`, which is at most 4 GiB.
+    /// A key is too long, or the record exceeds `bytes_max` or 4 GiB.
     pub fn encode(&self, bytes_max: usize) -> Result<Bytes, CommitRefused> {
         let len = self.encoded_len();
         if len > bytes_max || u32::try_from(len).is_err() {
@@ -128,10 +128,10 @@ impl<'a> CommitRecord<'a> {
     }
 }
 
-/// The event of a commit, which is what subscribers and groups see of it; shares the payload's memory.
+/// A commit's event, which is all that subscribers and groups see of it. Shares the payload's memory.
 ///
 /// # Errors
-/// When the payload does not reach to the end of the event.
+/// The payload ends before the event does.
 pub fn event_of(payload: &Bytes) -> Result<Bytes, RecordFault> {
     let (event, _, _) = open(payload)?;
     Ok(payload.slice_ref(event))

@@ -164,7 +164,7 @@ fn random_histories_have_the_state_of_the_model_at_every_prefix_of_the_log() {
         println!("SEED={seed}");
         let mut rng = SimRng::new(seed);
         let mut state = Logged::new([0, 300, 1 << 20][rng.below(3) as usize]);
-        // By offset: what the keys that a commit names have behind it.
+        // For each commit's offset, the values that it leaves for the keys it names.
         type Value = Option<Vec<u8>>;
         let mut model: Vec<(u64, BTreeMap<Vec<u8>, Value>)> = Vec::new();
         let value_at = |model: &[(u64, BTreeMap<Vec<u8>, Value>)], key: &[u8], start: u64, end: u64| {

@@ -1,7 +1,7 @@
-//! What numbered adds were answered. Sans-io. Scope: one [`Answers`] per counter shard.
-//! Invariants: an add that its producer is remembered for has its answer here, and no other has, so there are as many as
+//! The sums returned for idempotent adds, kept for retries. Sans-io. Scope: one [`Answers`] per counter shard.
+//! Invariants: an add has an answer here exactly if the producer state remembers it, so there are as many answers as
 //! [`ProducerCore`] has batches.
-//! Not here: which adds are remembered (`producer`), writing answers when the log becomes shorter (`checkpoint`).
+//! Not here: which adds are remembered (`producer`), writing answers during compaction (`checkpoint`).
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use felix_wire::id::Offset;
 use super::record::{AnswerBytes, answer_bytes, answer_of};
 use crate::producer::{Numbered, ProducerCore};
 
-/// See the module.
+/// The sum that each remembered idempotent add returned.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Answers {
     /// By the offset of the add.
@@ -18,18 +18,18 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    /// How many.
+    /// The number of answers.
     pub fn len(&self) -> usize {
         self.sums.len()
     }
 
-    /// The sum that the add at `base` was answered with. None when its log does not say it: its producers were written by a
-    /// version that did not write answers.
+    /// The sum returned for the add at `base`. `None` if the log lacks it, because a version that wrote no answers
+    /// checkpointed the producers.
     pub fn get(&self, base: Offset) -> Option<i64> {
         self.sums.get(&base).copied()
     }
 
-    /// An add was claimed at `at`, which gave `sum`.
+    /// Records an add claimed at `at` that resulted in `sum`.
     pub fn claimed(&mut self, producers: &mut ProducerCore, number: &Numbered, (at, sum): (Offset, i64)) {
         let sums = &mut self.sums;
         producers.claimed_for(number, at, |base| {
@@ -38,7 +38,7 @@ impl Answers {
         sums.insert(at, sum);
     }
 
-    /// The log has an add at `at`, which gave `sum`.
+    /// Replays an add at `at` that resulted in `sum`.
     pub fn replay(&mut self, producers: &mut ProducerCore, number: &Numbered, (at, sum): (Offset, i64)) {
         let sums = &mut self.sums;
         let new = producers.replay_for(number, at, |base| {
@@ -49,18 +49,18 @@ impl Answers {
         }
     }
 
-    /// The log names what is remembered of producers: `producers` from here on.
+    /// Replays a producer snapshot: keeps only the answers of adds that `producers` remembers.
     pub fn replay_producers(&mut self, producers: &ProducerCore) {
         let mut before = std::mem::take(&mut self.sums);
         self.sums = producers.bases().filter_map(|base| Some((base, before.remove(&base)?))).collect();
     }
 
-    /// The log has answers of adds that may be gone from it.
+    /// Replays stored answers, whose adds may have left the log.
     pub fn replay_answers(&mut self, answers: &[AnswerBytes]) {
         self.sums.extend(answers.iter().map(answer_of));
     }
 
-    /// The answers of adds from `from` on and below `end`, `count_max` at most, for a record; and where the next are.
+    /// Encodes up to `count_max` answers of adds in `from..end`, and returns them with the offset of the next page.
     pub fn page(&self, from: Offset, end: Offset, count_max: usize) -> (Vec<AnswerBytes>, Offset) {
         let page: Vec<AnswerBytes> = self
             .sums

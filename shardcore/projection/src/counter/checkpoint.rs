@@ -1,37 +1,36 @@
-//! Making the log of counters shorter: counters whose newest record lies in its sealed segments get a checkpoint at its
-//! end, then those segments go. Sans-io. Scope: one [`Checkpointing`] per counter shard with a log.
-//! Invariants: nothing goes before every counter has a record elsewhere on the device, and so have the producers and the
-//! answers of their adds.
-//! Not here: the pace (`host::compaction`), removing segments (`shard`).
+//! Counter log compaction: appends a checkpoint for each counter whose newest record is in a sealed segment, then
+//! removes those segments. Sans-io. Scope: one [`Checkpointing`] per counter shard with a log.
+//! Invariants: no segment is removed until every counter, the producers and their answers are durable elsewhere.
+//! Not here: pacing (`host::compaction`), removing segments (`shard`).
 
 use felix_wire::id::Offset;
 
 use super::{ANSWER_BYTES, Change, CounterCore, Draft, RECORD_OVERHEAD_BYTES, add_len};
 use crate::cache::compact::{LogShape, Threshold};
 
-/// Counters looked at in one step, and checkpoints made.
+/// The most counters checked, and checkpoints drafted, in one step.
 const STEP_SLOTS: u32 = 16_384;
 const STEP_DRAFTS: usize = 4_096;
-/// Bytes of the checkpoints of one step, at which it ends: no add waits long behind them.
+/// A step ends after this many bytes of checkpoints, so that no add waits long behind them.
 const STEP_BYTES: u64 = 256 << 10;
 const STEP_ANSWERS: usize = STEP_BYTES as usize / ANSWER_BYTES;
 
-/// What is to be done.
+/// The next step of a counter log's compaction.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CounterStep {
-    /// Nothing, until the log has grown.
+    /// Nothing to do until the log grows.
     Idle,
-    /// Ask again: counters were looked at that need nothing.
+    /// Call again: the counters checked so far need no checkpoint.
     Again,
-    /// Nothing until the log's durable end has reached this.
+    /// Wait until the log's durable end reaches this offset.
     WaitDurable(Offset),
-    /// Claim all of these before anything else, or none; then ask again.
+    /// Claim all of these before any other write, or none of them; then call again.
     Append(Vec<Draft>),
-    /// Let the log begin here, then say [`CounterCore::log_starts`].
+    /// Trim the log to this offset, then call [`CounterCore::log_starts`].
     Trim { start: Offset },
 }
 
-/// How far it is: counters first, then producers, then answers.
+/// A run's progress: counters first, then producers, then answers.
 #[derive(Debug, Clone, Copy, Default)]
 struct Place {
     slot: u32,
@@ -42,12 +41,12 @@ struct Place {
 #[derive(Debug, Clone, Copy)]
 struct Run {
     end: Offset,
-    /// Where the last step began, and where the next does.
+    /// Where the last step began; `next` is where the next step begins.
     step: Place,
     next: Place,
-    /// Of the checkpoints of the last step.
+    /// The size of the last step's checkpoints.
     step_bytes: u64,
-    /// Everything claimed when the last of them was, once it was.
+    /// The claimed end after the last checkpoint was claimed; `None` until then.
     durable: Option<Offset>,
 }
 
@@ -57,7 +56,7 @@ impl Run {
     }
 }
 
-/// See the module.
+/// The compaction state of one counter log.
 #[derive(Debug, Default)]
 pub struct Checkpointing {
     run: Option<Run>,
@@ -65,8 +64,8 @@ pub struct Checkpointing {
 }
 
 impl CounterCore {
-    /// What is to be done now. `shape` names the end of the newest sealed segment: what is known of producers is written once
-    /// for all that go. A step may be put off by not claiming anything and saying [`Self::checkpoints_put_off`].
+    /// Returns the next compaction step. `shape` gives the end of the newest sealed segment, so the producer state is
+    /// written once for all removed segments. To postpone a step, claim nothing and call [`Self::checkpoints_put_off`].
     pub fn checkpoint(&mut self, shape: LogShape, log_bytes_min: u64) -> CounterStep {
         let live_bytes = self.live_bytes();
         let mut run = match (self.checkpointing.run, shape.sealed_end) {
@@ -76,7 +75,7 @@ impl CounterCore {
             }
             _ => return CounterStep::Idle,
         };
-        // What the last step gave was claimed, or it was taken back.
+        // The last step's drafts were claimed; a postponed step has reset `step_bytes`.
         self.checkpointing.threshold.copied(std::mem::take(&mut run.step_bytes));
         let drafts = self.next_checkpoints(&mut run);
         let step = match run.durable {
@@ -114,7 +113,7 @@ impl CounterCore {
                 return drafts;
             }
         }
-        // Behind the producers: what they say decides which answers are kept. The record of a later add has its own.
+        // Answers follow the producers, which decide which answers are kept. A later add's record holds its own.
         let (answers, next) = self.answers.page(run.next.answer, run.end, STEP_ANSWERS);
         run.next.answer = next;
         if !answers.is_empty() {
@@ -126,14 +125,14 @@ impl CounterCore {
         drafts
     }
 
-    /// There was no room for the drafts of the last step.
+    /// Postpones the last step, because there was no room for its drafts.
     pub fn checkpoints_put_off(&mut self) {
         if let Some(run) = &mut self.checkpointing.run {
             (run.next, run.step_bytes) = (run.step, 0);
         }
     }
 
-    /// The log begins at `start` now.
+    /// Records that the log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
         if self.checkpointing.run.is_some_and(|run| run.end <= start) {
             self.checkpointing.run = None;

@@ -1,9 +1,9 @@
-//! The counter projection: sums of signed adds (semantics 6.3, client-protocol 12). Sans-io.
-//! Scope: one [`CounterCore`] per shard of a cache, beside its [`super::cache::CacheCore`]; it has a log of its own, or is
+//! The counter projection: sums of signed adds. Sans-io.
+//! Scope: one [`CounterCore`] per shard of a cache, next to its [`super::cache::CacheCore`]; it has its own log, or is
 //! in memory only.
-//! Owns: the sums, settled and claimed; what numbered adds were answered; how far checkpoints are.
-//! Invariants: a sum never wraps; an add that is refused changes nothing; a numbered add counts once, and sent again gets
-//! the answer of the first time; what is settled is the same whether it was claimed here or replayed (`tests.rs`).
+//! Owns: the settled and claimed sums; the answers to idempotent adds; the progress of checkpoints.
+//! Invariants: a sum never wraps; a refused add changes nothing; an idempotent add counts once, and a retry gets the
+//! original answer; the settled state is the same whether it was claimed here or replayed (`tests.rs`).
 //! Not here: claiming offsets and answering (`shard`).
 
 mod answers;
@@ -27,27 +27,27 @@ use checkpoint::Checkpointing;
 pub use checkpoint::CounterStep;
 use record::{ANSWER_BYTES, AnswerBytes, CounterRecord, add_len, digest};
 
-/// What a counter costs in memory beside its key.
+/// Memory per counter in addition to its key.
 pub const COUNTER_BYTES: usize = KEY_OVERHEAD_BYTES + size_of::<Sum>();
-/// Bytes of the log per record beside its payload.
+/// Log bytes per record in addition to its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
 
 /// Where the counters are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keeping {
     Logged,
-    /// In memory only. A counter cannot be let go: beyond so many bytes new ones are refused.
+    /// In memory only. Counters cannot be evicted, so new ones are refused beyond `bytes_max`.
     Memory {
         bytes_max: usize,
     },
 }
 
-/// What is known of a counter.
+/// A counter's state.
 #[derive(Debug, Clone, Copy)]
 struct Sum {
-    /// With everything that is settled; none when nothing is.
+    /// The sum of all settled adds; `None` if there are none.
     settled: Option<i64>,
-    /// With everything that is claimed.
+    /// The sum including claimed adds.
     claimed: i64,
     /// Its newest record.
     record: Offset,
@@ -72,7 +72,7 @@ enum Change {
 }
 
 impl Draft {
-    /// Appends the payload of its record to `out`. A numbered draft goes into a batch of its own that names
+    /// Appends the payload of its record to `out`. An idempotent add needs its own batch, whose header names
     /// [`Self::producer`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         match &self.change {
@@ -85,12 +85,12 @@ impl Draft {
         }
     }
 
-    /// What the head of its batch names.
+    /// The producer and sequence number for the batch header.
     pub fn producer(&self) -> Option<(ProducerId, Sequence)> {
         self.number.map(|number| (number.producer, number.sequence))
     }
 
-    /// The sum with this add: the answer, when it is settled.
+    /// The sum including this add, to be returned once it is settled.
     pub fn sum(&self) -> i64 {
         match self.change {
             Change::Add { sum, .. } | Change::Checkpoint { sum, .. } => sum,
@@ -99,10 +99,10 @@ impl Draft {
     }
 }
 
-/// Why an add is not taken. Nothing changed.
+/// Why an add was refused. Nothing changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AddRefused {
-    /// The sum would not fit. It may be told when the settled end has reached `after`.
+    /// The sum would overflow. Report this only once the settled end reaches `after`.
     #[error("adding {delta} to {sum} would overflow 64 bits")]
     Overflow { sum: i64, delta: i64, after: Offset },
     #[error("a key must be at most {KEY_BYTES_MAX} bytes")]
@@ -113,27 +113,27 @@ pub enum AddRefused {
     NoRoom { bytes_max: usize },
     #[error("no memory for new counters; raise key_memory_percent")]
     NoRoomForKeys,
-    /// Of a numbered add, by the rules of producers (semantics 2.5). Never `Append` or `Duplicate`.
+    /// An idempotent add failed the producer's sequence check. Never `Append` or `Duplicate`.
     #[error("the add's sequence number was rejected: {0:?}")]
     Number(Verdict),
 }
 
-/// What to do with a numbered add.
+/// What to do with an idempotent add.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NumberedAdd {
     Append(Draft),
-    /// It counts already, and was answered `sum`. Answer when the settled end has reached `after`. Without a sum refuse it as
-    /// expired: the log was compacted by a version that let go of answers.
+    /// A retry of an add that returned `sum`. Answer once the settled end reaches `after`. If `sum` is `None`, refuse
+    /// the add as expired: a version that dropped answers compacted the log.
     Again {
         sum: Option<i64>,
         after: Offset,
     },
 }
 
-/// See the module.
+/// The counters of one cache shard, with the producer state that deduplicates adds.
 ///
-/// Memory: a counter costs its key and [`COUNTER_BYTES`], producers what [`ProducerCore`] says, and an answer less than 40
-/// bytes for each of their batches: less than 10 MiB when there are as many as it remembers.
+/// Memory: a counter costs its key and [`COUNTER_BYTES`]. Producers cost what [`ProducerCore`] documents, plus under 40
+/// bytes per batch for its answer: under 10 MiB at the limit on remembered batches.
 #[derive(Debug)]
 pub struct CounterCore {
     keeping: Keeping,
@@ -150,7 +150,7 @@ pub struct CounterCore {
 }
 
 impl CounterCore {
-    /// Without counters; its first offset is `start`.
+    /// An empty set of counters whose first offset is `start`.
     pub fn new(keeping: Keeping, start: Offset) -> CounterCore {
         CounterCore {
             keeping,
@@ -165,34 +165,34 @@ impl CounterCore {
         }
     }
 
-    /// Whether adds to counters that are not there are refused from now on.
+    /// Sets whether adds to new counters are refused.
     pub fn set_keys_full(&mut self, full: bool) {
         self.keys_full = full;
     }
 
-    /// The bound of counters in memory from now on; those there are stay.
+    /// Sets the memory limit of in-memory counters. Existing counters stay.
     pub fn set_bytes_max(&mut self, bytes: usize) {
         if let Keeping::Memory { bytes_max } = &mut self.keeping {
             *bytes_max = bytes;
         }
     }
 
-    /// Counters there are.
+    /// The number of counters.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no counters.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// Everything below is settled.
+    /// Every add below this offset is settled.
     pub fn settled_end(&self) -> Offset {
         self.settled_end
     }
 
-    /// Bytes of the log that the newest record of every counter takes, what is known of producers at most, and answers.
+    /// Log bytes still needed: each counter's newest record, an upper bound on the producer state, and the answers.
     pub fn live_bytes(&self) -> u64 {
         let each = add_len(0) as u64 + RECORD_OVERHEAD_BYTES;
         let producers = self.producers.producers() as u64 * PRODUCER_BYTES_MAX;
@@ -205,17 +205,17 @@ impl CounterCore {
         self.table.len() * COUNTER_BYTES + self.table.key_bytes()
     }
 
-    /// The settled sum; none when nothing was ever added. Allocates nothing.
+    /// The settled sum, or `None` if no add has settled. Allocates nothing.
     pub fn get(&self, key: &[u8]) -> Option<i64> {
         self.table.find(key).and_then(|slot| self.table.value(slot).settled)
     }
 
-    /// Places of counters, free ones included; [`Self::counter_at`] walks them.
+    /// The number of counter slots, including free ones; [`Self::counter_at`] reads them.
     pub fn slots(&self) -> u32 {
         self.table.slots()
     }
 
-    /// The counter in a place with its settled sum, when something was added to it. It stays in its place.
+    /// The key and settled sum of the counter in `slot`, if it has a settled add. A counter never changes its slot.
     pub fn counter_at(&self, slot: u32) -> Option<(&[u8], i64)> {
         let (key, sum) = self.table.at(slot)?;
         sum.settled.map(|sum| (key, sum))
@@ -241,7 +241,7 @@ impl CounterCore {
         Ok(Draft { change: Change::Add { key: key.into(), delta, sum }, number: None })
     }
 
-    /// Decides a numbered add.
+    /// Decides an idempotent add.
     ///
     /// # Errors
     /// See [`AddRefused`].
@@ -282,10 +282,10 @@ impl CounterCore {
         }
     }
 
-    /// A draft has the offset `at`. It counts for further adds at once, for reads when it is settled.
+    /// Records that `draft` has the offset `at`. Later adds see it at once, and reads see it once it is settled.
     ///
     /// # Panics
-    /// When offsets do not rise, or the draft is not of the newest sum.
+    /// If offsets do not increase, or the draft is not based on the newest sum.
     pub fn claimed(&mut self, draft: Draft, at: Offset) {
         assert!(at >= self.claimed_end, "adds are claimed in offset order");
         self.claimed_end = Offset(at.0 + 1);
@@ -315,7 +315,7 @@ impl CounterCore {
         }
     }
 
-    /// In memory a draft is settled as it is claimed. Gives the sum.
+    /// Claims and settles a draft of in-memory counters in one step. Returns the sum.
     ///
     /// # Panics
     /// When the counters have a log.
@@ -327,7 +327,7 @@ impl CounterCore {
         sum
     }
 
-    /// Everything below `end` is settled.
+    /// Settles every add below `end`.
     pub fn settle(&mut self, end: Offset) {
         while let Some((_, slot, sum)) = self.pending.pop_front_if(|(at, _, _)| *at < end) {
             self.table.value_mut(slot).settled = Some(sum);
@@ -336,16 +336,16 @@ impl CounterCore {
         self.claimed_end = self.claimed_end.max(end);
     }
 
-    /// The log has failed, or leaves: what is claimed and not settled is not known to be there. Only reads are allowed
-    /// from here on. Gives how many adds.
+    /// Drops the unsettled adds, whose outcome is unknown, when the log fails or leaves. Only reads are allowed
+    /// afterwards. Returns how many adds there were.
     pub fn stop(&mut self) -> usize {
         std::mem::take(&mut self.pending).len()
     }
 
-    /// Takes what a batch of the log says, in offset order. Nothing may be claimed meanwhile.
+    /// Applies a batch from the log. Batches must come in offset order, with no claims in between.
     ///
     /// # Errors
-    /// The first record that cannot be read, or contradicts what was before; what is before it was taken.
+    /// The first record that cannot be decoded or contradicts an earlier one. The records before it were applied.
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         let head = batch.head();
         if head.kind == BatchKind::Data {

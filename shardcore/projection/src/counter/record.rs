@@ -1,8 +1,8 @@
-//! What a record of a counter log says. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers); of an add the
-//! length of the key (2), delta (8), sum (8), key; of a checkpoint length of the key (2), sum (8), key; of producers their
-//! snapshot; of each answer the offset of its add (8) and the sum (8).
-//! Invariants: no bytes panic; what is decoded encodes to the same bytes.
+//! The records of a counter log. Scope: values.
+//! Owns: the layout (`docs/log-format.md`): version 1, kind (1 add, 2 checkpoint, 3 producers, 4 answers), then for an
+//! add: key length (2), delta (8), sum (8), key; for a checkpoint: key length (2), sum (8), key; for producers: their
+//! snapshot; for each answer: the offset of its add (8), sum (8).
+//! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: the snapshot of producers (`producer::snapshot`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
@@ -24,14 +24,14 @@ pub type AnswerBytes = [u8; ANSWER_BYTES];
 /// One record of a counter log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CounterRecord<'a> {
-    /// `delta` was added, which gave `sum`. The sum is kept so that every add can be answered again, and so that a log
-    /// whose beginning is gone still says it.
+    /// Adding `delta` resulted in `sum`. The sum is stored so that a retry can be answered, and so that it survives
+    /// trimming of the log.
     Add { key: &'a [u8], delta: i64, sum: i64 },
-    /// The counter stands at `sum`: nothing was added.
+    /// Restates the counter's `sum` without adding anything.
     Checkpoint { key: &'a [u8], sum: i64 },
-    /// What is remembered of producers, as of this record.
+    /// The producer state as of this record.
     Producers { snapshot: &'a [u8] },
-    /// What numbered adds were answered that may be gone from the log.
+    /// The answers to idempotent adds that may have left the log.
     Answers { answers: &'a [AnswerBytes] },
 }
 
@@ -39,7 +39,7 @@ impl<'a> CounterRecord<'a> {
     /// Reads the payload of a record.
     ///
     /// # Errors
-    /// What is wrong with it first.
+    /// The first fault in the payload.
     pub fn decode(payload: &'a [u8]) -> Result<CounterRecord<'a>, RecordFault> {
         let (kind, mut fields) = Fields::open(payload)?;
         if kind == PRODUCERS {
@@ -67,7 +67,7 @@ impl<'a> CounterRecord<'a> {
         })
     }
 
-    /// Appends it to `out`.
+    /// Appends the encoded record to `out`.
     ///
     /// # Panics
     /// When the key is longer than [`KEY_BYTES_MAX`].
@@ -102,23 +102,24 @@ fn head(out: &mut Vec<u8>, kind: u8, key: &[u8]) {
     out.extend_from_slice(&(key.len() as u16).to_le_bytes());
 }
 
-/// An answer as it is stored.
+/// Encodes an answer.
 pub fn answer_bytes(at: Offset, sum: i64) -> AnswerBytes {
     (u128::from(at.0) | u128::from(sum.cast_unsigned()) << u64::BITS).to_le_bytes()
 }
 
-/// The offset of its add, and the sum.
+/// Decodes an answer into the offset of its add and the sum.
 pub fn answer_of(bytes: &AnswerBytes) -> (Offset, i64) {
     let both = u128::from_le_bytes(*bytes);
     (Offset(both as u64), (both >> u64::BITS) as i64)
 }
 
-/// Bytes of the record of an add.
+/// The encoded length of an add with this key length.
 pub fn add_len(key: usize) -> usize {
     20 + key
 }
 
-/// What tells an add that is sent again from another one: key and delta, not the sum, which the sender does not know.
+/// Distinguishes a retry from a different add. Covers the key and delta but not the sum, which the sender does not
+/// know.
 pub fn digest(key: &[u8], delta: i64) -> Digest {
     Digest::of([key, &delta.to_le_bytes()])
 }

@@ -10,7 +10,7 @@ use crate::test_log::TestLog;
 
 mod model;
 
-/// Length up to which a log is left alone.
+/// The size up to which a log is not compacted.
 const LEFT_ALONE: u64 = 4_000;
 
 struct Logged {
@@ -43,7 +43,7 @@ impl Logged {
         Ok(sum)
     }
 
-    /// The answer, and whether it was counted.
+    /// Returns the sum, and whether the add was applied.
     fn add_numbered(
         &mut self,
         number: (u64, u64),
@@ -184,7 +184,7 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
             assert!(counted && sums.insert((*other, sequence), sum).is_none());
         }
     }
-    // One that has sent more than is remembered of it, and ten that make room for themselves.
+    // One producer sends more adds than are remembered, and ten new producers evict others.
     for sequence in 6..70 {
         sums.insert((others[0], sequence), counters.add_numbered((others[0], sequence), b"k", 1).unwrap().0);
     }
@@ -197,7 +197,7 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
     sums.retain(|number, _| !forgotten(*number));
     assert_eq!(counters.core.answers.len(), sums.len(), "as many as are remembered");
     for _ in 0..2 {
-        // What is known of so many producers is long; the log is left alone until it is twice as long.
+        // The state of so many producers is large, and the log is not compacted until it is twice that size.
         for _ in 0..200_000 {
             counters.add(b"other", 1).unwrap();
         }
@@ -278,7 +278,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
             record.encode(&mut again);
             assert_eq!(again, bytes, "one encoding");
         }
-        // A log of any bytes is refused or taken, never more.
+        // Replaying arbitrary bytes succeeds or fails, but never panics.
         let mut log = TestLog::default();
         log.append(&[bytes], 0);
         let mut core = CounterCore::new(Keeping::Logged, Offset(0));

@@ -30,7 +30,7 @@ pub struct Notice {
 }
 
 impl GroupsCore {
-    /// Ends replay. Either end of the shard may have moved since the groups' log was written.
+    /// Finishes replay. Either end of the shard may have moved since the groups' log was written.
     pub fn replayed(&mut self) {
         let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
         for at in all {

@@ -1,52 +1,52 @@
-//! Who holds which records of one group. Scope: one per group; nothing of it is durable.
-//! Owns: a slot for every record that was handed out, or is to be handed out again, and is not finished, kept once for each
-//! run of neighbours that stand alike; the times at which claims and delays end.
-//! Invariants: runs are not empty and do not overlap, so a record has one slot at most; each run that waits for a time is in
-//! `timers` once, each that is ready in `ready` once, each held by a named member in `held_by` once; an operation costs the
-//! logarithm of the runs for each run that it changes.
-//! Not here: what is finished (`durable`), polls that wait (`polls`).
+//! Tracks which consumer holds which records of one group. Scope: one per group; none of it is durable.
+//! Owns: a slot for every unfinished record that was delivered or awaits redelivery, stored once per run of consecutive
+//! records with equal slots; the times at which claims and delays end.
+//! Invariants: runs are non-empty and disjoint, so a record has at most one slot; a run appears once in `timers` if it
+//! waits for a time, in `ready` if it is ready, and in `held_by` if a named member holds it; an operation costs O(log
+//! runs) for each run that it changes.
+//! Not here: finished records (`durable`), waiting polls (`polls`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use felix_runtime::clock::Tick;
 use felix_wire::id::LeaseId;
 
-/// Names a poll; chosen by whoever asks, never twice while it is answered.
+/// Identifies a poll. The caller chooses the id and must not reuse it until the poll is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PollId(pub u64);
 
-/// Names the connection of a poll.
+/// Identifies a poll's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// Names a member of a group while it holds something.
+/// Identifies a group member while it holds records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberId(u64);
 
-/// Where an unfinished record stands.
+/// The state of an unfinished record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     /// Being read for a poll.
     Reserved { poll: PollId },
-    /// Handed out.
+    /// Delivered to a consumer.
     Claimed { until: Tick, member: Option<MemberId>, connection: ConnectionId, lease: Option<LeaseId> },
-    /// To be handed out, those of a predecessor first.
+    /// Ready for redelivery. Records reclaimed from a predecessor go first.
     Ready { reclaimed: bool },
-    /// To be handed out then.
+    /// To be redelivered at `until`.
     Delayed { until: Tick },
-    /// Out of attempts, and the list of dead letters is full.
+    /// Out of attempts, but the dead-letter list is full.
     Exhausted,
 }
 
 /// An unfinished record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slot {
-    /// Times it was handed out.
+    /// How many times it has been delivered.
     pub attempts: u32,
     pub state: State,
 }
 
-/// Neighbouring records that stand alike: `start..end`.
+/// Consecutive records `start..end` with equal slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
     pub start: u64,
@@ -56,12 +56,12 @@ pub struct Run {
 }
 
 impl Run {
-    /// How many records.
+    /// The number of records.
     pub fn records(&self) -> u64 {
         self.end - self.start
     }
 
-    /// What of it lies in `start..end`; none when nothing does.
+    /// The part of the run in `start..end`, if any.
     pub fn within(mut self, start: u64, end: u64) -> Option<Run> {
         self.start = self.start.max(start);
         self.end = self.end.min(end);
@@ -69,12 +69,12 @@ impl Run {
     }
 }
 
-/// How many records stand where.
+/// The number of unfinished records in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Reserved or claimed.
     pub in_flight: usize,
-    /// To be handed out again, now or later.
+    /// Awaiting redelivery, now or later.
     pub owed: usize,
 }
 
@@ -84,10 +84,10 @@ struct Member {
     held: u64,
 }
 
-/// See the module.
+/// The unfinished records of one group that are in flight or await redelivery.
 #[derive(Debug, Default)]
 pub struct Claims {
-    /// By the first record of each run; with its end.
+    /// Maps the start of each run to its end and slot.
     runs: BTreeMap<u64, (u64, Slot)>,
     records: u64,
     in_flight: u64,
@@ -107,12 +107,12 @@ impl Claims {
         usize::try_from(self.records).unwrap_or(usize::MAX)
     }
 
-    /// Whether none has.
+    /// Whether no record has a slot.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// How many stand where.
+    /// The number of records in each state.
     pub fn counts(&self) -> Counts {
         let count = |records: u64| usize::try_from(records).unwrap_or(usize::MAX);
         Counts { in_flight: count(self.in_flight), owed: count(self.records - self.in_flight) }
@@ -123,7 +123,7 @@ impl Claims {
         self.run_of(at).map(|run| run.slot)
     }
 
-    /// The run that a record is in.
+    /// The run that contains a record.
     pub fn run_of(&self, at: u64) -> Option<Run> {
         let run = self.runs.range(..=at).next_back().map(run)?;
         (at < run.end).then_some(run)
@@ -134,13 +134,13 @@ impl Claims {
         self.runs.range(at.checked_add(1)?..).next().map(run)
     }
 
-    /// What of runs lies in `start..end`, lowest first.
+    /// The parts of runs in `start..end`, lowest first.
     pub fn within(&self, start: u64, end: u64) -> impl Iterator<Item = Run> + '_ {
         let first = self.run_of(start).map_or(start, |run| run.start);
         self.runs.range(first..end.max(first)).filter_map(move |at| run(at).within(start, end))
     }
 
-    /// The first of them.
+    /// The first part of a run in `start..end`.
     pub fn first_within(&self, start: u64, end: u64) -> Option<Run> {
         self.within(start, end).next()
     }
@@ -155,24 +155,24 @@ impl Claims {
         self.timers.first().filter(|(at, _)| *at <= now).and_then(|(_, at)| self.run_of(*at))
     }
 
-    /// The records to hand out next, of those that were handed out before.
+    /// The next run to redeliver.
     pub fn first_ready(&self) -> Option<Run> {
         self.ready.first().and_then(|(_, at)| self.run_of(*at))
     }
 
-    /// The lowest record that waits for room in the list of dead letters.
+    /// The lowest record that waits for room in the dead-letter list.
     pub fn first_exhausted(&self) -> Option<u64> {
         self.exhausted.first().copied()
     }
 
-    /// Puts a record into a state, with so many attempts.
+    /// Sets a record's state and attempt count.
     pub fn set(&mut self, at: u64, slot: Slot) {
         self.set_run(Run { start: at, end: at + 1, slot });
     }
 
-    /// The same for all records of a run that is not empty.
+    /// Sets the slot of every record in a non-empty run.
     pub fn set_run(&mut self, run: Run) {
-        // Its member is not forgotten between two of its claims.
+        // Pin the member, so that removing its old claim does not forget it before the new one is linked.
         let member = member_of(&run.slot);
         self.count_held(member, 1, true);
         self.remove_run(run.start, run.end);
@@ -251,7 +251,7 @@ impl Claims {
         self.runs.remove(&start);
     }
 
-    /// Lets a claim hold until another time.
+    /// Changes when a claim expires.
     pub fn extend(&mut self, at: u64, until: Tick) {
         if let Some(mut slot @ Slot { state: State::Claimed { .. }, .. }) = self.get(at) {
             if let State::Claimed { until: held, .. } = &mut slot.state {
@@ -261,7 +261,7 @@ impl Claims {
         }
     }
 
-    /// What is claimed under another lease than this one, lowest first.
+    /// The runs claimed under a lease other than `than`, lowest first.
     pub fn under_other_leases(&self, than: LeaseId) -> Vec<Run> {
         let other =
             |run: &Run| matches!(run.slot.state, State::Claimed { lease: Some(lease), .. } if lease != than);
@@ -273,7 +273,7 @@ impl Claims {
         self.remove_run(0, at);
     }
 
-    /// The member with this name; it is known while it holds something.
+    /// The id of the member with this name. A member is remembered while it holds records.
     pub fn member(&mut self, name: &[u8]) -> MemberId {
         if let Some(member) = self.members.get(name) {
             return MemberId(member.id);
@@ -294,7 +294,7 @@ impl Claims {
         }
     }
 
-    /// What a member holds from other connections, lowest first.
+    /// The runs that a member holds through other connections, lowest first.
     pub fn held_elsewhere(&self, name: &[u8], connection: ConnectionId) -> Vec<Run> {
         let Some(member) = self.members.get(name) else { return Vec::new() };
         let member = MemberId(member.id);

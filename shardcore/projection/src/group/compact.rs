@@ -1,6 +1,6 @@
-//! Making the log of groups shorter: every group is written to its end as it is, then the sealed segments go. Sans-io.
-//! Scope: one [`Compacting`] per log of groups. Invariants: nothing goes before every group lies behind it on the device.
-//! Not here: the pace (`host::compaction`), removing segments (`shard`).
+//! Group log compaction: appends a snapshot of every group, then removes the sealed segments. Sans-io.
+//! Scope: one [`Compacting`] per group log. Invariants: no segment is removed until every group's snapshot is durable.
+//! Not here: pacing (`host::compaction`), removing segments (`shard`).
 
 use felix_wire::id::Offset;
 
@@ -9,32 +9,32 @@ use crate::cache::compact::{LogShape, Threshold};
 use crate::group::durable::Durable;
 use crate::group::record::CHANGE_BYTES;
 
-/// Changes in the drafts of one step, about.
+/// The approximate number of changes drafted in one step.
 const STEP_CHANGES: usize = 16_384;
 
-/// What is to be done.
+/// The next step of a group log's compaction.
 #[derive(Debug, PartialEq, Eq)]
 pub enum GroupStep {
-    /// Nothing, until the log has grown.
+    /// Nothing to do until the log grows.
     Idle,
-    /// Nothing until the log's durable end has reached this.
+    /// Wait until the log's durable end reaches this offset.
     WaitDurable(Offset),
-    /// Claim these before anything else and say [`GroupsCore::claimed`], then ask again; or say
-    /// [`GroupsCore::compaction_put_off`].
+    /// Claim these before any other write, call [`GroupsCore::claimed`], then request the next step. To postpone them,
+    /// call [`GroupsCore::compaction_put_off`].
     Append(Vec<Draft>),
-    /// Let the log begin here, then say [`GroupsCore::log_starts`].
+    /// Trim the log to this offset, then call [`GroupsCore::log_starts`].
     Trim { start: Offset },
 }
 
 #[derive(Debug)]
 struct Run {
     end: Offset,
-    /// The last group that was written, and the one before the last step.
+    /// The last group written; `written_before` is its value before the last step.
     written: Option<Box<str>>,
     written_before: Option<Box<str>>,
-    /// Of the last step.
+    /// The size of the last step's drafts.
     step_bytes: u64,
-    /// Everything claimed when the last group was written.
+    /// The claimed end after the last group was written.
     durable: Option<Offset>,
 }
 
@@ -44,7 +44,7 @@ impl Run {
     }
 }
 
-/// See the module.
+/// The compaction state of one group log.
 #[derive(Debug, Default)]
 pub struct Compacting {
     run: Option<Run>,
@@ -52,13 +52,13 @@ pub struct Compacting {
 }
 
 impl GroupsCore {
-    /// Bytes of the log that every group takes, written once.
+    /// Log bytes needed for one snapshot of every group.
     pub fn live_bytes(&self) -> u64 {
         self.groups.iter().map(|(_, (name, group))| bytes_of(&group.durable, name)).sum()
     }
 
-    /// What is to be done now. All drafts of [`Self::take_drafts`] must have been claimed. `shape` names the end of the newest
-    /// sealed segment: every group is written once for all that go.
+    /// Returns the next compaction step. All drafts from [`Self::take_drafts`] must have been claimed. `shape` gives
+    /// the end of the newest sealed segment, so each group is written once for all removed segments.
     pub fn compact(&mut self, shape: LogShape, log_bytes_min: u64) -> GroupStep {
         if self.compacting.run.is_none() {
             if shape.bytes <= log_bytes_min {
@@ -73,7 +73,7 @@ impl GroupsCore {
             }
         }
         let Some(run) = &mut self.compacting.run else { return GroupStep::Idle };
-        // What the last step gave was claimed, or it was taken back.
+        // The last step's drafts were claimed; a postponed step has reset `step_bytes`.
         self.compacting.threshold.copied(std::mem::take(&mut run.step_bytes));
         if let Some(end) = run.durable {
             return if end > shape.durable_end {
@@ -110,7 +110,7 @@ impl GroupsCore {
         GroupStep::Append(drafts)
     }
 
-    /// There was no room for the drafts of the last step.
+    /// Postpones the last step, because there was no room for its drafts.
     pub fn compaction_put_off(&mut self) {
         if let Some(run) = &mut self.compacting.run {
             run.written.clone_from(&run.written_before);
@@ -118,7 +118,7 @@ impl GroupsCore {
         }
     }
 
-    /// The log of groups begins at `start` now.
+    /// Records that the group log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
         if self.compacting.run.as_ref().is_some_and(|run| run.end <= start) {
             self.compacting.run = None;

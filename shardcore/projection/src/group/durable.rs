@@ -1,6 +1,6 @@
-//! What the log says of one group. Scope: one per group; a pure function of its changes.
-//! Invariants: every record below the position is finished, apart from those that were redriven; `done` and `dead` share
-//! no offset; attempts are of unfinished records only. The position falls only by `Position` and `truncate`.
+//! The state of one group that its log stores. Scope: one per group; a pure function of its changes.
+//! Invariants: every record below the position is finished, unless it was redriven; `done` and `dead` are disjoint;
+//! only unfinished records have attempts. Only `Position` and `truncate` lower the position.
 //! Not here: who holds what (`claims`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,14 +30,14 @@ impl std::ops::AddAssign for Lost {
     }
 }
 
-/// See the module.
+/// A group's durable state: its position, finished records, dead letters and attempt counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Durable {
     /// None before the first change.
     position: Option<u64>,
     /// Finished, above the position.
     done: Ranges,
-    /// Finished and listed.
+    /// Finished and in the dead-letter list.
     dead: Ranges,
     attempts: BTreeMap<u64, u32>,
     /// Not finished, below the position.
@@ -46,7 +46,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// Everything below is finished; none before the first change.
+    /// Every record below this offset is finished, unless redriven. `None` before the first change.
     pub fn position(&self) -> Option<u64> {
         self.position
     }
@@ -56,18 +56,18 @@ impl Durable {
         &self.dead
     }
 
-    /// Records below the position that are to be handed out again.
+    /// Records below the position that are to be redelivered.
     pub fn redriven(&self) -> &BTreeSet<u64> {
         &self.redriven
     }
 
-    /// How often a record was handed out in vain, as far as the log says.
+    /// The number of failed deliveries of a record, according to the log.
     pub fn attempts(&self, at: u64) -> u32 {
         self.attempts.get(&at).copied().unwrap_or(0)
     }
 
-    /// One past the last of the finished records that follow `at` without a gap, or of some of them; none when `at` itself is
-    /// not finished.
+    /// The end of a run of finished records that starts at `at`, not necessarily the longest. `None` if `at` is
+    /// unfinished.
     pub fn finished_until(&self, at: u64) -> Option<u64> {
         match self.position {
             Some(position) if at < position => {
@@ -83,7 +83,7 @@ impl Durable {
         self.finished_until(at).is_some()
     }
 
-    /// One past the last record, `end` at most, that is unfinished and was handed out in vain as often as `at`, which is
+    /// The end, at most `end`, of a run of unfinished records with the same attempt count as `at`. `at` must be
     /// unfinished and at or above the position.
     pub fn alike_until(&self, at: u64, end: u64) -> u64 {
         if self.attempts.contains_key(&at) {
@@ -102,7 +102,7 @@ impl Durable {
         at
     }
 
-    /// Bytes that [`Self::snapshot`] takes in the log, about.
+    /// The approximate number of changes in a [`Self::snapshot`].
     pub fn changes(&self) -> usize {
         let fixed = if self.lost.is_empty() { 2 } else { 5 };
         fixed + self.done.ranges() + self.dead.ranges() + self.attempts.len() + self.redriven.len()
@@ -185,7 +185,7 @@ impl Durable {
         self.advance();
     }
 
-    /// Dead letters that leave the list stay finished.
+    /// Removes dead letters from the list; they stay finished.
     fn discard(&mut self, base: u64, end: u64) {
         let above = base.max(self.position.unwrap_or(0));
         let listed: Vec<(u64, u64)> = self.dead.within(above, end).collect();
@@ -212,7 +212,7 @@ impl Durable {
         }
     }
 
-    /// Changes that make it what it is.
+    /// The changes that rebuild this state.
     pub fn snapshot(&self) -> Vec<Change> {
         let mut changes = vec![Change::Forget];
         if !self.lost.is_empty() {

@@ -1,10 +1,10 @@
-//! The queue projection: the consumer groups of one shard (semantics 5, client-protocol 14). Sans-io.
-//! Scope: one [`GroupsCore`] per shard of a durable stream, on the core that owns it; it has a log of its own beside the
-//! shard's.
-//! Owns: the groups; which of them wait for a time or for records; how far compaction of their log is.
-//! Invariants: what a group's log says makes its durable state again (`tests.rs`); a change is in the log before the answer
-//! that tells of it; claims are in memory only, so at worst a record is handed out again.
-//! Not here: reading the records that are handed out (`shard`), members' names (`session`).
+//! The queue projection: the consumer groups of one shard. Sans-io.
+//! Scope: one [`GroupsCore`] per shard of a durable stream, on the core that owns it; it has its own log, separate from
+//! the shard's.
+//! Owns: the groups; which of them wait for a deadline or for records; the progress of their log's compaction.
+//! Invariants: replaying the log rebuilds a group's durable state (`tests.rs`); a change is logged before any response
+//! that reveals it; claims are in memory only, so at worst a record is redelivered.
+//! Not here: reading the records to deliver (`shard`), members' names (`session`).
 
 mod bounds;
 pub mod claims;
@@ -37,29 +37,29 @@ use durable::Durable;
 use one::{Extent, Group, Outcome};
 use record::{Change, NAME_BYTES_MAX};
 
-/// Groups of one shard.
+/// The most groups that one shard may have.
 pub const GROUPS_MAX: usize = 1_024;
-/// Polls of one group that wait or are being read for.
+/// The most polls per group that may be waiting or reading.
 pub const POLLS_MAX: usize = 4_096;
-/// Ranges of dead letters of one group; records that would need more are kept unfinished.
+/// The most dead-letter ranges per group. Records that would need more stay unfinished.
 pub const DEAD_RANGES_MAX: usize = 65_536;
-/// Connections and members of one group that are remembered to have reclaimed; beyond it nobody reclaims.
+/// The most (connection, member) pairs that a group remembers as having reclaimed. Beyond this, reclaims are ignored.
 pub const RECLAIMS_MAX: usize = 16_384;
-/// Claims that end in one step.
+/// The most claims that expire in one step.
 const LAPSES_MAX: usize = 2_048;
-/// A group that nobody uses so long keeps only what its log says.
+/// A group that is unused for this long keeps only its durable state.
 const IDLE: Duration = Duration::from_secs(600);
 
 /// How the groups of a shard behave.
 #[derive(Debug, Clone, Copy)]
 pub struct GroupSettings {
-    /// How long a claim holds when the poll does not say.
+    /// How long a claim lasts if the poll does not specify it.
     pub visibility: Duration,
     /// The longest claim, extension or delay.
     pub visibility_max: Duration,
-    /// Times a record is handed out before it is a dead letter; at least 1.
+    /// How many times a record is delivered before it is dead-lettered; at least 1.
     pub attempts_max: u32,
-    /// Records of one group that are handed out, or are unfinished when new ones are wanted.
+    /// The most records per group in flight. No new records are delivered while this many are unfinished.
     pub in_flight_max: usize,
 }
 
@@ -79,39 +79,39 @@ impl Default for GroupSettings {
 pub struct Poll {
     pub id: PollId,
     pub connection: ConnectionId,
-    /// At least 1; more than [`GROUP_POLL_RECORDS_MAX`] are as many.
+    /// At least 1; capped at [`GROUP_POLL_RECORDS_MAX`].
     pub max_records: u32,
-    /// Zero is the group's own.
+    /// Zero selects the group's default.
     pub visibility: Duration,
-    /// Until when it waits for a first record; none answers at once.
+    /// How long to wait for the first record; `None` answers at once.
     pub wait_until: Option<Tick>,
-    /// Who asks: principal and name, as one string of bytes.
+    /// The polling member: its principal and name, as one byte string.
     pub member: Option<Box<[u8]>>,
-    /// Give back what this member holds from other connections.
+    /// Whether to release the records that this member holds through other connections.
     pub reclaim: bool,
-    /// The lease of the shard under which it asks.
+    /// The shard lease under which the client polls.
     pub lease: Option<LeaseId>,
 }
 
-/// Records to be read for a poll, in the order in which they are to be answered: as many as fit its answer, at least one.
-/// Say [`GroupsCore::fetched`] then.
+/// Records to read for a poll, in response order. Read as many as fit the response, but at least one, then call
+/// [`GroupsCore::fetched`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
     pub poll: PollId,
     pub offsets: Vec<Offset>,
 }
 
-/// A record that is handed out.
+/// A record that is being delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Handed {
     pub offset: Offset,
-    /// Which time it is, from 1.
+    /// The delivery count, starting at 1.
     pub attempts: u32,
-    /// Offsets right before it that have no record.
+    /// How many offsets directly before it have no record.
     pub skipped_before: u64,
 }
 
-/// What the groups want of the shard.
+/// Work that the groups need the shard to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupOutput {
     Fetch(Fetch),
@@ -119,10 +119,10 @@ pub enum GroupOutput {
     Empty(PollId),
 }
 
-/// What a group looks like.
+/// A summary of a group's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// Everything below is finished; none for a group without a position.
+    /// Every record below this offset is finished; `None` for a group without a position.
     pub committed: Option<Offset>,
     pub tail: Offset,
     /// Records from the position, or from the start, up to the tail.
@@ -132,20 +132,20 @@ pub struct GroupInfo {
     pub dead_letters: u64,
 }
 
-/// Some of the groups there are.
+/// One page of a group listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupPage {
-    /// By name.
+    /// Sorted by name.
     pub groups: Vec<(Box<str>, GroupInfo)>,
-    /// Where the records that are held begin.
+    /// The shard's first retained offset.
     pub start: Offset,
     /// One past the last record.
     pub tail: Offset,
-    /// There are others behind the last one.
+    /// More groups follow the last one.
     pub more: bool,
 }
 
-/// Where a group is to be put.
+/// The target of a seek.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seek {
     Earliest,
@@ -195,7 +195,7 @@ pub fn check_group_name(name: &str) -> Result<(), GroupRefused> {
     if fits { Ok(()) } else { Err(GroupRefused::GroupName) }
 }
 
-/// Checks the name that a member gives itself.
+/// Checks a member's name.
 ///
 /// # Errors
 /// `MemberName`.
@@ -203,8 +203,8 @@ pub fn check_member_name(name: &str) -> Result<(), GroupRefused> {
     if (1..=CONSUMER_LEN_MAX).contains(&name.len()) { Ok(()) } else { Err(GroupRefused::MemberName) }
 }
 
-/// Changes of one group that are to be appended to the log of groups: an answer that tells of them, or of what they led
-/// to, waits until they are settled.
+/// One group's changes, to be appended to the group log. A response that reveals them or their effects waits until they
+/// are settled.
 #[must_use = "changes that are not claimed are forgotten by the next start"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Draft {
@@ -219,22 +219,22 @@ impl Draft {
     }
 }
 
-/// See the module.
+/// All consumer groups of one shard.
 ///
-/// Memory: a group has at most twice `in_flight_max` unfinished records of about 200 bytes, [`DEAD_RANGES_MAX`] ranges of
-/// dead letters, [`POLLS_MAX`] polls and [`RECLAIMS_MAX`] names; what is finished out of order takes a range between
-/// two unfinished records.
+/// Memory: a group has at most twice `in_flight_max` unfinished records of about 200 bytes, [`DEAD_RANGES_MAX`]
+/// dead-letter ranges, [`POLLS_MAX`] polls and [`RECLAIMS_MAX`] names. Records finished out of order take one range
+/// between each two unfinished records.
 #[derive(Debug)]
 pub struct GroupsCore {
     settings: GroupSettings,
     names: BTreeMap<Box<str>, usize>,
     groups: Slab<(Box<str>, Group)>,
-    /// Of each group that has one.
+    /// The next deadline of each group that has one.
     deadlines: BTreeSet<(Tick, usize)>,
     deadline_of: BTreeMap<usize, Tick>,
-    /// Groups with polls that wait.
+    /// Groups with waiting polls.
     waiting: BTreeSet<usize>,
-    /// Groups with changes in no draft.
+    /// Groups with changes that are not yet in a draft.
     changed: BTreeSet<usize>,
     polls: BTreeMap<PollId, usize>,
     extent: Extent,
@@ -248,8 +248,7 @@ pub struct GroupsCore {
 }
 
 impl GroupsCore {
-    /// Groups of a shard whose records lie between `start` and `end`; what lies below `end` was there before this process
-    /// began.
+    /// An empty set of groups for a shard with records in `start..end`. Records below `end` predate this process.
     pub fn new(settings: GroupSettings, start: Offset, end: Offset) -> GroupsCore {
         GroupsCore {
             settings,
@@ -276,7 +275,7 @@ impl GroupsCore {
         self.groups.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no groups.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
@@ -286,16 +285,16 @@ impl GroupsCore {
         Offset(self.extent.end)
     }
 
-    /// What the log says of a group.
+    /// A group's durable state.
     pub fn durable(&self, group: &str) -> Option<&Durable> {
         self.names.get(group).and_then(|at| self.groups.get(*at)).map(|(_, group)| &group.durable)
     }
 
-    /// Takes what a batch of the groups' log says, in offset order, before anything else happens; [`Self::replayed`] ends
-    /// that.
+    /// Applies a batch from the group log. Replay all batches in offset order before any other call, then call
+    /// [`Self::replayed`].
     ///
     /// # Errors
-    /// The first record that cannot be read; what is before it was taken.
+    /// The first record that cannot be decoded. The records before it were applied.
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         if batch.head().kind == BatchKind::Data {
             for record in batch.records() {
@@ -344,7 +343,7 @@ impl GroupsCore {
         self.changed.remove(&at);
     }
 
-    /// The group with this name, made if it is not there.
+    /// The index of the named group, which is created if missing.
     fn at(&mut self, name: &str) -> Result<usize, GroupRefused> {
         check_group_name(name)?;
         if let Some(at) = self.names.get(name) {
@@ -356,7 +355,7 @@ impl GroupsCore {
         Ok(self.add(name, Durable::default()))
     }
 
-    /// Does something with a group, then notes what it wants next.
+    /// Runs `work` on a group, then serves its polls and records its next deadline and pending changes.
     fn with<T>(
         &mut self,
         at: usize,
@@ -393,10 +392,10 @@ impl GroupsCore {
         done
     }
 
-    /// Takes a poll; it is answered by [`Self::fetched`] or [`GroupOutput::Empty`].
+    /// Accepts a poll. It is answered through [`Self::fetched`] or [`GroupOutput::Empty`].
     ///
     /// # Errors
-    /// What is wrong with it, or `TooManyGroups`, `TooManyPolls`, `StaleLease`.
+    /// An invalid poll, `TooManyGroups`, `TooManyPolls` or `StaleLease`.
     pub fn poll(
         &mut self,
         group: &str,
@@ -418,17 +417,18 @@ impl GroupsCore {
         taken
     }
 
-    /// Whether a lease is as good as any that has polled; none always is.
+    /// Checks that no newer lease has polled the group. A request without a lease always passes.
     ///
     /// # Errors
-    /// `StaleLease` when a larger one has polled the group.
+    /// `StaleLease` if a higher lease has polled the group.
     pub fn check_lease(&self, group: &str, lease: Option<LeaseId>) -> Result<(), GroupRefused> {
         let known = self.names.get(group).and_then(|at| self.groups.get(*at));
         known.map_or(Ok(()), |(_, group)| group.check_lease(lease))
     }
 
-    /// What was read for a poll: `taken` go out, in order; `gone` (in offset order) have no record and never will. The
-    /// rest is owed. Gives what to answer with; none when the poll waits again or is not wanted any more.
+    /// Completes a poll's read: `taken` are delivered in order, `gone` (in offset order) will never have a record, and
+    /// the rest await redelivery. Returns the records for the response, or `None` if the poll waits again or was
+    /// cancelled.
     pub fn fetched(
         &mut self,
         poll: PollId,
@@ -445,14 +445,14 @@ impl GroupsCore {
         handed
     }
 
-    /// A poll is not wanted any more.
+    /// Cancels a poll.
     pub fn cancel(&mut self, poll: PollId, now: Tick, out: &mut Vec<GroupOutput>) {
         if let Some(at) = self.polls.remove(&poll) {
             self.with(at, now, out, |group, _, _, _| group.cancel(poll));
         }
     }
 
-    /// A connection is gone: its polls are not wanted any more. What it holds is held until its time.
+    /// Cancels the polls of a closed connection. Its claims last until they expire.
     pub fn connection_gone(&mut self, connection: ConnectionId, now: Tick, out: &mut Vec<GroupOutput>) {
         let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
         for at in all {
@@ -463,7 +463,7 @@ impl GroupsCore {
         }
     }
 
-    /// The group that a request about a record names.
+    /// Looks up the group named by a request about `offset`.
     fn known(&self, group: &str, offset: Offset) -> Result<usize, GroupRefused> {
         check_group_name(group)?;
         self.names.get(group).copied().ok_or(if offset.0 >= self.extent.end || offset.0 >= self.found_end {
@@ -473,11 +473,11 @@ impl GroupsCore {
         })
     }
 
-    /// Finishes `count` records from `offset` on, 1 to [`GROUP_POLL_RECORDS_MAX`]: all of them or none. May be told when all
-    /// changes of before and now are settled.
+    /// Finishes `count` records from `offset`, 1 to [`GROUP_POLL_RECORDS_MAX`], all or none. Reply only once this and
+    /// all earlier changes are settled.
     ///
     /// # Errors
-    /// `AckCount`; `NeverHandedOut`, `StaleClaim` of the first that cannot be finished.
+    /// `AckCount`, or `NeverHandedOut` or `StaleClaim` for the first record that cannot be finished.
     pub fn ack(
         &mut self,
         group: &str,
@@ -492,8 +492,8 @@ impl GroupsCore {
         self.with(at, now, out, |group, extent, _, _| group.ack(offset.0, count, now, extent))
     }
 
-    /// Gives a record back, to be handed out again after `delay`; with `attempts` other than 0 only if that claim holds.
-    /// The attempt does not count for one that is `unread`, at which nobody has looked.
+    /// Returns a record for redelivery after `delay`. A nonzero `attempts` must match the current claim. The attempt is
+    /// not counted if the record is `unread`.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
@@ -511,7 +511,7 @@ impl GroupsCore {
         })
     }
 
-    /// Lets a claim hold until `by` from now. Gives how long that is: the longest claim at most.
+    /// Extends a claim to `by` from now, capped at the longest claim. Returns the duration granted.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
@@ -529,7 +529,7 @@ impl GroupsCore {
         })
     }
 
-    /// Makes a record a dead letter by hand. Told as an ack is.
+    /// Dead-letters a record on request. Like an ack, the reply waits for changes to settle.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim` when it is finished, `TooManyDeadLetters`.
@@ -544,7 +544,7 @@ impl GroupsCore {
         self.with(at, now, out, |group, extent, _, _| group.dead_letter(offset.0, now, extent))
     }
 
-    /// Dead letters, lowest first, `most` at most. Told as an ack is.
+    /// Up to `most` dead letters, lowest first. Like an ack, the reply waits for changes to settle.
     ///
     /// # Errors
     /// `GroupName`.
@@ -554,7 +554,7 @@ impl GroupsCore {
         Ok(listed.take(most).map(Offset).collect())
     }
 
-    /// Takes a dead letter off the list. Told as an ack is.
+    /// Removes a dead letter from the list. Like an ack, the reply waits for changes to settle.
     ///
     /// # Errors
     /// `NotListed`.
@@ -570,7 +570,8 @@ impl GroupsCore {
         self.with(at, now, out, |group, extent, _, _| group.discard(offset.0, now, extent))
     }
 
-    /// Takes a dead letter off the list, to be handed out again as if for the first time. Told as an ack is.
+    /// Removes a dead letter from the list and redelivers it with its attempts reset. Like an ack, the reply waits for
+    /// changes to settle.
     ///
     /// # Errors
     /// `NotListed`, `TooManyUnfinished`.
@@ -586,8 +587,9 @@ impl GroupsCore {
         self.with(at, now, out, |group, extent, settings, _| group.redrive(offset.0, (now, extent), settings))
     }
 
-    /// Moves a group, or makes it at that place; claims are void. With `if_new` only a group without a position. Gives where
-    /// it is, and whether it was moved. Told as an ack is.
+    /// Moves a group, or creates it at that position, and voids its claims. With `if_new`, only a group without a
+    /// position is moved. Returns the position and whether it moved. Like an ack, the reply waits for changes to
+    /// settle.
     ///
     /// # Errors
     /// `InFuture`, `TooOld`, `GroupName`, `TooManyGroups`.
@@ -612,7 +614,7 @@ impl GroupsCore {
         Ok((Offset(position), moved))
     }
 
-    /// Looks at a group, whether it is there or not. Told as an ack is.
+    /// Describes a group, even one that does not exist. Like an ack, the reply waits for changes to settle.
     ///
     /// # Errors
     /// `GroupName`.
@@ -623,7 +625,8 @@ impl GroupsCore {
         Ok(known.map_or_else(|| info(&Group::default()), |(_, group)| info(group)))
     }
 
-    /// Groups with names behind `after` of which `shown` holds, `most` at most. Told as an ack is.
+    /// Up to `most` groups whose names sort after `after` and pass `shown`. Like an ack, the reply waits for changes to
+    /// settle.
     pub fn list(&self, after: &str, most: usize, shown: impl Fn(&str) -> bool) -> GroupPage {
         let behind = self.names.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         let mut wanted = behind.filter(|(name, _)| shown(name));
@@ -633,7 +636,8 @@ impl GroupsCore {
         GroupPage { groups, start, tail, more: wanted.next().is_some() }
     }
 
-    /// Forgets a group; its polls are answered empty. Whether it was there. Told as an ack is.
+    /// Deletes a group and answers its polls with no records. Returns whether it existed. Like an ack, the reply waits
+    /// for changes to settle.
     ///
     /// # Errors
     /// `GroupName`.
@@ -662,13 +666,13 @@ impl GroupsCore {
         self.spare_last_attempts = spare;
     }
 
-    /// When [`Self::tick`] wants to be called next.
+    /// When [`Self::tick`] is next due.
     pub fn next_deadline(&self) -> Option<Tick> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// Ends claims, delays and waits whose time has come, a bounded number of them; when more are left the next deadline is
-    /// in the past still.
+    /// Expires a bounded number of due claims, delays and waits. If more remain, the next deadline is still in the
+    /// past.
     pub fn tick(&mut self, now: Tick, out: &mut Vec<GroupOutput>) {
         let (mut budget, spare) = (LAPSES_MAX, self.spare_last_attempts);
         while let Some((_, at)) = self.deadlines.first().copied().filter(|(due, _)| *due <= now) {
@@ -682,7 +686,7 @@ impl GroupsCore {
         }
     }
 
-    /// Looks at some groups and drops what is only in memory of those nobody uses. To be called now and then.
+    /// Checks some groups and drops the non-durable state of idle ones. Call it periodically.
     pub fn rest(&mut self, now: Tick) {
         let idle = IDLE.max(self.settings.visibility.saturating_mul(2));
         let from = self.idle_next;
@@ -700,14 +704,13 @@ impl GroupsCore {
         }
     }
 
-    /// The changes that are in no record yet, one draft for each group: append them all, in one batch, then say
-    /// [`Self::claimed`].
+    /// Takes the unlogged changes, one draft per group. Append them all in one batch, then call [`Self::claimed`].
     pub fn take_drafts(&mut self) -> Vec<Draft> {
         let mut drafts = Vec::new();
         for at in std::mem::take(&mut self.changed) {
             let Some((name, group)) = self.groups.get_mut(at) else { continue };
             drafts.push(Draft { group: name.clone(), changes: group.take_changes() });
-            // One that was deleted, and that nobody polls.
+            // The group was deleted and has no polls.
             if group.durable == Durable::default() && group.idle_since().is_some() {
                 self.remove(at);
             }
@@ -715,13 +718,12 @@ impl GroupsCore {
         drafts
     }
 
-    /// Drafts were appended; the groups' log ends at `end` now.
+    /// Records that drafts were appended and the group log now ends at `end`.
     pub fn claimed(&mut self, end: Offset) {
         self.claimed_end = self.claimed_end.max(end);
     }
 
-    /// One past the last record of the groups' log that was claimed. An answer that is not of a new draft waits until this
-    /// is settled.
+    /// The claimed end of the group log. A response with no draft of its own waits until this offset is settled.
     pub fn claimed_end(&self) -> Offset {
         self.claimed_end
     }

@@ -1,9 +1,8 @@
-//! One consumer group on one shard (semantics 5, client-protocol 14). Sans-io.
-//! Scope: one per group. Owns: what is durable of it, its claims, the polls that wait or are being read for, the changes
-//! that are not in a record yet.
-//! Invariants: a record that is not finished is held by one consumer at most; no claim outlives its time; what was owed
-//! goes out before what is new; the position passes a record only when it is finished.
-//! Not here: the records' bytes, the log of groups (`super`).
+//! One consumer group on one shard. Sans-io.
+//! Scope: one per group. Owns: its durable state, its claims, its waiting and reading polls, and its unlogged changes.
+//! Invariants: at most one consumer holds an unfinished record; no claim outlasts its deadline; redeliveries go before
+//! new records; the position passes a record only when it is finished.
+//! Not here: the records' bytes, the group log (`super`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,14 +21,14 @@ use super::{
     Rewind,
 };
 
-/// A poll that waits, or is being read for.
+/// A poll that is waiting for records, or whose records are being read.
 #[derive(Debug, Clone)]
 struct Asked {
     poll: Poll,
     visibility: Duration,
-    /// When it is answered though there is nothing.
+    /// When to answer the poll even if there are no records.
     until: Tick,
-    /// What is being read for it: each run with its end.
+    /// The runs being read for it, as (start, end).
     wanted: Vec<(u64, u64)>,
 }
 
@@ -48,14 +47,14 @@ impl Extent {
     }
 }
 
-/// What becomes of polls.
+/// The next action for a poll.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     Fetch(Fetch),
     Empty(PollId),
 }
 
-/// See the module.
+/// One consumer group's durable state, claims and polls.
 #[derive(Debug, Default)]
 pub struct Group {
     pub durable: Durable,
@@ -64,28 +63,27 @@ pub struct Group {
     /// The latest run of offsets without records. The record after it may go to a later poll.
     gap: Range<u64>,
     claims: Claims,
-    /// The first record that was not handed out yet since the group was read from the log.
+    /// The first record not delivered since the group was loaded from the log.
     next: u64,
-    /// What lies at or above was never handed out, by this process or one before.
+    /// Records at or above this offset were never delivered, by this process or an earlier one.
     handed_end: u64,
-    /// In the order in which they are served.
+    /// Waiting polls, in the order in which they are served.
     waiting: BTreeMap<i64, Asked>,
-    /// Ends of the waits.
+    /// The deadlines of the waiting polls.
     waits: BTreeSet<(Tick, i64)>,
     places: BTreeMap<PollId, i64>,
     reading: BTreeMap<PollId, Asked>,
-    /// Who has given back what their predecessors held.
+    /// The members that have reclaimed their predecessors' records, by connection.
     reclaims: BTreeSet<(ConnectionId, Box<[u8]>)>,
     changes: Vec<Change>,
     used: Tick,
-    /// The largest lease that has polled, and polls under smaller ones that are to be answered.
+    /// The highest lease that has polled; `fenced` holds polls under lower leases that still need an answer.
     lease: Option<LeaseId>,
     fenced: Vec<PollId>,
 }
 
 impl Group {
-    /// A group as its log says, or one nobody has polled. `found_end`: what lies below was in the shard before this process
-    /// began.
+    /// A group loaded from its log, or a new one. Records below `found_end` predate this process.
     pub fn new(durable: Durable, extent: Extent, found_end: u64) -> Group {
         let next = durable.position().unwrap_or(extent.start);
         let mut group = Group { durable, next, handed_end: found_end, ..Group::default() };
@@ -97,7 +95,7 @@ impl Group {
         group
     }
 
-    /// Whether it holds nothing that the log does not say, and since when it was not used.
+    /// When the group was last used, or `None` if it holds state that the log lacks.
     pub fn idle_since(&self) -> Option<Tick> {
         let busy = self.claims.counts().in_flight > 0
             || self.claims.next_timer().is_some()
@@ -107,7 +105,7 @@ impl Group {
         (!busy).then_some(self.used)
     }
 
-    /// Drops what is only in memory.
+    /// Drops the non-durable state.
     pub fn rest(&mut self, extent: Extent) {
         let durable = std::mem::take(&mut self.durable);
         *self = Group {
@@ -118,28 +116,28 @@ impl Group {
         };
     }
 
-    /// When it wants to be told the time.
+    /// When the next claim, delay or wait ends.
     pub fn next_deadline(&self) -> Option<Tick> {
         let wait = self.waits.first().map(|(at, _)| *at);
         self.claims.next_timer().into_iter().chain(wait).min()
     }
 
-    /// Polls that wait.
+    /// The number of waiting polls.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// What has changed since this was asked last.
+    /// Takes the changes since the last call.
     pub fn take_changes(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.changes)
     }
 
-    /// Whether something has changed that is in no record.
+    /// Whether there are unlogged changes.
     pub fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
 
-    /// Takes a poll. What becomes of it is told by [`Self::pump`], which the caller calls next.
+    /// Accepts a poll. The caller must then call [`Self::pump`], which reports the outcome.
     ///
     /// # Errors
     /// `TooManyPolls`, `StaleLease`.
@@ -169,7 +167,7 @@ impl Group {
     }
 
     /// # Errors
-    /// `StaleLease` for one that is smaller than the largest that has polled.
+    /// `StaleLease` if `lease` is lower than the highest that has polled.
     pub fn check_lease(&self, lease: Option<LeaseId>) -> Result<(), GroupRefused> {
         match lease.is_some() && lease < self.lease {
             true => Err(GroupRefused::StaleLease),
@@ -177,7 +175,7 @@ impl Group {
         }
     }
 
-    /// A later lease begins: what is claimed under those before it is owed at once, and their polls get nothing.
+    /// Starts a newer lease: records claimed under earlier leases become ready at once, and their polls get nothing.
     fn fence(
         &mut self,
         lease: LeaseId,
@@ -225,7 +223,7 @@ impl Group {
         Some(asked)
     }
 
-    /// Gives waiting polls what there is, in the order in which they came, and ends the waits that are over.
+    /// Assigns available records to waiting polls in arrival order, and ends expired waits.
     pub fn pump(&mut self, now: Tick, extent: Extent, settings: &GroupSettings, out: &mut Vec<Outcome>) {
         out.extend(self.fenced.drain(..).map(Outcome::Empty));
         while let Some((place, first)) = self.waiting.first_key_value() {
@@ -247,7 +245,7 @@ impl Group {
         }
     }
 
-    /// Reserves records for a poll: those owed first, then new ones. Gives the runs.
+    /// Reserves records for a poll, redeliveries first, and returns their runs.
     fn gather(
         &mut self,
         poll: PollId,
@@ -267,7 +265,7 @@ impl Group {
             wanted.push((run.start, run.end));
             room -= run.records();
         }
-        // A seek to a dead letter leaves the position behind it.
+        // A seek to a dead letter leaves the position past it.
         self.next = self.next.max(extent.start).max(self.durable.position().unwrap_or(0));
         while room > 0 && self.claims.len() < in_flight_max {
             self.next = self.durable.unfinished_from(self.next);
@@ -300,8 +298,8 @@ impl Group {
         self.claims.set_run(Run { start, end, slot: Slot { attempts, state: State::Reserved { poll } } });
     }
 
-    /// What was read for a poll: `taken` are handed out now, `gone` have no record and never will; what is neither is owed.
-    /// None when there is nothing to answer: the poll waits again, or is not wanted any more.
+    /// Completes a poll's read: `taken` are delivered, `gone` will never have a record, and the rest await redelivery.
+    /// Returns `None` if the poll waits again or was cancelled.
     pub fn fetched(
         &mut self,
         id: PollId,
@@ -353,7 +351,7 @@ impl Group {
         Some(handed)
     }
 
-    /// A poll is not wanted any more; what was being read for it is owed.
+    /// Cancels a poll and releases the records that were being read for it.
     pub fn cancel(&mut self, id: PollId) {
         if let Some(place) = self.places.get(&id).copied() {
             self.stop_waiting(place);
@@ -363,7 +361,7 @@ impl Group {
         }
     }
 
-    /// A connection is gone: its polls are not wanted any more; gives them. What it holds is held until its time.
+    /// Cancels and returns the polls of a closed connection. Its claims last until they expire.
     pub fn connection_gone(&mut self, connection: ConnectionId) -> Vec<PollId> {
         let of = |asked: &Asked| asked.poll.connection == connection;
         let waiting = self.waiting.values().filter(|asked| of(asked)).map(|asked| asked.poll.id);
@@ -379,13 +377,13 @@ impl Group {
         polls
     }
 
-    /// The first of the runs in `start..end` that are reserved for a poll.
+    /// The first run in `start..end` that is reserved for a poll.
     fn reserved(&self, start: u64, end: u64, id: PollId) -> Option<Run> {
         let theirs = |run: &Run| matches!(run.slot.state, State::Reserved { poll } if poll == id);
         self.claims.within(start, end).find(theirs)
     }
 
-    /// What of these runs is still reserved for a poll was not handed out.
+    /// Releases the parts of these runs that are still reserved for a poll, and so were not delivered.
     fn give_back(&mut self, id: PollId, wanted: &[(u64, u64)]) {
         for (start, end) in wanted {
             while let Some(run) = self.reserved(*start, *end, id) {
@@ -433,7 +431,7 @@ impl Group {
         self.claims.set_run(Run { slot, ..run });
     }
 
-    /// Records were handed out in vain.
+    /// Counts a failed delivery, and dead-letters the records if they are out of attempts.
     fn fail(&mut self, run: Run, then: State, settings: &GroupSettings, extent: Extent) {
         let attempts = run.slot.attempts;
         if attempts >= settings.attempts_max {
@@ -443,7 +441,7 @@ impl Group {
         (run.start..run.end).for_each(|at| self.change(Change::Attempts { at, attempts }, extent));
     }
 
-    /// Makes a record a dead letter, or lets it wait until there is room for one.
+    /// Dead-letters a record, or marks it exhausted until the list has room.
     fn bury(&mut self, at: u64, attempts: u32, extent: Extent) {
         let dead = self.durable.dead();
         if dead.ranges() >= DEAD_RANGES_MAX && dead.needs_range(at) {
@@ -486,10 +484,10 @@ impl Group {
         self.changes.push(change);
     }
 
-    /// Finishes `count` records that are held, or finished already: all of them, or none.
+    /// Finishes `count` records, all or none. Each must be claimed or already finished.
     ///
     /// # Errors
-    /// `NeverHandedOut`, `StaleClaim`: of the first that is neither.
+    /// `NeverHandedOut` or `StaleClaim`, for the first record that is neither.
     pub fn ack(&mut self, from: u64, count: u32, now: Tick, extent: Extent) -> Result<(), GroupRefused> {
         self.used = now;
         let Some(end) = from.checked_add(u64::from(count)) else { return Err(GroupRefused::NeverHandedOut) };
@@ -511,7 +509,7 @@ impl Group {
         Ok(())
     }
 
-    /// The slot of a record that is held; with `attempts` other than 0 only by that claim.
+    /// The slot of a claimed record. A nonzero `attempts` must match the claim.
     fn held(&self, at: u64, attempts: u32, extent: Extent) -> Result<Slot, GroupRefused> {
         match self.claims.get(at) {
             Some(slot @ Slot { state: State::Claimed { .. }, .. })
@@ -524,7 +522,7 @@ impl Group {
         }
     }
 
-    /// Gives a record back that is held, to be handed out again after `delay`; `unread` as if it had not been handed out.
+    /// Returns a claimed record for redelivery after `delay`. If `unread`, the attempt is not counted.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
@@ -550,7 +548,7 @@ impl Group {
         Ok(())
     }
 
-    /// Lets a claim hold until `by` from now. Gives how long that is.
+    /// Extends a claim to `by` from now. Returns the duration granted.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
@@ -571,7 +569,7 @@ impl Group {
         Ok(by)
     }
 
-    /// Makes a record a dead letter by hand, wherever it is.
+    /// Dead-letters an unfinished record on request, whatever its state.
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim` when it is finished, `TooManyDeadLetters`.
@@ -606,10 +604,10 @@ impl Group {
         Ok(())
     }
 
-    /// Takes a dead letter off the list, to be handed out again as if for the first time.
+    /// Removes a dead letter from the list and redelivers it with its attempts reset.
     ///
     /// # Errors
-    /// `NotListed`; `TooManyUnfinished` when as many records as twice those in flight are unfinished.
+    /// `NotListed`, or `TooManyUnfinished` if twice `in_flight_max` records are unfinished.
     pub fn redrive(
         &mut self,
         at: u64,
@@ -629,7 +627,7 @@ impl Group {
         Ok(())
     }
 
-    /// Gives back what a member holds from other connections; once for each of its connections.
+    /// Releases the records that a member holds through other connections. Acts once per connection of the member.
     fn reclaim(&mut self, member: &[u8], connection: ConnectionId, extent: Extent, settings: &GroupSettings) {
         if self.reclaims.len() >= RECLAIMS_MAX || !self.reclaims.insert((connection, member.into())) {
             return;
@@ -639,7 +637,7 @@ impl Group {
         }
     }
 
-    /// Moves the position; claims are void, dead letters stay. Gives where it is, and whether it was moved.
+    /// Moves the position and voids all claims; dead letters stay. Returns the position and whether it moved.
     pub fn seek(&mut self, to: u64, if_new: bool, (now, extent): (Tick, Extent)) -> (u64, bool) {
         self.used = now;
         if let Some(position) = self.durable.position().filter(|_| if_new) {
@@ -658,7 +656,7 @@ impl Group {
         }
     }
 
-    /// The group is as if it had never been; its polls are answered empty. Whether it was there.
+    /// Resets the group and answers its polls with no records. Returns whether it existed.
     pub fn delete(&mut self, extent: Extent, out: &mut Vec<Outcome>) -> bool {
         let existed = self.durable.position().is_some() || !self.claims.is_empty();
         self.void_claims();
@@ -725,7 +723,7 @@ impl Group {
         lost
     }
 
-    /// Looks at the group.
+    /// Describes the group.
     pub fn info(&self, extent: Extent, holes: &Holes) -> GroupInfo {
         let counts = self.claims.counts();
         let position = self.durable.position().unwrap_or(0).max(extent.start);

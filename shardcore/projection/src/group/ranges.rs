@@ -1,28 +1,29 @@
 //! A set of offsets, kept as ranges. Scope: values.
-//! Invariants: ranges are not empty, do not touch and do not overlap; memory follows their number, not that of offsets.
+//! Invariants: ranges are non-empty and neither touch nor overlap; memory grows with the number of ranges, not of
+//! offsets.
 
 use std::collections::BTreeMap;
 
-/// See the module.
+/// A set of offsets, stored as disjoint ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ranges {
-    /// End by start.
+    /// Maps the start of each range to its end.
     ranges: BTreeMap<u64, u64>,
     len: u64,
 }
 
 impl Ranges {
-    /// Offsets in it.
+    /// The number of offsets.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Ranges it takes.
+    /// The number of ranges.
     pub fn ranges(&self) -> usize {
         self.ranges.len()
     }
@@ -44,18 +45,18 @@ impl Ranges {
         ranges.map(move |(at, stop)| (start.max(*at), end.min(*stop))).filter(|(at, stop)| at < stop)
     }
 
-    /// Whether an offset is in it.
+    /// Whether the set contains `offset`.
     pub fn contains(&self, offset: u64) -> bool {
         self.end_of(offset).is_some()
     }
 
-    /// Where the range ends in which an offset is.
+    /// The end of the range that contains `offset`.
     pub fn end_of(&self, offset: u64) -> Option<u64> {
         let (_, end) = self.ranges.range(..=offset).next_back()?;
         (offset < *end).then_some(*end)
     }
 
-    /// Whether another range would be needed for an offset.
+    /// Whether adding `offset` would need a new range.
     pub fn needs_range(&self, offset: u64) -> bool {
         let before = offset.checked_sub(1).is_some_and(|before| self.contains(before));
         !(before || self.contains(offset) || self.ranges.contains_key(&offset.saturating_add(1)))
@@ -103,7 +104,7 @@ impl Ranges {
         }
     }
 
-    /// Removes all.
+    /// Removes all offsets.
     pub fn clear(&mut self) {
         *self = Ranges::default();
     }

@@ -1,36 +1,36 @@
-//! What a record of a group log says. Scope: values.
+//! The records of a group log. Scope: values.
 //! Owns: the layout (`docs/log-format.md`): version 1, kind 1, length of the group's name (1), the name, then changes of 17
 //! bytes: code (1), offset (8), count (8).
-//! Invariants: no bytes panic; what is decoded encodes to the same bytes.
+//! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`durable`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use crate::record::{Fields, RECORD_VERSION, RecordFault};
 
 const CHANGES: u8 = 1;
-/// Longest name of a group, bytes.
+/// The maximum length of a group name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 /// Bytes of one change.
 pub const CHANGE_BYTES: usize = 17;
 
-/// One change of what is durable of a group. Offsets are those of the shard's records.
+/// One change to a group's durable state. Offsets refer to the shard's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// The group is as if it had never been.
+    /// Erases the group.
     Forget,
-    /// Everything below is finished, nothing from here on, apart from dead letters.
+    /// Every record below `at` is finished, and none from `at` on except dead letters.
     Position { at: u64 },
     /// `count` records from `base` are finished.
     Done { base: u64, count: u64 },
-    /// A record was handed out so many times without being finished.
+    /// A record was delivered `attempts` times without being finished.
     Attempts { at: u64, attempts: u32 },
     /// `count` records from `base` are finished, and listed as dead letters.
     Dead { base: u64, count: u64 },
-    /// `count` dead letters from `base` are not listed any more.
+    /// `count` dead letters from `base` are removed from the list.
     Discard { base: u64, count: u64 },
-    /// A dead letter, or any record below the position, is to be handed out again, as if for the first time.
+    /// A dead letter, or any record below the position, is to be redelivered with its attempts reset.
     Redrive { at: u64 },
-    /// The shard begins here: what is below is gone.
+    /// The shard now starts at `at`; earlier records are gone.
     Start { at: u64 },
 }
 
@@ -75,10 +75,10 @@ impl Change {
     }
 }
 
-/// The name and the changes of a record.
+/// Decodes a record into the group's name and its changes.
 ///
 /// # Errors
-/// What is wrong with it first.
+/// The first fault in the payload.
 pub fn decode(payload: &[u8]) -> Result<(&str, Vec<Change>), RecordFault> {
     let (kind, mut fields) = Fields::open(payload)?;
     if kind != CHANGES {

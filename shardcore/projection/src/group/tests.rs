@@ -10,7 +10,7 @@ mod model;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The groups of a shard with their log, and a shard whose records are all there.
+/// A shard's groups and their log. No record of the shard is missing.
 struct Shard {
     core: GroupsCore,
     log: TestLog,
@@ -41,7 +41,7 @@ impl Shard {
         }
     }
 
-    /// Sends a poll and reads for it. None while it waits.
+    /// Sends a poll and serves its read. `None` if it waits.
     fn poll_with(&mut self, poll: Poll) -> Option<Vec<(u64, u32)>> {
         let id = poll.id;
         self.core.poll("g", poll, self.now, &mut self.out).unwrap();
@@ -53,7 +53,7 @@ impl Shard {
         self.poll_with(poll).expect("it does not wait")
     }
 
-    /// Reads for every poll that wants it; gives what was answered.
+    /// Serves every pending read and returns the responses.
     fn serve(&mut self) -> Vec<(PollId, Vec<(u64, u32)>)> {
         let mut answers = Vec::new();
         while !self.out.is_empty() {
@@ -72,7 +72,7 @@ impl Shard {
         answers
     }
 
-    /// Appends what has changed.
+    /// Appends the pending changes.
     fn append(&mut self) {
         let drafts = self.core.take_drafts();
         self.claim(drafts);
@@ -554,7 +554,7 @@ fn retention_takes_what_it_takes_from_groups_too() {
 }
 
 impl Shard {
-    /// Polls under a lease; none when it waits.
+    /// Polls under a lease. `None` if the poll waits.
     fn poll_under(
         &mut self,
         lease: u64,
@@ -587,7 +587,7 @@ fn a_later_lease_gets_what_is_claimed_under_those_before_it_which_poll_and_settl
         (old(&shard, Some(LeaseId(11))), old(&shard, Some(LeaseId(12))), old(&shard, None)),
         (Ok(()), Ok(()), Ok(()))
     );
-    // What has no lease is not touched.
+    // Requests without a lease are not affected.
     shard.ack(0).unwrap();
     let again = Poll { lease: Some(LeaseId(9)), ..shard.ask(1) };
     let refused = shard.core.poll("g", again, shard.now, &mut shard.out);
@@ -607,7 +607,7 @@ fn polls_of_an_earlier_lease_that_wait_or_are_read_for_get_nothing() {
     let newer = Poll { lease: Some(LeaseId(11)), wait_until: until, ..shard.ask(2) };
     shard.core.poll("g", newer, shard.now, &mut shard.out).unwrap();
     assert_eq!(shard.serve(), [(waiting, vec![])]);
-    // The record goes to who waited longest, then one is read for the lease that is about to end.
+    // The longest-waiting poll gets the records; then a read starts for the lease that is about to end.
     shard.core.shard_ends(Offset(2), shard.now, &mut shard.out);
     assert_eq!(shard.serve(), [(without, vec![(0, 1), (1, 1)])]);
     shard.core.shard_ends(Offset(4), shard.now, &mut shard.out);
@@ -754,7 +754,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
             record::encode(name, &changes, &mut again);
             assert_eq!(again, bytes, "one encoding");
         }
-        // Whatever a log says, groups come of it that can be used.
+        // Any log that replays yields usable groups.
         let mut log = TestLog::default();
         log.append(&[bytes], 0);
         let mut core = GroupsCore::new(GroupSettings::default(), Offset(0), Offset(100));

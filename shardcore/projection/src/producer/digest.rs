@@ -1,26 +1,24 @@
-//! What tells a re-send from another batch under the same number. Scope: values.
-//! Invariants: the digest of the same payloads is the same in every build and on every machine; it is kept in snapshots,
-//! so another algorithm is another version of the snapshot.
+//! Distinguishes a retry from a different batch with the same sequence number. Scope: values.
+//! Invariants: the same payloads have the same digest in every build and on every machine. Snapshots store digests, so
+//! changing the algorithm needs a new snapshot version.
 //! Not here: integrity of stored bytes, which is the log's checksum.
 
 use felix_wire::client::Entry;
 
-/// Odd, its bits evenly spread: 2^64 divided by the golden ratio.
+/// 2^64 divided by the golden ratio: odd, with evenly spread bits.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
-/// Any number but 0, so that empty payloads count: the first digits of pi.
+/// The first digits of pi. Any nonzero value would do; it makes empty payloads count.
 const START: u64 = 0x243f_6a88_85a3_08d3;
 
-/// 64 bits over the lengths and bytes of the payloads of a batch, in order.
+/// A 64-bit hash of the lengths and bytes of a batch's payloads, in order.
 ///
-/// The words (length, then the payload in little-endian groups of 8 bytes, the last filled with zeros) of every payload,
-/// then their number, go one by one through a 64 x 64 -> 128 bit multiplication whose halves are combined. Two
-/// CRC-32C of the same bytes would not do: for payloads of equal length the one follows from the other, whatever
-/// their seeds, so they are worth 32 bits.
+/// The input words are each payload's length and bytes (little-endian groups of 8, the last padded with zeros), then
+/// the number of payloads. Each goes through a 64 x 64 -> 128 bit multiplication whose halves are combined. Two
+/// CRC-32Cs would give only 32 bits: for payloads of equal length, one determines the other, whatever their seeds.
 ///
-/// Two batches that differ collide with a chance of about 2^-64. That only matters when both were sent under one
-/// sequence, which is a mistake of the producer: it is then answered with the offset of the first one instead of being
-/// refused as reused, and nothing is appended. It does not resist somebody who looks for collisions; they could fool
-/// their own producer only.
+/// Two different batches collide with a probability of about 2^-64. That matters only if a faulty producer sends both
+/// under one sequence: the second then gets the first one's offset instead of being refused as reused, and nothing is
+/// appended. The hash does not resist deliberate collisions, but an attacker could fool only their own producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Digest(pub u64);
 

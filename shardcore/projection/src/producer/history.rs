@@ -10,7 +10,7 @@ use felix_wire::id::{Offset, Sequence};
 use super::kafka::{advance, is_kafka};
 use super::{BATCHES_PER_PRODUCER_MAX, Digest};
 
-/// One batch of a producer; its sequence follows from where it is.
+/// One batch of a producer. Its place in the history gives its sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Remembered {
     pub base: Offset,
@@ -23,28 +23,28 @@ const _: () = assert!(size_of::<Remembered>() <= 40, "a batch is cheap to rememb
 impl Remembered {
     /// One past its last offset.
     pub fn end(&self) -> Offset {
-        // Whoever makes one has checked that this does not saturate.
+        // The caller that created the batch checked that this does not saturate.
         Offset(self.base.0.saturating_add(u64::from(self.count.get())))
     }
 }
 
-/// See the module.
+/// The most recent batches of one producer, in sequence order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct History {
     last: Sequence,
     newest: Remembered,
-    /// Before `newest`, oldest first.
+    /// The batches before `newest`, oldest first.
     older: VecDeque<Remembered>,
 }
 
 impl History {
-    /// Begins with `sequence`.
+    /// A history with one batch, which has `sequence`.
     pub fn new(sequence: Sequence, batch: Remembered) -> History {
         History { last: sequence, newest: batch, older: VecDeque::new() }
     }
 
-    /// Batches it holds, oldest first; the last one has the sequence `last`. None when there is no batch, or sequences
-    /// would have to begin below 0.
+    /// Builds a history from `batches`, oldest first, whose newest has the sequence `last`. `None` if there are no
+    /// batches, or sequences would start below 0.
     pub fn from_batches(last: Sequence, mut batches: VecDeque<Remembered>) -> Option<History> {
         let newest = batches.pop_back()?;
         (last.0 >= batches.len() as u64).then_some(History { last, newest, older: batches })
@@ -60,7 +60,7 @@ impl History {
         self.newest
     }
 
-    /// How many batches.
+    /// The number of batches.
     pub fn len(&self) -> usize {
         self.older.len() + 1
     }
@@ -100,8 +100,8 @@ impl History {
         }
     }
 
-    /// Adds a batch; one that does not follow the newest begins anew. True when something older was forgotten for it, whose
-    /// first offsets `forgets` is told.
+    /// Adds a batch. One that does not follow the newest restarts the history. Returns true if older batches were
+    /// dropped, and calls `forgets` with the first offset of each.
     pub fn push(&mut self, sequence: Sequence, batch: Remembered, mut forgets: impl FnMut(Offset)) -> bool {
         if !self.is_next(sequence) {
             self.iter().for_each(|old| forgets(old.base));
@@ -125,7 +125,8 @@ impl History {
         }
     }
 
-    /// Forgets batches that reach above `end`. False when no other is left; it must be dropped then.
+    /// Forgets batches that extend past `end`. Returns false if none would be left; the caller must then drop the
+    /// history.
     pub fn cut(&mut self, end: Offset) -> bool {
         while self.newest.end() > end {
             let Some(before) = self.older.pop_back() else { return false };

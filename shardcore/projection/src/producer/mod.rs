@@ -1,10 +1,10 @@
-//! The producer projection: which numbered batches a shard has (semantics 2.5, client-protocol 10.8). Sans-io.
+//! The producer projection: the idempotent batches that a shard holds. Sans-io.
 //! Scope: one [`ProducerCore`] per shard, on the core that owns it.
 //! Owns: offsets, counts and payload digests of the last batches of the most recent producers.
-//! Invariants: a remembered producer has at least one batch; its batches have consecutive sequences and rising offsets.
-//! What is remembered follows from the producers' batches in the log alone, from the log's start on: it is the same
-//! whether they were claimed, replayed, or replayed behind a snapshot (`tests/model.rs`).
-//! Not here: answering who sent a batch (`session`), claiming and settling (`shard`), keeping snapshots.
+//! Invariants: a remembered producer has at least one batch; its batches have consecutive sequences and increasing
+//! offsets. The state depends only on the producers' batches from the log's start on: it is the same whether they were
+//! claimed, replayed, or replayed on top of a snapshot (`tests/model.rs`).
+//! Not here: answering the producer (`session`), claiming and settling (`shard`), storing snapshots.
 
 mod digest;
 mod history;
@@ -25,30 +25,30 @@ pub use kafka::{Strangers, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
 pub use snapshot::{PRODUCER_BYTES_MAX, SnapshotError};
 
-/// Producers a shard remembers (semantics 2.5).
+/// The most producers that a shard remembers.
 pub const PRODUCERS_MAX: usize = 4_096;
-/// Batches it remembers of each (semantics 2.5).
+/// The most batches that a shard remembers per producer.
 pub const BATCHES_PER_PRODUCER_MAX: usize = 64;
 
-/// Makes the ids of producers. Scope: one per core.
+/// Generates producer ids. Scope: one per core.
 #[derive(Debug)]
 pub struct ProducerIds(u64);
 
 impl ProducerIds {
-    /// `boot`: random per process, so that no two processes give the same ids.
+    /// `boot` is random per process, so that no two processes issue the same ids.
     pub fn new(boot: u64, core: CoreId) -> ProducerIds {
         ProducerIds(mix(boot ^ mix(u64::from(core.0) + 1)))
     }
 
-    /// One that was not given before.
+    /// Issues a new id.
     pub fn take(&mut self) -> ProducerId {
         self.0 = self.0.wrapping_add(STEP);
         ProducerId(mix(self.0))
     }
 }
 
-/// Tells ids that this process gave from those of earlier ones: an id of another process is taken for one of this in fewer
-/// than one of 2^32 cases, as two ids may be the same by chance. Scope: one per core; plain values.
+/// Distinguishes ids that this process issued from those of earlier processes. Another process's id is mistaken for its
+/// own in fewer than one in 2^32 cases, since ids can collide by chance. Scope: one per core; plain values.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnIds {
     boot: u64,
@@ -56,12 +56,12 @@ pub struct OwnIds {
 }
 
 impl OwnIds {
-    /// `boot` as in [`ProducerIds::new`]; `cores`: those that give ids are numbered below it.
+    /// `boot` is as in [`ProducerIds::new`]; every core that issues ids has an index below `cores`.
     pub fn new(boot: u64, cores: u16) -> OwnIds {
         OwnIds { boot, cores }
     }
 
-    /// Whether it is one of the first 2^24 that a core gives.
+    /// Whether `id` is among the first 2^24 that one of the cores issues.
     pub fn has(&self, id: ProducerId) -> bool {
         let at = unmix(id.0);
         (0..self.cores).any(|core| {
@@ -72,27 +72,28 @@ impl OwnIds {
     }
 }
 
-/// Ids of one core that are known as its own.
+/// How many of each core's ids are recognized.
 const OWN_IDS_MAX: u64 = 1 << 24;
-/// From one id to the next, before mixing.
+/// The step from one id to the next, before mixing.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 const FACTORS: [u64; 2] = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
-/// The finalizer of splitmix64: one to one, and every bit depends on all.
+/// The splitmix64 finalizer: a bijection in which every output bit depends on every input bit.
 fn mix(mut word: u64) -> u64 {
     word = (word ^ (word >> 30)).wrapping_mul(FACTORS[0]);
     word = (word ^ (word >> 27)).wrapping_mul(FACTORS[1]);
     word ^ (word >> 31)
 }
 
-/// What [`mix`] made a word of.
+/// The inverse of [`mix`].
 fn unmix(mut word: u64) -> u64 {
     word = (word ^ (word >> 31) ^ (word >> 62)).wrapping_mul(inverse(FACTORS[1]));
     word = (word ^ (word >> 27) ^ (word >> 54)).wrapping_mul(inverse(FACTORS[0]));
     word ^ (word >> 30) ^ (word >> 60)
 }
 
-/// What an odd number is to be multiplied by to give 1: each step doubles the bits that fit, and three do at first.
+/// The multiplicative inverse of an odd number modulo 2^64. Three bits are correct at first, and each step doubles
+/// that.
 const fn inverse(odd: u64) -> u64 {
     let mut inverse = odd;
     let mut bits = 3;
@@ -103,15 +104,15 @@ const fn inverse(odd: u64) -> u64 {
     inverse
 }
 
-/// A batch as its producer numbered it.
+/// An idempotent batch's producer, sequence and contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Numbered {
     pub producer: ProducerId,
     /// Counted from 0 per producer and shard.
     pub sequence: Sequence,
-    /// Records in it.
+    /// The number of records.
     pub count: NonZeroU32,
-    /// Of its payloads.
+    /// The digest of the payloads.
     pub digest: Digest,
 }
 
@@ -130,7 +131,7 @@ impl Numbered {
         is_kafka(self.sequence)
     }
 
-    /// What `batch` of a log says, with its base offset; none when no producer is named. Reads every payload.
+    /// The identity and base offset of a logged batch, or `None` if it names no producer. Reads every payload.
     pub fn from_log(batch: &Batch) -> Option<(Numbered, Offset)> {
         let head = batch.head();
         let ours = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
@@ -141,59 +142,59 @@ impl Numbered {
     }
 }
 
-/// What to do with a numbered batch.
+/// What to do with an idempotent batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The next of its producer: claim it, then say [`ProducerCore::claimed`].
+    /// The producer's next batch: claim it, then call [`ProducerCore::claimed`].
     Append,
-    /// The shard has it. Nothing is appended; it is answered like the first copy.
+    /// The shard already has the batch. Append nothing, and answer as for the first copy.
     Duplicate {
         /// First offset of the first copy.
         base: Offset,
-        /// Its records.
+        /// The number of records in the first copy.
         count: NonZeroU32,
         /// One past its last offset.
         end: Offset,
         /// False while the first copy is in flight: answer when the shard's settled end has reached `end`.
         settled: bool,
     },
-    /// Batches are missing before it; refuse.
+    /// Earlier batches are missing; refuse.
     Gap {
         /// The next sequence of the producer.
         expected: Sequence,
     },
-    /// Older than what is remembered; refuse.
+    /// Older than the remembered batches; refuse.
     Expired,
     /// Remembered with other payloads, or from a Kafka epoch that a later one has fenced; refuse.
     Reused,
-    /// Not sequence 0, and nothing of its producer is remembered; refuse.
+    /// The producer is unknown and the sequence is not 0; refuse.
     Unknown,
 }
 
-/// What a cut left behind.
+/// The state of the projection after a cut.
 #[must_use = "after `Rebuild` the machine may not answer before it is rebuilt"]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// What a rebuild from the log as it is now would remember.
+    /// The same as a rebuild from the shortened log would give.
     Exact,
-    /// Less than that: what was cut had pushed older batches or producers out. Rebuild from the log before the next
-    /// check, or a producer whose every batch is missing would be taken for a new one.
+    /// Incomplete, because the cut batches had displaced older batches or producers. Rebuild from the log before the
+    /// next check, or a producer with no batches left would look new.
     Rebuild,
 }
 
-/// See the module.
+/// The recent batches of a shard's recent producers, used to detect duplicates and gaps.
 ///
 /// Memory: O(producers + batches): 24 bytes a batch, in buffers of 4 to 64 of them, and up to 190 a producer; less than
 /// 7 MiB for [`PRODUCERS_MAX`] producers of [`BATCHES_PER_PRODUCER_MAX`] batches (`shardcore/tests/producer.rs`). A
 /// check takes O(log producers) and allocates nothing.
 ///
-/// Two machines are equal when they remember the same.
+/// Two values are equal if they remember the same batches.
 #[derive(Debug, Clone, Default)]
 pub struct ProducerCore {
     producers: BTreeMap<ProducerId, History>,
-    /// By the base of its newest batch, so that whoever appended least recently comes first.
+    /// Producers by the base of their newest batch, so the least recent comes first.
     recency: BTreeMap<Offset, ProducerId>,
-    /// End of the newest batch that pushed something older out; a cut below it cannot bring that back.
+    /// The end of the newest batch that displaced older state. A cut below it cannot restore that state.
     displaced_by: Offset,
 }
 
@@ -211,23 +212,23 @@ impl ProducerCore {
         ProducerCore::default()
     }
 
-    /// Producers remembered.
+    /// The number of remembered producers.
     pub fn producers(&self) -> usize {
         self.producers.len()
     }
 
-    /// First offset of the newest batch remembered of a producer.
+    /// The first offset of a producer's newest batch.
     pub fn newest_of(&self, producer: ProducerId) -> Option<Offset> {
         self.producers.get(&producer).map(|history| history.newest().base)
     }
 
-    /// One past the last offset of what is remembered; 0 when nothing is.
+    /// The end of the newest remembered batch, or 0 if there is none.
     pub fn end(&self) -> Offset {
         self.newest().map_or(Offset(0), |newest| newest.end())
     }
 
-    /// What to do with `sent` when everything below `settled_end` is settled. Batches that were claimed count, settled
-    /// or not. Changes nothing.
+    /// Decides what to do with `sent`, given that everything below `settled_end` is settled. Claimed batches count even
+    /// if unsettled. Changes nothing.
     pub fn check(&self, sent: &Numbered, settled_end: Offset) -> Verdict {
         if sent.is_kafka() {
             return self.check_kafka(sent, settled_end);
@@ -236,7 +237,7 @@ impl ProducerCore {
             return if sent.sequence == Sequence(0) { Verdict::Append } else { Verdict::Unknown };
         };
         if sent.sequence > history.last() {
-            // Something is greater, so adding one does not overflow.
+            // A greater sequence exists, so adding one cannot overflow.
             let expected = Sequence(history.last().0 + 1);
             return if sent.sequence == expected { Verdict::Append } else { Verdict::Gap { expected } };
         }
@@ -272,16 +273,16 @@ impl ProducerCore {
         }
     }
 
-    /// Remembers that the offsets from `base` were claimed for `sent`. Afterwards the next sequence of the producer is
-    /// expected; the oldest of its batches, or the producer that appended least recently, makes room where needed.
+    /// Records that `sent` was claimed at `base`, so the producer's next sequence is expected. If needed, evicts the
+    /// producer's oldest batch or the least recent producer.
     ///
     /// # Panics
-    /// When `check` does not say `Append`, or `base` is below the end of a batch claimed before.
+    /// If `check` would not return `Append`, or `base` is below the end of an earlier claim.
     pub fn claimed(&mut self, sent: &Numbered, base: Offset) {
         self.claimed_for(sent, base, |_| {});
     }
 
-    /// The same; `forgets` is told the first offset of every batch that made room.
+    /// Like `claimed`, and calls `forgets` with the first offset of each evicted batch.
     ///
     /// # Panics
     /// As [`Self::claimed`].
@@ -296,15 +297,16 @@ impl ProducerCore {
         self.remember(sent, base, forgets);
     }
 
-    /// Remembers a batch that the log has at `base`, in offset order from any place of the log on. The log is believed: the
-    /// first batch seen of a producer is accepted whatever its sequence, and one that does not follow the one before
-    /// begins the producer anew. A batch below [`Self::end`] is known and ignored, so a replay may begin below the offset
-    /// of the snapshot it goes on from.
+    /// Remembers a batch that the log holds at `base`. Replay may start anywhere but must go in offset order. The log
+    /// is trusted: a producer's first batch is accepted with any sequence, and a batch that does not follow its
+    /// predecessor restarts the producer's history. Batches below [`Self::end`] are ignored, so replay may start below
+    /// a snapshot's offset.
     pub fn replay(&mut self, sent: &Numbered, base: Offset) {
         self.replay_for(sent, base, |_| {});
     }
 
-    /// The same; `forgets` is told the first offset of every batch that made room. False when it was known and ignored.
+    /// Like `replay`, and calls `forgets` with the first offset of each evicted batch. Returns false if the batch was
+    /// ignored.
     pub fn replay_for(&mut self, sent: &Numbered, base: Offset, forgets: impl FnMut(Offset)) -> bool {
         let fits = base.0.checked_add(u64::from(sent.count.get())).is_some();
         let new = fits && base >= self.end();
@@ -314,13 +316,13 @@ impl ProducerCore {
         new
     }
 
-    /// First offsets of all batches that are remembered, in no order.
+    /// The first offsets of all remembered batches, in no particular order.
     pub fn bases(&self) -> impl Iterator<Item = Offset> {
         self.producers.values().flat_map(|history| history.iter().map(|batch| batch.base))
     }
 
-    /// Forgets batches that lie wholly below `start`, the log's start, and producers without another batch. O(producers):
-    /// for retention, not for every append.
+    /// Forgets batches wholly below `start`, the log's start, and producers left with none. O(producers), so call it
+    /// for retention, not on every append.
     pub fn forget_below(&mut self, start: Offset) {
         let recency = &mut self.recency;
         self.producers.retain(|_, history| {
@@ -334,8 +336,8 @@ impl ProducerCore {
         });
     }
 
-    /// Forgets claims that reach above `end`, where the log ends now: they will never be written. Afterwards the sequence
-    /// of the first of them is expected again; a producer without another batch is forgotten.
+    /// Forgets claims that extend past `end`, the log's new end, since they will never be written. The first such
+    /// sequence is expected again, and a producer left with no batches is forgotten.
     pub fn cut(&mut self, end: Offset) -> Cut {
         while let Some(newest) = self.recency.last_entry() {
             let producer = *newest.get();
@@ -373,7 +375,7 @@ impl ProducerCore {
         };
         self.recency.insert(base, sent.producer);
         if displaces {
-            // After a cut that said `Rebuild` it stays where it was until then.
+            // Never lowered, so a cut that returned `Rebuild` keeps doing so until the rebuild.
             self.displaced_by = self.displaced_by.max(batch.end());
         }
     }

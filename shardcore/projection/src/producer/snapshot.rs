@@ -1,10 +1,10 @@
-//! A machine as bytes, a shortcut for replaying the log before an offset. Scope: functions.
-//! Owns: the layout, version 1, little-endian. Head of 28 bytes: `FLXP`, version (4), offset (8), producers (4), batches
-//! of all (4), 0 (4). Then each producer by rising id: id (8), sequence of its newest batch (8), batches (4), and each
-//! of those by rising offset: base (8), digest (8), count (4). Last the CRC-32C of everything before it (4).
-//! Invariants: no input panics; memory stays in proportion to the input; a machine has one encoding for an offset, and
-//! only encodings are accepted.
-//! Not here: where snapshots are kept and when one is too new for its log.
+//! The producer state as bytes, to avoid replaying the log up to an offset. Scope: functions.
+//! Owns: the layout, version 1, little-endian. A 28-byte header: `FLXP`, version (4), offset (8), producers (4), total
+//! batches (4), 0 (4). Then each producer, by ascending id: id (8), sequence of its newest batch (8), batches (4), and
+//! each batch by ascending offset: base (8), digest (8), count (4). Last, the CRC-32C of all preceding bytes (4).
+//! Invariants: no input causes a panic; memory is proportional to the input; a state has one encoding per offset, and
+//! no other bytes are accepted.
+//! Not here: where snapshots are stored, and whether a snapshot is ahead of its log.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::collections::VecDeque;
@@ -17,16 +17,16 @@ use super::history::{History, Remembered};
 use super::{BATCHES_PER_PRODUCER_MAX, Digest, PRODUCERS_MAX, ProducerCore};
 
 const MAGIC: [u8; 4] = *b"FLXP";
-/// Version that is written and read; another digest is another version too.
+/// The version that is written and read. Changing the digest needs a new version too.
 const VERSION: u32 = 1;
 const HEAD_BYTES: usize = 28;
 const PRODUCER_BYTES: usize = 20;
 const BATCH_BYTES: usize = 20;
 const CHECKSUM_BYTES: usize = 4;
-/// Bytes of a snapshot that one producer takes at most.
+/// The most bytes that one producer takes in a snapshot.
 pub const PRODUCER_BYTES_MAX: u64 = (PRODUCER_BYTES + BATCHES_PER_PRODUCER_MAX * BATCH_BYTES) as u64;
 
-/// Why bytes are not a snapshot. The log still has everything: replay it from its start.
+/// Why a snapshot is invalid. The log still has everything: replay it from its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     #[error("not a snapshot of producers")]
@@ -40,11 +40,11 @@ pub enum SnapshotError {
 }
 
 impl ProducerCore {
-    /// Appends the snapshot to `out`: what is remembered of the batches below `at`, the end of the log when everything was
-    /// claimed. At most 5.4 MB.
+    /// Appends a snapshot of at most 5.4 MB to `out`. It covers the remembered batches below `at`, the log's claimed
+    /// end.
     ///
-    /// It may be used for a log that has reached `at` and was never cut below it since: claims that were in flight are in
-    /// it. One whose cut said `Rebuild` must not be saved.
+    /// The snapshot includes in-flight claims, so it is valid only for a log that has reached `at` and has not been cut
+    /// below it since. Do not save one after a cut returned `Rebuild`.
     ///
     /// # Panics
     /// When `at` is below the end of a claimed batch.
@@ -75,11 +75,11 @@ impl ProducerCore {
         out.extend_from_slice(&checksum.to_le_bytes());
     }
 
-    /// Takes a machine out of the snapshot that `bytes` are, with the offset to go on replaying from. Equal to the one that
-    /// was encoded; a cut below that offset says `Rebuild`. Allocates less than 8 times the input and 64 KiB.
+    /// Decodes a snapshot into a state equal to the encoded one, and the offset to resume replay from. A cut below that
+    /// offset returns `Rebuild`. Allocates less than 8 times the input plus 64 KiB.
     ///
     /// # Errors
-    /// The first thing that is wrong. Replay the log from its start then.
+    /// The first fault in the snapshot. Replay the log from its start instead.
     pub fn decode(bytes: &[u8]) -> Result<(ProducerCore, Offset), SnapshotError> {
         let mut fields = checked(bytes)?;
         let at = Offset(fields.u64()?);
@@ -110,7 +110,7 @@ impl ProducerCore {
         Ok((core, at))
     }
 
-    /// That no newest batch reaches into that of another producer.
+    /// Checks that no two producers' newest batches overlap.
     fn check_newest(&self) -> Result<(), SnapshotError> {
         let mut end = Offset(0);
         for newest in self.recency.values().filter_map(|id| self.producers.get(id)).map(History::newest) {
@@ -123,7 +123,7 @@ impl ProducerCore {
     }
 }
 
-/// What follows the version, when the checksum fits.
+/// Verifies the magic, version and checksum, and returns the fields after the version.
 fn checked(bytes: &[u8]) -> Result<Fields<'_>, SnapshotError> {
     let body = bytes.strip_prefix(&MAGIC).ok_or(SnapshotError::NotASnapshot)?;
     match (Fields { left: body }).u32()? {

@@ -1,4 +1,4 @@
-//! The rules of semantics 2.5 and client-protocol 10.8, one by one; long histories and hostile snapshots beside it.
+//! Tests each sequence rule in turn. Submodules cover long histories and hostile snapshots.
 
 mod model;
 mod snapshot;
@@ -22,7 +22,7 @@ fn sent(producer: u64, sequence: u64, count: u32) -> Numbered {
     }
 }
 
-/// The same number with other payloads.
+/// The same sequence with different payloads.
 fn other(batch: Numbered) -> Numbered {
     Numbered { digest: Digest(!batch.digest.0), ..batch }
 }

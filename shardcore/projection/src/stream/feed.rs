@@ -1,7 +1,8 @@
 //! Reads one shard for all subscribers of one core. Sans-io.
-//! Scope: one per core and generation of a shard with subscribers there. Owns: how far the core has read, and whether a pull is out.
-//! Invariants: frames come once and in offset order; no pull is out while a Block subscriber's queue is full, so the owner
-//! keeps what was not read and its claims stop at its bound.
+//! Scope: one per core and generation of a shard with subscribers there. Owns: how far the core has read, and whether a
+//! pull is in flight.
+//! Invariants: frames arrive once and in offset order; no pull is sent while a Block subscriber's queue is full, so the
+//! owner keeps the unread records and stops claiming at its limit.
 //! Not here: the subscribers' queues (`subscription`), the ring (`shard`).
 
 use std::sync::Arc;
@@ -12,10 +13,10 @@ use super::frame::{Frame, FrameLimits, cut};
 use super::ring::Page;
 use crate::id::SubToken;
 
-/// Bytes asked for with one pull.
+/// Bytes requested per pull.
 pub const PULL_BYTES: usize = 4 << 20;
 
-/// See the module.
+/// One core's read position in a shard, shared by its subscribers there.
 #[derive(Debug)]
 pub struct Feed {
     pub owner: CoreId,
@@ -24,7 +25,7 @@ pub struct Feed {
     /// One past the newest offset read; unknown until the first subscription is confirmed.
     end: Option<Offset>,
     pulling: bool,
-    /// The subscription that was last found to keep the feed from reading on.
+    /// The subscription that last blocked the feed.
     blocked_by: Option<SubToken>,
 }
 
@@ -39,14 +40,14 @@ impl Feed {
         self.end.unwrap_or(Offset(0))
     }
 
-    /// A subscription was confirmed when the shard ended at `end`: the first one fixes where the feed begins.
+    /// Records that a subscription was confirmed with the shard ending at `end`. The first call sets the feed's start.
     pub fn confirmed(&mut self, end: Offset) {
         self.end.get_or_insert(end);
     }
 
-    /// The offset to pull from, when a pull should go out now; the caller sends it. `blocks` says of a subscription
-    /// whether the feed must wait for it. With a pull out nobody is asked, and otherwise the one that was in the way last
-    /// time first: this is called for every write to every subscription.
+    /// The offset to pull from, if the caller should send a pull now. `blocks` returns whether the feed must wait for a
+    /// subscription. This runs on every write to every subscription, so it checks none while a pull is in flight, and
+    /// otherwise checks the last blocker first.
     pub fn wants_pull(&mut self, blocks: impl Fn(SubToken) -> bool) -> Option<Offset> {
         let from = self.end?;
         if self.pulling || self.blocked_by.is_some_and(&blocks) {
@@ -60,14 +61,14 @@ impl Feed {
         Some(from)
     }
 
-    /// The answer to the pull, cut into frames.
+    /// Cuts the reply to a pull into frames.
     pub fn take_page(&mut self, page: &Page, limits: FrameLimits, each: impl FnMut(Arc<Frame>)) {
         if std::mem::take(&mut self.pulling) {
             self.take_rest(page, limits, each);
-        } // else it is for an earlier feed of this core
+        } // otherwise it is for an earlier feed on this core
     }
 
-    /// What the shard still had when it ended, cut into frames.
+    /// Cuts the records that the shard still held when it ended into frames.
     pub fn take_rest(&mut self, page: &Page, limits: FrameLimits, mut each: impl FnMut(Arc<Frame>)) {
         let from = self.end();
         for slot in page.slots.iter().filter(|s| s.end() > from) {

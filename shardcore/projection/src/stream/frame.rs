@@ -1,6 +1,6 @@
 //! Event frames, encoded once per core for all its subscribers. Scope: values.
-//! Invariants: a frame holds 1 to the asked number of records, and more bytes than asked only when it is one record; only
-//! offsets that no record will ever have are told as skipped.
+//! Invariants: a frame holds from 1 record up to the limit, and exceeds the byte limit only with a single record; only
+//! offsets that will never have a record are reported as skipped.
 
 use std::sync::{Arc, OnceLock};
 
@@ -77,7 +77,7 @@ impl Frame {
         Offset(self.base.0 + u64::from(self.count))
     }
 
-    /// What it counts in a subscriber's queue.
+    /// Bytes that the frame costs in a subscriber's queue.
     pub fn cost(&self) -> usize {
         self.run.encoded_len() + 64
     }
@@ -131,12 +131,12 @@ impl Frame {
         out.freeze()
     }
 
-    /// The same frame behind `skipped` offsets that hold no record.
+    /// The same frame, preceded by `skipped` offsets that hold no record.
     pub fn behind_gap(&self, skipped: u64) -> Frame {
         Frame::new(self.base, self.run.clone(), skipped)
     }
 
-    /// The part from `offset` on, when only that part is wanted. `offset` lies inside the frame.
+    /// The part of the frame from `offset` on. `offset` must lie inside the frame.
     pub fn from_offset(&self, offset: Offset) -> Frame {
         let skip = u32::try_from(offset.0 - self.base.0).unwrap_or(self.count);
         let (_, rest) = self.run.split_at_record(skip);

@@ -23,7 +23,7 @@ pub struct Claim {
     count: NonZeroU32,
 }
 
-/// Proof that a claim was appended: the only thing an ack can be made from.
+/// Proof that a claim was appended. An ack can be built only from this.
 #[must_use = "an append that is not settled is never acknowledged"]
 #[derive(Debug)]
 pub struct Appended {
@@ -37,7 +37,7 @@ impl Appended {
     }
 }
 
-/// One batch as it lies in the ring. Cheap to clone: the bytes are shared.
+/// One batch in the ring. Cheap to clone: the bytes are shared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub base: Offset,
@@ -52,7 +52,7 @@ impl Slot {
         Offset(self.base.0 + u64::from(self.records.count()))
     }
 
-    /// What the slot counts in a budget.
+    /// Bytes that the slot costs in a budget.
     pub fn cost(&self) -> usize {
         self.records.encoded_len() + SLOT_OVERHEAD_BYTES
     }
@@ -65,15 +65,15 @@ pub struct RingLimits {
     pub bytes_max: usize,
 }
 
-/// A run of slots that covers `from`, and where to go on.
+/// Consecutive slots starting with the one that holds `from`, and where to continue.
 #[derive(Debug, Default)]
 pub struct Page {
     pub slots: Vec<Slot>,
-    /// Offset to ask for next; equal to the shard's end when nothing follows.
+    /// The offset to request next; equal to the shard's end when nothing follows.
     pub next: Offset,
 }
 
-/// See the module.
+/// A bounded queue of a shard's newest batches.
 #[derive(Debug)]
 pub struct Ring {
     slots: VecDeque<Slot>,
@@ -89,7 +89,7 @@ impl Ring {
         Ring { slots: VecDeque::new(), end, records: 0, bytes: 0, limits }
     }
 
-    /// Oldest offset held; the end when nothing is.
+    /// The oldest offset held, or the end if the ring is empty.
     pub fn start(&self) -> Offset {
         self.slots.front().map_or(self.end, |s| s.base)
     }
@@ -104,8 +104,8 @@ impl Ring {
         self.bytes
     }
 
-    /// Makes room for `bytes` more by evicting what lies wholly below `pin`. False, and only what may go anyway has
-    /// gone, when the pinned part leaves no room; an empty ring takes a batch of any size.
+    /// Makes room for `bytes` more by evicting slots wholly below `pin`. Returns false if the pinned slots leave no
+    /// room; only unpinned slots were evicted then. An empty ring accepts a batch of any size.
     pub fn make_room(&mut self, bytes: usize, pin: Offset) -> bool {
         let cost = bytes + SLOT_OVERHEAD_BYTES;
         while self.bytes + cost > self.limits.bytes_max && self.evict_oldest(pin) > 0 {}
@@ -139,13 +139,14 @@ impl Ring {
         self.slots.back_mut().into_iter().for_each(|slot| slot.appended_ms = appended_ms);
     }
 
-    /// Whether the records it is for would be there without the oldest slot.
+    /// Whether the ring would still hold `records_max` records without its oldest slot.
     fn has_spare(&self) -> bool {
         let oldest = self.slots.front().map_or(0, |slot| u64::from(slot.records.count()));
         self.slots.len() > 1 && self.records - oldest >= self.limits.records_max
     }
 
-    /// Lets the next `count` offsets pass without their records, and everything before them go. Gives the first.
+    /// Skips the next `count` offsets without storing their records, and drops all earlier ones. Returns the first
+    /// skipped offset.
     pub fn pass(&mut self, count: NonZeroU32) -> Offset {
         self.slots.clear();
         (self.bytes, self.records) = (0, 0);
@@ -154,7 +155,7 @@ impl Ring {
         base
     }
 
-    /// Evicts the oldest slot if it lies wholly below `pin`; the bytes that gave, 0 for none.
+    /// Evicts the oldest slot if it lies wholly below `pin`. Returns the bytes freed, or 0.
     pub fn evict_oldest(&mut self, pin: Offset) -> usize {
         match self.slots.front() {
             Some(slot) if slot.end() <= pin => {

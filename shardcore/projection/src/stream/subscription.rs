@@ -1,8 +1,10 @@
 //! One subscriber: what it was sent, what waits for it, what it lost. Sans-io.
-//! Scope: one per subscription, on the core of its connection. Owns: its queue of shared frames and the bytes on their way.
-//! Invariants: frames leave in offset order, no offset twice; the queue stays within its bound, which one pull (policy
-//! Block) may exceed, or a page of history that is one batch (others are asked for at a quarter of it); every record
-//! that is skipped is counted in `dropped`, and of a durable stream none is: one that does not keep up reads from the log.
+//! Scope: one per subscription, on the core of its connection. Owns: its queue of shared frames and the bytes being
+//! written.
+//! Invariants: frames leave in offset order, and no offset is sent twice; the queue exceeds its limit only by one pull
+//! (policy Block) or by a history page that is a single batch (other pages are requested at a quarter of the limit);
+//! every skipped record is counted in `dropped`; a durable stream skips none, because a slow subscriber reads from the
+//! log.
 //! Not here: when the shard is read (`feed`), the QUIC stream (`turn`).
 
 use std::collections::VecDeque;
@@ -15,10 +17,10 @@ use felix_wire::id::Offset;
 use super::frame::{Frame, FrameLimits, View, cut};
 use super::ring::Page;
 
-/// What a subscriber that does not keep up gets (semantics 4.2).
+/// The policy for a subscriber that does not keep up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SlowSubscriber {
-    /// Claims of the shard stop until it has caught up.
+    /// The shard stops claiming offsets until the subscriber has caught up.
     Block,
     /// New records are skipped for it until its queue has room.
     DropNew,
@@ -33,40 +35,40 @@ pub struct QueueLimits {
     pub bytes_max: usize,
 }
 
-/// The largest page asked for. Two of them, one leaving and one being read, keep the disk and the network busy.
+/// The largest page requested. Two pages, one being sent and one being read, keep the disk and the network busy.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
-/// What a subscription is like.
+/// A subscription's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct SubscriptionKind {
     pub limits: QueueLimits,
     pub policy: SlowSubscriber,
-    /// The stream is durable: what does not fit the queue is read from its log later.
+    /// The stream is durable, so records that do not fit the queue are read from its log later.
     pub logged: bool,
     /// The client gets offsets.
     pub offsets: bool,
-    /// And is told of offsets without records.
+    /// The client is also notified of offsets without records.
     pub skips: bool,
     pub view: View,
 }
 
-/// Sizes of frames below and above the end that the shard had when the subscription began.
+/// Frame limits for history and for live records, which are divided at the shard's end when the subscription began.
 #[derive(Clone, Copy, Debug)]
 pub struct PageLimits {
     pub history: FrameLimits,
     pub live: FrameLimits,
 }
 
-/// Where it stands against the shard.
+/// Whether a subscription is catching up or live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Reads pages below its feed. `asked` while one is on its way.
+    /// Reading pages below its feed. The flag is set while a page request is in flight.
     CatchUp { asked: bool },
     /// Gets the feed's frames.
     Live,
 }
 
-/// What went to the stream of a subscription.
+/// Totals written to a subscription's stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivered {
     pub frames: u64,
@@ -74,11 +76,11 @@ pub struct Delivered {
     pub payload_bytes: u64,
 }
 
-/// See the module.
+/// One subscriber's cursor and queue of outgoing frames.
 #[derive(Debug)]
 pub struct Subscription {
     phase: Phase,
-    /// Next offset it has not been given (queued counts as given).
+    /// The first offset not yet queued or sent.
     next: Offset,
     queue: VecDeque<Arc<Frame>>,
     queue_bytes: usize,
@@ -89,16 +91,16 @@ pub struct Subscription {
     gap: u64,
     /// DropNew: skipping until half of the queue is free.
     skipping: bool,
-    /// Chunks of the frame on its way to the stream.
+    /// Chunks of the frame being written to the stream.
     staged: VecDeque<Bytes>,
-    /// Lowest offset of what has not been staged yet.
+    /// The lowest offset not yet staged.
     undelivered: Offset,
     ending: Option<Bytes>,
     ended: bool,
     dropped: u64,
-    /// What `take_dropped` has told of them.
+    /// How many of the dropped records `take_dropped` has reported.
     dropped_told: u64,
-    /// Since it was last taken.
+    /// Totals since the last `take_delivered`.
     delivered: Delivered,
 }
 
@@ -126,17 +128,17 @@ impl Subscription {
         }
     }
 
-    /// Records it will never get, so far.
+    /// The number of records dropped so far.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
 
-    /// What went to the stream since the last call.
+    /// Totals written to the stream since the last call.
     pub fn take_delivered(&mut self) -> Delivered {
         std::mem::take(&mut self.delivered)
     }
 
-    /// Of those, the ones since the last call.
+    /// The number of records dropped since the last call.
     pub fn take_dropped(&mut self) -> u64 {
         self.dropped - std::mem::replace(&mut self.dropped_told, self.dropped)
     }
@@ -151,7 +153,7 @@ impl Subscription {
         self.queue_bytes
     }
 
-    /// Changes the bound of the queue. What is over it already stays until it is written, or dropped as the policy says.
+    /// Changes the queue's byte limit. Frames already over it stay until they are written, or dropped under the policy.
     pub fn set_queue_bytes_max(&mut self, bytes_max: usize) {
         self.kind.limits.bytes_max = bytes_max;
     }
@@ -161,12 +163,12 @@ impl Subscription {
         self.undelivered
     }
 
-    /// Whether a log holds what it reads.
+    /// Whether the stream is durable.
     pub fn is_logged(&self) -> bool {
         self.kind.logged
     }
 
-    /// The first offset that is neither on its way nor queued.
+    /// The first offset that is neither staged nor queued.
     pub fn next(&self) -> Offset {
         self.next
     }
@@ -176,13 +178,13 @@ impl Subscription {
         Offset(self.next.0 - self.gap)
     }
 
-    /// Bytes queued and on their way.
+    /// Bytes queued or staged.
     pub fn held_bytes(&self) -> usize {
         self.queue_bytes + self.staged.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Offset and bytes of the page to ask the owner for, when it wants one; the caller sends the pull. It is asked for
-    /// while the one before leaves, so that reading and sending overlap.
+    /// The offset and size of the page that the caller should pull from the owner, if any. A page is requested while
+    /// the previous one is being sent, so that reading and sending overlap.
     pub fn wants_page(&mut self) -> Option<(Offset, usize)> {
         let bytes_max = (self.kind.limits.bytes_max / 4).clamp(1, PAGE_BYTES_MAX);
         let frames_max = self.kind.limits.frames_max / 2;
@@ -196,7 +198,7 @@ impl Subscription {
         }
     }
 
-    /// The page asked for. True when it reached `feed_end`: the subscription is live from here on.
+    /// Takes the requested page. Returns true if it reached `feed_end`, which makes the subscription live.
     pub fn take_page(&mut self, page: &Page, feed_end: Offset, limits: PageLimits) -> bool {
         if self.phase != (Phase::CatchUp { asked: true }) || self.ending.is_some() {
             return false;
@@ -217,7 +219,7 @@ impl Subscription {
         live
     }
 
-    /// Goes on at `offset` when that lies above: in a log nothing was there, from a ring it is lost.
+    /// Advances to `offset` if that is ahead. The skipped offsets are a gap in a log, or lost records in a ring.
     fn pass(&mut self, offset: Offset) {
         let passed = offset.0.saturating_sub(self.next.0);
         if passed == 0 {
@@ -231,7 +233,7 @@ impl Subscription {
         }
     }
 
-    /// The page asked for is not to be had; it goes on with what the log still holds, from `oldest` on.
+    /// The requested page is gone: continues from `oldest`, the first offset that the log still holds.
     pub fn lose_until(&mut self, oldest: Offset) {
         self.lose(oldest.0.saturating_sub(self.next.0));
         self.next = self.next.max(oldest);
@@ -241,7 +243,7 @@ impl Subscription {
         self.phase = Phase::CatchUp { asked: false };
     }
 
-    /// What the shard still had when it ended, for one that reads below its feed.
+    /// Gives a subscription that is catching up the records that the shard still held when it ended.
     pub fn take_rest(&mut self, rest: &Page, limits: PageLimits) {
         if let Phase::CatchUp { asked } = &mut self.phase {
             *asked = true;
@@ -249,7 +251,7 @@ impl Subscription {
         }
     }
 
-    /// A frame of the feed. True when there is something to do for the subscription that there was not.
+    /// Offers a frame from the feed. Returns true if the subscription has new work.
     pub fn offer(&mut self, frame: &Arc<Frame>) -> bool {
         if self.phase != Phase::Live || self.ending.is_some() || frame.end() <= self.next {
             return false;
@@ -282,7 +284,7 @@ impl Subscription {
         true
     }
 
-    /// Nothing is dropped: what does not fit, or lies behind something the feed did not see, is read from the log.
+    /// Drops nothing: a frame that does not fit, or that follows offsets the feed did not see, is read from the log.
     fn offer_logged(&mut self, frame: &Arc<Frame>) -> bool {
         let gap = frame.base > self.next;
         if gap || self.is_over(frame.cost(), self.kind.limits.frames_max) {
@@ -296,22 +298,22 @@ impl Subscription {
         true
     }
 
-    /// Nothing is queued or on its way, so nobody will come back to it by itself.
+    /// Whether nothing is queued or staged, so that no pending write will revisit the subscription.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.staged.iter().all(Bytes::is_empty)
     }
 
-    /// Whether its feed must not read on: policy Block, the queue is full, and no log holds the rest.
+    /// Whether the feed must pause: the policy is Block, the queue is full, and the stream is not durable.
     pub fn blocks(&self) -> bool {
         self.kind.policy == SlowSubscriber::Block
             && !self.kind.logged
             && self.is_over(0, self.kind.limits.frames_max)
     }
 
-    /// Ends it after what is queued (`after_queue`) or after the frame on its way. `last` is the closing frame, may be empty.
-    /// The first end counts, unless it was to leave behind something that is dropped now: of a log the later one counts then,
-    /// since the first says to go on behind what never left. In memory the first may name offsets of another life, and what
-    /// is dropped is lost.
+    /// Ends the subscription after the queued frames (`after_queue`) or after the staged frame. `last` is the closing
+    /// frame and may be empty. The first end wins, except that on a durable stream a later end that drops queued frames
+    /// replaces it, since its resume offset would skip them. In memory the first end may name offsets of another
+    /// incarnation, so it stays and the dropped records are lost.
     pub fn end(&mut self, last: Bytes, after_queue: bool) {
         if after_queue || self.queue.is_empty() {
             self.ending.get_or_insert(last);
@@ -337,7 +339,7 @@ impl Subscription {
         self.staged.front_mut()
     }
 
-    /// Everything is written and the stream is to be finished.
+    /// Whether everything is written, so the stream should be finished.
     pub fn is_done(&self) -> bool {
         self.ended && self.staged.iter().all(Bytes::is_empty)
     }

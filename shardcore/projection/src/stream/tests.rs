@@ -25,7 +25,7 @@ fn kind(limits: QueueLimits, policy: SlowSubscriber) -> SubscriptionKind {
     SubscriptionKind { limits, policy, logged: false, offsets: true, skips: true, view: View::Values }
 }
 
-/// A batch whose records name their offsets.
+/// A batch whose payloads contain their offsets.
 fn slot(base: u64, count: u32, len: usize) -> Slot {
     let payload = |i: u64| {
         let mut payload = vec![0; len.max(8)];
@@ -45,7 +45,7 @@ fn frames_of(slot: &Slot, from: u64, limits: FrameLimits) -> Vec<Arc<Frame>> {
     frames
 }
 
-/// Offsets in the bytes of an event stream, checked against the records' own names.
+/// The offsets in an event stream's bytes, each checked against its payload.
 fn read_events(bytes: &[u8]) -> Vec<u64> {
     let mut reader = FrameReader::new(16 << 20);
     reader.push(Bytes::copy_from_slice(bytes));
@@ -151,7 +151,7 @@ fn what_went_to_the_stream_is_told_once_in_frames_records_and_bytes() {
     assert_eq!(sub.take_delivered(), Delivered::default());
 }
 
-/// One subscriber beside the shard and feed that serve it.
+/// One subscriber with the shard and feed that serve it.
 struct World {
     sub: Subscription,
     policy: SlowSubscriber,
@@ -192,7 +192,7 @@ impl World {
         self.end += u64::from(count);
     }
 
-    /// The feed reads on and offers what it read; not while a Block subscriber is full.
+    /// The feed reads and offers new frames, unless a Block subscriber is full.
     fn feed(&mut self) {
         if self.sub.blocks() {
             return;
@@ -223,7 +223,7 @@ impl World {
         self.sub.take_page(&Page { slots: held, next }, Offset(self.feed_end), PAGE);
     }
 
-    /// The ring gives up its oldest batch; a Block subscriber's history is held for it by the shard.
+    /// Evicts the ring's oldest batch, except that the shard keeps a Block subscriber's history.
     fn evict(&mut self) {
         if self.policy != SlowSubscriber::Block
             && self.ring.len() > 1
@@ -347,7 +347,7 @@ fn an_ending_that_drops_what_was_to_leave_before_another_ending_replaces_that_wh
     }
 }
 
-/// Where the page begins that it asks for.
+/// The start of the page that the subscription requests.
 fn asks(sub: &mut Subscription) -> Option<Offset> {
     sub.wants_page().map(|(from, _)| from)
 }

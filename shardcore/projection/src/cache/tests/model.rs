@@ -11,7 +11,7 @@ struct Write {
 struct Watching {
     id: WatchId,
     interest: Interest,
-    /// Where it should go on; told current values below it come first.
+    /// The offset of the next expected change; current values below it come first.
     next: Option<u64>,
     values_left: u64,
 }
@@ -21,7 +21,7 @@ struct History {
     cache: Logged,
     writes: Vec<Write>,
     settled: u64,
-    /// What the log says is whole where it ends here or later.
+    /// The log holds the complete state if it ends at or after this offset.
     whole_from: u64,
     watches: Vec<Watching>,
     met: BTreeMap<&'static str, u32>,
@@ -45,7 +45,7 @@ impl History {
         *self.met.entry(what).or_default() += 1;
     }
 
-    /// The value of a key by what is written below `end`.
+    /// A key's value according to the writes below `end`.
     fn value(&self, key: &[u8], end: u64) -> Option<(&[u8], u64)> {
         let newest = self.writes.iter().rev().find(|write| write.key == key && write.at < end)?;
         let (value, expiry) = newest.value.as_ref()?;
@@ -139,14 +139,14 @@ impl History {
         }
     }
 
-    /// What the log says at every place where it can end is what was settled there.
+    /// Replaying the log up to any possible end gives the state that was settled at that offset.
     fn rebuild(&mut self) {
         let all = self.rebuilt_at(self.cache.log.end);
         self.compare(all, u64::MAX);
         if self.cache.log.batches.is_empty() {
             return;
         }
-        // At ends before the last compaction, what it took away is missing.
+        // A log cut before the last compaction lacks the values that it moved.
         let end = self.whole_from + self.rng.below(self.cache.log.end.0 - self.whole_from + 1);
         let part = self.rebuilt_at(Offset(end));
         self.compare(part, end);
@@ -198,7 +198,7 @@ impl History {
         assert_eq!(watches.queued_bytes(), watches.sizes().map(|(_, bytes)| bytes).sum::<usize>());
     }
 
-    /// Takes some events of a watch and checks that each is the next that should come.
+    /// Takes some of a watch's events and checks that each is the expected next one.
     fn follow(&mut self) {
         if self.watches.is_empty() {
             return;

@@ -19,7 +19,7 @@ struct History {
     counters: Logged,
     /// Key, offset and sum of every add, in order.
     sums: Vec<(Vec<u8>, u64, i64)>,
-    /// Of each producer, oldest first.
+    /// Each producer's adds, oldest first.
     sent: BTreeMap<u64, Vec<Sent>>,
     met: BTreeMap<&'static str, u32>,
 }
@@ -34,7 +34,7 @@ impl History {
         *self.met.entry(what).or_default() += 1;
     }
 
-    /// The sum of a counter by what is below `end`.
+    /// A counter's sum according to the adds below `end`.
     fn sum(&self, key: &[u8], end: u64) -> Option<i64> {
         self.sums.iter().rev().find(|(known, at, _)| known == key && *at < end).map(|(_, _, sum)| *sum)
     }
@@ -118,7 +118,7 @@ impl History {
         self.meet("rebuilt");
     }
 
-    /// What the log says where it ends somewhere else. Counters whose checkpoint that cuts off are not in it.
+    /// Replays a prefix of the log. Counters whose checkpoint is cut off are missing from it.
     fn rebuild_part(&mut self) {
         let start = self.counters.log.start.0;
         let end = start + self.rng.below(self.counters.log.end.0 - start + 1);

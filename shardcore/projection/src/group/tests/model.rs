@@ -26,7 +26,7 @@ enum Is {
 struct Record {
     is: Is,
     attempts: u32,
-    /// What the log says of its attempts.
+    /// The attempt count in the log.
     recorded: u32,
 }
 
@@ -40,7 +40,7 @@ struct History {
     start: u64,
     position: u64,
     lost: durable::Lost,
-    /// What was durable when the log of groups ended there.
+    /// The durable state at each earlier end of the group log.
     past: Vec<(Offset, Option<Durable>)>,
     met: BTreeMap<&'static str, u32>,
 }
@@ -73,7 +73,7 @@ impl History {
         &mut self.records[at as usize]
     }
 
-    /// The claims and delays whose time has come end.
+    /// Ends the claims and delays that are due.
     fn lapse(&mut self) {
         let now = self.shard.now;
         for record in &mut self.records {
@@ -120,7 +120,7 @@ impl History {
     }
 
     fn some_record(&mut self) -> u64 {
-        // Mostly one that is held.
+        // Usually a claimed record.
         let held: Vec<u64> =
             (0..self.tail).filter(|at| matches!(self.records[*at as usize].is, Is::Claimed(_))).collect();
         match held.len() as u64 {
@@ -129,7 +129,7 @@ impl History {
         }
     }
 
-    /// One record, or several.
+    /// Acks one record or several.
     fn ack(&mut self) {
         let (from, count) = (self.some_record(), [1, 1, 1, 2, 5][self.rng.below(5) as usize]);
         let end = from + u64::from(count);
@@ -284,7 +284,7 @@ impl History {
         compact(&mut self.shard, 32);
         assert_eq!(self.shard.restarted().core.durable("g").cloned(), before);
         if self.shard.log.start > start {
-            // What was written before is not whole any more.
+            // Earlier prefixes of the log are now incomplete.
             self.past.clear();
             self.meet("compacted");
         }

@@ -10,7 +10,7 @@ use super::*;
 
 const STEPS: usize = 10_000;
 
-/// A log with numbered batches, and what follows from it by the words of the specification.
+/// A log of idempotent batches, from which the expected verdicts are derived directly.
 struct Model {
     /// The retained batches in offset order.
     log: Vec<(Numbered, u64)>,
@@ -44,7 +44,7 @@ impl Model {
         life.split_off(oldest).into_iter().map(|(_, entry)| entry).collect()
     }
 
-    /// Whether so many others appended in this part of the log that one who did not was evicted.
+    /// Whether enough other producers appended in this part of the log to evict one that did not.
     fn evicted_between(&self, from: usize, to: usize) -> bool {
         to - from >= PRODUCERS_MAX && {
             let others: BTreeSet<u64> = self.log[from..to].iter().map(|entry| entry.0.producer.0).collect();
@@ -91,13 +91,13 @@ impl Model {
     }
 }
 
-/// What the histories of a test met, so that it does not pass for having tried nothing.
+/// The cases that a test's histories reached, so that it cannot pass vacuously.
 type Met = BTreeMap<&'static str, u32>;
 
 struct History {
     model: Model,
     core: ProducerCore,
-    /// Encodings that are still good for the log, each with its offset.
+    /// Snapshots that are still valid for the log, each with its offset.
     snapshots: Vec<(Vec<u8>, u64)>,
     rng: StdRng,
     producers: u64,
@@ -105,7 +105,7 @@ struct History {
 }
 
 impl History {
-    /// A history of `producers` producers, of which each sends a batch first when `crowded`.
+    /// A history of `producers` producers. If `crowded`, each sends one batch first.
     fn new(seed: u64, producers: u64, crowded: bool) -> History {
         let rng = StdRng::seed_from_u64(seed);
         let (model, core) = (Model::new(), ProducerCore::new());
@@ -127,7 +127,7 @@ impl History {
         (len > 0).then(|| self.model.log[len - 1 - self.rng.random_range(0..newest)])
     }
 
-    /// Sends a batch; it is appended when both say so.
+    /// Sends a batch, and appends it if both the model and the machine accept it.
     fn offer(&mut self, batch: Numbered) {
         let verdict = self.core.check(&batch, Offset(self.model.settled));
         assert_eq!(verdict, self.model.check(&batch), "{batch:?}");
@@ -214,8 +214,8 @@ impl History {
         self.snapshots.push((bytes, at.0));
     }
 
-    /// A snapshot and the log behind it give what the log alone does, wherever at or below it the replay begins, and
-    /// whether retention comes first or last.
+    /// A snapshot plus the rest of the log equals a full replay, wherever at or below the snapshot the replay starts,
+    /// and whether retention is applied first or last.
     fn load(&mut self) {
         if self.snapshots.is_empty() {
             return;
@@ -234,13 +234,13 @@ impl History {
         }
         assert_eq!(core, self.core, "from {from} with the snapshot of {at}");
         assert_eq!(core, self.model.rebuilt());
-        // Goes on with it, as after a restart.
+        // Continue with the loaded state, as after a restart.
         self.core = core;
         self.meet("restart with a snapshot");
     }
 }
 
-/// Runs a history per seed; together they must meet all of `what`, unless one is replayed.
+/// Runs one history per seed. Together they must reach every case in `what`, unless a single seed is replayed.
 fn run(producers: u64, crowded: bool, seeds: std::ops::Range<u64>, what: &[&'static str]) {
     let only: Option<u64> = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
     let mut met = Met::new();

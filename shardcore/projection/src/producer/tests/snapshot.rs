@@ -1,5 +1,5 @@
-//! Snapshots: every truncation, hostile bytes, what is refused. `FELIX_SNAPSHOT_INPUTS` says how many mutated inputs;
-//! `SEED` begins elsewhere.
+//! Snapshot tests: every truncation, hostile bytes and rejected inputs. `FELIX_SNAPSHOT_INPUTS` sets the number of
+//! mutated inputs, and `SEED` the seed.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -12,7 +12,7 @@ fn encoded(core: &ProducerCore, at: u64) -> Vec<u8> {
     bytes
 }
 
-/// Puts the checksum right, so that what is behind it is looked at.
+/// Fixes the checksum, so that decoding gets past it.
 fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     if let Some(covered) = bytes.len().checked_sub(4) {
         let checksum = felix_logstore::checksum::extend(0, &bytes[..covered]);
@@ -21,7 +21,7 @@ fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// A few producers with lives of different lengths.
+/// A few producers with histories of different lengths.
 fn some_producers() -> ProducerCore {
     let mut core = ProducerCore::new();
     let mut base = 0;
@@ -166,7 +166,7 @@ fn newest_batches_that_share_offsets_are_refused() {
     assert_eq!(at(&core, 0), Err(SnapshotError::Malformed("two batches at one offset")));
 }
 
-/// Does to a machine from hostile bytes what a shard may do to any.
+/// Exercises a state decoded from hostile bytes as a shard would.
 fn work(mut core: ProducerCore, at: Offset, rng: &mut StdRng) {
     for producer in [3, 9, 1 << 40, u64::MAX, rng.random()] {
         for sequence in [0, 1, 63, 69, 70, u64::MAX, rng.random()] {
@@ -196,7 +196,7 @@ fn mutated(good: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
             0 => bytes[at] ^= 1 << rng.random_range(0..8),
             1 => bytes[at] = rng.random(),
             2 => bytes.truncate(at.max(1)),
-            // A number at a border.
+            // A boundary value.
             3 | 4 => {
                 let number: u64 = [0, 1, 63, 64, 65, 4_096, 4_097, u64::MAX][rng.random_range(0..8)];
                 let at = at / 4 * 4;
@@ -204,7 +204,7 @@ fn mutated(good: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
                 let len = bytes.len().saturating_sub(at).min([4, 8][rng.random_range(0..2)]);
                 bytes[at..at + len].copy_from_slice(&field[..len]);
             }
-            // A part of another one in its place, or between.
+            // Part of another snapshot, overwriting or inserted.
             5 => {
                 let from = &good[rng.random_range(0..good.len())];
                 let begin = rng.random_range(0..from.len());
@@ -215,7 +215,7 @@ fn mutated(good: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
             _ => bytes.extend((0..rng.random_range(1..60)).map(|_| rng.random::<u8>())),
         }
     }
-    // Half of them get behind the checksum.
+    // Half of the inputs pass the checksum.
     if rng.random() { sealed(bytes) } else { bytes }
 }
 
