@@ -1,8 +1,8 @@
-//! One shard of a cache and of the counters beside it, with its logs or in memory. Sans-io.
+//! One shard of a cache and its counters, with logs or in memory. Sans-io.
 //! Scope: one per shard and generation, on the core that owns it. Owns: both machines, their logs, the values being read.
-//! Invariants: a write is answered only from what its log has settled, in memory when it is made; nothing is served before
-//! the logs were read to their ends, and nothing at all when they say what cannot be.
-//! Not here: what a write does (`projection`), which core asks (`turn`).
+//! Invariants: a write is answered only after its log has settled it, or at once in memory; nothing is served until
+//! both logs are replayed, and nothing at all if they hold invalid records.
+//! Not here: what a write does (`projection`), which core sent a request (`turn`).
 
 mod compact;
 mod list;
@@ -35,9 +35,9 @@ use watch::Watchers;
 
 pub use now::{KeyReply, Seen};
 
-/// A value is looked for again so often when the log lets go of it meanwhile.
+/// How often a lookup is retried when the value's record leaves the log during the read.
 const LOOKS_MAX: u8 = 4;
-/// Part of the memory of a shard without logs that its counters may have.
+/// Counters may use one part in this many of an in-memory shard's memory.
 const COUNTERS_SHARE: usize = 4;
 
 /// A request that waits for a value to be read.
@@ -50,13 +50,13 @@ struct Reading {
     looks: u8,
 }
 
-/// See the module.
+/// Serves the requests of one cache shard from its cache and counter projections.
 #[derive(Debug)]
 pub struct CacheShard {
     instance: Instance,
     cache: CacheCore,
     counters: CounterCore,
-    /// Of the cache and of the counters.
+    /// The cache's log and the counters' log.
     logs: Option<[ShardLog; 2]>,
     reads: Slab<Reading>,
     watchers: Watchers,
@@ -64,14 +64,14 @@ pub struct CacheShard {
     /// The previous leader's last time. TTLs stand still until this broker's clock reaches it, so no expired value returns.
     pub time_floor_ms: u64,
 
-    /// When its first page of keys was told, milliseconds since 1970.
+    /// When its first page of keys was returned, in milliseconds since 1970.
     listed_ms: Option<u64>,
     scratch: Vec<u8>,
 }
 
 impl CacheShard {
-    /// A shard in memory, of `bytes_max` at most. Its offsets begin at `start`: above those of earlier lives, so that a watch
-    /// that goes on, or a condition on a version, does not take this life for one of them.
+    /// An in-memory shard of at most `bytes_max`. `start` must be above the offsets of earlier incarnations, so that a
+    /// resumed watch or a version condition cannot mistake this incarnation for one of them.
     pub fn in_memory(id: ShardId, generation: Generation, bytes_max: usize, start: Offset) -> CacheShard {
         let counters = counter::Keeping::Memory { bytes_max: bytes_max / COUNTERS_SHARE };
         let cache = Keeping::Memory { bytes_max: bytes_max - bytes_max / COUNTERS_SHARE };
@@ -127,7 +127,7 @@ impl CacheShard {
         }
     }
 
-    /// Which opening of which shard this is.
+    /// Identifies the shard and this opening of it.
     pub fn instance(&self) -> &Instance {
         &self.instance
     }
@@ -142,25 +142,25 @@ impl CacheShard {
         self.logs.iter_mut().flatten().for_each(|log| log.relocate(to));
     }
 
-    /// What its values in memory may take from now on, without logs its keys too.
+    /// Sets the memory limit for values. In a shard without logs it covers keys too.
     pub fn set_memory(&mut self, bytes_max: usize) {
         let counters = if self.logs.is_some() { 0 } else { bytes_max / COUNTERS_SHARE };
         self.cache.set_bytes_max(bytes_max - counters);
         self.counters.set_bytes_max(counters);
     }
 
-    /// Keys with a value, and bytes in memory of all of it.
+    /// The number of keys with a value, and the shard's total memory in bytes.
     pub fn size(&self) -> (usize, usize) {
         (self.cache.len(), self.cache.memory_bytes() + self.counters.memory_bytes())
     }
 
-    /// Bytes in memory of keys that no bound of values holds: those that are in logs.
+    /// Memory used by the keys of a logged shard, which the limit on values does not cover.
     pub fn keys_memory_bytes(&self) -> usize {
         let logged = self.logs.is_some();
         if logged { self.cache.keys_memory_bytes() + self.counters.memory_bytes() } else { 0 }
     }
 
-    /// Whether writes that would bring a key are refused from now on; what is in the logs is taken all the same.
+    /// Sets whether writes that add a key are refused. Keys already in the logs are still loaded.
     pub fn set_keys_full(&mut self, full: bool) {
         self.cache.set_keys_full(full && self.logs.is_some());
         self.counters.set_keys_full(full && self.logs.is_some());
@@ -173,12 +173,12 @@ impl CacheShard {
         logs && self.reads.is_empty() && self.watchers.reads() == 0
     }
 
-    /// Has the first pages of its logs read.
+    /// Starts reading the first page of each log.
     pub fn read_on(&self, cx: &mut ShardCx<'_>) {
         self.logs.iter().flatten().for_each(|log| log.read_on(cx));
     }
 
-    /// A request.
+    /// Handles a request.
     pub fn request(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
         match request {
             Request::CacheGet { .. } => self.get(requester, request, 0, cx),
@@ -203,7 +203,7 @@ impl CacheShard {
         }
     }
 
-    /// Whether it is not served because of a log that cannot be read.
+    /// Whether the shard is unavailable because a log cannot be read.
     pub fn is_unread(&self) -> bool {
         self.logs.iter().flatten().any(ShardLog::is_unread)
     }
@@ -247,7 +247,7 @@ impl CacheShard {
         self.instance.reply(requester, reply, cx.out);
     }
 
-    /// Makes a write. The request comes back when the log has no room for it.
+    /// Performs a write. Returns the request if the log has no room for it.
     fn write(
         &mut self,
         requester: Requester,
@@ -291,7 +291,7 @@ impl CacheShard {
         }
     }
 
-    /// Puts a value. What was not made comes back with the reason, unless it was answered.
+    /// Puts a value. A put that was neither applied nor answered is returned with the reason.
     fn put(
         &mut self,
         requester: Requester,
@@ -344,7 +344,7 @@ impl CacheShard {
         Ok(())
     }
 
-    /// Deletes a key, or says which record must be read first.
+    /// Deletes a key, or returns the offset and version of the record that must be read first.
     fn delete(
         &mut self,
         requester: Requester,
@@ -389,7 +389,7 @@ impl CacheShard {
         Ok(None)
     }
 
-    /// Adds to a counter; one that counts already is answered as the first time.
+    /// Adds to a counter. A retry gets the original answer.
     fn add(
         &mut self,
         requester: Requester,
@@ -462,7 +462,7 @@ impl CacheShard {
         log.read(PageReader::Value { slot: self.reads.insert(reading) }, record, 1, cx);
     }
 
-    /// The page of a value was read; none when the log does not have it any more, or cannot give it.
+    /// Completes the read of a value. `read` is an error if the log no longer has the page or cannot read it.
     pub fn value_page(&mut self, slot: usize, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
         let Some(Reading { requester, request, at, version, looks }) = self.reads.try_remove(slot) else {
             return;
@@ -475,7 +475,7 @@ impl CacheShard {
             }
         };
         let Some(record) = found else {
-            // Compaction has moved it: its key says where to.
+            // Compaction moved the value; look up its key again.
             if looks >= LOOKS_MAX {
                 return self.instance.refuse(requester, RequestRefused::Overloaded, cx.out);
             }
@@ -518,7 +518,7 @@ impl CacheShard {
     /// Applies the committed changes and replies to them.
     pub fn committed(&mut self, role: LogRole, committed: Committed, cx: &mut ShardCx<'_>) {
         if self.is_role_replaying(role) {
-            // It was settled before this shard began, which is reading that far: what is told is not taken yet.
+            // This was settled before the shard opened. Replay will reach it, so do not apply it yet.
             return;
         }
         match role {
@@ -532,7 +532,7 @@ impl CacheShard {
         }
     }
 
-    /// One of its logs has room again: what waits for it goes on.
+    /// Resumes the requests that were waiting for room in a log.
     pub fn log_has_room(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
         if let Some(log) = self.log_mut(role) {
             log.set_full(false);
@@ -548,7 +548,7 @@ impl CacheShard {
         }
     }
 
-    /// One of its logs takes no more.
+    /// Handles a log that accepts no more writes.
     pub fn log_stopped(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
         match role {
             LogRole::Counters => self.counters.stop(),
@@ -577,7 +577,7 @@ impl CacheShard {
     }
 }
 
-/// Why a write was not made.
+/// Why a write was not applied.
 enum NotMade {
     Full,
     Gone,
@@ -623,7 +623,7 @@ fn number_refusal(why: Verdict) -> NumberRefusal {
         Verdict::Gap { expected } => NumberRefusal::Gap { expected },
         Verdict::Expired => NumberRefusal::Expired,
         Verdict::Reused => NumberRefusal::Reused,
-        // The first two are no refusals.
+        // The first two are not refusals.
         Verdict::Append | Verdict::Duplicate { .. } | Verdict::Unknown => NumberRefusal::Unknown,
     }
 }
@@ -632,7 +632,7 @@ fn number_refusal(why: Verdict) -> NumberRefusal {
 fn role_of(request: &Request) -> LogRole {
     match request {
         Request::CacheGet { .. } | Request::CachePut { .. } | Request::CacheDelete { .. } => LogRole::Cache,
-        // Nobody keeps leases in a log.
+        // Leases are never logged.
         Request::Group(_) | Request::Lease(_) => LogRole::Groups,
         Request::Stream(_) => LogRole::Records,
         Request::CounterAdd { .. } | Request::CounterGet { .. } | Request::Keys(_) => LogRole::Counters,

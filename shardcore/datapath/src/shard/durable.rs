@@ -233,7 +233,7 @@ impl Shard {
     }
 }
 
-/// The records of batches as a page that ends at `next` or where the last batch does.
+/// Converts batches to a page that ends where the last batch does, or at `from` if there are none.
 pub fn page_of(batches: &[Batch], from: Offset) -> Page {
     let mut page = Page { slots: Vec::with_capacity(batches.len()), next: from };
     for batch in batches {
@@ -259,7 +259,7 @@ fn records_of(batch: &Batch) -> Records {
     if batch.head().annotated { run.finish_annotated() } else { run.finish() }
 }
 
-/// What readers see of a commit. One that cannot be read, though its checksum is right, keeps its place and is empty.
+/// A commit's event. A commit that passes its checksum but cannot be decoded keeps its offset and appears empty.
 fn event_seen(record: &Record) -> Bytes {
     event_of(&record.payload).unwrap_or_else(|fault| {
         log!(ERROR, offset = %record.offset, %fault, "the event of a commit cannot be read");

@@ -1,9 +1,9 @@
 //! The consumer groups of one shard of a durable stream, with their log. Sans-io.
-//! Scope: one per shard whose groups were asked for, beside its [`super::Shard`] and on the same core. Owns: the machine of
-//! the groups, its log, the polls that wait and the records being read for them.
-//! Invariants: an answer leaves when every change it tells of is settled in the log of groups; what is handed out was
-//! settled in the log of the stream.
-//! Not here: what a request does (`projection::group`), who asks (`host`).
+//! Scope: one per shard whose groups have had a request, next to its [`super::Shard`] on the same core. Owns: the
+//! groups' state machine, its log, the waiting polls and the records being read for them.
+//! Invariants: a response is sent only when every change that it reveals is settled in the group log; every delivered
+//! record is settled in the stream's log.
+//! Not here: what a request does (`projection::group`), admitting requests (`host`).
 
 mod ahead;
 mod compact;
@@ -36,10 +36,10 @@ use ahead::Ahead;
 use fetch::Fetching;
 use unsaved::{Saved, Unsaved};
 
-/// Dead letters in one answer.
+/// The most dead letters in one response.
 const DEAD_LETTERS_MAX: usize = 65_536;
 
-/// A poll that is not answered.
+/// A poll that has not been answered yet.
 #[derive(Debug)]
 struct OpenPoll {
     requester: Requester,
@@ -47,7 +47,7 @@ struct OpenPoll {
     record_bytes_max: usize,
 }
 
-/// Where the records of a shard are, and which there are.
+/// The location and extent of a shard's records.
 #[derive(Debug, Clone)]
 pub struct RecordsAt {
     pub at: LogAt,
@@ -57,7 +57,7 @@ pub struct RecordsAt {
     pub holes: Holes,
 }
 
-/// See the module.
+/// Serves the group requests of one shard and writes their log.
 #[derive(Debug)]
 pub struct GroupShard {
     instance: Instance,
@@ -70,7 +70,7 @@ pub struct GroupShard {
     fetches: Slab<Fetching>,
     ahead: Ahead,
     unsaved: Unsaved,
-    /// What is not told yet.
+    /// Replies not yet handed to the log.
     answers: Vec<(Requester, Reply)>,
     outputs: Vec<GroupOutput>,
 }
@@ -107,7 +107,7 @@ impl GroupShard {
         }
     }
 
-    /// Which opening of which shard this is.
+    /// Identifies the shard and this opening of it.
     pub fn instance(&self) -> &Instance {
         &self.instance
     }
@@ -143,7 +143,7 @@ impl GroupShard {
         self.groups.take_notices()
     }
 
-    /// Whether they are not served because of a log that cannot be read, or takes no more.
+    /// Whether the groups are unavailable because their log cannot be read or written.
     pub fn is_unread(&self) -> bool {
         self.log.is_unread()
     }
@@ -159,12 +159,12 @@ impl GroupShard {
         self.polls.is_empty() && self.unsaved.is_empty() && self.answers.is_empty() && self.log.is_idle()
     }
 
-    /// Has the first page of its log read.
+    /// Starts reading the first page of its log.
     pub fn read_on(&self, cx: &mut ShardCx<'_>) {
         self.log.read_on(cx);
     }
 
-    /// A request.
+    /// Handles a request.
     pub fn request(&mut self, requester: Requester, request: Box<GroupRequest>, cx: &mut ShardCx<'_>) {
         let request = Request::Group(request);
         if self.log.is_backed_up() || self.unsaved.holds_up() {
@@ -252,7 +252,7 @@ impl GroupShard {
         }
     }
 
-    /// Nobody waits for a poll any more: it is answered without records, and claims none.
+    /// Cancels a poll: it claims no records and gets an empty response.
     pub fn cancel(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
         let Some(poll) = self.poll_of.get(&(requester.core, requester.token)).copied() else {
             if self.log.take_parked_of(requester).is_some() {
@@ -265,7 +265,7 @@ impl GroupShard {
         self.flush(cx);
     }
 
-    /// All polls are answered without records.
+    /// Answers all polls with no records.
     pub fn cancel_all(&mut self, cx: &mut ShardCx<'_>) {
         let polls: Vec<PollId> = self.polls.keys().copied().collect();
         for poll in polls {
@@ -281,9 +281,9 @@ impl GroupShard {
         self.answers.push((requester, reply));
     }
 
-    /// Starts what the groups want, writes what changed, and owes the answers.
+    /// Starts the reads that the groups need, logs their changes, and queues the replies behind those.
     fn flush(&mut self, cx: &mut ShardCx<'_>) {
-        // What was read ahead answers a poll at once, which may let another one go.
+        // Read-ahead can answer a poll at once, which may unblock another.
         while !self.outputs.is_empty() {
             for output in std::mem::take(&mut self.outputs) {
                 match output {
@@ -327,13 +327,13 @@ impl GroupShard {
         self.log.commit(committed, cx.out);
     }
 
-    /// It has room again.
+    /// Resumes work when the log has room again.
     pub fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
         self.log.set_full(false);
         self.go_on(cx);
     }
 
-    /// What waits for room is tried.
+    /// Retries the changes and requests that were waiting for room.
     fn go_on(&mut self, cx: &mut ShardCx<'_>) {
         self.flush(cx);
         while !self.unsaved.holds_up()
@@ -358,7 +358,7 @@ impl GroupShard {
         }
     }
 
-    /// The records begin at `start` now.
+    /// Records that the stream's records now start at `start`.
     pub fn shard_starts(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
         self.update_holes(cx);
         if self.log.is_replaying() {
@@ -374,12 +374,12 @@ impl GroupShard {
         }
     }
 
-    /// When `handle_deadline` wants to be called.
+    /// When `handle_deadline` is next due.
     pub fn next_deadline(&self) -> Option<Tick> {
         self.groups.next_deadline().filter(|_| !self.log.is_replaying() && !self.unsaved.holds_up())
     }
 
-    /// Claims, delays and waits whose time has come end.
+    /// Ends the claims, delays and waits that are due.
     pub fn handle_deadline(&mut self, cx: &mut ShardCx<'_>) {
         if self.next_deadline().is_some_and(|due| due <= cx.now) {
             // Acks are refused on a full volume, so an expired claim says nothing about its record.

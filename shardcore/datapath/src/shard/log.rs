@@ -52,7 +52,7 @@ pub struct BatchInfo {
     pub annotated: bool,
 }
 
-/// See the module.
+/// A state machine's handle to one log: appends to it, replays it, and holds replies until they are committed.
 #[derive(Debug)]
 pub struct ShardLog {
     shard: Instance,

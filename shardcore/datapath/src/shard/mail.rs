@@ -1,4 +1,4 @@
-//! What goes to a shard and what comes back: the same values by call on one core and by mailbox between two.
+//! Messages to and from a shard. The same values are passed by call within a core and by mailbox between cores.
 //! Scope: values. A publish carries item and byte credit of its pair of cores, and gets exactly one answer
 //! (`Published`, `Bounced`, `Refused` or `Unknown`), which gives the credit back.
 
@@ -14,33 +14,33 @@ use crate::projection::stream::ring::Page;
 pub use crate::id::{JobToken, SubToken};
 pub use crate::store::{NotWritten, NumberRefusal};
 
-/// Where a publish stands in its lane. The owner takes a run from its beginning (`seq` 0) without a hole, so that what
-/// was sent behind a publish that came back comes back too, whoever sent that one back.
+/// A publish's position in its lane. The owner accepts only an unbroken run from `seq` 0, so every publish sent after a
+/// bounced one bounces too, no matter who bounced the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LanePos {
-    /// A new one begins when everything of the one before is back.
+    /// A new epoch starts when every publish of the previous one has come back.
     pub epoch: u32,
     /// Counts the publishes sent in the epoch.
     pub seq: u32,
 }
 
 impl LanePos {
-    /// The position behind so many publishes.
+    /// The position `publishes` later.
     pub fn behind(self, publishes: u32) -> LanePos {
         LanePos { seq: self.seq.wrapping_add(publishes), ..self }
     }
 }
 
-/// One batch on its way to the owner. Records are never empty.
+/// One batch in flight to the owner. `records` is never empty.
 #[derive(Debug)]
 pub struct Job {
     pub token: JobToken,
     pub records: Records,
-    /// An idempotent producer and the number of this batch.
+    /// An idempotent producer and this batch's sequence number.
     pub producer: Option<(ProducerId, Sequence)>,
 }
 
-/// Where a subscription begins (client-protocol 5.3).
+/// Where a subscription begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     Latest,
@@ -51,29 +51,29 @@ pub enum Start {
 /// Which cursor a pull moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader {
-    /// The feed of the asking core: the answer waits until there is something, and everything from `from` on is pinned.
+    /// The requesting core's feed. The reply waits until there are records, and everything from `from` on is pinned.
     Live,
-    /// One subscription that is below its feed: answered at once; pinned only if it was subscribed with `hold`.
+    /// One subscription that lags its feed. Answered at once; pinned only if it subscribed with `hold`.
     CatchUp(SubToken),
 }
 
-/// To the owner of a shard, with the sender's core beside it.
+/// A message to a shard's owner. The sender's core is passed separately.
 #[derive(Debug)]
 pub struct ToShard {
     pub shard: ShardId,
-    /// The generation the sender's routes name; another one is `Moved`.
+    /// The generation in the sender's routes. A mismatch yields `Moved`.
     pub generation: Generation,
     pub what: ShardInput,
 }
 
-/// See `ToShard`.
+/// The content of a `ToShard`.
 #[derive(Debug)]
 pub enum ShardInput {
     Publish {
         at: LanePos,
         job: Job,
     },
-    /// `hold`: what the subscription has not been sent stays in the ring until `Release`.
+    /// With `hold`, records not yet sent to the subscription stay in the ring until `Release`.
     Subscribe {
         token: SubToken,
         start: Start,
@@ -95,11 +95,11 @@ pub enum ShardInput {
         token: RequestToken,
         ask: Request,
     },
-    /// Nobody waits for the answer of a request any more; it is answered all the same.
+    /// The sender no longer waits for this request. It is still answered.
     Cancel {
         token: RequestToken,
     },
-    /// About a watch of a cache.
+    /// A request about a cache watch.
     Watch {
         token: SubToken,
         ask: WatchRequest,
@@ -109,20 +109,21 @@ pub enum ShardInput {
 /// Why a publish came back. Nothing was claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bounce {
-    /// The ring is pinned to its bound; `Room` follows.
+    /// The ring is full of pinned records; `Room` follows.
     Full,
     /// Not this core, or not this generation. Newer routes follow.
     Moved,
 }
 
-/// Why nobody can say whether a publish is in the log.
+/// Why the outcome of a write is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
     /// The log failed.
     LogFailed,
     /// The disk has not confirmed it in time; it may do so later.
     Unconfirmed,
-    /// The log has no space for what was carried out; it is written when there is some, if the process lives that long.
+    /// The change was applied but the log has no space. It is written once there is space, unless the process exits
+    /// first.
     NoSpace,
     /// A majority of the replicas has not confirmed it in time.
     NoQuorum,
@@ -135,11 +136,11 @@ pub enum Doubt {
 /// Why a page below the ring could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageLoss {
-    /// Retention has removed it; this is the oldest offset held.
+    /// Retention has removed the page; this is the oldest available offset.
     TooOld(Offset),
-    /// The bytes of offsets `from..next` are not what was written; from `next` on it can be read.
+    /// Offsets `from..next` are corrupt; the log is readable from `next` on.
     Damaged { from: Offset, next: Offset },
-    /// The disk does not give the bytes.
+    /// The disk read failed.
     Unreadable,
     /// The offsets are in an object store that cannot be read now.
     Offline,
@@ -162,7 +163,7 @@ pub enum Ending {
     Moved,
 }
 
-/// From the owner of a shard.
+/// A message from a shard's owner.
 #[derive(Debug)]
 pub struct FromShard {
     pub shard: ShardId,
@@ -170,21 +171,21 @@ pub struct FromShard {
     pub what: ShardOutput,
 }
 
-/// See `FromShard`.
+/// The content of a `FromShard`.
 #[derive(Debug)]
 pub enum ShardOutput {
-    /// Appended from `base` on; `logged`: in a log, and settled there.
+    /// Appended at `base`. If `logged`, the batch is settled in a log.
     Published {
         token: JobToken,
         base: Offset,
         logged: bool,
     },
-    /// Refused for good.
+    /// Refused permanently.
     Refused {
         token: JobToken,
         why: NotWritten,
     },
-    /// Whether it is in the log is not known.
+    /// The batch may or may not be in the log.
     Unknown {
         token: JobToken,
         why: Doubt,
@@ -199,11 +200,11 @@ pub enum ShardOutput {
         token: SubToken,
         start: Offset,
         end: Offset,
-        /// What is there below this offset is history.
+        /// Records below this offset are history.
         live: Offset,
         logged: bool,
     },
-    /// The start lies outside what is held: below (`available` is the oldest) or above (`available` is the end).
+    /// The start is out of range. `available` is the oldest offset if `too_old`, and otherwise the end.
     SubscribeRefused {
         token: SubToken,
         too_old: bool,
@@ -218,7 +219,7 @@ pub enum ShardOutput {
         reader: Reader,
         page: Page,
     },
-    /// There is no page for a subscription that reads below its feed.
+    /// The page for a subscription that is catching up could not be read.
     PageLost {
         token: SubToken,
         why: PageLoss,
@@ -227,7 +228,7 @@ pub enum ShardOutput {
         token: RequestToken,
         reply: Reply,
     },
-    /// Nothing came of it: the shard is not served here at that generation, or not yet.
+    /// The request had no effect: the shard is not served here at that generation, or not yet.
     AskBack {
         token: RequestToken,
         ask: Request,
@@ -236,7 +237,8 @@ pub enum ShardOutput {
         token: SubToken,
         told: WatchTold,
     },
-    /// `rest`: what the asking core was not sent, and what was held for its subscriptions; empty when the stream is gone.
+    /// `rest` holds the records not yet sent to the core, and those held for its subscriptions. It is empty if the
+    /// stream was deleted.
     Ended {
         why: Ending,
         rest: Page,

@@ -1,9 +1,9 @@
 //! One shard: claims offsets in arrival order, appends, settles, feeds the cores that read it. Sans-io.
 //! Scope: one per shard and generation, on the core that owns it. Owns: its ring and one link per reading core.
-//! Invariants: a publish is answered once, from an `Appended` (which a durable shard makes only of what its log has
-//! settled); nothing a linked core has not been sent is evicted, unless a log holds it; what a lane sends is appended as
-//! an unbroken run from the beginning of an epoch, so a lane's order holds.
-//! Not here: which core asks for what (`turn`), subscribers (`projection::stream`).
+//! Invariants: a publish is answered once, from an `Appended` (which a durable shard creates only for settled records);
+//! records not yet sent to a linked core are never evicted, unless a log holds them; a lane's publishes are appended as
+//! an unbroken run from the start of an epoch, which preserves their order.
+//! Not here: routing requests between cores (`turn`), subscribers (`projection::stream`).
 
 pub mod cache;
 pub mod durable;
@@ -49,13 +49,13 @@ use snapshots::Snapshots;
 
 pub use released::*;
 
-/// What one reading core was sent.
+/// One reading core's position in the shard.
 #[derive(Debug)]
 struct Link {
     core: CoreId,
     /// First offset not sent yet; everything from here on is pinned.
     next: Offset,
-    /// Bytes it has asked for and not got; 0 when it has not asked.
+    /// The byte limit of its pending pull; 0 if there is none.
     wanted_bytes: usize,
     /// Subscriptions below `next` that must not lose anything, each with the first offset it was not sent.
     holds: SmallVec<[(SubToken, Offset); 2]>,
@@ -67,20 +67,20 @@ impl Link {
     }
 }
 
-/// What is known of one publishing core.
+/// The state of one publishing core.
 #[derive(Debug)]
 struct Sender {
     core: CoreId,
-    /// The next publish of its run; none after a bounce, until a new run begins.
+    /// The position expected next; `None` after a bounce, until a new run begins.
     next: Option<LanePos>,
     /// Waits for `Room`; the bytes its first bounced publish needs.
     starved_bytes: Option<usize>,
 }
 
-/// What came of looking at the number of a publish.
+/// The result of checking a publish's sequence number.
 enum Checked {
     Append(Option<Numbered>),
-    /// What the log says of its producer is not known yet.
+    /// The producer state is not loaded yet.
     Wait,
     Answered,
 }
@@ -90,7 +90,7 @@ pub type Outputs = Vec<(CoreId, FromShard)>;
 
 /// What a shard sees of its core.
 pub struct ShardCx<'a> {
-    /// What the core's budget for rings has left.
+    /// Bytes left in the core's ring budget.
     pub free_bytes: usize,
     /// The logs of the core, if it has any.
     pub store: Option<&'a mut Store>,
@@ -101,20 +101,20 @@ pub struct ShardCx<'a> {
     pub out: &'a mut Outputs,
 }
 
-/// See the module.
+/// One shard of a stream, in memory or with a log.
 #[derive(Debug)]
 pub struct Shard {
     instance: Instance,
     ring: Ring,
     links: SmallVec<[Link; 4]>,
     senders: SmallVec<[Sender; 4]>,
-    /// The shard of a durable stream; its ring holds the newest of what was settled while somebody reads.
+    /// The log of a durable stream. The ring then holds the newest settled records while there are readers.
     log: Option<ShardLog>,
     claimed: VecDeque<Claimed>,
     gap: Option<Gap>,
     numbers: Numbers,
     snapshots: Snapshots,
-    /// Requests about its records, once there was one.
+    /// State for requests about its records, created by the first such request.
     requests: Option<Box<Requests>>,
     /// What was appended since the host last took this.
     pub appended: Traffic,
@@ -161,7 +161,7 @@ impl Shard {
         self.log.as_ref()?.waiting_since(committed)
     }
 
-    /// Which opening of which shard this is.
+    /// Identifies the shard and this opening of it.
     pub fn instance(&self) -> &Instance {
         &self.instance
     }
@@ -171,7 +171,7 @@ impl Shard {
         self.ring.bytes()
     }
 
-    /// Cores that read it.
+    /// The number of cores that read it.
     #[cfg(any(test, feature = "sim"))]
     pub fn links(&self) -> usize {
         self.links.len()
@@ -182,7 +182,7 @@ impl Shard {
         self.ring.end()
     }
 
-    /// Where its records are and which can be read, when it has a log.
+    /// The location and extent of its records, if it has a log.
     pub fn records(&self, store: &Store) -> Option<RecordsAt> {
         let log = self.log.as_ref()?;
         let holes = store.holes(log.at()).into_owned();
@@ -201,19 +201,19 @@ impl Shard {
         self.gap.as_ref().filter(|gap| gap.offsets.end == end).map_or(end, |gap| gap.records_end)
     }
 
-    /// Gives up its oldest slot for the sake of the core's budget; the bytes freed, 0 when it is pinned or empty.
+    /// Evicts the oldest slot to meet the core's budget. Returns the bytes freed, or 0 if the ring is pinned or empty.
     pub fn shrink(&mut self) -> usize {
         let pin = self.pin();
         self.ring.evict_oldest(pin)
     }
 
-    /// Takes a batch, or bounces it. In memory exactly one output is added; with a log at most one, and none when the
-    /// answer comes with what is settled.
+    /// Accepts or bounces a batch. An in-memory shard adds exactly one output. A durable shard adds at most one, and
+    /// none if the ack waits for the commit.
     pub fn publish(&mut self, from: CoreId, at: LanePos, job: Job, cx: &mut ShardCx<'_>) {
         if !self.is_next(from, at) {
             return self.bounce(from, job, cx.out);
         }
-        // A bounce takes it back.
+        // A bounce undoes this.
         sender_of(&mut self.senders, from).next = Some(at.behind(1));
         let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
         let numbered = match self.check_sequence(Writer::Publish(from, job.token), sent, cx) {
@@ -255,8 +255,8 @@ impl Shard {
         at.seq == 0 || sender_of(&mut self.senders, from).next == Some(at)
     }
 
-    /// Appends to the ring of a shard in memory, and gives the first offset. When there is no room the records come back, and
-    /// nothing has changed but what may go from the ring anyway.
+    /// Appends to an in-memory shard's ring and returns the first offset. If there is no room, returns the records;
+    /// only unpinned slots may have been evicted.
     ///
     /// # Errors
     /// There is no room.
@@ -294,7 +294,7 @@ impl Shard {
         Checked::Answered
     }
 
-    /// Appends to the ring. Gives the first offset, if there was room.
+    /// Appends to the ring and returns the first offset, if there was room.
     fn append(&mut self, from: CoreId, job: Job, cx: &mut ShardCx<'_>) -> Option<Offset> {
         let Job { token, records, producer } = job;
         match self.append_records(records, cx.free_bytes) {
@@ -349,7 +349,7 @@ impl Shard {
         }
     }
 
-    /// Sends a publish back; its sender is told when there is room.
+    /// Bounces a publish. Its sender is notified when there is room.
     fn bounce(&mut self, from: CoreId, job: Job, out: &mut Outputs) {
         let sender = sender_of(&mut self.senders, from);
         sender.next = None;
@@ -357,7 +357,7 @@ impl Shard {
         self.instance.send(from, ShardOutput::Bounced { job, why: Bounce::Full }, out);
     }
 
-    /// Everything but a publish. Afterwards `flush` must run.
+    /// Handles any input. Afterwards `flush` must run.
     pub fn handle(&mut self, from: CoreId, input: ShardInput, cx: &mut ShardCx<'_>) {
         match input {
             ShardInput::Publish { at, job } => self.publish(from, at, job, cx),
@@ -416,8 +416,8 @@ impl Shard {
         self.instance.send(to, ShardOutput::Page { reader, page }, cx.out);
     }
 
-    /// Answers the pulls that can be answered and, as far as the core's ring budget has `free_bytes`, tells starved
-    /// senders of room. Called once per turn.
+    /// Answers the pulls that have records, and notifies waiting senders of room as far as `free_bytes` of the core's
+    /// ring budget allows. Called once per turn.
     pub fn flush(&mut self, free_bytes: usize, out: &mut Outputs) {
         let end = self.ring.end();
         for link in self.links.iter_mut().filter(|l| l.wanted_bytes > 0 && l.next < end) {
@@ -430,14 +430,14 @@ impl Shard {
         self.wake_starved(free_bytes, out);
     }
 
-    /// Ends every subscription, after what the linked cores were not sent when the shard only moves. It is dropped
-    /// afterwards.
+    /// Ends every subscription. If the shard is only moving, linked cores first get the records that they were not
+    /// sent. Drop the shard afterwards.
     pub fn close(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         self.stop(Failure::Closed(why), cx);
         self.end_reads(why, cx.out);
         for link in std::mem::take(&mut self.links) {
             let rest = match why {
-                // What a log holds is read from there.
+                // A durable shard's readers continue from the log.
                 Ending::Moved if self.log.is_none() => self.ring.page(link.pin(), usize::MAX),
                 Ending::Moved | Ending::Deleted => Page::default(),
             };
@@ -445,7 +445,8 @@ impl Shard {
         }
     }
 
-    /// The most bytes a sender waits for, if any does; then `flush` must run whenever the core's rings give up bytes.
+    /// The most bytes that any sender is waiting for. While this is `Some`, `flush` must run whenever the core's rings
+    /// free memory.
     pub fn starved_bytes(&self) -> Option<usize> {
         self.senders.iter().filter_map(|s| s.starved_bytes).max()
     }

@@ -1,10 +1,9 @@
-//! Numbered publishes of one shard: what is known of their producers, and how that comes out of the log. Sans-io.
-//! Scope: one per shard. Owns: the producers' state, and the reading of it.
-//! Invariants: no numbered publish is decided before everything the log held when the shard was opened has been
-//! replayed or restored from a snapshot;
-//! a second copy of a publish is answered when the first one is settled, and never appended; where the log is damaged,
-//! nothing is appended for a producer that may have batches there.
-//! Not here: the rules of the numbers (`projection::producer`).
+//! Idempotent publishes of one shard: their producers' state, and loading it from the log. Sans-io.
+//! Scope: one per shard. Owns: the producers' state, and the progress of loading it.
+//! Invariants: no idempotent publish is decided until everything that the log held at opening has been replayed or
+//! restored from a snapshot; a duplicate is answered when the original is settled, and never appended; if the log is
+//! damaged, nothing is appended for a producer that may have batches in the damaged range.
+//! Not here: the sequence rules (`projection::producer`).
 
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -21,7 +20,7 @@ use felix_wire::id::{Offset, ProducerId, Sequence};
 use crate::projection::producer::{Digest, Numbered, OwnIds, ProducerCore, Strangers, Verdict};
 use crate::store::{NotWritten, NumberRefusal};
 
-/// How far the producers of a shard are known.
+/// How far a shard's producer state has loaded.
 #[derive(Debug)]
 enum State {
     /// Loading has not started.
@@ -33,28 +32,28 @@ enum State {
         until: Offset,
     },
     Known(Box<ProducerCore>),
-    /// The log could not be read; it is tried again from this moment on.
+    /// The log could not be read; loading may be retried from `again` on.
     Lost {
         again: Tick,
     },
 }
 
-/// A log that could not be read is not read again before.
+/// How long to wait before retrying a failed load.
 const READ_AGAIN: Duration = Duration::from_secs(1);
 
-/// Whose batches may be among damaged ones.
+/// Determines which producers may have batches in damaged ranges.
 #[derive(Debug)]
 struct Damage {
     /// Every damaged range ends here or before.
     end: Offset,
-    /// What is below was in the log before this process began.
+    /// Offsets below this were in the log before this process began.
     found_end: Offset,
     own_ids: OwnIds,
 }
 
 impl Damage {
-    /// Whether everything that counts of the producer is known: its newest batch lies behind the damage, or there is none
-    /// and its id is younger than what is damaged.
+    /// Whether the damage cannot affect a producer: its newest batch follows the damage, or it has no batch and its id
+    /// is newer than the damaged records.
     fn spares(&self, producers: &ProducerCore, producer: ProducerId) -> bool {
         match producers.newest_of(producer) {
             Some(newest) => newest >= self.end,
@@ -63,7 +62,7 @@ impl Damage {
     }
 }
 
-/// What a number is of.
+/// The content that a sequence number covers.
 #[derive(Debug, Clone, Copy)]
 pub enum Content<'a> {
     Records(&'a Records),
@@ -88,7 +87,7 @@ impl Content<'_> {
     }
 }
 
-/// A numbered write.
+/// A write, and its producer if it is idempotent.
 #[derive(Debug, Clone, Copy)]
 pub struct Sent<'a> {
     pub producer: Option<(ProducerId, Sequence)>,
@@ -98,30 +97,30 @@ pub struct Sent<'a> {
 /// What to do with a publish.
 #[derive(Debug)]
 pub enum Numbering {
-    /// Append it; it is this batch of its producer.
+    /// Append it as this batch of its producer.
     Append(Numbered),
     /// The log has to be read first, starting with its snapshot.
     Read,
-    /// It is being read.
+    /// The log is still being read.
     Wait,
-    /// It is there, from this offset on.
+    /// A retry of the batch committed at this offset.
     Settled(Offset),
     /// A retry of the uncommitted batch at these offsets.
     InFlight(Range<Offset>),
     Refused(NotWritten),
 }
 
-/// See the module.
+/// Checks a shard's idempotent writes against its producer state.
 #[derive(Debug)]
 pub struct Numbers {
     state: State,
-    /// Of a shard with a log; its end is 0 when nothing is damaged.
+    /// `Some` for a shard with a log. Its `end` is 0 if nothing is damaged.
     damage: Option<Damage>,
     strangers: Strangers,
 }
 
 impl Numbers {
-    /// Of a shard in memory, where nobody can have published before.
+    /// For an in-memory shard, which has no earlier publishes.
     pub fn in_memory() -> Numbers {
         Numbers {
             state: State::Known(Box::new(ProducerCore::new())),
@@ -130,8 +129,8 @@ impl Numbers {
         }
     }
 
-    /// Of a shard with a log, which has to be loaded. What is below `found_end` was in it before this process gave
-    /// its first id.
+    /// For a shard with a log, which must be loaded. Offsets below `found_end` predate this process's first producer
+    /// id.
     pub fn in_log(found_end: Offset, own_ids: OwnIds) -> Numbers {
         if planted::is(Defect::ProducersForgotten) {
             return Numbers::in_memory();
@@ -168,7 +167,7 @@ impl Numbers {
         if verdict == Verdict::Unknown && sent.is_kafka() && self.strangers.is_oldest_unacked(&sent) {
             verdict = Verdict::Append;
         }
-        // What the shard has can be answered, and so can what is older than that.
+        // Damage does not affect the verdict on a remembered batch, or on an older one.
         let open = matches!(verdict, Verdict::Append | Verdict::Gap { .. } | Verdict::Unknown);
         if let Some(damage) = self.damage.as_ref().filter(|damage| open && damage.end > Offset(0))
             && !damage.spares(producers, producer)
@@ -224,7 +223,7 @@ impl Numbers {
         self.take_page(&[], start)
     }
 
-    /// Offsets from `base` on were claimed for the batch.
+    /// Records that the batch was claimed at `base`.
     pub fn claimed(&mut self, sent: &Numbered, base: Offset) {
         if let State::Known(producers) = &mut self.state {
             producers.claimed(sent, base);
@@ -234,8 +233,7 @@ impl Numbers {
         }
     }
 
-    /// A page of the log, which ends at `next`. Gives where the next one begins and the reading ends; none when the
-    /// producers are known.
+    /// Replays a page that ends at `next`. Returns the range left to read, or `None` once the producers are loaded.
     pub fn take_page(&mut self, batches: &[Batch], next: Offset) -> Option<(Offset, Offset)> {
         let State::Reading { producers, at, until } = &mut self.state else { return None };
         for batch in batches.iter().filter(|batch| batch.head().base < *until) {
@@ -252,13 +250,12 @@ impl Numbers {
         None
     }
 
-    /// Retention has removed the beginning of what is being read; the reading goes on at `start`. None when nothing is
-    /// being read.
+    /// Skips to `start`, because retention removed the page being read. Returns the range left to read, if any.
     pub fn lost_until(&mut self, start: Offset) -> Option<(Offset, Offset)> {
         self.take_page(&[], start)
     }
 
-    /// What is being read is damaged up to `next`; the reading goes on there. None when nothing is being read.
+    /// Skips damage that ends at `next`. Returns the range left to read, if any.
     pub fn damaged_until(&mut self, next: Offset) -> Option<(Offset, Offset)> {
         if let (State::Reading { .. }, Some(damage)) = (&self.state, &mut self.damage) {
             damage.end = damage.end.max(next);
@@ -266,14 +263,14 @@ impl Numbers {
         self.take_page(&[], next)
     }
 
-    /// The log could not be read: numbered publishes are refused, others go on. After a while it is tried again.
+    /// Records a failed read. Idempotent publishes are refused until a later retry; other publishes continue.
     pub fn reading_failed(&mut self, now: Tick) {
         if matches!(self.state, State::Reading { .. }) {
             self.state = State::Lost { again: now + READ_AGAIN };
         }
     }
 
-    /// Nothing below `start` is held any more.
+    /// Forgets the batches and damage below `start`, the log's new start.
     pub fn forget_below(&mut self, start: Offset) {
         if let Some(damage) = self.damage.as_mut().filter(|damage| damage.end <= start) {
             damage.end = Offset(0);

@@ -44,10 +44,10 @@ use stats::CountRead;
 use time::TimeRead;
 use trim::PendingTrim;
 
-/// Reads under way; more are refused.
+/// The most reads in flight; more are refused.
 const READS_MAX: usize = 1_024;
 
-/// A read under way, and for whom.
+/// A read in flight, with its requester.
 #[derive(Debug)]
 struct Reading {
     requester: Requester,
@@ -71,10 +71,10 @@ enum What {
     State(StateRead),
 }
 
-/// What comes of a page that was read.
+/// The next step of a read.
 #[derive(Debug)]
 enum Step {
-    /// A page of so many bytes is needed: from here, of what is below.
+    /// Read up to `bytes_max` of `from..until`.
     Read {
         from: Offset,
         until: Offset,
@@ -85,7 +85,7 @@ enum Step {
     Done(Reply),
 }
 
-/// See the module.
+/// A shard's reads, trims and long polls in flight, and its commit state.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     reads: Slab<Reading>,
@@ -205,12 +205,12 @@ impl Shard {
             .is_some_and(|requests| requests.state.memory_bytes() > 0 && !requests.state.is_read(now))
     }
 
-    /// Bytes of memory of the state that commits have put.
+    /// Bytes of memory that the commit state uses.
     pub fn state_memory_bytes(&self) -> usize {
         self.requests.as_ref().map_or(0, |requests| requests.state.memory_bytes())
     }
 
-    /// There is no memory for that state: reads of it are refused for a while.
+    /// Unloads the commit state for lack of memory. Reads of it are refused for a while.
     pub fn give_up_state(&mut self, now: Tick) {
         if let Some(requests) = &mut self.requests {
             requests.state.give_up(now);
@@ -299,7 +299,7 @@ impl Shard {
         }
     }
 
-    /// A page that a request needs was read, or cannot be. Afterwards `flush` must run.
+    /// Takes the result of a page read for a request. Afterwards `flush` must run.
     pub fn request_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
         let end = self.ring.end();
         let Some(requests) = self.requests.as_mut() else {
@@ -335,7 +335,7 @@ impl Shard {
         let (Some(requests), StreamRequest::State { key }) = (&mut self.requests, &*request) else { return };
         match requests.state.get(key, held, cx.now) {
             Looked::Done(reply) => self.instance.reply(requester, reply, cx.out),
-            // It is asked again in a moment.
+            // The sender retries shortly.
             Looked::Wait => self.instance.give_back(requester, Request::Stream(request), cx.out),
             Looked::Begin => {
                 self.request_snapshot(Kind::State, cx);

@@ -1,8 +1,8 @@
-//! Requests about what a shard keeps beside its records, and their answers: the same values by call on one core and by
-//! mailbox between two. Scope: values.
-//! Invariants: a request gets exactly one answer, `ShardOutput::Answered` or `ShardOutput::AskBack`; one that comes back
+//! Requests to a shard other than publishes and subscriptions, and their replies. The same values are passed by call
+//! within a core and by mailbox between cores. Scope: values.
+//! Invariants: a request gets exactly one answer, `ShardOutput::Answered` or `ShardOutput::AskBack`; a returned request
 //! changed nothing.
-//! Not here: who asked and how the answer is written (`session`), when it is asked again (`turn::pending`).
+//! Not here: the client and the encoding of replies (`session`), retries (`turn::pending`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,28 +24,28 @@ use crate::projection::group::{ConnectionId, GroupInfo, GroupPage, GroupRefused,
 use crate::projection::stream::ring::Slot;
 use crate::store::NotWritten;
 
-/// What a request takes in memory beside its key and value.
+/// Memory per request in addition to its key and value.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
 
-/// A request.
+/// A request to a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     CacheGet {
         key: Bytes,
     },
-    /// With a condition other than `Always` the answer says whether it held.
+    /// With a condition other than `Always`, the reply says whether it held.
     CachePut {
         key: Bytes,
         value: Bytes,
         ttl_ms: Option<u64>,
         condition: Condition,
     },
-    /// Without a condition the answer tells the value that was removed.
+    /// Without a condition, the reply includes the removed value.
     CacheDelete {
         key: Bytes,
         condition: Condition,
     },
-    /// One with a number counts once, however often it comes.
+    /// An add with a sequence number counts once, however often it is sent.
     CounterAdd {
         key: Bytes,
         delta: i64,
@@ -54,7 +54,7 @@ pub enum Request {
     CounterGet {
         key: Bytes,
     },
-    /// Some keys of a cache, or counters.
+    /// Lists a page of a cache's keys or counters.
     Keys(Box<KeysRequest>),
     Group(Box<GroupRequest>),
     /// For the core that leads shard 0 of the stream.
@@ -62,25 +62,25 @@ pub enum Request {
     Stream(Box<StreamRequest>),
 }
 
-/// A request about the records of a durable shard that is no plain publish and no subscription.
+/// A request about a durable shard's records, other than a plain publish or a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamRequest {
     /// An atomic commit.
     Commit {
-        /// As the log is to hold it.
+        /// The commit, encoded for the log.
         record: Bytes,
-        /// The next offset that there has to be.
+        /// The offset that the commit must get.
         expected: Option<Offset>,
-        /// One with a number is made once, however often it comes.
+        /// A commit with a sequence number is applied once, however often it is sent.
         number: Option<(ProducerId, Sequence)>,
     },
-    /// A publish when the next offset is `expected`.
+    /// Publishes only if the next offset is `expected`.
     PublishIf { records: Records, expected: Offset },
-    /// A key of the state that commits have put.
+    /// Reads a key of the commit state.
     State { key: Bytes },
-    /// Records from `from` on, in front of `end`.
+    /// Reads the records in `from..end`.
     Read { from: Offset, end: Option<Offset>, records_max: usize, bytes_max: usize, record_bytes_max: usize },
-    /// The first record that was appended then or later; milliseconds since 1970.
+    /// The first record appended at or after `at_ms`, in milliseconds since 1970.
     TimeOf { at_ms: u64 },
     /// The first record whose event time, or else append time, is `at_ms` or later.
     EventTimeOf { at_ms: u64 },
@@ -160,25 +160,25 @@ pub struct Stats {
 /// A request for a page of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysRequest {
-    /// The counters beside the cache.
+    /// Whether to list the counters instead of the cache's keys.
     pub counters: bool,
     pub prefix: Bytes,
-    /// As the page before said.
+    /// The cursor from the previous page.
     pub from: Option<KeysPlace>,
 }
 
-/// Which life of a shard, and which place in it.
+/// A listing cursor: the shard's incarnation and a key slot.
 pub type KeysPlace = (u64, u32);
 
 /// A page of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysPage {
     pub keys: Vec<(Box<[u8]>, ListedKey)>,
-    /// Where the next one begins, if there is one.
+    /// The cursor for the next page, if there is one.
     pub next: Option<KeysPlace>,
 }
 
-/// What is told of a key.
+/// The version or sum listed with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListedKey {
     Version(Offset),
@@ -201,12 +201,12 @@ pub struct ReadRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRequest {
     pub group: Box<str>,
-    /// Of whom polls or settles under one.
+    /// The lease under which the client polls or settles, if any.
     pub lease: Option<LeaseId>,
     pub what: GroupWhat,
 }
 
-/// What is asked of it.
+/// The operation that a group request performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupWhat {
     Poll {
@@ -216,7 +216,7 @@ pub enum GroupWhat {
         record_bytes_max: usize,
         /// How long it waits for a first record.
         wait: Duration,
-        /// Zero is the group's own.
+        /// Zero selects the group's default.
         visibility: Duration,
         member: Option<Box<[u8]>>,
         reclaim: bool,
@@ -229,7 +229,7 @@ pub enum GroupWhat {
         offset: Offset,
         attempts: u32,
         delay: Duration,
-        /// Nobody has looked at it.
+        /// The consumer never looked at the record.
         unread: bool,
     },
     /// Returns records that never reached the client.
@@ -256,11 +256,11 @@ pub enum GroupWhat {
     Describe,
     Status,
     Delete,
-    /// Groups behind the one that is named, of those that are managed by who asks.
+    /// Lists the groups after the named one, among those that the client may manage.
     List(ManagedGroups),
 }
 
-/// A record that a poll is answered with.
+/// A record in a poll's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolledRecord {
     pub handed: Handed,
@@ -273,7 +273,7 @@ pub struct PolledRecord {
 }
 
 impl Request {
-    /// Whether it is about something of a stream, and not of a cache.
+    /// Whether it is addressed to a stream rather than a cache.
     pub fn is_of_stream(&self) -> bool {
         matches!(self, Request::Group(_) | Request::Lease(_) | Request::Stream(_))
     }
@@ -295,7 +295,7 @@ impl Request {
         }
     }
 
-    /// Bytes it holds.
+    /// Bytes of memory that the request holds, including overhead.
     pub fn bytes(&self) -> usize {
         let held = match self {
             Request::CachePut { key, value, .. } => key.len() + value.len(),
@@ -319,7 +319,7 @@ impl Request {
 }
 
 impl StreamRequest {
-    /// Bytes it holds.
+    /// Bytes of memory that the request holds.
     pub fn held_bytes(&self) -> usize {
         match self {
             StreamRequest::Commit { record, .. } => record.len(),
@@ -337,27 +337,27 @@ impl StreamRequest {
     }
 }
 
-/// An answer.
+/// A shard's reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// What a key has, or had before its delete.
+    /// A key's value, or the value that a delete removed.
     Value {
         value: Option<Bytes>,
         version: Option<Offset>,
     },
-    /// It is written as its log promises.
+    /// The write is as durable as its log's policy promises.
     Written,
-    /// Whether a condition held, and the version there is now.
+    /// Whether a condition held, and the current version.
     Condition {
         applied: bool,
         version: Option<Offset>,
     },
-    /// The sum of a counter; none when nothing was ever added.
+    /// A counter's sum; `None` if nothing was ever added.
     Sum(Option<i64>),
     Keys(KeysPage),
-    /// What a poll gets, maybe nothing.
+    /// A poll's records, possibly none.
     Polled(Vec<PolledRecord>),
-    /// How long a claim holds from now on.
+    /// How long the claim now lasts.
     Extended(Duration),
     DeadLetters(Vec<Offset>),
     Position {
@@ -368,16 +368,16 @@ pub enum Reply {
     GroupStatus(Box<ShardStatus>),
     Groups(GroupPage),
     Existed(bool),
-    /// What a member of a group holds.
+    /// A group member's leases.
     Leases(Box<LeasesView>),
     Members(Vec<MemberView>),
-    /// Written, from this offset on.
+    /// Written at this offset.
     Placed(Offset),
-    /// The next offset was another one; nothing was written.
+    /// The next offset was not the expected one; nothing was written.
     OffsetMismatch {
         tail: Offset,
     },
-    /// A key of the state. `as_of`: the last commit that the answer reflects.
+    /// A key of the commit state. `as_of` is the last commit that the reply reflects.
     State {
         value: Option<Bytes>,
         version: Option<Offset>,
@@ -388,11 +388,11 @@ pub enum Reply {
         records: Vec<ReadRecord>,
         next: Offset,
     },
-    /// Where a time begins, if anything was appended then or later.
+    /// The first offset appended at or after the requested time, if any.
     TimeOf(Option<Offset>),
     /// The offset and time of the record that a search by event time found.
     EventTime(Option<(Offset, u64)>),
-    /// The offset asked for is below what is held (`available` is the oldest) or above (`available` is the end).
+    /// The requested offset is out of range. `available` is the oldest offset if `too_old`, and otherwise the end.
     Cursor {
         too_old: bool,
         requested: Offset,
@@ -411,7 +411,8 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Bytes of the value, when it answers a read: one that is not answered can simply be asked again.
+    /// The size of the data, if this replies to a read. Such a reply can be dropped, because the read can simply be
+    /// repeated.
     pub fn read_bytes(&self) -> Option<usize> {
         match self {
             // The value of a delete has no version.
@@ -430,28 +431,28 @@ impl Reply {
     }
 }
 
-/// Why a request was refused. Nothing of it happened, except as `Unknown` says.
+/// Why a request was refused. It had no effect, except possibly for `Unknown`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestRefused {
-    /// The request makes no sense, and why.
+    /// The request is invalid, for this reason.
     Invalid(Arc<str>),
-    /// A bound of what is kept.
+    /// A storage limit would be exceeded.
     Limit(Arc<str>),
     /// The shard is not keeping up.
     Overloaded,
     NotWritten(NotWritten),
-    /// Whether it happened is not known.
+    /// The outcome is unknown.
     Unknown(Doubt),
-    /// What the answer needs cannot be read from the log.
+    /// The reply needs data that cannot be read from the log.
     Unreadable,
     /// The response needs an object store that cannot be read now.
     Offline,
-    /// What the answer needs is damaged in the log, between these offsets.
+    /// The reply needs data from the damaged offsets `from..next`.
     Damaged {
         from: Offset,
         next: Offset,
     },
-    /// The log says what cannot be, and nothing of the shard is served.
+    /// The log holds invalid records, so the shard is not served.
     Broken(Arc<str>),
     Group(GroupRefused),
     Lease(LeaseRefused),

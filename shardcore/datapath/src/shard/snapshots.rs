@@ -27,7 +27,7 @@ const BACKLOG_AGE_MAX: Duration = Duration::from_secs(2);
 /// While serving, the backlog must be this many times the size of the last snapshot, which bounds the extra writes.
 const BACKLOG_PER_SNAPSHOT_BYTE: u64 = 32;
 
-/// See the module.
+/// The snapshot schedule of one shard's producers and commit state.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     producers: Backlog,

@@ -117,7 +117,7 @@ impl Projection {
     }
 }
 
-/// See the module.
+/// A follower's copy of one projection, updated as batches commit.
 #[derive(Debug)]
 pub struct Standby {
     instance: Instance,

@@ -19,7 +19,7 @@ const LIMITS: RingLimits = RingLimits { records_max: 20, bytes_max: 4_000 };
 const HERE: CoreId = CoreId(0);
 const THERE: CoreId = CoreId(1);
 
-/// `count` records that name their offset when the first has offset `first`.
+/// `count` records whose payloads contain their offsets, starting at `first`.
 fn records(first: u64, count: u32, len: usize) -> Records {
     Records::from_payloads((0..u64::from(count)).map(|i| {
         let mut payload = vec![0; len.max(8)];
@@ -325,7 +325,7 @@ fn a_closed_shard_tells_each_linked_core_once_with_what_it_was_not_sent() {
     }
 }
 
-/// They were passed over as if nothing were there.
+/// Commits must not be skipped as if their offsets were empty.
 #[test]
 fn a_page_shows_the_events_of_commits_at_their_offsets() {
     let change = StateChange::Put { key: b"k", value: b"v" };

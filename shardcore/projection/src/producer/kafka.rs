@@ -38,9 +38,9 @@ pub(super) fn advance(sequence: Sequence, records: i64) -> Sequence {
 
 /// Kafka producers that a shard does not know and that did not start at 0, each with the lowest sequence seen.
 ///
-/// Such a producer may have been forgotten, or its topic recreated, and a final refusal would kill its client. But its first
-/// batch may also have failed on the way, and accepting a later one would then lose that (KAFKA-15591). So the shard asks
-/// for a retry, which clients start with their oldest unacknowledged batch.
+/// Such a producer may have been forgotten, or its topic recreated, and a final refusal would kill its client. But its
+/// first batch may also have failed on the way, and accepting a later one would then lose that (KAFKA-15591). So the
+/// shard requests a retry, which clients start with their oldest unacknowledged batch.
 #[derive(Debug, Default)]
 pub struct Strangers(BTreeMap<ProducerId, Sequence>);
 

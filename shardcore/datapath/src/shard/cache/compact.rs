@@ -1,6 +1,6 @@
-//! Making the logs of a cache and of its counters shorter. Scope: part of [`CacheShard`].
-//! Invariants: what is copied was not overwritten by anything claimed; a page whose copies find no room is read again.
-//! Not here: what is copied (`projection`), the pace (`host::compaction`).
+//! Compacts the logs of a cache and its counters. Scope: part of [`CacheShard`].
+//! Invariants: no claimed write has overwritten a value that is copied; a page whose copies find no room is read again.
+//! Not here: choosing what to copy (`projection`), pacing (`host::compaction`).
 
 use felix_logstore::limits::BATCH_RECORDS_MAX;
 use felix_logstore::record::Batch;
@@ -16,11 +16,11 @@ use crate::shard::log::compact::{COPY_BATCH_BYTES, LOG_BYTES_MIN, ShortenFigures
 use crate::shard::mail::PageLoss;
 use crate::store::PageReader;
 
-/// Bytes of the log per record beside its payload.
+/// Log bytes per record in addition to its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
 
 impl CacheShard {
-    /// To be called from time to time: which of its logs may be too long.
+    /// Returns the logs that may need compaction. Call it periodically.
     pub fn look_at_logs(&mut self, cx: &mut ShardCx<'_>) -> [Option<LogRole>; 2] {
         let (cache_bytes, counter_bytes) = (self.cache.live_bytes(), self.counters.live_bytes());
         let serves = self.broken().is_none() && !self.is_replaying();
@@ -31,7 +31,7 @@ impl CacheShard {
         [cache, counters.look(counter_bytes, cx).then_some(LogRole::Counters)]
     }
 
-    /// One step towards a shorter log.
+    /// Runs one compaction step.
     pub fn shorten(&mut self, role: LogRole, cx: &mut ShardCx<'_>) -> Shortened {
         if self.broken().is_some() {
             return Shortened::Done;
@@ -70,7 +70,7 @@ impl CacheShard {
         }
     }
 
-    /// A page that was to be copied was read from `from` on, or cannot be.
+    /// Takes the result of compaction's read at `from`, and appends the copies.
     pub fn compact_page(&mut self, from: Offset, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
         let batches = match read {
             Ok(batches) => batches,
@@ -152,7 +152,7 @@ impl CacheShard {
         }
     }
 
-    /// One of its logs begins at `start` now.
+    /// Records that one of the logs now starts at `start`.
     pub fn log_starts(&mut self, role: LogRole, start: Offset) {
         match role {
             LogRole::Counters => self.counters.log_starts(start),
@@ -163,7 +163,7 @@ impl CacheShard {
         }
     }
 
-    /// What was done to its logs since the last call.
+    /// A log's compaction totals since the last call.
     pub fn take_shortened(&mut self, role: LogRole) -> ShortenFigures {
         self.log_mut(role).map_or_else(ShortenFigures::default, |log| log.take_figures())
     }

@@ -1,20 +1,20 @@
-//! The keys and counters of a shard, page by page. Scope: methods of [`CacheShard`].
-//! Invariants: a page looks at a bounded number of keys and holds a bounded number of bytes; a key that has a value from the
-//! first page to the last is told once; a page that goes on where another life of the shard has left off is refused.
+//! Lists a shard's keys and counters in pages. Scope: methods of [`CacheShard`].
+//! Invariants: a page checks a bounded number of keys and holds a bounded number of bytes; a key that has a value
+//! throughout the listing is returned once; a cursor from another incarnation of the shard is refused.
 
 use super::{CacheShard, ShardCx};
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Reply, RequestRefused};
 
-/// Keys that one page looks at: less than a millisecond of its core.
+/// Keys checked per page, which takes under a millisecond.
 const LOOKED_AT: u32 = 16_384;
-/// Keys of one page.
+/// The most keys in one page.
 const KEYS_MAX: usize = 1_000;
-/// Bytes of keys of one page; the last one may go beyond.
+/// Key bytes per page; the last key may exceed this.
 const BYTES_MAX: usize = 64 << 10;
 
 impl CacheShard {
     pub(super) fn list(&mut self, request: &KeysRequest, cx: &ShardCx<'_>) -> Reply {
-        // The places of keys are those of this life, which had its first page in no millisecond of another one.
+        // Slots are valid only in this incarnation, which the millisecond of its first page identifies.
         let life = *self.listed_ms.get_or_insert(cx.unix_ms);
         let from = match request.from {
             Some((of, _)) if of != life => {

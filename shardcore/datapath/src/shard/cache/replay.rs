@@ -1,8 +1,8 @@
-//! Reading the logs of a shard of a cache from their beginning. Scope: functions of a shard of a cache, and the pages it holds.
-//! Owns: what was read and not taken yet.
-//! Invariants: while a page is taken the next one is read, and no more than that; a page is taken in steps, so that nobody else
-//! on the core waits for a whole one; nothing is served before everything is taken.
-//! Not here: what a record does (`projection`), where reading stands (`log`).
+//! Replays a cache shard's logs from their start. Scope: methods of a cache shard, and the pages it holds.
+//! Owns: the pages that are read but not yet applied.
+//! Invariants: only the next page is read while one is applied; a page is applied in steps, so that other work on the
+//! core does not wait for all of it; nothing is served until everything is applied.
+//! Not here: what a record does (`projection`), the read position (`log`).
 
 use std::collections::VecDeque;
 
@@ -13,23 +13,23 @@ use crate::id::LogRole;
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 
-/// Bytes of batches that are taken in one step.
+/// Bytes of batches applied in one step.
 const STEP_BYTES: usize = 512 << 10;
-/// Pages of a log that wait, from which on the next is not asked for.
+/// Reading pauses while this many of a log's pages are waiting.
 const PAGES_MAX: usize = 2;
 
-/// What was read of the log of the cache and of that of its counters.
+/// The unapplied pages of the cache log and the counter log.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     cache: Pages,
     counters: Pages,
 }
 
-/// What was read of one log and not taken.
+/// The unapplied pages of one log.
 #[derive(Debug, Default)]
 struct Pages {
     waiting: VecDeque<VecDeque<Batch>>,
-    /// The next page is to be asked for when one was taken.
+    /// Reading is paused until a page has been applied.
     withheld: bool,
 }
 
@@ -52,12 +52,12 @@ impl CacheShard {
         self.logs.as_ref().is_some_and(|logs| logs.iter().any(ShardLog::is_replaying) || self.has_pages())
     }
 
-    /// Whether one of them is.
+    /// Whether this log is still being replayed.
     pub(super) fn is_role_replaying(&mut self, role: LogRole) -> bool {
         self.log_mut(role).is_some_and(|log| log.is_replaying()) || !self.replay.of(role).waiting.is_empty()
     }
 
-    /// Whether pages wait to be taken, by [`Self::replay_on`].
+    /// Whether pages are waiting for [`Self::replay_on`].
     pub fn has_pages(&self) -> bool {
         !self.replay.is_empty()
     }
@@ -80,7 +80,7 @@ impl CacheShard {
         }
     }
 
-    /// Takes some of what was read.
+    /// Applies one step's worth of the waiting pages.
     pub fn replay_on(&mut self, cx: &mut ShardCx<'_>) {
         for role in [LogRole::Cache, LogRole::Counters] {
             let mut left = STEP_BYTES;

@@ -1,9 +1,9 @@
-//! The watches of one shard of a cache: who gets their events, and the pages of the log that they read. Sans-io.
-//! Scope: functions of a shard of a cache, and what it holds for its watches. Owns: the asks for events that wait.
-//! Invariants: a watch is answered once that it has begun or why not, and nothing comes before that; events are sent only
-//! to who has asked for them, so that one who does not read is sent no more; watches read a few pages at a time, so that
-//! other reads do not wait behind all of them.
-//! Not here: which events there are (`projection::cache::watch`), the streams they are written to (`turn::readers`).
+//! Serves a cache shard's watches: sends their events and reads the log pages that they need. Sans-io.
+//! Scope: methods of a cache shard, and its state for watches. Owns: the pending pulls.
+//! Invariants: a watch's first message, sent once, says that it started or why not; events are sent only in reply to a
+//! pull, so a client that does not read gets no more; watches read a few pages at a time, so that other reads do not
+//! wait behind them all.
+//! Not here: choosing the events (`projection::cache::watch`), writing them to streams (`turn::readers`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,76 +22,76 @@ use crate::shard::ShardCx;
 use crate::shard::mail::{Ending, PageLoss, ShardOutput};
 use crate::store::PageReader;
 
-/// Bound of the queue of a watch while the core has memory for it.
+/// The limits of a watch's queue while the core has enough memory.
 pub const QUEUE_LIMITS: WatchLimits = WatchLimits { events_max: 1_024, bytes_max: 256 << 10 };
-/// Bytes of the log read at once for a watch, and pages that the watches of a shard read at the same time.
+/// Bytes per log read for a watch, and how many such reads a shard runs at once.
 const PAGE_BYTES: usize = 128 << 10;
 const READS_MAX: usize = 4;
-/// Keys looked at in one turn for watches that begin with the current values.
+/// Keys checked per turn for watches that start with the current values.
 const COLLECT_SLOTS: u32 = 4_096;
 
-/// What is asked about a watch. Its token names it at its sender.
+/// A request about a watch, which the sender's token identifies.
 #[derive(Debug)]
 pub enum WatchRequest {
     /// Answered once, by `Started`, `Refused` or `Back`.
     Begin { interest: Interest, from: WatchFrom },
-    /// Answered once, by `Events` or `Ended`, when there is something.
+    /// Answered once, by `Events` or `Ended`, when either is available.
     Pull { bytes_max: usize },
-    /// Nobody reads it any more. Not answered.
+    /// The client is gone. Not answered.
     End,
 }
 
 /// The released name.
 pub type WatchAsk = WatchRequest;
 
-/// What is said about it.
+/// A shard's reply to a watch request.
 #[derive(Debug)]
 pub enum WatchTold {
     /// The shard is not served here at that generation, or not yet.
     Back(WatchRequest),
     Started(Started),
     Refused(WatchNo),
-    /// One at least.
+    /// At least one event.
     Events(Vec<Arc<KeyEvent>>),
-    /// Nothing more comes.
+    /// The last message of the watch.
     Ended(WatchEnd),
 }
 
-/// Why there is no watch.
+/// Why a watch was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchNo {
     Refused(WatchRefused),
-    /// The log says what cannot be, and nothing of the shard is served.
+    /// The log holds invalid records, so the shard is not served.
     Broken(Arc<str>),
 }
 
-/// Why one has ended.
+/// Why a watch ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEnd {
-    /// Another one goes on from here.
+    /// A new watch can resume from this offset.
     Lagged {
         resume_from: Offset,
     },
-    /// What it wanted of the log cannot be read.
+    /// A page that the watch needs cannot be read.
     Lost(PageLoss),
-    /// A record of the log is none of a cache.
+    /// The log holds a record that is not a valid cache record.
     Unreadable(BadRecord),
     Shard(Ending),
 }
 
-/// Who gets the events of a watch.
+/// The recipient of a watch's events.
 #[derive(Debug)]
 struct Watcher {
     to: Recipient,
     begun: bool,
-    /// How much it has asked for and not got.
+    /// The byte limit of its pending pull, if any.
     wanted: Option<usize>,
-    /// It stands in the line of those that want a page.
+    /// It is queued for a page read.
     in_line: bool,
     lost: Option<PageLoss>,
 }
 
-/// What a shard holds for its watches beside their events.
+/// A shard's state for its watches, apart from their events.
 #[derive(Debug)]
 pub struct Watchers {
     all: HashMap<WatchId, Watcher, HashState>,
@@ -99,7 +99,7 @@ pub struct Watchers {
     line: VecDeque<WatchId>,
     reads: usize,
     limits: WatchLimits,
-    /// No page is read while all queues hold more than this.
+    /// No page is read while the queues together hold more than this.
     bytes_max: usize,
     skew_ms: i64,
 }
@@ -127,7 +127,7 @@ impl Watchers {
 }
 
 impl CacheShard {
-    /// Something about a watch of `from`. Afterwards `tell_watches`.
+    /// Handles a watch request from `from`. Call `tell_watches` afterwards.
     pub fn watch(&mut self, from: Recipient, request: WatchRequest, cx: &mut ShardCx<'_>) {
         match request {
             WatchRequest::Begin { interest, from: start } => self.begin_watch(from, interest, start, cx),
@@ -164,7 +164,7 @@ impl CacheShard {
         self.cache.is_watch_ready()
     }
 
-    /// Sends the watches what there is for them that there was not before.
+    /// Serves the watches that have become ready.
     pub fn tell_watches(&mut self, cx: &mut ShardCx<'_>) {
         for watch in self.cache.take_ready() {
             self.serve_watch(watch, cx);
@@ -176,7 +176,7 @@ impl CacheShard {
         self.cache.is_collecting()
     }
 
-    /// Goes on with that for a while. Afterwards `tell_watches`.
+    /// Runs one step of collecting current values. Call `tell_watches` afterwards.
     pub fn collect(&mut self) {
         self.cache.collect(COLLECT_SLOTS);
     }
@@ -186,7 +186,7 @@ impl CacheShard {
         (self.cache.watches(), self.cache.watch_bytes())
     }
 
-    /// What each queue may hold from now on, `QUEUE_LIMITS` at most, and all together before their log is read.
+    /// Sets the byte limit of each queue, capped by `QUEUE_LIMITS`, and the total above which log reads pause.
     pub fn set_watch_bytes_max(&mut self, each: usize, all: usize) {
         self.watchers.bytes_max = all;
         let bytes_max = each.min(QUEUE_LIMITS.bytes_max);
@@ -196,8 +196,8 @@ impl CacheShard {
         }
     }
 
-    /// Goes on reading for watches. When they wait for others that hold too much and do not take it, those that hold most
-    /// end, and can go on from where they are told. Afterwards `tell_watches`.
+    /// Resumes log reads for watches. If undrained queues are blocking them, ends the largest watches with a resume
+    /// offset. Call `tell_watches` afterwards.
     pub fn relieve_watches(&mut self, cx: &mut ShardCx<'_>) {
         if self.watchers.line.is_empty() {
             return;
@@ -215,7 +215,7 @@ impl CacheShard {
         self.read_for_watches(cx);
     }
 
-    /// Tells one watch that it has begun, and sends it what it has asked for.
+    /// Sends a watch its start reply, if that is pending, and the events that it has pulled.
     fn serve_watch(&mut self, watch: WatchId, cx: &mut ShardCx<'_>) {
         let Some(watcher) = self.watchers.all.get_mut(&watch) else { return self.cache.unwatch(watch) };
         let to = watcher.to;
@@ -269,7 +269,7 @@ impl CacheShard {
         }
     }
 
-    /// Has the log read for a watch that wants it, when it is its turn.
+    /// Queues a log read for a watch that needs one.
     fn want_page(&mut self, watch: WatchId, cx: &mut ShardCx<'_>) {
         let Some(watcher) = self.watchers.all.get_mut(&watch) else { return };
         if watcher.in_line || watcher.lost.is_some() || !self.cache.needs_page(watch) {
@@ -297,7 +297,8 @@ impl CacheShard {
         }
     }
 
-    /// A page that a watch wanted, read up to `until` or the end of its last batch. Afterwards `tell_watches`.
+    /// Takes a page that a watch requested, read up to `until` or the end of its last batch. Call `tell_watches`
+    /// afterwards.
     pub fn watch_page(
         &mut self,
         watch: WatchId,
@@ -322,7 +323,7 @@ impl CacheShard {
         self.read_for_watches(cx);
     }
 
-    /// The shard ends: all watches are told.
+    /// Ends and notifies all watches, because the shard is closing.
     pub(super) fn end_watches(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         for (watch, watcher) in std::mem::take(&mut self.watchers.all) {
             self.cache.unwatch(watch);

@@ -1,55 +1,55 @@
-//! What was read for one poll and holds records of the polls after it, and what is read before they come. Scope: one per
-//! shard's groups.
-//! Owns: the batches that were read last, which read brings the next, who waits for that.
-//! Invariants: at most [`KEPT_BYTES_MAX`] are kept, and not while nobody polls; one such read is under way at a time, and
-//! whoever waits for it goes on when it has ended, however it ended.
-//! Not here: which records a poll gets (`projection::group`), what is taken of a page (`fetch`).
+//! Read-ahead for polls: keeps pages that hold the next polls' records, and prefetches more. Scope: one per shard's
+//! groups.
+//! Owns: the most recently read batches, the read that brings the next ones, and the fetches that wait for it.
+//! Invariants: at most [`KEPT_BYTES_MAX`] are kept, and nothing while there are no polls; at most one read-ahead is in
+//! flight, and its waiters continue when it ends, even if it fails.
+//! Not here: which records a poll gets (`projection::group`), extracting them from a page (`fetch`).
 
 use felix_logstore::record::Batch;
 use felix_wire::id::Offset;
 
-/// Bytes read at once, unless the records that are wanted take more.
+/// Bytes per read, unless the wanted records need more.
 const READ_BYTES: usize = 512 << 10;
-/// Bytes read at once at most.
+/// The most bytes per read.
 const READ_BYTES_MAX: usize = 4 << 20;
-/// Batches with more bytes are not kept.
+/// The most bytes kept; a larger page is not kept at all.
 const KEPT_BYTES_MAX: usize = 1 << 20;
-/// A poll for so many neighbours is one that others follow.
+/// A poll for this many consecutive records is likely to be followed by more.
 const NEIGHBOURS: u64 = 8;
-/// A record that is not further from where the read under way began is waited for.
+/// A fetch waits for the read in flight if its record is within this many offsets of that read's start.
 const REACH: u64 = 8_192;
 
-/// How a fetch is to go on.
+/// How a fetch continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plan {
-    /// When the read under way has ended.
+    /// Wait for the read in flight.
     Wait,
-    /// With a read to the end of what is there, whose page is kept.
+    /// Read towards the end of the log, and keep the page.
     Ahead { bytes: usize },
-    /// With a read for itself.
+    /// Read only for this fetch.
     Apart { bytes: usize },
 }
 
-/// See the module.
+/// The read-ahead buffer of one shard's groups.
 #[derive(Debug, Default)]
 pub(super) struct Ahead {
-    /// Without a gap.
+    /// Consecutive batches.
     batches: Vec<Batch>,
     bytes: usize,
-    /// Where half of the newest page is used up.
+    /// The midpoint of the newest page.
     half: Offset,
-    /// Somebody has come that far.
+    /// A poll has reached `half`.
     wants_next: bool,
-    /// The read whose page is to be kept, of a fetch or of nobody, and where it begins.
+    /// The read whose page will be kept: its fetch (`None` for a prefetch) and its start.
     reading: Option<(Option<usize>, Offset)>,
     waiting: Vec<usize>,
-    /// Bytes of a record, about, in the page before.
+    /// The average record size in the previous page.
     record_bytes: usize,
     used: bool,
 }
 
 impl Ahead {
-    /// The batches from the one on that holds `from`.
+    /// The kept batches, starting with the one that holds `from`.
     pub fn batches(&mut self, from: Offset) -> Option<&[Batch]> {
         let place = self.batches.partition_point(|batch| batch.head().end() <= from);
         let batches = self.batches.get(place..)?;
@@ -59,7 +59,7 @@ impl Ahead {
         Some(batches)
     }
 
-    /// The read that is to be made for the polls that come, of the records below `end`: where it begins, and its bytes.
+    /// The start and size of the next prefetch of records below `end`, if one is due.
     pub fn next(&mut self, end: Offset) -> Option<(Offset, usize)> {
         let from = self.batches.last()?.head().end();
         if !self.wants_next || self.reading.is_some() || from >= end {
@@ -69,7 +69,8 @@ impl Ahead {
         Some((from, READ_BYTES))
     }
 
-    /// How the fetch in `slot`, which wants the records `from..until` next, is to go on. `alone`: by a read that ends there.
+    /// Plans the next step of the fetch in `slot`, which needs the records `from..until`. `alone` forces a separate
+    /// read that ends at `until`.
     pub fn plan(&mut self, (from, until): (Offset, Offset), alone: bool, slot: usize) -> Plan {
         let records = until.0.saturating_sub(from.0);
         let wanted = self.record_bytes.saturating_mul(usize::try_from(records).unwrap_or(usize::MAX));
@@ -92,7 +93,8 @@ impl Ahead {
         Plan::Apart { bytes }
     }
 
-    /// A read has ended, of a fetch or of nobody, with these batches or in vain. Gives who waited for it.
+    /// Completes the read of a fetch, or a prefetch if `of` is `None`. `batches` is empty if it failed. Returns the
+    /// fetches that waited for it.
     pub fn read(&mut self, of: Option<usize>, batches: &[Batch]) -> Vec<usize> {
         if self.reading.is_none_or(|(reads, _)| reads != of) {
             return Vec::new();
@@ -143,7 +145,7 @@ impl Ahead {
         (self.batches, self.bytes) = (Vec::new(), 0);
     }
 
-    /// To be called from time to time: what was not used since the last call is not kept.
+    /// Drops the batches if they were not used since the last call. Call it periodically.
     pub fn rest(&mut self) {
         if !std::mem::take(&mut self.used) {
             self.forget();

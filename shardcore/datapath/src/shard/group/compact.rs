@@ -1,6 +1,6 @@
-//! Making the log of the groups of a shard shorter. Scope: part of [`GroupShard`].
-//! Invariants: a group is written as it is when every change of it has an offset.
-//! Not here: what is written (`projection::group`), the pace (`host::compaction`).
+//! Compacts a shard's group log. Scope: part of [`GroupShard`].
+//! Invariants: a group's snapshot is written only when all its changes have offsets.
+//! Not here: choosing what to write (`projection::group`), pacing (`host::compaction`).
 
 use felix_wire::id::Offset;
 
@@ -10,12 +10,12 @@ use crate::shard::ShardCx;
 use crate::shard::log::compact::{LOG_BYTES_MIN, ShortenFigures, Shortened};
 
 impl GroupShard {
-    /// To be called from time to time: whether its log may be too long.
+    /// Whether the log may need compaction. Call it periodically.
     pub fn look_at_log(&mut self, cx: &mut ShardCx<'_>) -> bool {
         self.log.broken().is_none() && self.log.look(self.groups.live_bytes(), cx)
     }
 
-    /// One step towards a shorter log.
+    /// Runs one compaction step.
     pub fn shorten(&mut self, cx: &mut ShardCx<'_>) -> Shortened {
         if self.log.broken().is_some() {
             return Shortened::Done;
@@ -54,13 +54,13 @@ impl GroupShard {
         }
     }
 
-    /// Its log begins at `start` now.
+    /// Records that the log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
         self.groups.log_starts(start);
         self.log.start_moved();
     }
 
-    /// What was done to its log since the last call.
+    /// The log's compaction totals since the last call.
     pub fn take_shortened(&mut self) -> ShortenFigures {
         self.log.take_figures()
     }

@@ -1,8 +1,8 @@
-//! Reading the records that a poll is handed. Scope: functions of the groups of a shard.
-//! Invariants: a poll is answered with whole records, in the order in which they were handed out, up to a bound of bytes and
-//! at least one; an offset without a record is passed over; one whose record cannot be read, or that the client cannot receive,
-//! becomes a dead letter, so that it is seen and holds up nothing.
-//! Not here: which records those are (`projection::group`), what was read for the polls before (`ahead`).
+//! Reads the records that a poll delivers. Scope: methods of a shard's groups.
+//! Invariants: a poll gets whole records in delivery order, up to a byte limit but at least one; an offset without a
+//! record is skipped; a record that cannot be read, or that the client cannot receive, is dead-lettered, so that it is
+//! visible and blocks nothing.
+//! Not here: choosing the records (`projection::group`), read-ahead (`ahead`).
 
 use std::ops::Range;
 
@@ -22,10 +22,10 @@ use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
 use crate::store::PageReader;
 
-/// Payload bytes of an answer, unless a single record is larger (client-protocol 14).
+/// The most payload bytes in a response, unless a single record is larger.
 const ANSWER_BYTES: usize = 4 << 20;
 
-/// What is known of a record.
+/// The result of looking for a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Found {
     Unknown,
@@ -35,9 +35,9 @@ enum Found {
         annotated: bool,
         timestamp_ms: u64,
     },
-    /// There is none at its offset.
+    /// The offset has no record.
     Gone,
-    /// There is one that cannot be handed out.
+    /// The record exists but cannot be delivered.
     Dead,
 }
 
@@ -46,15 +46,15 @@ enum Found {
 pub(super) struct Fetching {
     poll: PollId,
     wanted: Vec<Offset>,
-    /// Of each in `wanted`.
+    /// One entry for each offset in `wanted`.
     found: Vec<Found>,
-    /// Places in `wanted`, lowest offset first; none when they are in that order.
+    /// Indexes into `wanted`, by ascending offset; `None` if `wanted` is already sorted.
     sorted: Option<Vec<usize>>,
-    /// The first in `wanted` that nothing is known of.
+    /// The index of the first offset in `wanted` that is still unknown.
     at: usize,
-    /// Where the page that is being read ends at the latest.
+    /// The upper bound of the page being read.
     until: Offset,
-    /// Where the next damage begins, as far as is known.
+    /// The start of the next known damage.
     until_max: Offset,
     bytes: usize,
     /// Offsets without records that reach further than a poll could.
@@ -64,16 +64,16 @@ pub(super) struct Fetching {
 /// How payloads are taken out of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Payloads {
-    /// With a share of its memory.
+    /// Payloads share the page's memory.
     Shared,
     Copied,
 }
 
-/// Payloads of a page that are wanted: where each stands in `wanted`, its length, its time and whether it is annotated.
+/// The wanted payloads of a page. For each: its index in `wanted`, length, time and whether it is annotated.
 struct Copied {
     found: Vec<(usize, usize, u64, bool)>,
     bytes: BytesMut,
-    /// Of the batch that is being copied.
+    /// Whether the batch being copied is annotated.
     annotated: bool,
 }
 
@@ -115,7 +115,7 @@ impl Fetching {
         Some((from, self.until))
     }
 
-    /// Where a record that is not known yet stands in `wanted`.
+    /// The index of `offset` in `wanted`, if its record is still unknown.
     fn unknown(&self, offset: Offset) -> Option<usize> {
         let place = match &self.sorted {
             None => self.wanted.binary_search(&offset).ok()?,
@@ -124,7 +124,8 @@ impl Fetching {
         (self.found[place] == Found::Unknown).then_some(place)
     }
 
-    /// What stands in batches from the one on that has the next record: they say everything of the offsets up to their end.
+    /// Extracts records from `batches`, which start at the next wanted record. Wanted offsets that they cover but lack
+    /// are gone.
     fn take(&mut self, batches: &[Batch], payloads: Payloads) {
         let from = self.wanted.get(self.at).copied().unwrap_or(self.until);
         let batches = &batches[..batches.partition_point(|batch| batch.head().base < self.until)];
@@ -162,7 +163,7 @@ impl Fetching {
         }
     }
 
-    /// So that payloads do not hold on to their batches.
+    /// Copies the payloads, so that they do not pin their batches.
     fn copy_all(&mut self, batches: &[Batch]) {
         let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
         let mut copy = Copied {
@@ -194,7 +195,7 @@ impl Fetching {
         }
     }
 
-    /// A record that was read; none when its bytes say nothing that could be handed out.
+    /// Copies one record. `payload` is `None` if the record cannot be decoded.
     fn copy(&mut self, offset: Offset, timestamp_ms: u64, payload: Option<&[u8]>, copy: &mut Copied) {
         let Some(place) = self.unknown(offset) else { return };
         match payload {
@@ -206,7 +207,7 @@ impl Fetching {
         }
     }
 
-    /// Offsets in `from..to` that are not known are `found`.
+    /// Marks the unknown offsets in `from..to` as `found`.
     fn settle(&mut self, from: Offset, to: Offset, found: &Found) {
         for (_, known) in self.wanted.iter().zip(&mut self.found).filter(|(at, _)| (from..to).contains(at)) {
             if *known == Found::Unknown {
@@ -215,7 +216,7 @@ impl Fetching {
         }
     }
 
-    /// Which are so, in offset order.
+    /// The offsets whose state is `what`, in order.
     fn which(&self, what: &Found) -> Vec<Offset> {
         let those = self.wanted.iter().zip(&self.found).filter(|(_, found)| *found == what);
         let mut offsets: Vec<Offset> = those.map(|(offset, _)| *offset).collect();
@@ -234,7 +235,7 @@ impl Fetching {
         first.filter(|(_, len)| *len > bytes_max).map(|(offset, _)| offset)
     }
 
-    /// What goes into the answer, in its order.
+    /// The offsets that fit the response, in response order.
     fn taken(&self) -> Vec<Offset> {
         let mut bytes = 0;
         let mut taken = Vec::with_capacity(self.wanted.len());
@@ -280,7 +281,7 @@ impl GroupShard {
         }
     }
 
-    /// Has the next page read while the one that is there is used up.
+    /// Prefetches the next page while the current one is consumed.
     fn read_ahead(&mut self, cx: &mut ShardCx<'_>) {
         let end = self.groups.records_end();
         let Some(store) = cx.store.as_deref_mut() else { return };
@@ -291,7 +292,7 @@ impl GroupShard {
         }
     }
 
-    /// The page of a poll, or of those that come, was read, or cannot be.
+    /// Takes the result of a poll's read, or of a prefetch if `slot` is `None`.
     pub fn poll_page(
         &mut self,
         slot: Option<usize>,
@@ -316,7 +317,7 @@ impl GroupShard {
             Err(PageLoss::TooOld(start)) => {
                 fetching.settle(Offset(0), (*start).max(Offset(from.0 + 1)), &Found::Gone);
             }
-            // What is before the damage can be read.
+            // The records before the damage can still be read.
             Err(PageLoss::Damaged { from: bad, .. }) if *bad > from => fetching.until_max = *bad,
             Err(PageLoss::Damaged { next, .. }) => {
                 fetching.settle(from, (*next).max(Offset(from.0 + 1)), &Found::Dead);
@@ -330,7 +331,7 @@ impl GroupShard {
         self.fetch_on(slot, cx);
     }
 
-    /// All that was to be read was: the poll is answered, or waits again.
+    /// Finishes a fetch: the poll is answered, or waits again.
     fn fetched(&mut self, slot: usize, cx: &mut ShardCx<'_>) {
         let fetching = self.fetches.remove(slot);
         let poll = fetching.poll;
@@ -338,7 +339,7 @@ impl GroupShard {
         for offset in fetching.which(&Found::Dead) {
             log!(ERROR, %offset, group = group.as_deref(), "dead-lettered a damaged record");
             if let Some(group) = &group {
-                // A list that is full keeps it unfinished, and it is tried again.
+                // If the list is full, the record stays unfinished and is tried again.
                 let _ = self.groups.dead_letter(group, offset, cx.now, &mut self.outputs);
             }
         }
@@ -366,7 +367,7 @@ impl GroupShard {
         let Some(handed) = handed else { return };
         let mut found = fetching.wanted.into_iter().zip(fetching.found);
         let records = handed.into_iter().filter_map(|handed| {
-            // They are handed out in the order in which they were wanted.
+            // Records are delivered in the order of `wanted`.
             let (_, found) = found.find(|(offset, _)| *offset == handed.offset)?;
             let Found::Record { payload, annotated, timestamp_ms } = found else { return None };
             let (payload, entry) = Entry::split(payload, annotated);

@@ -1,7 +1,8 @@
-//! What changed in the groups and is not in their log yet. Scope: one per [`GroupShard`].
-//! Invariants: what changed is written in its order; while it waits for room in the log nothing else is taken on; while the
-//! log has no space, polls and questions go on until `UNSAVED_MAX` changes wait, and writes are refused with nothing changed.
-//! Not here: what changes (`projection::group`).
+//! Group changes that are not yet in the log. Scope: one per [`GroupShard`].
+//! Invariants: changes are written in order; while they wait for room in the log, no other request is handled; while
+//! the disk is full, polls and queries continue until `UNSAVED_MAX` changes wait, and writes are refused without
+//! effect.
+//! Not here: the changes themselves (`projection::group`).
 
 use felix_logstore::record::BatchKind;
 
@@ -13,19 +14,19 @@ use crate::shard::mail::{Doubt, Ending};
 use crate::shard::request::{GroupWhat, Reply, RequestRefused};
 use crate::store::NotWritten;
 
-/// Changes that may wait for space while records are handed out: claims that lapse, attempts that count. What is not written
-/// when the process ends is forgotten, and happens again.
+/// How many changes (expired claims, counted attempts) may wait for disk space while delivery continues. Those
+/// unwritten when the process exits are lost, and happen again.
 const UNSAVED_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(super) struct Unsaved {
     drafts: Vec<Draft>,
-    /// The log refused them for want of space, and not for the moment.
+    /// The log refused them for lack of disk space, not because of backpressure.
     short: bool,
 }
 
 impl Unsaved {
-    /// Whether nothing else may be taken on.
+    /// Whether other requests must wait.
     pub fn holds_up(&self) -> bool {
         !(self.drafts.is_empty() || self.short && self.drafts.len() < UNSAVED_MAX)
     }
@@ -35,18 +36,18 @@ impl Unsaved {
     }
 }
 
-/// What came of writing what changed.
+/// The result of writing the changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Saved {
     All,
-    /// There is no room for the moment: answers wait.
+    /// There is no room for now, so replies wait.
     Waits,
-    /// There is no space: answers that tell of no write can leave.
+    /// The disk is full. Replies that report no write can still be sent.
     Short,
 }
 
 impl GroupShard {
-    /// Why a write would be refused now, before anything of it happens.
+    /// Why a write must be refused before it has any effect, if it must.
     pub(super) fn refuses(&self, what: &GroupWhat, cx: &mut ShardCx<'_>) -> Option<RequestRefused> {
         let writes = match what {
             GroupWhat::Poll { .. }
@@ -56,7 +57,7 @@ impl GroupShard {
             | GroupWhat::Status
             | GroupWhat::Release(_)
             | GroupWhat::List(_) => false,
-            // That leaves the log as it is.
+            // An unread nack does not change the log.
             GroupWhat::Nack { unread, .. } => !unread,
             GroupWhat::Ack { .. }
             | GroupWhat::DeadLetter { .. }
@@ -73,7 +74,7 @@ impl GroupShard {
         engine.is_some_and(|engine| !engine.has_space())
     }
 
-    /// Writes what changed, if the log takes it.
+    /// Writes the pending changes, if the log accepts them.
     pub(super) fn save(&mut self, cx: &mut ShardCx<'_>) -> Saved {
         self.unsaved.drafts.extend(self.groups.take_drafts());
         if self.unsaved.drafts.is_empty() {
@@ -108,7 +109,7 @@ impl GroupShard {
                 return Saved::All;
             }
             Err(NoClaim::Full) => {}
-            // What changed is written when the log takes it again, or forgotten with it.
+            // The changes are written if the log accepts them later, and otherwise dropped with it.
             Err(NoClaim::Gone) => self.fail_answers(Failure::Closed(Ending::Moved), cx),
             Err(NoClaim::Refused(NotWritten::Stopped)) => self.fail_answers(Failure::Stopped, cx),
             Err(NoClaim::Refused(_)) => {
@@ -119,7 +120,8 @@ impl GroupShard {
         Saved::Waits
     }
 
-    /// Answers of writes that found no space after all: what changed is written when there is some.
+    /// Reports an unknown outcome for writes that found no space after all. Their changes are written once there is
+    /// space.
     pub(super) fn doubt_writes(&mut self, cx: &mut ShardCx<'_>) {
         let writes =
             |reply: &Reply| matches!(reply, Reply::Written | Reply::Position { .. } | Reply::Existed(_));

@@ -1,7 +1,8 @@
-//! What making a log shorter needs of it: how long it is, copies at its end, letting its beginning go, segments of a size
-//! that fits what lives in it. Scope: part of [`ShardLog`].
-//! Invariants: only whole segments go; requests that wait for room come before copies; one start is moved at a time.
-//! Not here: what is to be copied (`projection`), the pace (`host::compaction`).
+//! Log support for compaction: measuring the log, appending copies, trimming its start, and sizing segments to its live
+//! data. Scope: part of [`ShardLog`].
+//! Invariants: only whole segments are removed; requests that wait for room take priority over copies; one trim runs at
+//! a time.
+//! Not here: choosing what to copy (`projection`), pacing (`host::compaction`).
 
 use std::num::NonZeroU32;
 
@@ -13,43 +14,44 @@ use crate::id::LogRole;
 use crate::projection::cache::compact::{LogShape, may_have};
 use crate::shard::ShardCx;
 
-/// A log up to this length is left alone, bytes.
+/// A log up to this many bytes is not compacted.
 pub const LOG_BYTES_MIN: u64 = 1 << 20;
-/// A segment takes one part of so many of what lives in its log, so that what is let go of at once is a small part of it.
+/// A segment is sized to one part in this many of the log's live bytes, so that each removal is small.
 const SEGMENTS_PER_LIVE: u64 = 8;
-/// Bytes of a batch of copies, unless one copy has more: a log of small segments does not need larger ones for it.
+/// The most bytes in a batch of copies, unless one copy is larger, so that copies fit small segments.
 pub const COPY_BATCH_BYTES: usize = 64 << 10;
 
-/// What came of a step.
+/// The result of a compaction step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shortened {
-    /// There is nothing to do until the log has grown.
+    /// Nothing to do until the log grows.
     Done,
-    /// A page, a sync or room has to come first.
+    /// Waiting for a page, a sync or room.
     Waits,
-    /// There is more to do when a core would have moved so many bytes.
+    /// There is more to do. The next step is paced as if this one had moved `bytes`.
     Moved { bytes: u64 },
 }
 
-/// What was done since it was asked last.
+/// Compaction totals since they were last taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShortenFigures {
     pub copied_bytes: u64,
     pub segments: u64,
 }
 
-/// How far a log is.
+/// A log's compaction state.
 #[derive(Debug, Default)]
 pub(super) struct Shortening {
     /// A new start is being made durable.
     moves_start: bool,
-    /// A decaying maximum of the bytes appended between two looks.
+    /// A decaying maximum of the bytes appended between two calls of `look`.
     lately_bytes: u64,
     figures: ShortenFigures,
 }
 
 impl ShardLog {
-    /// The log as it is, when it may become shorter. `whole`: all of its sealed segments go at once, else the oldest.
+    /// The log's shape, or `None` if it cannot be compacted now. With `whole`, all sealed segments are removed at once;
+    /// otherwise only the oldest.
     pub fn shape(&self, whole: bool, cx: &ShardCx<'_>) -> Option<LogShape> {
         if self.stopped || self.shortening.moves_start || self.is_replaying() {
             return None;
@@ -68,8 +70,8 @@ impl ShardLog {
         Some(LogShape { start, sealed_end, bytes, durable_end: log.durable_end() })
     }
 
-    /// To be called from time to time: sees to segments that fit a log in which `live_bytes` are in use. True when the log may
-    /// be too long.
+    /// Sizes segments for a log with `live_bytes` in use, and returns whether it may need compaction. Call it
+    /// periodically.
     pub fn look(&mut self, live_bytes: u64, cx: &mut ShardCx<'_>) -> bool {
         let appended = self.take_appended_bytes();
         self.shortening.lately_bytes = appended.max(self.shortening.lately_bytes / 2);
@@ -84,8 +86,8 @@ impl ShardLog {
         too_long
     }
 
-    /// Claims offsets for copies, one at least, and appends them as one batch, unless requests wait for room. Gives the first
-    /// offset; none when there is no room now.
+    /// Appends one or more copies as a single batch and returns its first offset. Returns `None` if there is no room or
+    /// requests are waiting for room.
     pub fn append_copies(&mut self, records: &[Vec<u8>], cx: &mut ShardCx<'_>) -> Option<Offset> {
         if self.is_backed_up() {
             return None;
@@ -104,8 +106,8 @@ impl ShardLog {
         Some(base)
     }
 
-    /// What was settled is to become durable. A log that is synced from time to time anyway is only made so at once when it is
-    /// far too long.
+    /// Requests that settled records become durable. A periodically synced log is synced early only if it is far too
+    /// long.
     pub fn hurry(&self, haste: u64, cx: &mut ShardCx<'_>) {
         let Some(engine) = cx.store.as_deref_mut().and_then(|store| store.engine(self.at)) else { return };
         let policy = engine.log(self.at.log).map(|log| log.config().policy);
@@ -114,7 +116,7 @@ impl ShardLog {
         }
     }
 
-    /// The log is to begin at `start`. It says when it does: [`Self::start_moved`].
+    /// Starts trimming the log to `start`. [`Self::start_moved`] reports completion.
     pub fn trim(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
         let Some(log) = cx.store.as_deref().and_then(|store| store.log(self.at)) else { return };
         let goes = (log.start().0 + 1)..(start.0 + 1);
@@ -126,12 +128,12 @@ impl ShardLog {
         }
     }
 
-    /// The log has said where it begins.
+    /// Records that the trim has completed.
     pub fn start_moved(&mut self) {
         self.shortening.moves_start = false;
     }
 
-    /// What was done since the last call.
+    /// Compaction totals since the last call.
     pub fn take_figures(&mut self) -> ShortenFigures {
         std::mem::take(&mut self.shortening.figures)
     }

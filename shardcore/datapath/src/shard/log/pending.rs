@@ -111,7 +111,7 @@ pub(super) struct Pending {
     held: VecDeque<Held>,
     parked: VecDeque<Parked>,
     mismatches: VecDeque<Mismatch>,
-    /// Of `parked` and `mismatches`.
+    /// The total size of `parked` and `mismatches`.
     bytes: usize,
 }
 

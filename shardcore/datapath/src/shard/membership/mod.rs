@@ -1,9 +1,9 @@
-//! Leases of the shards of a stream to the members of its consumer groups. Sans-io.
-//! Scope: one [`Leases`] per core, over the groups of the streams whose shard 0 the core leads. Nothing of it is durable.
+//! Leases a stream's shards to the members of its consumer groups. Sans-io.
+//! Scope: one [`Leases`] per core, for the groups of the streams whose shard 0 the core leads. None of it is durable.
 //! Owns: the groups that have members, and the numbers of leases and memberships.
-//! Invariants: numbers never repeat and only grow, also across restarts, because they start from
-//! steady time; how many groups, members and bytes there are is bounded; a request is answered once.
-//! Not here: who may join (`session::lease`), what a lease keeps others from doing (`projection::group`).
+//! Invariants: numbers only increase, even across restarts, because they start from steady time; groups, members and
+//! bytes are bounded; a request is answered once.
+//! Not here: who may join (`session::lease`), fencing by leases (`projection::group`).
 
 mod roster;
 #[cfg(test)]
@@ -23,15 +23,14 @@ use crate::id::{Requester, StreamUid};
 use crate::shard::request::{Reply, RequestRefused};
 use roster::{Roster, Told};
 
-/// Members of one group.
+/// The most members in one group.
 pub const MEMBERS_MAX: usize = 256;
-/// Groups with members of one core.
+/// The most groups with members on one core.
 pub const ROSTERS_MAX: usize = 1_024;
-/// Memory of all of them.
+/// The memory limit for all of a core's groups.
 pub const BYTES_MAX: usize = 32 << 20;
 
-/// Who a member is: the principal that it speaks for and the name that it gives itself, so that nobody can take the place
-/// of another.
+/// A member's identity: its chosen name and its principal, so that no client can replace another principal's member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberName {
     pub name: Box<str>,
@@ -48,23 +47,23 @@ impl MemberName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
     pub name: MemberName,
-    /// Which run of it.
+    /// Distinguishes successive runs of the member.
     pub instance: u64,
     pub term: Duration,
 }
 
-/// A sign of life.
+/// Renews a membership and its leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     pub name: MemberName,
     pub session: MembershipId,
     pub released: Vec<ShardLease>,
     pub seen: Option<u64>,
-    /// How long it waits for another version.
+    /// How long to wait for a version other than `seen`.
     pub wait: Duration,
 }
 
-/// What is asked.
+/// The operation that a lease request performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseWhat {
     Join(Join),
@@ -77,7 +76,7 @@ pub enum LeaseWhat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseRequest {
     pub group: Box<str>,
-    /// Of the stream.
+    /// The stream's shard count.
     pub shards: u32,
     pub what: LeaseWhat,
 }
@@ -86,7 +85,7 @@ pub struct LeaseRequest {
 pub type LeaseAsk = LeaseRequest;
 
 impl LeaseRequest {
-    /// Bytes it holds.
+    /// Bytes of memory that the request holds.
     pub fn held_bytes(&self) -> usize {
         let held = match &self.what {
             LeaseWhat::Join(join) => join.name.bytes(),
@@ -98,7 +97,7 @@ impl LeaseRequest {
     }
 }
 
-/// What a member holds.
+/// A member's current leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeasesView {
     pub session: MembershipId,
@@ -108,17 +107,17 @@ pub struct LeasesView {
     pub leases: Vec<LeaseView>,
 }
 
-/// One lease of it.
+/// One of a member's leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseView {
     pub shard: ShardIndex,
     pub lease: LeaseId,
     pub left: Duration,
-    /// It is to be released; heartbeats do not renew it.
+    /// The member must release it; heartbeats do not renew it.
     pub give_back: bool,
 }
 
-/// A member, for whoever looks at the group.
+/// A member as shown in a group listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberView {
     pub name: MemberName,
@@ -127,7 +126,7 @@ pub struct MemberView {
     pub leases: Vec<LeaseView>,
 }
 
-/// Why a request is refused. Nothing of it happened.
+/// Why a request was refused. It had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseRefused {
     #[error("a member name must be 1 to {CONSUMER_LEN_MAX} bytes without control characters")]
@@ -150,7 +149,7 @@ pub enum LeaseRefused {
     TooMuchMemory,
 }
 
-/// Checks the name that a member gives itself.
+/// Checks a member's name.
 ///
 /// # Errors
 /// `MemberName`.
@@ -159,7 +158,7 @@ pub fn check_member(name: &str) -> Result<(), LeaseRefused> {
     if fits { Ok(()) } else { Err(LeaseRefused::MemberName) }
 }
 
-/// The term that a member asks for, or the one of a member that asks for none.
+/// Validates the requested term, or returns the default if there is none.
 ///
 /// # Errors
 /// `Term`.
@@ -169,8 +168,8 @@ pub fn check_term(term_ms: Option<u64>) -> Result<Duration, LeaseRefused> {
     if fits { Ok(Duration::from_millis(term_ms)) } else { Err(LeaseRefused::Term) }
 }
 
-/// Numbers of leases and memberships: microseconds since 1970 as the process counts them, and one more than the last at
-/// least.
+/// Generates lease and membership numbers: microseconds since 1970 on the process's clock, and always above the
+/// previous number.
 #[derive(Debug, Default)]
 pub struct Numbers {
     start_us: u64,
@@ -183,13 +182,13 @@ impl Numbers {
         self.newest
     }
 
-    /// The largest that was given out.
+    /// The largest number issued.
     fn newest(&self) -> u64 {
         self.newest
     }
 }
 
-/// How far the clocks of two cores may be apart when they begin to give numbers.
+/// How far two cores' clocks may differ when they start issuing numbers.
 const NUMBERS_APART: Duration = Duration::from_secs(60);
 
 /// An answer, and the stream it is about.
@@ -211,7 +210,7 @@ struct Kept {
     due: Option<Tick>,
 }
 
-/// See the module.
+/// The members and leases of all groups that one core coordinates.
 #[derive(Debug, Default)]
 pub struct Leases {
     numbers: Numbers,
@@ -222,7 +221,8 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Says which time it is, once, before anything is asked. `unix_ms`: milliseconds since 1970.
+    /// Sets the clock for numbers, before the first request; later calls do nothing. `unix_ms` is milliseconds since
+    /// 1970.
     pub fn begin(&mut self, now: Tick, unix_ms: u64) {
         if self.numbers.start_us == 0 {
             self.numbers.start_us = unix_ms.saturating_mul(1_000).saturating_sub(now.as_micros());
@@ -234,24 +234,23 @@ impl Leases {
         self.numbers.newest = self.numbers.newest.max((unix_ms + 1).saturating_mul(1_000));
     }
 
-    /// Whether a lease of this number can have been given out by any core: one from the future would take the place of every
-    /// real one.
+    /// Whether any core could have issued this lease. A number from the future would fence every real lease.
     pub fn can_exist(&self, LeaseId(number): LeaseId, now: Tick) -> bool {
         let latest = self.numbers.start_us.saturating_add((now + NUMBERS_APART).as_micros());
         number <= latest.max(self.numbers.newest())
     }
 
-    /// Groups with members, and their members.
+    /// The number of groups with members, and the total number of members.
     pub fn counts(&self) -> (usize, usize) {
         (self.rosters.len(), self.rosters.iter().map(|(_, kept)| kept.roster.len()).sum())
     }
 
-    /// Memory of the groups, about, bytes; [`BYTES_MAX`] at most.
+    /// The approximate memory of all groups, at most [`BYTES_MAX`].
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A request about a group of a stream. It is answered in `out`, now or, for a heartbeat that waits, later.
+    /// Handles a request about a stream's group. The reply goes to `out` at once, or later for a heartbeat that waits.
     pub fn ask(
         &mut self,
         asker: Requester,
@@ -325,7 +324,7 @@ impl Leases {
         })
     }
 
-    /// Does something with a group, then notes what it takes and when it wants to be looked at; one without members goes.
+    /// Runs `work` on a group, then updates its size and deadline. A group left without members is removed.
     fn with<T>(
         &mut self,
         at: usize,
@@ -356,7 +355,7 @@ impl Leases {
         done
     }
 
-    /// Nobody waits for the answer of a heartbeat any more; it is answered.
+    /// Answers a waiting heartbeat at once, because its sender has cancelled it.
     pub fn cancel(&mut self, asker: Requester, stream: StreamUid, now: Tick, out: &mut Vec<LeaseAnswer>) {
         let of_stream = self.rosters.iter().filter(|(_, kept)| kept.key.0 == stream);
         let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(asker)?)));
@@ -365,7 +364,7 @@ impl Leases {
         }
     }
 
-    /// All heartbeats that wait are answered: the broker is about to end.
+    /// Answers all waiting heartbeats, because the broker is shutting down.
     pub fn answer_all(&mut self, now: Tick, out: &mut Vec<LeaseAnswer>) {
         let all: Vec<usize> = self.rosters.iter().map(|(at, _)| at).collect();
         for at in all {
@@ -373,7 +372,7 @@ impl Leases {
         }
     }
 
-    /// The core leads shard 0 of a stream no more: nobody is a member of its groups here.
+    /// Drops all members of a stream's groups, because the core no longer leads its shard 0.
     pub fn close(&mut self, stream: StreamUid, out: &mut Vec<LeaseAnswer>) {
         let groups = self.keys.range((stream, Box::default())..).take_while(|(key, _)| key.0 == stream);
         for at in groups.map(|(_, at)| *at).collect::<Vec<_>>() {
@@ -405,12 +404,12 @@ impl Leases {
         }
     }
 
-    /// When [`Self::tick`] wants to be called.
+    /// When [`Self::tick`] is next due.
     pub fn next_deadline(&self) -> Option<Tick> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Ends terms and waits whose time has come.
+    /// Ends the terms and waits that are due.
     pub fn tick(&mut self, now: Tick, out: &mut Vec<LeaseAnswer>) {
         while let Some((_, at)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
             self.with(at, out, |roster, numbers, told| roster.advance(now, numbers, told));

@@ -1,9 +1,9 @@
-//! Who is in one consumer group, and who holds which shard of its stream. Sans-io.
-//! Scope: one per group. Owns: the members, to whom each shard is dealt, the lease that stands on it, heartbeats that wait.
-//! Invariants: a shard has one lease at most, and a next one only when its holder released it, left, was replaced or let its
-//! time run out; shards are dealt so that no two members have counts more than one apart, and a shard keeps its member as
-//! long as that allows; a lease that is asked back is not renewed.
-//! Not here: which groups there are (`super`), what a lease keeps others from (`projection::group`).
+//! The members of one consumer group, and which of them holds each shard. Sans-io.
+//! Scope: one per group. Owns: the members, each shard's assignee and current lease, and waiting heartbeats.
+//! Invariants: a shard has at most one lease, and gets a new one only after its holder released it, left, was replaced
+//! or let it expire; members' shard counts differ by at most one, and a shard keeps its member whenever that allows; a
+//! recalled lease is not renewed.
+//! Not here: the set of groups (`super`), fencing by leases (`projection::group`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use super::{
 };
 use crate::id::Requester;
 
-/// What a member takes in memory beside its name.
+/// Memory per member in addition to its name.
 const MEMBER_BYTES: usize = 320;
-/// What a group takes beside its name and members, and what each shard adds.
+/// Memory per group in addition to its name and members, and memory per shard.
 const ROSTER_BYTES: usize = 320;
 const SHARD_BYTES: usize = 56;
 
@@ -36,7 +36,7 @@ struct Member {
     name: MemberName,
     instance: u64,
     term: Duration,
-    /// It is gone then, unless it says something.
+    /// When the membership expires unless it is renewed.
     ends: Tick,
     version: u64,
     waiting: Option<Waiting>,
@@ -56,60 +56,60 @@ struct Shard {
     lease: Option<Lease>,
 }
 
-/// An answer to somebody who waited or asked.
+/// A reply to a join or heartbeat, and its recipient.
 pub type Told = (Requester, Result<LeasesView, LeaseRefused>);
 
-/// See the module.
+/// One group's members and their shard assignments.
 #[derive(Debug)]
 pub struct Roster {
     shards: Vec<Shard>,
     members: BTreeMap<MembershipId, Member>,
     names: BTreeMap<MemberName, MembershipId>,
-    /// Members or leases have changed since shards were dealt.
+    /// Members or leases have changed since the last rebalance.
     undealt: bool,
 }
 
 impl Roster {
-    /// A group of nobody, over so many shards.
+    /// An empty group for a stream with `shards` shards.
     pub fn new(shards: u32) -> Roster {
         let shards = vec![Shard::default(); shards as usize];
         Roster { shards, members: BTreeMap::new(), names: BTreeMap::new(), undealt: false }
     }
 
-    /// Whether nobody is in it.
+    /// Whether the group has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Members there are.
+    /// The number of members.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Memory it takes, about.
+    /// Approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         let names: usize = self.names.keys().map(|name| MEMBER_BYTES + 2 * name.bytes()).sum();
         ROSTER_BYTES + self.shards.len() * SHARD_BYTES + names
     }
 
-    /// What one member more would take.
+    /// The memory that adding this member would take.
     pub fn bytes_of_member(name: &MemberName) -> usize {
         MEMBER_BYTES + 2 * name.bytes()
     }
 
-    /// Whether somebody of this name is in it.
+    /// Whether the group has a member with this name.
     pub fn has(&self, name: &MemberName) -> bool {
         self.names.contains_key(name)
     }
 
-    /// The stream has so many shards; it never has fewer than before.
+    /// Raises the shard count to `shards`; it never decreases.
     pub fn widen(&mut self, shards: u32) {
         let shards = (shards as usize).max(self.shards.len());
         self.undealt |= shards > self.shards.len();
         self.shards.resize(shards, Shard::default());
     }
 
-    /// When `advance` wants to be called.
+    /// When `advance` is next due.
     pub fn next_deadline(&self) -> Option<Tick> {
         let members = self.members.values().map(|member| member.ends);
         let waits = self.members.values().filter_map(|member| member.waiting.map(|waiting| waiting.until));
@@ -117,11 +117,11 @@ impl Roster {
         members.chain(waits).chain(asked.map(|lease| lease.ends)).min()
     }
 
-    /// Makes a member, or finds the one that this instance is. Another instance of its name is replaced: its leases end
-    /// now, and its shards are the new one's. The answer is in `out`.
+    /// Adds a member, or renews it if this instance has already joined. Another instance with the same name is
+    /// replaced: its leases end at once and its shards pass to the new one. The reply goes to `out`.
     ///
     /// # Errors
-    /// `TooManyMembers`; nothing changed then.
+    /// `TooManyMembers`. The join then has no effect.
     pub fn join(
         &mut self,
         (asker, join): (Requester, Join),
@@ -180,11 +180,11 @@ impl Roster {
         }
     }
 
-    /// Keeps a member and its leases for another term, and ends those it releases. It is answered when its version is not
-    /// the one it has seen, or when it has waited long enough.
+    /// Renews a member and its leases for another term, and ends the leases that it releases. Replies once the member's
+    /// version differs from `seen`, or when the wait ends.
     ///
     /// # Errors
-    /// `UnknownMember`, `MemberReplaced`, `NoSuchShard`, `NeverHeld`; nothing changed then.
+    /// `UnknownMember`, `MemberReplaced`, `NoSuchShard` or `NeverHeld`. The heartbeat then has no effect.
     pub fn heartbeat(
         &mut self,
         (asker, heartbeat): (Requester, &Heartbeat),
@@ -228,7 +228,7 @@ impl Roster {
         }
     }
 
-    /// A lease that ended meanwhile is none to release.
+    /// Releases a lease, unless it has already ended.
     fn release(&mut self, session: MembershipId, of: ShardLease) {
         let Some(shard) = self.shards.get_mut(of.shard.0 as usize) else { return };
         if shard.lease.is_some_and(|lease| lease.holder == session && lease.id == of.lease) {
@@ -238,7 +238,7 @@ impl Roster {
         }
     }
 
-    /// Ends a membership with its leases; one that is not there has ended.
+    /// Ends a membership and its leases. An unknown membership counts as already ended.
     pub fn leave(
         &mut self,
         (name, session): (&MemberName, MembershipId),
@@ -257,7 +257,7 @@ impl Roster {
         self.wake(now, out);
     }
 
-    /// Ends what has run out, deals what is free, and answers whoever has waited long enough.
+    /// Expires members and leases, rebalances, and answers heartbeats whose wait is over.
     pub fn advance(&mut self, now: Tick, numbers: &mut Numbers, out: &mut Vec<Told>) {
         self.expire(now, out);
         self.deal(numbers, now);
@@ -268,21 +268,21 @@ impl Roster {
         self.wake(now, out);
     }
 
-    /// Whoever waits is answered now, as of the member that waits with this request or of all.
+    /// Answers the waiting heartbeat of the member `of`, or of all members if it is `None`.
     pub fn answer_waiting(&mut self, of: Option<MembershipId>, now: Tick, out: &mut Vec<Told>) {
         let all: Vec<MembershipId> =
             self.members.keys().copied().filter(|at| of.is_none_or(|of| of == *at)).collect();
         all.into_iter().for_each(|session| self.answer(session, now, out));
     }
 
-    /// Nobody is a member any more; those who wait are told.
+    /// Removes all members and fails their waiting heartbeats.
     pub fn close(&mut self, out: &mut Vec<Told>) {
         let waiting = self.members.values().filter_map(|member| member.waiting);
         out.extend(waiting.map(|waiting| (waiting.asker, Err(LeaseRefused::UnknownMember))));
         *self = Roster::new(0);
     }
 
-    /// The member that waits with this request.
+    /// The member whose waiting heartbeat is this request.
     pub fn waits(&self, asker: Requester) -> Option<MembershipId> {
         let is = |member: &Member| member.waiting.is_some_and(|waiting| waiting.asker == asker);
         self.members.iter().find(|(_, member)| is(member)).map(|(at, _)| *at)
@@ -295,7 +295,7 @@ impl Roster {
         out.extend(self.view(session, now).map(|view| (waiting.asker, Ok(view))));
     }
 
-    /// Members whose time is over are gone, with what they hold.
+    /// Removes expired members and leases.
     fn expire(&mut self, now: Tick, out: &mut Vec<Told>) {
         let over: Vec<MembershipId> =
             self.members.iter().filter(|(_, member)| member.ends <= now).map(|(at, _)| *at).collect();
@@ -328,7 +328,7 @@ impl Roster {
         }
     }
 
-    /// Deals the shards anew, moving as few as that takes; free ones are leased, others are asked back.
+    /// Rebalances with as few moves as possible. Free shards are leased, and shards that must move are recalled.
     fn deal(&mut self, numbers: &mut Numbers, now: Tick) {
         if !std::mem::take(&mut self.undealt) {
             return;
@@ -348,8 +348,8 @@ impl Roster {
                 }
                 Some(held) if held.asked_back != (held.holder != to) => {
                     let asked_back = held.holder != to;
-                    // One that is not asked for any more holds as if it never had been: its holder counts from a
-                    // heartbeat that may have been read meanwhile.
+                    // A cancelled recall restores the full term: the holder counts from a heartbeat that may have been
+                    // handled meanwhile.
                     let whole = self.members.get(&held.holder).map_or(held.ends, |member| member.ends);
                     let ends = if asked_back { held.ends } else { whole };
                     self.shards[at].lease = Some(Lease { asked_back, ends, ..held });
@@ -360,7 +360,8 @@ impl Roster {
         }
     }
 
-    /// How many shards each member may have: those that have most now may have one more when they do not divide evenly.
+    /// Each member's current shard count and quota. If the shards do not divide evenly, the members with the most get
+    /// one extra.
     fn quotas(&self) -> BTreeMap<MembershipId, (usize, usize)> {
         let mut counts: BTreeMap<MembershipId, usize> = self.members.keys().map(|at| (*at, 0)).collect();
         for to in self.shards.iter().filter_map(|shard| shard.dealt_to) {
@@ -378,7 +379,7 @@ impl Roster {
         order.into_iter().enumerate().map(quota).collect()
     }
 
-    /// What a member has over its quota is nobody's: first what it has not begun to hold.
+    /// Unassigns each member's shards above its quota, starting with those that it does not hold yet.
     fn take_from_the_rich(&mut self) {
         for (session, (count, quota)) in self.quotas() {
             let mut surplus = count.saturating_sub(quota);
@@ -393,7 +394,7 @@ impl Roster {
         }
     }
 
-    /// What is nobody's goes to whoever holds it and has room, else to those with the fewest.
+    /// Assigns each unassigned shard to its holder if that has room, and otherwise to the member with the fewest.
     fn give_to_the_poor(&mut self) {
         let quotas = self.quotas();
         let mut room: BTreeSet<(usize, MembershipId)> = BTreeSet::new();
@@ -424,7 +425,7 @@ impl Roster {
         }
     }
 
-    /// Answers whoever waits and has been dealt something else meanwhile.
+    /// Answers the waiting heartbeats of members whose leases have changed.
     fn wake(&mut self, now: Tick, out: &mut Vec<Told>) {
         let changed = |member: &Member| member.waiting.is_some_and(|waiting| waiting.seen != member.version);
         let woken: Vec<MembershipId> =

@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const TERM: Duration = Duration::from_secs(9);
 const STREAM: StreamUid = StreamUid(1);
 
-/// The groups of a core, and what was answered.
+/// A core's groups and the replies that they sent.
 struct World {
     leases: Leases,
     now: Tick,
@@ -102,7 +102,7 @@ fn named(lease: &LeaseView) -> ShardLease {
     ShardLease { shard: lease.shard, lease: lease.lease }
 }
 
-/// Shards that a member holds, and those of them that are asked back.
+/// The shards that a member holds, and those of them that are recalled.
 fn held(view: &LeasesView) -> (Vec<u32>, Vec<u32>) {
     let back = view.leases.iter().filter(|lease| lease.give_back).map(|lease| lease.shard.0);
     (view.leases.iter().map(|lease| lease.shard.0).collect(), back.collect())
@@ -138,7 +138,7 @@ fn a_member_that_is_not_heard_of_loses_its_shards_after_its_term_and_one_that_ke
     let mut world = World::new(4);
     let a = world.join("a", 1).unwrap();
     let b = world.join("b", 1).unwrap();
-    // It goes on, and does not release what it is asked for.
+    // The member keeps sending heartbeats but does not release the recalled shards.
     for _ in 0..8 {
         world.pass(SECOND);
         world.beat("a", &a);
@@ -174,7 +174,7 @@ fn what_is_not_asked_back_any_more_holds_as_long_as_its_member_believes() {
     let told = world.answer(waiting).unwrap();
     assert_eq!(held(&told), (vec![0, 1], vec![]));
     assert!(told.leases.iter().all(|lease| lease.left == TERM - SECOND), "counted from the heartbeat");
-    // Somebody else does not get it before that.
+    // No other member gets the shard before then.
     let b = world.join("b", 2).unwrap();
     world.pass(TERM - 2 * SECOND);
     assert_eq!(world.beat("b", &b).leases, []);
@@ -204,7 +204,7 @@ fn a_heartbeat_waits_for_a_change_and_is_answered_once() {
     let asked = world.answer(third).unwrap();
     assert_eq!(held(&asked), (vec![0, 1], vec![1]));
     let fourth = world.send(waiting(&asked, 2 * SECOND));
-    // What is asked back is not, when whom it was for leaves.
+    // The recall is cancelled when the intended recipient leaves.
     world.send(LeaseWhat::Leave { name: name("b"), session: b.session });
     let a = world.answer(fourth).unwrap();
     assert_eq!(held(&a), (vec![0, 1], vec![]));
@@ -241,7 +241,7 @@ fn a_newer_instance_takes_the_place_of_a_member_and_joining_twice_is_once() {
     world.send(LeaseWhat::Leave { name: name("a"), session: old.session });
     assert_eq!(held(&world.beat("a", &new)).0, [0, 1], "an old one that leaves takes nothing along");
     assert_eq!(held(&world.beat("b", &b)).0, [2]);
-    // The same name of somebody else is another member.
+    // The same name under another principal is a different member.
     let other = MemberName { name: "a".into(), principal: "q".into() };
     let token = world.send(LeaseWhat::Join(Join { name: other, instance: 1, term: TERM }));
     assert_eq!(world.answer(token).unwrap().members, 3);
@@ -311,7 +311,7 @@ fn numbers_grow_whatever_the_clock_does_and_over_a_restart() {
     let mut numbers: Vec<u64> = vec![a.session.0];
     numbers.extend(a.leases.iter().map(|lease| lease.lease.0));
     assert!(numbers.is_sorted() && numbers[0] >= 1_800_000_000_000_000);
-    // Said again later, when the clock was set back.
+    // A later call, after the clock was set back.
     world.leases.begin(world.now, 5);
     let b = world.join("b", 1).unwrap();
     assert!(b.session.0 > numbers[2]);

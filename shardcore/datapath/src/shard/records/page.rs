@@ -1,6 +1,6 @@
-//! A page of the log for somebody who reads it without a subscription (semantics 4.3). Sans-io. Scope: one per request.
-//! Invariants: records are whole and in order, as many as were asked for and as fit one answer, one at least unless there is
-//! none up to the end; the next page begins behind the last record that was looked at; of a commit its event is told.
+//! Reads one page of the log for a client without a subscription. Sans-io. Scope: one per request.
+//! Invariants: a page holds whole records in order, as many as were requested and fit one response, and at least one if
+//! any exists before the end; the next page starts after the last record examined; a commit appears as its event.
 
 use bytes::Bytes;
 use felix_logstore::record::{Batch, BatchKind};
@@ -12,19 +12,19 @@ use crate::projection::commit::record::event_of;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::{ReadRecord, Reply, RequestRefused};
 
-/// Payload bytes of an answer, unless a single record has more.
+/// The most payload bytes in a response, unless a single record is larger.
 pub const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// Records of an answer.
+/// The most records in a response.
 pub const ANSWER_RECORDS_MAX: usize = 8_192;
-/// Bytes of the log that are read beyond those that were asked for, for what is around payloads.
+/// Extra log bytes read beyond the requested size, to cover record and batch headers.
 const AROUND_BYTES: usize = 64 << 10;
 
-/// See the module.
+/// The progress of one page read.
 #[derive(Debug)]
 pub(super) struct PageRead {
     at: Offset,
     until: Offset,
-    /// Where the next damage begins, as far as is known.
+    /// The start of the next known damage.
     sound_until: Offset,
     records_max: usize,
     bytes_max: usize,
@@ -33,7 +33,7 @@ pub(super) struct PageRead {
 }
 
 impl PageRead {
-    /// Of what is in `from..until`. A bound of 0 is that of an answer.
+    /// A read of `from..until`. A limit of 0 selects the maximum for a response.
     pub(super) fn new(
         (from, until): (Offset, Offset),
         records_max: usize,
@@ -93,10 +93,10 @@ impl PageRead {
         }
     }
 
-    /// Takes out what belongs to the answer; gives where the next page begins.
+    /// Collects the records for the response, and returns where the next page begins.
     ///
     /// # Errors
-    /// The offset of a record that no answer can hold.
+    /// The offset of a record that is too large for the client.
     fn collect(&self, batches: &[Batch], records: &mut Vec<ReadRecord>) -> Result<Offset, Offset> {
         let mut bytes = 0;
         for batch in batches {
@@ -121,7 +121,7 @@ impl PageRead {
                 if full && !records.is_empty() {
                     return Ok(record.offset);
                 }
-                // It must not hold on to the batch.
+                // Copy the payload, so that it does not pin the batch.
                 let (payload, entry) = Entry::split(Bytes::copy_from_slice(&payload), annotated);
                 records.push(ReadRecord {
                     offset: record.offset,
@@ -131,7 +131,7 @@ impl PageRead {
                 });
             }
         }
-        // No batch at all: there is none up to the end, where offsets without records may follow.
+        // An empty page means that only offsets without records remain before the end.
         let read_to = batches.last().map_or(self.sound_until, |batch| batch.head().end());
         Ok(read_to.min(self.until).max(self.at))
     }

@@ -1,8 +1,9 @@
-//! The state written by atomic commits, as a shard keeps it: loaded from a snapshot and the log at the first commit or read,
-//! kept up to date from then on, and dropped when idle. Sans-io. Scope: one per shard. Owns: the machine of the state.
-//! Invariants: a value is told only when everything that is settled was taken; where the log is damaged, a key is told only
-//! when it was put behind the damage.
-//! Not here: what a commit does to keys (`projection::commit`), commits on their way (`super`).
+//! The state written by atomic commits, as a shard keeps it: loaded from a snapshot and the log at the first commit or
+//! read, kept up to date from then on, and dropped when idle. Sans-io. Scope: one per shard. Owns: the state
+//! projection.
+//! Invariants: a value is returned only after every settled commit has been applied; if the log is damaged, only keys
+//! put after the damage can be read.
+//! Not here: what a commit does to keys (`projection::commit`), commits in flight (`super`).
 
 use std::time::Duration;
 
@@ -23,16 +24,16 @@ use crate::shard::request::{Reply, RequestRefused};
 pub(super) const PAGE_BYTES: usize = 4 << 20;
 /// Values that a shard keeps in memory; the others are read from the log.
 const HOT_BYTES_MAX: usize = 1 << 20;
-/// State that nobody has asked for so long leaves memory.
+/// State that is unused for this long is unloaded.
 const REST_AFTER: Duration = Duration::from_secs(600);
-/// A log that could not be read is not read again before.
+/// How long to wait before retrying a failed load.
 const READ_AGAIN: Duration = Duration::from_secs(1);
-/// State that there was no memory for is not read again before.
+/// How long to wait before reloading state that was dropped for lack of memory.
 const ROOM_AGAIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 enum Known {
-    /// Nobody has asked.
+    /// Not loaded.
     #[default]
     No,
     /// Being read from the log; `at` is where the next page begins.
@@ -41,16 +42,16 @@ enum Known {
         at: Offset,
     },
     Yes(Box<StateCore>),
-    /// Not now: the log could not be read, or there is no memory. It may be read from then on.
+    /// The log could not be read, or there was no memory. Loading may be retried from `again` on.
     Lost {
         again: Tick,
         why: RequestRefused,
     },
-    /// It cannot be kept.
+    /// The state is invalid or has too many keys.
     Refused(RequestRefused),
 }
 
-/// See the module.
+/// A shard's commit state and the progress of loading it.
 #[derive(Debug, Default)]
 pub struct ShardState {
     known: Known,
@@ -61,20 +62,20 @@ pub struct ShardState {
     last_read: Option<Tick>,
 }
 
-/// What came of looking for a key.
+/// The result of a key lookup.
 #[derive(Debug)]
 pub(super) enum Looked {
     Done(Reply),
     /// Loading has to be started, with the snapshot.
     Begin,
-    /// It is being read.
+    /// The state is still loading.
     Wait,
     /// The value is in the log.
     InLog(StateRead),
 }
 
 impl ShardState {
-    /// Looks for a key. `held`: where the log begins, and where what is settled ends.
+    /// Looks up a key. `held` is the log's start and its settled end.
     pub(super) fn get(&mut self, key: &Bytes, held: (Offset, Offset), now: Tick) -> Looked {
         self.used = now;
         self.last_read = Some(now);
@@ -94,7 +95,7 @@ impl ShardState {
             Looked::Done(Reply::Refused(RequestRefused::Damaged { from, next }))
         };
         match core.get(key) {
-            // It may have been put where the log is damaged.
+            // The key may have been put in the damaged range.
             Found::Absent { .. } if damage.is_some() => unsure(),
             Found::Absent { as_of } => Looked::Done(Reply::State { value: None, version: None, as_of }),
             Found::Here { version, .. } | Found::InLog { version, .. } if !sure(version) => unsure(),
@@ -150,7 +151,7 @@ impl ShardState {
         self.last_read.is_some_and(|read| now < read + REST_AFTER)
     }
 
-    /// The page of the log from `from` on, or why there is none; `end` is where what is settled ends now. Gives what is to be read next.
+    /// Takes the result of the read at `from`; `end` is the current settled end. Returns the next range to read.
     pub(super) fn take_page(
         &mut self,
         from: Offset,
@@ -159,7 +160,7 @@ impl ShardState {
         now: Tick,
     ) -> Option<(Offset, Offset)> {
         let Known::Reading { core, at } = &mut self.known else { return None };
-        // Another one was asked for by a reading that was given up.
+        // This page belongs to an abandoned load.
         if from != *at {
             return None;
         }
@@ -171,7 +172,7 @@ impl ShardState {
                         return None;
                     }
                 }
-                // No batch at all: there is none up to the end, where offsets without records may follow.
+                // An empty page means that only offsets without records remain before the end.
                 *at = batches.last().map_or(end, |batch| batch.head().end()).max(*at);
             }
             Err(PageLoss::TooOld(start)) => {
@@ -197,7 +198,7 @@ impl ShardState {
         None
     }
 
-    /// A commit is settled. What is being read from the log comes from there.
+    /// Applies a settled commit. A load in progress reads it from the log instead.
     pub fn committed(&mut self, record: &Bytes, at: Offset) {
         let Known::Yes(core) = &mut self.known else { return };
         if !core.has_room(record.len()) {
@@ -209,7 +210,7 @@ impl ShardState {
         }
     }
 
-    /// Nothing below `start` is held any more.
+    /// Records that the log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
         self.damage = self.damage.filter(|(_, next)| *next > start);
         if let Known::Yes(core) | Known::Reading { core, .. } = &mut self.known {
@@ -217,7 +218,7 @@ impl ShardState {
         }
     }
 
-    /// Lets it go when nobody has asked for long.
+    /// Unloads the state if it has been unused for long.
     pub(super) fn rest(&mut self, now: Tick) {
         if matches!(self.known, Known::Yes(_)) && self.used + REST_AFTER <= now {
             self.known = Known::No;
@@ -232,7 +233,7 @@ impl ShardState {
         }
     }
 
-    /// There is no memory for it: it goes, and is not read again for a while.
+    /// Unloads the state for lack of memory, and delays reloading it.
     pub(super) fn give_up(&mut self, now: Tick) {
         let why = RequestRefused::Limit(
             "the shard's commit state exceeds its memory budget; raise key_memory_percent".into(),
@@ -259,7 +260,7 @@ fn too_many() -> RequestRefused {
     RequestRefused::Limit("the shard's commit state has too many keys".into())
 }
 
-/// The value of a key, on its way from the log.
+/// A read of a key's value from the log.
 #[derive(Debug)]
 pub(super) struct StateRead {
     key: Bytes,
@@ -284,7 +285,7 @@ impl StateRead {
         let record = records.find(|record| record.offset == version);
         let value = match (&mut state.known, record) {
             (Known::Yes(core), Some(record)) => core.read_back(&self.key, version, &record.payload).ok(),
-            // It was let go meanwhile; the record says the same.
+            // The state was unloaded meanwhile, but the record alone gives the value.
             (_, Some(record)) => {
                 let mut core = StateCore::new(0, version);
                 core.read_back(&self.key, version, &record.payload).ok()
@@ -292,7 +293,7 @@ impl StateRead {
             (_, None) => None,
         };
         Step::Done(match value {
-            // It must not hold on to the batch.
+            // Copy the value, so that it does not pin the batch.
             Some(value) => {
                 let (value, version) = (Some(Bytes::copy_from_slice(&value)), Some(version));
                 Reply::State { value, version, as_of }

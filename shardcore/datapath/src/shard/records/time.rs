@@ -1,8 +1,8 @@
-//! The first record that was appended at a time or later (semantics 4.3). Sans-io. Scope: one per request.
-//! Invariants: the record that is told was appended then or later, and the one before it was not; that is the first one when
-//! the clock of the broker never went back. A search reads one batch for each halving of one index interval,
-//! or of one segment if it has no index.
-//! Not here: how segments are found, which each know the newest time in them.
+//! Finds the first record appended at or after a time. Sans-io. Scope: one per request.
+//! Invariants: the returned record was appended at or after that time and its predecessor was not, so it is the first
+//! such record unless the broker's clock went back. The binary search reads one batch per step, within one index
+//! interval, or within one segment if it has no index.
+//! Not here: tracking the segments and the newest time in each.
 
 use std::ops::Range;
 
@@ -17,18 +17,18 @@ use crate::shard::request::Reply;
 use crate::store::LogAt;
 use crate::store::history::Filter;
 
-/// See the module.
+/// A binary search of the log by append time.
 #[derive(Debug)]
 pub(super) struct TimeRead {
     at_ms: u64,
-    /// What is before was appended earlier.
+    /// Records below this offset were appended too early.
     low: Offset,
-    /// The record here was not, if one was found yet; else where the search ends.
+    /// The upper bound of the search: no record from here on is a better match than `found`.
     high: Offset,
     /// The `high` with which the search began. It continues there if it finds nothing below.
     limit: Offset,
     found: Option<Offset>,
-    /// Where the batch in the middle is looked for, and is looked for from on when there is no record.
+    /// The midpoint of the range. `probe` starts there and moves past batches without records.
     middle: Offset,
     probe: Offset,
     /// The offsets of the segment being searched, until its index has narrowed them.
@@ -38,7 +38,7 @@ pub(super) struct TimeRead {
 }
 
 impl TimeRead {
-    /// Of a shard with these committed offsets, whose local part is `log`.
+    /// A search of a shard with these committed offsets, whose local part is `log`.
     pub(super) fn new(at_ms: u64, log: &Log, Range { start, end }: Range<Offset>) -> TimeRead {
         let held = |at: Offset| at.max(log.start());
         let mut low = log.start();
@@ -107,7 +107,7 @@ impl TimeRead {
         Step::Read { from: self.probe, until: self.high, bytes_max: 1 }
     }
 
-    /// Takes what was read; `end` is where what is settled ends now.
+    /// Takes the result of a read; `end` is the current settled end.
     pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>, end: Offset) -> Step {
         match read {
             Ok(batches) if !self.remote.is_empty() => {

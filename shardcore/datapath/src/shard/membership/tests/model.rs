@@ -1,4 +1,4 @@
-//! Members that come, go, die and lose messages, against what must hold at every moment.
+//! Checks the invariants at every step while members join, leave, crash and lose messages.
 
 use felix_runtime::sim::SimRng;
 
@@ -7,7 +7,7 @@ use super::*;
 const SHARDS: u32 = 12;
 const MEMBERS: u64 = 6;
 
-/// A member as it sees itself: what it holds ends a term after it sent the request that was answered.
+/// A member's own view: its leases end one term after it sent the request that was answered.
 #[derive(Debug, Default)]
 struct Client {
     name: String,
@@ -18,12 +18,12 @@ struct Client {
     holds: BTreeMap<u32, (LeaseId, Tick)>,
     giving_back: BTreeMap<u32, Tick>,
     released: Vec<ShardLease>,
-    /// The request that counts: earlier ones are not listened to any more.
+    /// The latest request. Replies to earlier ones are ignored.
     asked: Option<(u64, Tick, Vec<ShardLease>)>,
     next: Tick,
 }
 
-/// A message under way.
+/// A message in flight.
 enum Sent {
     Request { client: usize, number: u64, what: LeaseWhat },
     Answer { client: usize, number: u64, reply: Reply },
@@ -34,11 +34,11 @@ struct Model {
     world: World,
     clients: Vec<Client>,
     under_way: Vec<(Tick, Sent)>,
-    /// Of requests at the broker: whose, and its number.
+    /// The client and number of each request at the broker.
     at_broker: BTreeMap<u64, (usize, u64)>,
     numbers: u64,
     calm: bool,
-    /// The last lease of each shard, and whose it was.
+    /// Each shard's latest lease and its holder.
     newest: BTreeMap<u32, (LeaseId, usize)>,
     moves: usize,
 }
@@ -72,7 +72,7 @@ impl Model {
         self.under_way.push((self.world.now + after, sent));
     }
 
-    /// A client says what it has to say.
+    /// A client sends its next request.
     fn speak(&mut self, at: usize) {
         let now = self.world.now;
         self.numbers += 1;
@@ -114,7 +114,7 @@ impl Model {
         let view = match reply {
             Reply::Leases(view) => *view,
             Reply::Refused(RequestRefused::Lease(why)) => {
-                // A request of an earlier life that comes late takes the place of its successor, which begins anew.
+                // A late request from an earlier instance replaces its successor, which then starts over.
                 let again = u64::from(why == LeaseRefused::MemberReplaced);
                 let (name, instance) = (client.name.clone(), client.instance + again);
                 *client = Client { name, instance, alive: true, next: now, ..Client::default() };
@@ -167,7 +167,7 @@ impl Model {
                     self.post(Sent::Request { client: at, number: self.numbers, what });
                 }
             }
-            // It is never heard of again.
+            // The client crashes without leaving.
             (true, 1) => *client = Client { instance: client.instance, name, ..Client::default() },
             (true, _) => {}
         }
@@ -212,7 +212,7 @@ impl Model {
         self.check();
     }
 
-    /// No shard is held by two at a time, whatever each has heard.
+    /// No two clients believe that they hold the same shard.
     fn check(&self) {
         let mut holders: BTreeMap<u32, &str> = BTreeMap::new();
         for client in self.clients.iter().filter(|client| client.alive) {
@@ -224,10 +224,10 @@ impl Model {
         }
     }
 
-    /// Everything is dealt and even when nothing has happened for a term.
+    /// After a quiet term, all shards are assigned evenly.
     fn settle(&mut self) {
         self.calm = true;
-        // What was under way for long is let go.
+        // Drop the messages with long delays.
         self.under_way.retain(|(at, _)| *at <= self.world.now + SECOND);
         for _ in 0..(TERM + 3 * SECOND).as_millis() / 10 {
             self.step();
