@@ -1,7 +1,7 @@
-//! Who may do what. Sans-io: time and keys are arguments.
-//! Scope: one per core. Owns: the cache of verified tokens, bounded and by expiry.
-//! Invariants: a `Granted` is made here only; a principal leaves here only for a token whose signature, issuer, audience,
-//! tenant and times were checked; every refusal of a token is the same message.
+//! Authentication and authorization. Sans-io: time and keys are arguments.
+//! Scope: one per core. Owns: the cache of verified tokens, bounded by size and expiry.
+//! Invariants: only this module creates a `Granted`; a token yields a principal only after its signature, issuer,
+//! audience, tenant and times are checked; every refused token gets the same message.
 //! Not here: where a granted request goes (`route`), when an identity ends (`session`).
 
 pub mod certificate;
@@ -22,10 +22,10 @@ use crate::snapshot::Keys;
 
 /// Verified tokens remembered per core; one entry is a few hundred bytes.
 const CACHE_ENTRIES_MAX: usize = 16_384;
-/// A token longer than this is not looked at: permissions of a reasonable token take a few KiB.
+/// Longer tokens are refused unread. A reasonable token's permissions take a few KiB.
 const TOKEN_BYTES_MAX: usize = 60 << 10;
 
-/// Something the caller was found to be allowed to do.
+/// Proof that the caller is authorized for the wrapped value.
 #[derive(Clone, Copy, Debug)]
 pub struct Granted<T>(T);
 
@@ -35,18 +35,18 @@ impl<T> Granted<T> {
         &self.0
     }
 
-    /// The same right, about what `f` finds for it.
+    /// Carries the grant over to the result of `f`.
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Granted<U> {
         Granted(f(self.0))
     }
 
-    /// Like `map`, for what may not be found.
+    /// Like `map`, for a lookup that can fail.
     pub fn try_map<'t, U, E>(&'t self, f: impl FnOnce(&'t T) -> Result<U, E>) -> Result<Granted<U>, E> {
         f(&self.0).map(Granted)
     }
 }
 
-/// Who a verified token stands for.
+/// The identity and permissions of a verified token.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Principal {
     pub tenant: Arc<str>,
@@ -115,7 +115,7 @@ impl Principal {
     }
 }
 
-/// Outcome of looking at a token.
+/// The result of verifying a token.
 #[derive(Debug)]
 pub enum Verdict {
     Accepted(Arc<Principal>),
@@ -123,17 +123,17 @@ pub enum Verdict {
     NeedKeys {
         kid: Arc<str>,
     },
-    /// Why is for logs and metrics only.
+    /// The reason is for logs and metrics only.
     Refused {
         why: &'static str,
     },
 }
 
-/// A right that is missing. Who asked has named the object, so that this tells
-/// nothing about what there is.
+/// A missing permission. The client named the object itself, so this reveals nothing about what exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forbidden<'n> {
-    /// None where any right on the object would do. To name them would say that one of them is enough for what is wanted in the end.
+    /// `None` if any permission on the object would do. Listing them would suggest that one is enough for the client's
+    /// actual goal.
     action: Option<Action>,
     object: Object<'n>,
 }
@@ -147,14 +147,14 @@ impl fmt::Display for Forbidden<'_> {
     }
 }
 
-/// See the module.
+/// Verifies tokens and caches the results.
 #[derive(Default)]
 pub struct Access {
     cache: HashMap<[u8; 32], Arc<Principal>, foldhash::fast::RandomState>,
 }
 
 impl Access {
-    /// Checks `token` for `tenant`. `final_try` refuses instead of asking for keys again.
+    /// Checks `token` for `tenant`. With `final_try`, an unknown key is refused instead of requesting keys again.
     pub fn verify(
         &mut self,
         tenant: &str,
@@ -202,7 +202,7 @@ pub struct TokenClock {
 }
 
 impl Principal {
-    /// May it do `action` on the stream? A stream of another tenant is always forbidden (client-protocol 11.1).
+    /// Authorizes `action` on a stream. Another tenant's stream is always forbidden.
     pub fn stream<'n, T>(
         &self,
         action: Action,
@@ -215,7 +215,7 @@ impl Principal {
         self.granted(allowed, tenant, (Some(action), object), what)
     }
 
-    /// May it do `action` on a key of the cache? A cache of another tenant is always forbidden (client-protocol 11.1).
+    /// Authorizes `action` on one key of a cache. Another tenant's cache is always forbidden.
     pub fn cache_key<'n, T>(
         &self,
         action: Action,
@@ -230,7 +230,7 @@ impl Principal {
         self.granted(allowed, tenant, (Some(action), object), what)
     }
 
-    /// May it do `action` on every key of the cache that begins with `prefix`? Never in another tenant.
+    /// Authorizes `action` on every cache key that starts with `prefix`. Another tenant's cache is always forbidden.
     pub fn cache_prefix<'n, T>(
         &self,
         action: Action,
@@ -245,7 +245,7 @@ impl Principal {
         self.granted(allowed, tenant, (Some(action), object), what)
     }
 
-    /// May it do `action` on the group? A group of another tenant is always forbidden.
+    /// Authorizes `action` on a group. Another tenant's group is always forbidden.
     pub fn group<'n, T>(
         &self,
         action: Action,
@@ -259,7 +259,7 @@ impl Principal {
         self.granted(allowed, tenant, (Some(action), object), what)
     }
 
-    /// The groups of the stream that it manages, when there can be any. Never in another tenant.
+    /// The stream's groups that the principal manages. Forbidden if it can manage none, or in another tenant.
     pub fn managed_groups<'n>(
         self: &Arc<Self>,
         name: (&'n str, &'n str, &'n str),
@@ -276,7 +276,8 @@ impl Principal {
         Ok(granted.map(|()| managed()))
     }
 
-    /// May it look into the shards of a stream or cache? Whoever manages it, or may see the cluster, in its own tenant.
+    /// Authorizes inspecting the shards of a stream or cache in the principal's own tenant. Requires permission to
+    /// manage it or to view the cluster.
     pub fn inspects<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
@@ -293,7 +294,8 @@ impl Principal {
         self.granted(seen, tenant, (Some(action), object), what)
     }
 
-    /// May it see how wide a cache is? Any right on caches of the tenant will do, since one may be on some keys only.
+    /// Authorizes seeing a cache's shard count. Any permission on the tenant's caches will do, since a permission may
+    /// cover only some keys.
     pub fn sees_cache<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
@@ -305,7 +307,8 @@ impl Principal {
         self.granted(seen, tenant, (None, Object::Cache { tenant, namespace, cache }), what)
     }
 
-    /// May it see that the stream exists: any right on it will do, or on one of its groups (stream_shards, shard_owners).
+    /// Authorizes seeing that a stream exists (stream_shards, shard_owners). Any permission on it or on one of its
+    /// groups will do.
     pub fn sees_stream<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
@@ -330,7 +333,7 @@ impl Principal {
     }
 }
 
-/// The groups of one stream that somebody manages.
+/// The groups of one stream that a principal manages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagedGroups {
     principal: Arc<Principal>,

@@ -1,5 +1,5 @@
 //! What a core knows about other brokers and its own replicas, and what it reports about them. Scope: values.
-//! Invariants: every broker computes the same core for a replica, so no broker has to ask where one lives.
+//! Invariants: every broker computes the same core for a replica, so locating one needs no lookup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -103,7 +103,7 @@ impl ReplicaRoute {
         self.core_with(self.pin, cores)
     }
 
-    /// The same with another pin.
+    /// Like `core`, with a different pin.
     pub fn core_with(&self, pin: Option<u16>, cores: u16) -> CoreId {
         CoreId(u16::try_from(pin.map_or(self.spread, u64::from) % u64::from(cores.max(1))).unwrap_or(0))
     }

@@ -9,7 +9,7 @@ use felix_wire::id::CoreId;
 use crate::count::counters::CoreCounters;
 use crate::snapshot::{CoreLimits, Routes};
 
-/// See the module.
+/// The read-only context that a core passes to its parts.
 pub struct Env {
     pub core: CoreId,
     pub cores: u16,

@@ -4,7 +4,7 @@ use felix_wire::id::{CoreId, ShardIndex};
 
 pub use crate::projection::id::SubToken;
 
-/// What a route is of. A stream and a cache may have the same name.
+/// The kind of object that a route refers to. A stream and a cache may have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Resource {
     Stream,
@@ -18,7 +18,7 @@ pub enum LogRole {
     Records,
     /// The changes of a cache.
     Cache,
-    /// The adds of the counters beside a cache.
+    /// The adds to a cache's counters.
     Counters,
     /// The changes of the consumer groups of a stream's shard.
     Groups,
@@ -42,17 +42,17 @@ impl LogRole {
         }
     }
 
-    /// Whether the shard is not served without it.
+    /// Whether the shard cannot be served without this log.
     pub fn is_vital(self) -> bool {
         self != LogRole::Groups
     }
 }
 
-/// One life of one stream or cache on this node: unique for the process, never used again.
+/// One incarnation of a stream or cache on this node. Unique within the process and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamUid(pub u64);
 
-/// One shard of one life of a stream or cache.
+/// One shard of one incarnation of a stream or cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ShardId {
     pub stream: StreamUid,
@@ -67,7 +67,7 @@ pub struct JobToken(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestToken(pub u64);
 
-/// Who asked.
+/// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Requester {
     pub core: CoreId,

@@ -1,5 +1,6 @@
 //! Where a granted request goes. Sans-io and stateless: everything is in the snapshot.
-//! Invariants: a keyed publish whose declared width or mapping is not the stream's is refused before anything is taken.
+//! Invariants: a keyed publish whose declared shard count or mapping differs from the stream's is refused before it has
+//! any effect.
 //! Not here: whether the request is allowed (`access`), what the shard does (`shard`).
 
 use felix_wire::id::{CoreId, Generation, NodeId, ShardIndex};
@@ -12,7 +13,8 @@ use crate::snapshot::{Owner, StreamRoute};
 /// How a publish names its shard.
 #[derive(Clone, Copy, Debug)]
 pub enum Placing<'a> {
-    /// By key, or shard 0 without one (client-protocol 9). `declared`: the width the client routed by, if it said.
+    /// By key, or shard 0 without one. `declared` is the shard count and mapping that the client routed by, if it sent
+    /// them.
     Key { key: Option<&'a [u8]>, declared: Option<(u32, KeyMapping)> },
     /// By number.
     Shard(ShardIndex),
@@ -37,17 +39,17 @@ pub struct Place {
 pub enum RouteError<'r> {
     /// The stream has no such shard.
     NoSuchShard { shards: u32 },
-    /// The client routed by another width or mapping.
+    /// The client routed by a different shard count or mapping.
     StaleWidth,
     /// Another node owns it.
     OtherNode { node: &'r str, addr: Option<&'r str>, generation: Generation },
-    /// Nobody serves it; a reason of client-protocol 8.
+    /// No broker serves it. `reason` is the protocol's code for why, such as `not_assigned`.
     Unavailable { reason: &'static str },
-    /// Its log cannot be had, and trying again does not help.
+    /// Its log is unusable, and retrying does not help.
     NoLog { why: &'r str },
 }
 
-/// The shard of a publish or subscription and who serves it.
+/// Finds the shard of a publish or subscription, and the core that serves it.
 pub fn place<'r>(route: &'r StreamRoute, by: Placing<'_>) -> Result<Place, RouteError<'r>> {
     locate(route, by, None)
 }

@@ -1,7 +1,7 @@
-//! What the admin thread tells every core, and what a core tells it. Scope: values, made once and never changed.
+//! Messages between the admin thread and the cores. Scope: immutable values.
 //! Owns: nothing; a snapshot is immutable, shared by `Arc`, and sent to each core by mailbox.
 //! Invariants: a core serves a shard only at the generation its newest `Routes` names for it.
-//! Not here: how the snapshots are made (`node::agent`), what a core does with them (`turn`).
+//! Not here: building the snapshots (`node::agent`), applying them (`turn`).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -53,9 +53,9 @@ pub enum Owner {
     Here { core: CoreId, generation: Generation },
     /// Another node. `addr` is its client listener, where known.
     Node { node: NodeId, addr: Option<Arc<str>>, generation: Generation },
-    /// Nobody. The reason is one of client-protocol 8 (`not_assigned`, `owner_unavailable`, ...).
+    /// No broker. `reason` is the protocol's code for why (`not_assigned`, `owner_unavailable`, ...).
     Nobody { reason: &'static str },
-    /// Nobody, until somebody has done something about what is wrong with its log here.
+    /// No broker, until an operator fixes the shard's log on this node.
     NoLog { why: Arc<str> },
 }
 
@@ -67,7 +67,8 @@ pub struct StreamRoute {
     pub name: StreamName,
     pub incarnation: Incarnation,
     pub mapping: KeyMapping,
-    /// It is durable: each shard has logs; that of a stream with this retention, those of a cache with none.
+    /// `Some` if durable, so that each shard has logs. The retention applies to a stream's log; a cache's logs have
+    /// none.
     pub log: Option<Retention>,
     /// One entry per shard, in shard order; never empty.
     pub owners: Vec<Owner>,
@@ -79,18 +80,18 @@ impl StreamRoute {
         self.log.is_some()
     }
 
-    /// The name of a log of a shard.
+    /// The key of one of a shard's logs.
     pub fn log_key(&self, role: LogRole, shard: ShardIndex) -> ShardKey {
         log_key(role, &self.name, self.incarnation, shard)
     }
 
-    /// The names of all logs of a shard; none when it has none.
+    /// The keys of all of a shard's logs; empty if it is in memory.
     pub fn log_keys(&self, shard: ShardIndex) -> impl Iterator<Item = ShardKey> {
         let roles = if self.is_durable() { LogRole::of(self.resource) } else { &[] };
         roles.iter().map(move |role| self.log_key(*role, shard))
     }
 
-    /// Width of the stream.
+    /// The number of shards.
     pub fn shards(&self) -> u32 {
         u32::try_from(self.owners.len()).unwrap_or(u32::MAX)
     }
@@ -167,12 +168,12 @@ impl Routes {
         self.caches.get(scratch.as_str())
     }
 
-    /// Whether the catalog has been read: before that nobody can say what there is.
+    /// Whether the catalog has been read. Until then, a missing route does not mean that the stream is absent.
     pub fn is_known(&self) -> bool {
         self.version > 0
     }
 
-    /// A life of a stream; nothing when it is over.
+    /// The route of one incarnation of a stream, or `None` if that is gone.
     pub fn route(&self, stream: StreamUid) -> Option<&Arc<StreamRoute>> {
         self.by_uid.get(&stream)
     }
@@ -185,7 +186,7 @@ impl Routes {
         })
     }
 
-    /// Who serves a shard; nothing when its stream is gone.
+    /// A shard's owner, or `None` if its stream is gone.
     pub fn owner(&self, shard: ShardId) -> Option<&Owner> {
         self.by_uid.get(&shard.stream)?.owners.get(shard.shard.0 as usize)
     }
@@ -221,7 +222,7 @@ fn write_key(name: (&str, &str, &str), scratch: &mut String) {
     }
 }
 
-/// An outcome of asking for a key set stands for this long: nobody is asked about a tenant again before.
+/// How long the result of fetching a tenant's key set stays valid. It is not fetched again sooner.
 pub const KEYS_STAND_FOR: Duration = Duration::from_secs(5);
 
 /// Verification keys of every tenant whose key set was fetched.
@@ -235,20 +236,20 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Whether a key of `tenant` that was missed at `since` and is not here does not exist. Otherwise a newer snapshot may
-    /// have it: this one was made for somebody else's question, or before this one was asked.
+    /// Whether this snapshot proves that a key of `tenant`, found missing at `since`, does not exist. If not, a newer
+    /// snapshot may have it: this one was built for another request, or before this lookup.
     pub fn answers(&self, tenant: &str, since: Tick) -> bool {
         let fetched = self.tenants.get(tenant).and_then(|keys| keys.fetched_at);
         fetched.is_some_and(|at| at + KEYS_STAND_FOR >= since)
     }
 }
 
-/// The keys of one tenant. A tenant with an empty list was asked for and has none (or the fetch failed).
+/// The keys of one tenant. An empty list means that the fetch found none or failed.
 #[derive(Clone, Default)]
 pub struct TenantKeys {
     /// (key id, key), current and verify-only ones.
     pub keys: Vec<(Arc<str>, DecodingKey)>,
-    /// When that was known to be all; never when no question about the tenant has ended well.
+    /// When the list was last known to be complete; `None` if no fetch has succeeded.
     pub fetched_at: Option<Tick>,
 }
 
@@ -270,15 +271,15 @@ pub struct CoreLimits {
     /// Connections of this core, and from one address.
     pub connections_max: u32,
     pub connections_per_ip_max: u32,
-    /// Unfinished frames of one connection together.
+    /// Total bytes of one connection's partial frames.
     pub partial_frame_bytes_max: usize,
-    /// Parked publishes of one stream.
+    /// Bytes of one stream's parked publishes.
     pub parked_bytes_per_stream: usize,
     /// Acked publishes a stream may have unanswered (PUBLISH_PIPELINE).
     pub publish_window: u32,
     /// How long an acked publish may stay parked before it is refused `overloaded`.
     pub publish_queue_wait: Duration,
-    /// How long a publish may be on its way to the disk before it is answered "not known".
+    /// How long a publish may wait for the disk before its outcome is reported as unknown.
     pub publish_confirm_wait: Duration,
     /// Records and bytes of a live event frame (at least one record).
     pub live_frame_records: u32,
@@ -286,11 +287,11 @@ pub struct CoreLimits {
     /// Records and bytes of a history frame.
     pub history_frame_records: u32,
     pub history_frame_bytes: usize,
-    /// Queue of a subscriber: frames by default and at most on request, and bytes whatever the count.
+    /// A subscriber's queue: its default size in frames, the most frames that a client may request, and its byte limit.
     pub subscriber_queue_frames: u32,
     pub subscriber_queue_frames_max: u32,
     pub subscriber_queue_bytes: usize,
-    /// The queues of all subscribers of the core together; over it each shard's get an equal share.
+    /// The total for all of the core's subscriber queues. Above it, each shard's subscribers get an equal share.
     pub subscriber_queues_bytes_max: usize,
     pub slow_subscriber: SlowSubscriber,
     pub subscriptions_per_connection: u32,
@@ -303,39 +304,38 @@ pub struct CoreLimits {
     /// Requests and bytes one core may have unanswered at one other core.
     pub pair_credit_items: u32,
     pub pair_credit_bytes: usize,
-    /// Receive windows (architecture 7).
+    /// QUIC receive windows.
     pub stream_window: u32,
     pub conn_window_before_auth: u32,
     pub conn_window: u32,
-    /// All receive windows of the core's authenticated connections together; unfinished frames may hold as much again,
-    /// and at least two of them.
+    /// The total receive window of the core's authenticated connections. Partial frames may use as much again, and
+    /// always have room for two.
     pub windows_bytes_max: usize,
-    /// Shed unacked publishes of a full shard instead of waiting (the original's behaviour).
+    /// Drop fire-and-forget publishes to a full shard instead of waiting.
     pub shed: bool,
-    /// Half of the drain budget is a grace for open connections.
+    /// The time allowed for draining. Half of it is a grace period for open connections.
     pub drain_timeout: Duration,
     /// How long to wait after the last answer for the peer's acknowledgement before CONNECTION_CLOSE.
     pub close_wait: Duration,
-    /// Token checks: clock leeway.
+    /// The clock leeway for token checks.
     pub token_leeway: Duration,
-    /// Tenants with numbers of their own; the others share one row.
+    /// How many tenants get their own metrics; the others share one row.
     pub tenant_labels_max: u32,
-    /// Requests about caches, counters and the like that a stream may have unanswered; then it is not read on.
+    /// Cache, counter and similar requests that one stream may have in flight. At the limit the stream is not read.
     pub asks_per_stream: u32,
-    /// Those of all connections of the core, and the bytes of their keys and values; more are refused.
+    /// Such requests in flight on the whole core, and the bytes of their keys and values. More are refused.
     pub asks_max: u32,
     pub asks_bytes_max: usize,
-    /// What the shards of caches of the core may hold of values in memory, all together; those without a log hold their
-    /// keys in it too.
+    /// Total memory for the values of the core's cache shards. In-memory caches count their keys against it too.
     pub cache_bytes_max: usize,
-    /// Bytes of the keys of caches and counters that have logs, all together; when they are over it no other key is taken.
+    /// Total memory for the keys of logged caches and counters. Above it, new keys are refused.
     pub keys_bytes_max: usize,
-    /// The same of the state that commits have put, which is in memory while it is asked for.
+    /// Total memory for commit state, which stays loaded while it is in use.
     pub state_bytes_max: usize,
     /// How consumer groups behave, and how long a poll may wait.
     pub groups: GroupSettings,
     pub group_wait_max: Duration,
-    /// There are folders for logs, so consumer groups are served.
+    /// The broker has log directories, so consumer groups are served.
     pub has_logs: bool,
     pub kafka: KafkaLimits,
 }
@@ -435,19 +435,19 @@ impl Default for CoreLimits {
     }
 }
 
-/// What is to become of a log. Given to the one core that is to have it, in order.
+/// An instruction about a log. Orders arrive in sequence at the one core that is to have the log.
 #[derive(Debug)]
 pub enum LogOrder {
     /// It may be opened as soon as the routes give its shard to the core.
     Open { key: ShardKey, volume: u16, source: LogSource },
     /// Recovery refused it; requests that need it fail with this reason.
     Refuse { key: ShardKey, why: Arc<str> },
-    /// It is to be given away; `LogReleased` follows.
+    /// Release the log; `LogReleased` follows.
     Release { key: ShardKey },
-    /// The log's replica is about to be deleted while its stream lives on, so its clients are redirected.
+    /// The log's replica is about to be deleted while its stream remains, so its clients are redirected.
     Vacate { key: ShardKey },
-    /// Its stream was deleted, by name and incarnation; `LogDeleted` follows when that is durable. `source` as far as it is
-    /// not open.
+    /// Its stream was deleted, by name and incarnation; `LogDeleted` follows once that is durable. `source` is used if
+    /// the log is not open.
     Delete { key: ShardKey, volume: u16, source: LogSource },
     /// A step of a shard's move between cores.
     Move(MoveId, MoveOrder),
@@ -489,7 +489,7 @@ pub struct RecoveredVolume {
     pub logs: Vec<LogState>,
     /// Logs that cannot be served, and why.
     pub refused: Vec<(ShardKey, String)>,
-    /// Logs whose last bytes, which nobody was promised, were cut off.
+    /// The number of logs whose torn tail was truncated. Those bytes were never promised to a client.
     pub torn: usize,
 }
 
@@ -523,11 +523,11 @@ pub enum ToCore {
     Allowances(BTreeMap<String, Allowance>),
     /// New connections use this configuration; live ones stay.
     Tls(Arc<rustls::ServerConfig>),
-    /// The same for connections between brokers.
+    /// Like `Tls`, for connections between brokers.
     PeerTls(PeerTls),
     /// Recovery has ended: engines can be opened. Comes once, before any order.
     Volumes(Vec<VolumeStart>),
-    /// In their order.
+    /// To be applied in order.
     Logs(VecDeque<LogOrder>),
     /// `FromCore::Load` follows.
     Measure,
@@ -536,7 +536,7 @@ pub enum ToCore {
         token: u64,
         outcome: Result<TopicChanged, TopicError>,
     },
-    /// Refuse new connections, settle, answer what runs, close; then `FromCore::Drained`.
+    /// Refuse new connections, finish and answer the requests in flight, and close; `FromCore::Drained` follows.
     Drain,
     /// Close everything at once and end the loop.
     Stop,
@@ -556,7 +556,7 @@ pub enum FromCore {
         core: CoreId,
         why: String,
     },
-    /// A log is open on this core no more, and where it comes from for the next one.
+    /// A log is no longer open on this core. `source` lets the next core open it.
     LogReleased {
         key: ShardKey,
         volume: u16,
@@ -566,7 +566,7 @@ pub enum FromCore {
     LogDeleted {
         key: ShardKey,
     },
-    /// A core refuses writes to a volume for want of space, or takes them again.
+    /// A core has started refusing writes to a full volume, or accepts them again.
     Space {
         core: CoreId,
         volume: u16,

@@ -1,8 +1,8 @@
-//! The log engines of one core, one per volume. Sans-io: operations out, answers in.
-//! Scope: one per core that has volumes. Owns: the engines, which shard each open log serves, the reads under way.
-//! Invariants: a log is open in one engine only; a log is made only when the admin thread said that it never was; every
-//! operation of an engine is handed out once, in order.
-//! Not here: what a shard does with what is settled (`shard::log`), carrying out operations (`turn::run`).
+//! The log engines of one core, one per volume. Sans-io: emits disk operations and receives their completions.
+//! Scope: one per core that has volumes. Owns: the engines, which shard each open log serves, the reads in flight.
+//! Invariants: a log is open in only one engine; a log is created only when the admin thread has confirmed that it
+//! never existed; every operation of an engine is emitted once, in order.
+//! Not here: what a shard does with settled records (`shard::log`), running the operations (`turn::run`).
 
 pub mod history;
 pub mod replica_disk;
@@ -33,33 +33,32 @@ use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
 pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \
     default `log` in data_dir) for details, or `felix-broker repair log DIR` to keep what is readable";
 
-/// Tokens of one engine; a process never asks that many operations.
+/// The size of each engine's token range. A process never issues that many operations.
 const TOKENS_PER_VOLUME: u64 = 1 << 56;
-/// Reads one engine does at once: each holds buffers of the core's pool.
+/// Concurrent reads per engine. Each holds buffers from the core's pool.
 const READS_MAX: usize = 16;
 
-/// Segments of logs that fit what lives in them are not smaller, once they have grown: each costs a sync of its head.
+/// The smallest size that `fit_segments` chooses, because each segment costs a sync of its header.
 const FITTED_BYTES_MIN: u64 = 256 << 10;
 
-/// What the logs of a core are to be like.
+/// The settings of a core's logs.
 #[derive(Clone, Debug)]
 pub struct StoreSettings {
     pub policy: Fsync,
-    /// From one flush to the next under `Fsync::Periodic`.
+    /// The flush interval under `Fsync::Periodic`.
     pub flush_every: Duration,
     pub segment_bytes_first: u64,
     pub segment_bytes_max: u64,
     pub slot_bytes: u64,
-    /// Bytes on their way to the disk, per core and volume; at the bound publishes wait.
+    /// Bytes in flight to the disk, per core and volume. Publishes wait at this limit.
     pub memory_bytes_max: usize,
-    /// Writes are refused below the first and go on above the second.
+    /// Writes are refused below this much free space, and resume above `space_high_bytes`.
     pub space_low_bytes: u64,
     pub space_high_bytes: u64,
-    /// For streams that say nothing.
+    /// The default for streams that set none.
     pub retention: Retention,
     pub retain_every: Duration,
-    /// Bytes of logs of caches, counters and groups that a core reads or copies in a second to make them shorter; 0 leaves
-    /// them as they are.
+    /// Bytes per second that a core reads or copies to compact cache, counter and group logs; 0 disables compaction.
     pub compact_bytes_per_sec: u64,
     /// What a core sends to learners beyond the live write rate, and what it reads to find damage. 0 lifts the first limit
     /// and disables the second.
@@ -69,13 +68,13 @@ pub struct StoreSettings {
     pub offload_after: Duration,
 }
 
-/// One volume as it is when recovery has ended.
+/// A volume's state after recovery.
 #[derive(Clone, Debug)]
 pub struct VolumeStart {
     pub run: Run,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// Random; another one for every core and start.
+    /// Random, and different for every core and start.
     pub entropy: u64,
     /// The same for every core.
     pub reservations: Reservations,
@@ -91,43 +90,43 @@ pub struct LogAt {
 /// Where a log comes from.
 #[derive(Debug)]
 pub enum LogSource {
-    /// It never was on this node.
+    /// The log never existed on this node.
     New,
     Recovered(Box<LogState>),
     /// Another core gave it away.
     Moved(Box<Log>),
 }
 
-/// Who asked for a page.
+/// Identifies the reader of a page.
 #[derive(Clone, Copy, Debug)]
 pub struct PageFor {
     pub shard: ShardId,
     pub reader: PageReader,
     pub from: Offset,
-    /// Of which life of a machine, so that what an earlier one asked for is not taken for its own.
+    /// The machine's instance number, so that it never takes a page that an earlier instance requested.
     pub life: u64,
 }
 
 /// What a page is read for.
 #[derive(Clone, Copy, Debug)]
 pub enum PageReader {
-    /// A subscription that is below its feed.
+    /// A subscription that lags its feed.
     Subscription { to: CoreId, token: SubToken },
-    /// The shard, which learns what its producers have sent.
+    /// The shard, to load its producer state.
     Numbers,
-    /// A machine that is made again from its log.
+    /// A machine that is being rebuilt from its log.
     Replay(LogRole),
     /// A request that needs the value of a cache key.
     Value { slot: usize },
-    /// What lives in it is copied to the end of its log.
+    /// Compaction, which copies the page's live values to the end of the log.
     Compact,
-    /// A poll of a consumer group; none: those that will come.
+    /// A consumer group's poll, or read-ahead if `slot` is `None`.
     Poll { slot: Option<usize> },
     /// A watch of a cache, up to `until`.
     Watch { watch: WatchId, until: Offset },
     /// A request about the records of a shard.
     Asked { slot: usize },
-    /// The state that commits have put, which is made again from the log.
+    /// The commit state, which is being rebuilt from the log.
     State,
     /// A follower's projection of this log.
     Standby(LogAt),
@@ -137,30 +136,30 @@ pub enum PageReader {
     Tier { token: u64 },
 }
 
-/// Why a publish was refused for good. Nothing was claimed for it, or what was is gone unseen.
+/// Why a publish was refused permanently. It claimed no offsets, or they were discarded before any reader saw them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotWritten {
     /// The volume of the log is nearly full.
     NoSpace,
-    /// The folder of the log's volume is not there any more.
+    /// The directory of the log's volume is gone.
     VolumeGone,
-    /// The log needs another file, and none can be made.
+    /// The log needs a new file and cannot create one.
     NoFile,
-    /// The log failed and takes no writes until the process has started again.
+    /// The log failed and accepts no writes until the process restarts.
     Stopped,
-    /// More than a batch of the log can hold.
+    /// Too large for one batch of the log.
     TooLarge,
-    /// What the log says of producers cannot be read.
+    /// The producer state cannot be read from the log.
     Unreadable,
     /// Offsets below this one are damaged, and batches of the producer may be among them.
     Damaged { next: Offset },
-    /// Its number does not fit what the shard knows of its producer.
+    /// The sequence number does not match the producer's state.
     Number(NumberRefusal),
-    /// The stream was deleted, and the log with all that is in it.
+    /// The stream was deleted, along with its log.
     Deleted,
 }
 
-/// Why a numbered publish was refused (client-protocol 10.8).
+/// Why an idempotent publish was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NumberRefusal {
     Gap { expected: Sequence },
@@ -182,7 +181,7 @@ enum Wanted {
     Snapshot(Kind),
 }
 
-/// See the module.
+/// A core's log engines and the reads in flight on them.
 pub struct Store {
     settings: StoreSettings,
     engines: Vec<Engine>,
@@ -196,20 +195,20 @@ pub struct Store {
     waiting: VecDeque<PageWanted>,
     replica_reads: ReplicaReads,
     remote: Remote,
-    /// Bytes of the batch that came last.
+    /// The size of the latest batch.
     batch_bytes: usize,
-    /// Reads were started since `poll`: what is in memory is answered already.
+    /// Work was started since the last `poll`, so another is due. Reads from memory have already completed.
     asked: bool,
     closed: usize,
-    /// What the last operation of each volume said that failed.
+    /// Each volume's last disk error, and when it was logged.
     troubles: Vec<Option<(DiskError, Tick)>>,
 }
 
 impl Store {
-    /// Engines without logs, one per volume.
+    /// Opens one engine per volume, with no logs.
     ///
     /// # Errors
-    /// Says which bound does not fit the others.
+    /// Names the limit that conflicts with the others.
     pub fn open(
         settings: StoreSettings,
         core: CoreId,
@@ -252,12 +251,12 @@ impl Store {
         })
     }
 
-    /// What it was opened with.
+    /// The settings that it was opened with.
     pub fn settings(&self) -> &StoreSettings {
         &self.settings
     }
 
-    /// What a log with this retention is to be like. The open segment is rolled often enough that age is kept to.
+    /// The configuration of a log with this retention. Segments roll often enough to honor the age limit.
     pub fn log_config(&self, retention: Retention) -> LogConfig {
         let retention = Retention {
             bytes: retention.bytes.or(self.settings.retention.bytes),
@@ -280,13 +279,13 @@ impl Store {
             .find_map(|(engine, volume)| engine.find(key).map(|log| LogAt { volume, log }))
     }
 
-    /// A log as it stands.
+    /// The open log at `at`.
     pub fn log(&self, at: LogAt) -> Option<&Log> {
         self.engines.get(usize::from(at.volume))?.log(at.log)
     }
 
-    /// A log that a shard may begin over: nothing of it is in flight, and it does not leave this core. One that is being given away
-    /// is served only when it has come back, however quiet it is: its shard would end when it goes.
+    /// A log that a shard may open over: it has nothing in flight and is not leaving this core. A log that is being
+    /// released is not served until it comes back, even if idle, because its shard would end when it leaves.
     pub fn at_rest(&self, at: LogAt) -> Option<&Log> {
         let engine = self.engines.get(usize::from(at.volume)).filter(|engine| !engine.is_leaving(at.log))?;
         engine.log(at.log).filter(|log| log.is_settled())
@@ -305,7 +304,7 @@ impl Store {
         self.engines.get_mut(usize::from(at.volume))
     }
 
-    /// Takes a log over, or makes it. None when the volume is not there, has no room for more logs, or has the key.
+    /// Adopts or creates a log. `None` if the volume is missing, has no room for more logs, or already has the key.
     pub fn bring(
         &mut self,
         volume: u16,
@@ -322,7 +321,7 @@ impl Store {
         Some(LogAt { volume, log })
     }
 
-    /// What a log that is kept whole is to be like: one that only its own shard makes shorter.
+    /// The configuration of a log without retention, which only its own shard compacts.
     pub fn whole_config(&self) -> LogConfig {
         LogConfig {
             roll_after: None,
@@ -331,7 +330,7 @@ impl Store {
         }
     }
 
-    /// The next segments of a log that is kept whole are to have about `bytes`, within the sizes there are.
+    /// Sizes a compacted log's next segments to about `bytes`, rounded to a size class.
     pub fn fit_segments(&mut self, at: LogAt, bytes: u64) {
         let most = self.settings.segment_bytes_max;
         let size = size_class(bytes, 0, most).max(FITTED_BYTES_MIN.min(most));
@@ -347,7 +346,7 @@ impl Store {
         }
     }
 
-    /// Has a log begin a new segment when the one that serves holds more than segments are to have now.
+    /// Rolls a log whose open segment exceeds the current segment size.
     pub fn roll_large(&mut self, at: LogAt) {
         if self.log(at).is_some_and(|log| log.open_bytes() > log.config().segment_bytes_max)
             && let Some(engine) = self.engine(at)
@@ -356,12 +355,12 @@ impl Store {
         }
     }
 
-    /// The log serves the shard from now on.
+    /// Records that the log now serves `shard`.
     pub fn serve(&mut self, at: LogAt, shard: ShardId, role: LogRole) {
         self.serving.insert(at, (shard, role));
     }
 
-    /// It serves nobody; it stays open.
+    /// Records that the log no longer serves a shard. It stays open.
     pub fn unserve(&mut self, at: LogAt) {
         self.serving.remove(&at);
     }
@@ -376,7 +375,7 @@ impl Store {
         new
     }
 
-    /// What keeps a log of the volume from growing.
+    /// Why logs on this volume cannot grow.
     pub fn why_no_space(&self, volume: u16) -> NotWritten {
         let volume = usize::from(volume);
         let Some(engine) = self.engines.get(volume).filter(|engine| !engine.is_full()) else {
@@ -391,23 +390,23 @@ impl Store {
         }
     }
 
-    /// The shard a log serves, and what for.
+    /// The shard that a log serves, and its role.
     pub fn served_by(&self, at: LogAt) -> Option<(ShardId, LogRole)> {
         self.serving.get(&at).copied()
     }
 
-    /// A batch of so many bytes was appended.
+    /// Records that a batch of `bytes` was appended.
     pub fn note_batch(&mut self, bytes: usize) {
         self.batch_bytes = bytes;
         self.asked = true;
     }
 
-    /// Whether batches come that are worth a write each.
+    /// Whether incoming batches are large enough to deserve one write each.
     pub fn takes_large_batches(&self) -> bool {
         self.batch_bytes >= DEEP_BYTES
     }
 
-    /// Reads a page of what is settled below `until`; an event answers.
+    /// Reads a page of the settled records below `until`. An event delivers the result.
     pub fn read(&mut self, at: LogAt, page: PageFor, until: Offset, bytes_max: usize) {
         self.waiting.push_back(PageWanted {
             at,
@@ -427,7 +426,7 @@ impl Store {
         self.start_reads();
     }
 
-    /// Loads a snapshot of a log; an event answers. It counts as a read.
+    /// Loads a log's snapshot. It counts as a read, and an event delivers the result.
     pub fn load_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
         if !self.load_remote_snapshot(at, page, kind) {
             self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
@@ -463,7 +462,7 @@ impl Store {
             .any(|page| page.shard == shard)
     }
 
-    /// Who asked for the page that was read.
+    /// Completes a read and returns its reader.
     pub fn take_read(&mut self, read: ReadId) -> Option<PageFor> {
         let page = self.reads.try_remove(usize::try_from(read.0).ok()?)?.page;
         self.start_reads();
@@ -489,7 +488,7 @@ impl Store {
         }
     }
 
-    /// The same for the local part alone.
+    /// Like `trim`, for the local part only.
     pub fn trim_local(&mut self, at: LogAt, start: Offset) {
         let Some(log) = self.log(at).filter(|log| log.start() < start) else { return };
         if log.is_replicated() {
@@ -554,7 +553,7 @@ impl Store {
         &mut self.engines[usize::from(at.volume)]
     }
 
-    /// Does what can be done now.
+    /// Advances every engine.
     pub fn poll(&mut self, now: Tick) {
         self.asked = false;
         for engine in &mut self.engines {
@@ -567,7 +566,7 @@ impl Store {
         self.asked
     }
 
-    /// The next thing an engine has to tell.
+    /// The next event from any engine, with its volume.
     pub fn poll_event(&mut self) -> Option<(u16, Event)> {
         let mut engines = self.engines.iter_mut().zip(0..);
         let told = engines.find_map(|(engine, volume)| engine.poll_event().map(|event| (volume, event)));
@@ -584,7 +583,7 @@ impl Store {
         self.engines.iter_mut().find_map(Engine::poll_op)
     }
 
-    /// Takes an answer; `poll` is due afterwards.
+    /// Takes a disk completion; `poll` is due afterwards.
     pub fn complete(&mut self, now: Tick, done: Done) {
         let volume = usize::try_from(done.token.0 / TOKENS_PER_VOLUME).unwrap_or(usize::MAX);
         if let Some(engine) = self.engines.get_mut(volume) {
@@ -592,12 +591,12 @@ impl Store {
         }
     }
 
-    /// When `poll` is due if no answer comes.
+    /// When `poll` is due if no completion arrives.
     pub fn next_timeout(&self) -> Option<Tick> {
         self.engines.iter().filter_map(Engine::next_timeout).min()
     }
 
-    /// Writes down every end and closes everything; `is_closed` follows.
+    /// Records the end of every log and closes everything; `is_closed` reports completion.
     pub fn close(&mut self) {
         for engine in &mut self.engines {
             engine.close();
@@ -609,7 +608,7 @@ impl Store {
         self.closed >= self.engines.len()
     }
 
-    /// The engines, in the order of their volumes, for their figures.
+    /// The engines in volume order, for their statistics.
     pub fn engines(&self) -> impl Iterator<Item = &Engine> {
         self.engines.iter()
     }

@@ -1,6 +1,6 @@
-//! How the maps of a core hash. Scope: one alias.
-//! Invariants: seeded by chance in a broker, because clients choose some of the keys; the same every time in tests and in
-//! the simulator, where one seed must be one history and maps are walked.
+//! The hasher for a core's maps. Scope: one alias.
+//! Invariants: randomly seeded in a broker, because clients choose some keys; fixed in tests and the simulator, which
+//! iterate over maps and must reproduce the same history from a seed.
 
 #[cfg(not(any(test, feature = "sim")))]
 pub type HashState = foldhash::fast::RandomState;

@@ -1,9 +1,9 @@
-//! What a core counts. Scope: one block per core, written by the core, read by the admin thread.
-//! Owns: the list of numbers with their public names (semantics 11). Not here: how they are served (`node::metrics`).
+//! A core's metrics. Scope: one block per core, written by the core, read by the admin thread.
+//! Owns: the list of metrics and their public names. Not here: how they are served (`node::metrics`).
 
 use felix_runtime::counters::CounterWriter;
 
-/// Whether a number only grows.
+/// Whether a metric only increases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Counter,
@@ -12,7 +12,7 @@ pub enum Kind {
 
 macro_rules! counters {
     ($($name:ident $kind:ident $public:literal $help:literal;)*) => {
-        /// One number of a core.
+        /// One of a core's metrics.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(usize)]
         pub enum Counter { $($name,)* }
@@ -21,17 +21,17 @@ macro_rules! counters {
             /// All of them, in the order of their cells.
             pub const ALL: &[Counter] = &[$(Counter::$name,)*];
 
-            /// Name without the prefix `felix_`; a counter's without `_total`.
+            /// The name without the prefix `felix_` or a counter's suffix `_total`.
             pub fn name(self) -> &'static str {
                 match self { $(Counter::$name => $public,)* }
             }
 
-            /// One line for people.
+            /// The help text.
             pub fn help(self) -> &'static str {
                 match self { $(Counter::$name => $help,)* }
             }
 
-            /// Whether it only grows.
+            /// Whether it is a counter or a gauge.
             pub fn kind(self) -> Kind {
                 match self { $(Counter::$name => Kind::$kind,)* }
             }
@@ -151,7 +151,7 @@ counters! {
     MailDepth Gauge "mailbox_depth" "Messages waiting for room in a mailbox.";
 }
 
-/// The core's side of its numbers.
+/// A core's handle for writing its metrics.
 #[derive(Debug)]
 pub struct CoreCounters(CounterWriter);
 
@@ -161,7 +161,7 @@ impl CoreCounters {
         CoreCounters(block)
     }
 
-    /// Adds to a number that only grows.
+    /// Adds to a counter.
     pub fn add(&self, counter: Counter, by: u64) {
         self.0.add(counter as usize, by);
     }
@@ -176,7 +176,7 @@ impl CoreCounters {
         self.0.set(counter as usize, to);
     }
 
-    /// The value now.
+    /// The current value.
     pub fn get(&self, counter: Counter) -> u64 {
         self.0.get(counter as usize)
     }

@@ -1,7 +1,7 @@
 //! What a core counts for each tenant. Sans-io. Scope: one per core.
-//! Owns: the names that have a row of their own, and the numbers of every row.
-//! Invariants: there are never more rows than `labels_max` and the shared one; a slot names the same row for the life of
-//! the process, so numbers only grow; who counts holds a slot, so no name is looked up per record.
+//! Owns: the names that have their own row, and the counts in every row.
+//! Invariants: there are at most `labels_max` rows plus the shared one; a slot keeps its row until the process exits,
+//! so counts only increase; callers hold a slot, so no name is looked up per record.
 //! Not here: adding up the cores and serving the sum (`node::tenants`).
 
 use std::collections::HashMap;
@@ -16,10 +16,10 @@ use crate::quota::Quotas;
 
 /// Shortest time between two reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// Label of the row that tenants without one of their own share (semantics 10).
+/// The label of the row shared by tenants that have none of their own.
 pub const SHARED_LABEL: &str = "_overflow";
 
-/// One number of a tenant.
+/// One of a tenant's counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub enum TenantCount {
@@ -31,13 +31,13 @@ pub enum TenantCount {
     DeliveredBytes,
     /// Publishes refused with nothing written, for any reason.
     Refused,
-    /// Unacknowledged publishes of a full shard dropped, with shedding on.
+    /// Fire-and-forget publishes dropped at a full shard because shedding is on.
     Shed,
     /// Publishes given up because their shard had no room in time.
     Expired,
 }
 
-/// How many numbers a tenant has.
+/// The number of counters per tenant.
 pub const TENANT_COUNTS: usize = TenantCount::Expired as usize + 1;
 
 /// The row of a tenant on this core.
@@ -49,7 +49,7 @@ impl TenantSlot {
     pub const SHARED: TenantSlot = TenantSlot(0);
 }
 
-/// The numbers of one row, by `TenantCount`.
+/// The counts of one row, indexed by `TenantCount`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantRow {
     pub tenant: Arc<str>,
@@ -62,11 +62,11 @@ pub struct TenantReport {
     pub core: CoreId,
     /// By slot; a row keeps its place.
     pub rows: Box<[TenantRow]>,
-    /// Identities that were given the shared row for want of one.
+    /// Identities that got the shared row because no other was available.
     pub overflowed: u64,
 }
 
-/// See the module.
+/// One core's counters and quotas for each tenant.
 #[derive(Debug)]
 pub struct Tenants {
     pub quotas: Quotas,
@@ -74,7 +74,7 @@ pub struct Tenants {
     slots: HashMap<Arc<str>, TenantSlot, HashState>,
     rows: Vec<TenantRow>,
     overflowed: u64,
-    /// Something was counted that no report has told.
+    /// Some counts have not been reported yet.
     untold: bool,
     next_report: Tick,
     due: bool,
@@ -112,7 +112,7 @@ impl Tenants {
         slot
     }
 
-    /// Adds to one number of a row.
+    /// Adds to one counter of a row.
     pub fn add(&mut self, slot: TenantSlot, count: TenantCount, by: u64) {
         if let Some(row) = self.rows.get_mut(slot.0 as usize) {
             row.counts[count as usize] += by;
@@ -126,12 +126,12 @@ impl Tenants {
         &self.rows
     }
 
-    /// Whether something was counted that has not been told: `handle_timeout` wants to be called.
+    /// Whether some counts are unreported, so that `handle_timeout` must be called.
     pub fn is_untold(&self) -> bool {
         self.untold
     }
 
-    /// Makes a report due, if there is something to tell and the last one is old enough.
+    /// Makes a report due if there are unreported counts and the last report is old enough.
     pub fn handle_timeout(&mut self, now: Tick) {
         if self.untold && now >= self.next_report {
             self.next_report = now + REPORT_EVERY;
@@ -139,7 +139,7 @@ impl Tenants {
         }
     }
 
-    /// The report that is due. Afterwards everything counted so far is told.
+    /// Takes the report that is due, which covers everything counted so far.
     pub fn poll_report(&mut self, core: CoreId) -> Option<TenantReport> {
         if !std::mem::take(&mut self.due) {
             return None;

@@ -1,5 +1,6 @@
 //! Decides what is committed, for every kind of log. Scope: part of [`Hosts`].
-//! Invariants: no other code makes a [`Committed`] or reads a log's settled end. Acks, readers and retention follow it.
+//! Invariants: no other code creates a [`Committed`] or reads a log's settled end. Acks, readers and retention follow
+//! it.
 
 use felix_logstore::log::Log;
 use felix_replica::Replica;

@@ -16,34 +16,34 @@ use crate::shard::cache::CacheShard;
 use crate::shard::group::GroupShard;
 use crate::shard::log::compact::{ShortenFigures, Shortened};
 
-/// How often the logs are looked at.
+/// How often the logs are checked.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long all of them wait when none could go on.
+/// How long compaction pauses when no log can proceed.
 const WAIT: Duration = Duration::from_millis(5);
-/// Logs that are asked in one turn for one that can go on.
+/// The most logs tried in one turn to find one that can proceed.
 const TRIES_MAX: usize = 16;
-/// What a step costs at least, bytes: looking at what needs nothing takes time too.
+/// The minimum cost of a step in bytes: scanning takes time even when nothing is copied.
 const STEP_BYTES_MIN: u64 = 16 << 10;
 
 /// A log that may be too long.
 type LogOf = (ShardId, LogRole);
 
-/// See the module.
+/// The schedule for compacting a core's logs in turn.
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     too_long: BTreeSet<LogOf>,
-    /// The one that was asked last.
+    /// The log that was tried last.
     last: Option<LogOf>,
     next_look: Tick,
     due: Option<Tick>,
-    /// None of them could go on.
+    /// No log could proceed.
     waits: bool,
     /// The logs are being closed.
     ended: bool,
 }
 
 impl Compaction {
-    /// When a log may go on.
+    /// When the next step is due.
     pub fn due(&self) -> Option<Tick> {
         self.due
     }
@@ -61,7 +61,7 @@ impl Compaction {
         self.due.get_or_insert(now);
     }
 
-    /// The log after the one that was asked last.
+    /// The log after the one that was tried last.
     fn next_log(&mut self) -> Option<LogOf> {
         let behind = self.last.and_then(|last| {
             let behind = (std::ops::Bound::Excluded(last), std::ops::Bound::Unbounded);
@@ -72,7 +72,7 @@ impl Compaction {
     }
 }
 
-/// The time that moving so many bytes may take.
+/// The time allowed for moving `bytes`.
 fn time_for(bytes: u64, bytes_per_sec: u64) -> Duration {
     let nanos = u128::from(bytes.max(STEP_BYTES_MIN)) * 1_000_000_000 / u128::from(bytes_per_sec.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

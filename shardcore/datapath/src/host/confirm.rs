@@ -22,7 +22,7 @@ pub(super) enum Unconfirmed {
     Reader(CoreId, ToShard),
 }
 
-/// See the module.
+/// The replies and readers that wait for a majority to confirm the leader.
 #[derive(Default)]
 pub(super) struct Confirms {
     /// In the order of their rounds.

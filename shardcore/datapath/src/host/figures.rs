@@ -9,7 +9,7 @@ use crate::store::Store;
 
 type Quantile = fn(&Latencies) -> u64;
 
-/// Parts of what engines have measured since they began.
+/// Quantiles of the engines' measurements since they started.
 const LOG_QUANTILES: [(Counter, Quantile); 7] = [
     (Counter::LogSettleP50, |l| l.settle_us.quantile(0.5)),
     (Counter::LogSettleP99, |l| l.settle_us.quantile(0.99)),
@@ -20,7 +20,7 @@ const LOG_QUANTILES: [(Counter, Quantile); 7] = [
     (Counter::LogWriteBytesP50, |l| l.write_bytes.quantile(0.5)),
 ];
 
-/// What engines count, in the order in which it is added up.
+/// The engines' metrics, in the order in which they are summed.
 const LOG_FIGURES: [Counter; 24] = [
     Counter::LogRounds,
     Counter::LogRoundBytes,
@@ -48,7 +48,7 @@ const LOG_FIGURES: [Counter; 24] = [
     Counter::LogsOpen,
 ];
 
-/// What the engines have counted, as numbers of the core.
+/// Copies the engines' statistics into the core's metrics.
 pub(super) fn set_log_figures(store: &Store, counters: &CoreCounters) {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (mut free, mut writable) = (u64::MAX, true);

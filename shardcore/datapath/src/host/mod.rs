@@ -80,7 +80,7 @@ enum Machine {
     Cache(Box<CacheShard>),
 }
 
-/// See the module.
+/// All shards and replicas of one core.
 #[derive(Default)]
 pub struct Hosts {
     all: Map<ShardId, Host>,

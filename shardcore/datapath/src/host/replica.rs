@@ -27,7 +27,7 @@ use crate::store::{LogAt, Store};
 /// The standby for the state of atomic commits follows those of the logs. It shares the first log.
 const STATE: usize = LOGS;
 
-/// See the module.
+/// This core's replica of one shard.
 pub(super) struct LocalReplica {
     pub id: ShardId,
     pub node: NodeId,

@@ -43,7 +43,7 @@ pub(super) struct ReplicaLog {
     pub log: usize,
 }
 
-/// See the module.
+/// A core's replicas and the queues that schedule them.
 #[derive(Default)]
 pub(super) struct Replicas {
     pub all: Slab<Box<LocalReplica>>,
@@ -101,7 +101,7 @@ impl Replicas {
         replica
     }
 
-    /// Has a replica run in this turn. The queues may name removed replicas; running their successors is harmless.
+    /// Schedules a replica for this turn. The queues may name removed replicas; running their successors is harmless.
     pub fn wake(&mut self, slot: usize) {
         if self.all.get_mut(slot).is_some_and(|replica| !std::mem::replace(&mut replica.tracked.due, true)) {
             self.due.push_back(slot);
@@ -221,7 +221,7 @@ impl Replicas {
         self.learner_reads.retain(|(_, other, _)| other != peer);
     }
 
-    /// Tells a replica whether it has room for more batches.
+    /// Updates whether a replica has room for more batches.
     pub fn update_room(&mut self, slot: usize) {
         let replica = &mut *self.all[slot];
         let bytes =

@@ -39,7 +39,7 @@ const LOAD_WAIT: Duration = Duration::from_secs(1);
 /// From a core to the tier thread.
 #[derive(Debug)]
 pub enum ToTier {
-    /// The first one of a session starts its worker.
+    /// The first status of a session starts its worker.
     Status {
         session: u64,
         shard: ShardId,

@@ -42,7 +42,7 @@ impl std::fmt::Debug for Parcel {
     }
 }
 
-/// How far a shard is with leaving.
+/// The progress of packing a shard.
 pub enum Packing {
     Done(Box<Parcel>),
     /// Disk operations are in flight.

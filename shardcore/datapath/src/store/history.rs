@@ -58,7 +58,7 @@ pub enum Filter {
     AppendedSince(u64),
     /// The first with such an event time.
     EventSince(u64),
-    /// The same, but it may skip records that are older than a later one.
+    /// Like `EventSince`, but may skip records that are older than a later one.
     NewestEventSince(u64),
 }
 
@@ -84,7 +84,7 @@ pub enum Query {
     State,
 }
 
-/// What becomes of a page that was read from the local log.
+/// The result of checking a page from the local log.
 pub enum Checked<'a> {
     /// The reader gets these batches.
     Local(&'a [Batch]),

@@ -120,14 +120,15 @@ enum Wait {
     Cut,
 }
 
-/// What the operation in flight does when no log is waited for any more.
+/// What the operation in flight does once it no longer waits for any log.
 enum Step {
     Save(State),
     ReportSync,
     Trim { log: usize, start: Position },
 }
 
-/// See the module. After any other call, call [`ReplicaDisk::poll`] until it returns `None`.
+/// Runs one replica's disk operations and reads. After any other call, call [`ReplicaDisk::poll`] until it returns
+/// `None`.
 pub struct ReplicaDisk {
     logs: [LogAt; LOGS],
     identity: Identity,
@@ -386,7 +387,7 @@ impl ReplicaDisk {
                 store.note_batch(stored.bytes().len());
                 Ok(Some(DiskEvent::Appended { log, batch: stored }))
             }
-            // A shutdown or a deletion is no failure of the disk.
+            // A shutdown or a deletion is not a disk failure.
             Err(ClaimError::NoRoom | ClaimError::Unknown | ClaimError::Stopped(StopReason::Closing)) => {
                 self.blocked = Some(log);
                 self.queue.push_front(DiskOp::Append { log, batch });

@@ -151,7 +151,7 @@ impl World {
         self.push(DiskOp::Append { log: 0, batch });
     }
 
-    /// Runs the engines now if they were asked to, or else when the disk or a timer is next due.
+    /// Runs the engines now if they have pending work, or else when the disk or a timer is next due.
     pub fn step(&mut self) {
         let sim = self.disk.inner();
         if !self.store.is_asked() {
