@@ -1,4 +1,4 @@
-//! Answers of acked publishes, in the order the publishes were read when the client asked for that (client-protocol 10.5).
+//! Replies to acked publishes, sent in read order if the client requested ordering.
 //! Scope: one per stream. Owns: the unanswered publishes of the stream.
 //! Invariants: one answer per acked publish; with order, an answer leaves only after all earlier ones.
 //! Not here: when a publish is settled (`shard`), the bytes on the stream (`session::stream`).
@@ -18,7 +18,7 @@ use felix_wire::id::{Offset, RequestId};
 
 use super::refusal::Refusal;
 
-/// Names an unanswered publish of a stream.
+/// Identifies an unanswered publish on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckSlot(u64);
 
@@ -32,7 +32,7 @@ pub enum AckForm {
 /// How a publish ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Appended from `base` on. `logged`: in a log; the offset in a ring goes only to clients that are told positions.
+    /// Appended starting at `base`. `logged` means in a log; a ring offset is sent only to clients that read positions.
     Written {
         base: Offset,
         logged: bool,
@@ -57,7 +57,7 @@ impl Outcome {
     }
 }
 
-/// What the client understands of answers.
+/// The ack features that the client supports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AckDialect {
     /// Answers in read order.
@@ -68,7 +68,7 @@ pub struct AckDialect {
     pub flags: Flags,
     /// The client reads the refusal `sequence_reused`.
     pub reads_reused: bool,
-    /// Offsets of in-memory streams are told.
+    /// The client receives offsets for in-memory streams.
     pub positions: bool,
 }
 
@@ -80,7 +80,7 @@ struct Unanswered {
     answered: bool,
 }
 
-/// See the module.
+/// A stream's unanswered publishes, and the outcomes that have not been sent yet.
 #[derive(Debug, Default)]
 pub struct AckRing {
     first: u64,
@@ -88,7 +88,7 @@ pub struct AckRing {
 }
 
 impl AckRing {
-    /// A publish was read.
+    /// Reserves a slot for a publish that was just read.
     pub fn open(&mut self, request_id: RequestId, form: AckForm) -> AckSlot {
         let slot = AckSlot(self.first + self.slots.len() as u64);
         self.slots.push_back(Unanswered { request_id, form, outcome: None, answered: false });
@@ -100,7 +100,7 @@ impl AckRing {
         self.slots.len()
     }
 
-    /// The publish ended. Its answer is written by the next `flush`.
+    /// Records the outcome of a publish. The next `flush` writes its ack.
     pub fn settle(&mut self, slot: AckSlot, outcome: Outcome) {
         let at = usize::try_from(slot.0.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         if let Some(entry) = self.slots.get_mut(at) {
@@ -109,7 +109,7 @@ impl AckRing {
         }
     }
 
-    /// Writes every answer that may go.
+    /// Writes every ack that is ready to be sent.
     pub fn flush(&mut self, dialect: AckDialect, out: &mut BytesMut) {
         if !dialect.ordered {
             for entry in &mut self.slots {

@@ -1,8 +1,8 @@
-//! Answers of requests that are carried out elsewhere, in the order in which the requests were read: an `error` has no
-//! request id (client-protocol 8), so its place says which request it is of. Scope: one per stream.
+//! Keeps the responses to asynchronous requests in request order. An `error` has no request id, so only its position
+//! identifies its request. Scope: one per stream.
 //! Owns: the unanswered requests of the stream, and answers that wait for earlier ones.
 //! Invariants: one answer per request, and none before those of earlier requests.
-//! Not here: what an answer says (`session::cache`), the bytes on the stream (`session::stream`).
+//! Not here: the content of a response (`session::cache`), the bytes on the stream (`session::stream`).
 
 use std::collections::VecDeque;
 
@@ -10,11 +10,11 @@ use bytes::BytesMut;
 use felix_runtime::quic::StreamId;
 use felix_wire::client::Form;
 
-/// Names an unanswered request of a stream.
+/// Identifies an unanswered request on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnswerSlot {
     number: u64,
-    /// The form the request came in, which its answer goes out in.
+    /// The encoding of the request, which its response also uses.
     pub form: Form,
 }
 
@@ -25,7 +25,7 @@ pub struct ReplyTo {
     pub slot: AnswerSlot,
 }
 
-/// See the module.
+/// A stream's unanswered requests, and the responses queued behind them.
 #[derive(Debug, Default)]
 pub struct AnswerRing {
     /// The form of the request that was read last.
@@ -37,19 +37,19 @@ pub struct AnswerRing {
 }
 
 impl AnswerRing {
-    /// A request was read.
+    /// Reserves a slot for a request that was just read.
     pub fn open(&mut self) -> AnswerSlot {
         self.slots.push_back(None);
         AnswerSlot { number: self.first + self.slots.len() as u64 - 1, form: self.form }
     }
 
-    /// A request was read and answered at once; its answer may have to wait. To be called only when others are unanswered.
+    /// Queues an immediate response behind earlier requests. Call it only while some of those are unanswered.
     pub fn push(&mut self, answer: BytesMut) {
         self.bytes += answer.len();
         self.slots.push_back(Some(answer));
     }
 
-    /// Requests not answered yet, and answers that wait for theirs.
+    /// The number of unanswered requests and of responses queued behind them.
     pub fn len(&self) -> usize {
         self.slots.len()
     }
@@ -64,7 +64,7 @@ impl AnswerRing {
         self.bytes
     }
 
-    /// Writes the answer of a request with `write`, to `out` as soon as those before it are there.
+    /// Encodes a response with `write`. It is appended to `out` once all earlier responses have been.
     pub fn answer(&mut self, slot: AnswerSlot, out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
         let at = usize::try_from(slot.number.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         let Some(entry) = self.slots.get_mut(at) else { return };
@@ -86,7 +86,7 @@ impl AnswerRing {
         }
     }
 
-    /// Nobody reads answers any more; those that come are dropped.
+    /// Drops all queued and future responses, because the client no longer reads them.
     pub fn clear(&mut self) {
         self.first += self.slots.len() as u64;
         self.slots.clear();

@@ -1,6 +1,7 @@
-//! `auth`: who a stream speaks for, and for how long (client-protocol 4).
-//! Scope: functions of a session. Invariants: an identity is (tenant, subject); a newer token of it, on any stream of the
-//! connection, replaces its rights and extends it; once its last token has run out it is served nothing.
+//! `auth`: which identity a stream acts as, and for how long.
+//! Scope: functions of a session. Invariants: an identity is (tenant, subject); a newer token for it, on any stream of
+//! the connection, replaces its permissions and extends it; once its last token has expired, none of its requests are
+//! served.
 
 use std::sync::Arc;
 
@@ -24,8 +25,8 @@ use crate::snapshot::Keys;
 
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x3fff);
-/// The part of what a connection may hold of unfinished frames that the header of one may claim, once its stream has
-/// authenticated: a frame that is put together in one place is copied once.
+/// On an authenticated stream, a frame header may reserve up to this fraction (1/n) of the connection's budget for
+/// partial frames. A frame that is assembled in one buffer is copied only once.
 const TRUSTED_SHARE: usize = 16;
 
 /// What this broker serves; a bit is added by the code that serves it.
@@ -65,7 +66,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::RECORD_METADATA)
     .union(Features::LISTINGS);
 
-/// What is served only where there are folders for logs.
+/// Features that are served only if the broker has log directories.
 const LOGGED: Features = Features::CONSUMER_GROUP
     .union(Features::GROUP_DEAD_LETTERS)
     .union(Features::GROUP_CONSUMER)
@@ -98,7 +99,7 @@ const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::LISTINGS);
 
 impl Session {
-    /// The first frame of a stream.
+    /// Handles the first frame of a stream.
     pub(super) fn authenticate(&mut self, id: StreamId, frame: Frame, cx: &mut Cx<'_>) {
         let message = if frame.flags == 0 { Message::decode(&frame.payload).ok() } else { None };
         let Some(Message::Auth(auth)) = message else {
@@ -117,7 +118,7 @@ impl Session {
         self.check_token(id, (&auth.tenant_id, &auth.token), words, None, cx);
     }
 
-    /// Newer keys or routes are there: streams that wait for keys are decided by them, or go on waiting.
+    /// Retries the streams that wait for keys, after new keys or routes arrive. Some may have to keep waiting.
     pub fn keys_changed(&mut self, cx: &mut Cx<'_>) -> Vec<StreamId> {
         let waiting = |p: &Phase| matches!(p, Phase::WaitingKeys { .. });
         let ids: Vec<StreamId> = self.streams.values().filter(|s| waiting(&s.phase)).map(|s| s.id).collect();
@@ -132,7 +133,7 @@ impl Session {
         ids
     }
 
-    /// Streams that have waited for keys for too long are refused: it is not the token that is at fault.
+    /// Refuses streams that have waited too long for keys, without blaming their tokens.
     pub(super) fn refuse_waiting(&mut self, cx: &mut Cx<'_>) {
         self.keys_due = None;
         let mut late = Vec::new();
@@ -177,7 +178,7 @@ impl Session {
         cx: &mut Cx<'_>,
     ) {
         let clock = TokenClock { now_s: cx.now_s, leeway_s: cx.limits.token_leeway.as_secs() };
-        // Before the catalog has been read the tenant may be there.
+        // Until the catalog has been read, any tenant may exist.
         let asks = !cx.routes.is_known() || cx.routes.has_tenant(tenant);
         let answered = asked.is_some_and(|since| cx.keys.answers(tenant, since));
         match cx.access.verify(tenant, token, clock, cx.keys, answered || !asks) {
@@ -221,9 +222,9 @@ impl Session {
 
     fn accept(&mut self, id: StreamId, principal: Arc<Principal>, words: ClientWords, cx: &mut Cx<'_>) {
         if !self.is_authenticated() {
-            // Strangers get fewer, as each costs memory.
+            // Unauthenticated connections get fewer streams, because each costs memory.
             self.allow_streams(STREAMS_FIRST, cx);
-            // Out of the core's budget; a connection that comes too late keeps the small window it has.
+            // The window comes from the core's budget. If that is used up, the connection keeps its small window.
             let left = cx.limits.windows_bytes_max.saturating_sub(*cx.windows_bytes);
             let window = (cx.limits.conn_window as usize).min(left);
             if window > cx.limits.conn_window_before_auth as usize {
@@ -256,7 +257,7 @@ impl Session {
         };
         cx.counters.add(Counter::AuthAccepted, 1);
         if id.dir() == Dir::Uni {
-            return; // never answered (client-protocol 7.4)
+            return; // This gets no response.
         }
         if words.flags.is_none() {
             Message::Ok.encode_frame(stream.answers());
@@ -295,7 +296,7 @@ impl Session {
         self.read_no_more(id);
     }
 
-    /// Nothing when the connection speaks for too many already.
+    /// Returns `None` if the connection already has too many identities.
     fn identity_of(&mut self, principal: Arc<Principal>, tenants: &mut Tenants) -> Option<usize> {
         let same =
             |i: &Identity| i.principal.tenant == principal.tenant && i.principal.subject == principal.subject;

@@ -1,6 +1,6 @@
-//! Requests about caches and counters (client-protocol 12), and what they are answered. Scope: functions of a session.
-//! Invariants: a key's right is checked before anything is looked up; every request that is handed on has a place in the
-//! stream's order of answers; a cache request is never answered with the message `not_leader`.
+//! Cache and counter requests, and their responses. Scope: functions of a session.
+//! Invariants: the permission for a key is checked before any lookup; every queued request has a slot in the stream's
+//! response order; a cache request never gets the `not_leader` message.
 //! Not here: the caches (`shard::cache`), where a request goes (`turn::pending`).
 
 use std::borrow::Cow;
@@ -38,10 +38,10 @@ use crate::snapshot::{StreamName, StreamRoute};
 /// Frames with larger payloads are not taken in place.
 const IN_PLACE_BYTES_MAX: usize = 32 << 10;
 
-/// How the answer of a request is written.
+/// How to encode the response to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answering {
-    /// With the names of the request again, where the form of the answer has them; `version`: the client reads it.
+    /// Echoes the request's names if the response format includes them. `version`: the client reads versions.
     Value {
         names: Option<Arc<(StreamName, Box<str>)>>,
         request_id: Option<RequestId>,
@@ -53,7 +53,7 @@ pub enum Answering {
     Condition {
         request_id: RequestId,
     },
-    /// `reads_reused`: the client reads that reason of a refused number.
+    /// `reads_reused`: the client understands the refusal reason `sequence_reused`.
     Sum {
         request_id: RequestId,
         reads_reused: bool,
@@ -66,11 +66,11 @@ pub enum Answering {
         request_id: RequestId,
         incarnation: felix_wire::id::Incarnation,
     },
-    /// Of another request about a group.
+    /// The response to any other group request.
     Group {
         request_id: RequestId,
     },
-    /// Of a request about the members of a group.
+    /// The response to a group membership request.
     Lease {
         request_id: RequestId,
     },
@@ -78,21 +78,21 @@ pub enum Answering {
 }
 
 impl Answering {
-    /// Whether the request may wait for long.
+    /// Whether the request is a long poll.
     pub fn is_poll(&self) -> bool {
         matches!(self, Answering::Polled { .. } | Answering::Lease { .. })
     }
 }
 
-/// How the client reads an answer.
+/// The response features that the client supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Wording {
-    /// Errors with their codes.
+    /// Errors include their codes.
     pub codes: bool,
     pub form: Form,
 }
 
-/// Hands a request about a cache or counter on, or refuses it. Gives back what is none.
+/// Queues or refuses a cache or counter request. Any other message is returned to the caller.
 pub(super) fn cache_request(
     stream: &mut Stream,
     principal: &Arc<Principal>,
@@ -226,7 +226,7 @@ fn submit(
     Ok(())
 }
 
-/// What is asked of the shard, and how it is answered.
+/// Parses a message into the request for the shard and the format of its response.
 fn understood(
     request: &KeyRequest<'_>,
     value: Bytes,
@@ -353,7 +353,7 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
     message.encode_frame_as(wording.form, out);
 }
 
-/// The width of a cache; 0 when there is none.
+/// The shard count of a cache, or 0 if the cache does not exist.
 pub(super) fn cache_shards(stream: &mut Stream, principal: &Principal, m: &CacheShards<'_>, cx: &mut Cx<'_>) {
     let name = (&*m.tenant_id, &*m.namespace, &*m.cache);
     if let Err(missing) = principal.sees_cache(name, ()) {

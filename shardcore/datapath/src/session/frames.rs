@@ -1,6 +1,6 @@
-//! From bytes to requests: takes whole frames of a stream and hands each to the one that serves it.
-//! Scope: functions of a session. Invariants: what comes before `auth` is refused; a frame with unknown flags costs the
-//! frame, a broken envelope costs the stream, nothing costs the connection but repetition.
+//! Splits a stream's bytes into frames and passes each frame to its handler.
+//! Scope: functions of a session. Invariants: anything before `auth` is refused; unknown flags fail only the frame; a
+//! broken envelope ends the stream; only repeated violations close the connection.
 
 use felix_runtime::quic::StreamId;
 use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, annotated};
@@ -15,7 +15,7 @@ use super::{Cx, Session, TRICKLE_CHECK, UNREAD_BYTES_MAX, cache, is_full, publis
 use crate::count::counters::Counter;
 
 impl Session {
-    /// Serves the frames that are there. False when the stream must not be read on now.
+    /// Serves the buffered frames. Returns false if reading from the stream must pause.
     pub(super) fn take_frames(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
         loop {
             let Some(stream) = self.streams.get_mut(&id) else { return false };
@@ -135,7 +135,7 @@ impl Session {
         }
     }
 
-    /// Refuses a frame that names no request. On a publish stream nothing is written (client-protocol 10.4).
+    /// Refuses a frame that has no request id. On a publish stream, no error is written.
     pub(super) fn refuse_frame(&mut self, id: StreamId, refusal: &Refusal, cx: &mut Cx<'_>) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if stream.publishes {
@@ -145,7 +145,7 @@ impl Session {
         write_error(stream, refusal);
     }
 
-    /// A binary publish that does not decode: answered when its request id could be read (client-protocol 10.2).
+    /// Handles a binary publish that fails to decode. It gets a reply only if its request id was readable.
     pub(super) fn broken_publish(&mut self, id: StreamId, error: PublishDecodeError, cx: &mut Cx<'_>) {
         self.violation(cx);
         let Some(stream) = self.streams.get_mut(&id) else { return };

@@ -1,6 +1,6 @@
-//! Requests about consumer groups (client-protocol 14), and what they are answered. Scope: functions of a session.
-//! Invariants: a group's right is checked before anything is looked up; a member is named by who asks and the name it gives
-//! itself, so nobody can take the place of another.
+//! Consumer group requests and their responses. Scope: functions of a session.
+//! Invariants: the permission for a group is checked before any lookup; a member is identified by its principal and the
+//! name it chooses, so no principal can impersonate another's member.
 //! Not here: the groups (`shard::group`), where a request goes (`turn::pending`).
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
 
-/// Where a request about a group is about.
+/// The target of a group request.
 struct Wanted<'m> {
     name: (&'m str, &'m str, &'m str),
     shard: ShardIndex,
@@ -38,7 +38,7 @@ struct Wanted<'m> {
     right: Right,
 }
 
-/// What a poll is told of its records.
+/// The optional record fields that a poll response includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordTold {
     skipped: bool,
@@ -46,7 +46,7 @@ pub struct RecordTold {
     view: View,
 }
 
-/// Hands a request about a group on, or refuses it. False when it is about something else.
+/// Queues or refuses a group request. Returns false for any other message.
 pub(super) fn group_request(
     stream: &mut Stream,
     (principal, connection): (&Arc<Principal>, ConnectionId),
@@ -187,7 +187,7 @@ fn understood(
     })
 }
 
-/// Who asks, and the name that it gives itself.
+/// The member id: the principal combined with the name that the member chose.
 fn member(principal: &Principal, name: &str) -> Result<Box<[u8]>, Refusal> {
     check_member_name(name).map_err(|why| Refusal::of_ask(&RequestRefused::Group(why)))?;
     let mut member = principal.subject.as_bytes().to_vec();
@@ -272,7 +272,7 @@ pub(super) fn write_status(
     Body::new(&StatusResponse { incarnation, shard: *shard }).message(request_id).encode_frame(out);
 }
 
-/// Writes what a poll gets.
+/// Writes the response to a poll.
 pub(super) fn write_polled(
     records: &[PolledRecord],
     (request_id, told): (RequestId, RecordTold),
@@ -309,7 +309,7 @@ fn page_record(record: &PolledRecord, told: RecordTold) -> PageRecord<'_> {
     }
 }
 
-/// The answer of another request about a group, when there is one of that kind.
+/// The response to any other group request, or `None` if `reply` is of another kind.
 pub(super) fn group_answer(reply: &Reply, request_id: RequestId) -> Option<Message<'static>> {
     Some(match reply {
         Reply::Extended(by) => {

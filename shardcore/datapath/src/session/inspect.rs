@@ -1,5 +1,6 @@
-//! What operators ask about shards and subscriptions (client-protocol 16, 21). Scope: functions of a session.
-//! Invariants: a shard is shown to whoever manages its stream or cache or may see the cluster; so is a subscription.
+//! Operator requests that inspect shards and list subscriptions. Scope: functions of a session.
+//! Invariants: a shard or subscription is visible only to principals that manage its stream or cache, or may view the
+//! cluster.
 //! Not here: gathering the subscriptions of all cores (`turn::listing`).
 
 use std::borrow::Cow;
@@ -21,12 +22,12 @@ use crate::route::{Placing, place};
 use crate::shard::request::{Request, StreamRequest};
 use crate::snapshot::{Owner, StreamName};
 
-/// Subscriptions of an answer.
+/// The most subscriptions in one response.
 const ROWS_MAX: u32 = 1_000;
-/// Bytes of each text of a filter or cursor: nothing has a longer one.
+/// The longest string in a filter or cursor. No real name is longer.
 const TEXT_BYTES_MAX: usize = 1_024;
 
-/// Answers `shard_inspect`, or hands it on when the shard has to say where its log ends.
+/// Responds to `shard_inspect`, or queues it if the shard must report its tail.
 pub(super) fn shard_inspect(
     stream: &mut Stream,
     principal: &Principal,
@@ -67,7 +68,7 @@ pub(super) fn shard_inspect(
         .encode_frame(stream.answers());
 }
 
-/// What the routes say of a shard.
+/// Describes a shard from the routes.
 fn owner_view(owner: &Owner, shards: u32) -> ShardView<'_> {
     let view = bare_view(shards);
     let assigned = |generation: &Generation, leader| AssignmentView {
@@ -122,18 +123,18 @@ fn leader_view<'v>(shards: u32, generation: Generation) -> ShardView<'v> {
     }
 }
 
-/// The answer of a shard that is served here, whose records end at `tail`.
+/// The response for a local shard whose records end at `tail`.
 pub(super) fn inspected(
     request_id: RequestId,
     (shards, generation): (u32, Generation),
     tail: Offset,
 ) -> Message<'static> {
-    // What can be read is what is settled, so the one end is the other.
+    // Only committed records are readable, so the tail equals the committed offset.
     let view = ShardView { tail: Some(tail), committed: Some(tail), ..leader_view(shards, generation) };
     Message::ShardInspectInfo(Box::new(ShardInspectInfo { view, request_id }))
 }
 
-/// Has the subscriptions of all cores gathered.
+/// Requests the subscriptions of all cores.
 pub(super) fn subscriptions_list(
     stream: &mut Stream,
     principal: &Arc<Principal>,
@@ -171,7 +172,7 @@ pub(super) fn subscriptions_list(
 }
 
 impl Session {
-    /// The answer to a question about subscriptions. Afterwards the stream is to be flushed.
+    /// Writes the response to a subscription listing. Flush the stream afterwards.
     pub fn answer_list(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
@@ -187,14 +188,14 @@ impl Session {
         });
     }
 
-    /// Its number, and who an identity of it is, for whoever lists subscriptions.
+    /// The connection's number and the name of one of its identities, for subscription listings.
     pub fn names(&self, identity: usize) -> (u64, Arc<str>) {
         let subject = self.identities.get(identity).map(|identity| Arc::clone(&identity.principal.subject));
         (self.number.0, subject.unwrap_or_default())
     }
 }
 
-/// Where a subscription is in the order in which they are listed.
+/// A subscription's position in the listing order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListPlace {
     pub tenant: Arc<str>,
@@ -204,7 +205,7 @@ pub struct ListPlace {
     pub subscriber: u64,
 }
 
-/// Which subscriptions are wanted.
+/// The filter of a subscription listing.
 #[derive(Debug)]
 pub struct ListQuery {
     pub principal: Arc<Principal>,

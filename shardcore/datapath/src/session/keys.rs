@@ -1,5 +1,5 @@
-//! Listing the keys of a cache and the counters beside it. Scope: functions of a session.
-//! Invariants: a list is shown to whoever may read every key that begins with its prefix.
+//! Lists the keys and counters of a cache. Scope: functions of a session.
+//! Invariants: listing requires permission to read every key that starts with the prefix.
 //! Not here: which keys there are (`shard::cache::list`), where a request goes (`turn::pending`).
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use crate::access::Principal;
 use crate::route::{Placing, place_or_forward};
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Request};
 
-/// Hands the request on, or refuses it.
+/// Queues or refuses the request.
 pub(super) fn key_list(stream: &mut Stream, principal: &Principal, m: &KeyList<'_>, cx: &mut Cx<'_>) {
     if stream.can_answer()
         && let Err(refusal) = hand_on(stream, principal, m, cx)
@@ -43,14 +43,14 @@ fn hand_on(
     Ok(())
 }
 
-/// The answer.
+/// Builds the response from a page of keys.
 pub(super) fn listed(page: &KeysPage, request_id: RequestId) -> Message<'_> {
     let view = |(key, listed): &(Box<[u8]>, ListedKey)| {
         let (version, sum) = match listed {
             ListedKey::Version(version) => (Some(version.0), None),
             ListedKey::Sum(sum) => (None, Some(*sum)),
         };
-        // Keys come as text, so this one is some.
+        // Clients send keys as text, so this conversion loses nothing.
         KeyView { key: String::from_utf8_lossy(key).into_owned().into(), version, sum }
     };
     let keys = page.keys.iter().map(view).collect();

@@ -1,6 +1,6 @@
-//! Requests about the members of a consumer group and the shards that are leased to them. Scope: functions of a session.
-//! Invariants: the right to consume the group is checked before anything is looked up, to manage it for who looks at its
-//! members; a request goes to whoever leads shard 0 of the stream.
+//! Requests about consumer group membership and shard leases. Scope: functions of a session.
+//! Invariants: permissions are checked before any lookup (consume for the group, or manage to view its members); every
+//! request goes to the leader of the stream's shard 0.
 //! Not here: the members (`crate::shard::membership`), where a request goes (`turn::pending`).
 
 use std::borrow::Cow;
@@ -22,7 +22,7 @@ use crate::route::{Placing, RouteError, place};
 use crate::shard::membership::{self, Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, MemberName};
 use crate::shard::request::{Reply, Request, RequestRefused};
 
-/// What a request is about.
+/// The target of a membership request.
 struct Wanted<'m> {
     name: (&'m str, &'m str, &'m str),
     group: &'m str,
@@ -30,7 +30,7 @@ struct Wanted<'m> {
     right: Right,
 }
 
-/// Hands a request about the members of a group on, or refuses it. False when it is about something else.
+/// Queues or refuses a membership request. Returns false for any other message.
 pub(super) fn lease_request(
     stream: &mut Stream,
     principal: &Principal,
@@ -126,7 +126,7 @@ fn understood(message: &Message<'_>, principal: &Principal, cx: &Cx<'_>) -> Resu
     })
 }
 
-/// The answer of such a request, when there is one of that kind.
+/// The response to a membership request, or `None` if `reply` is of another kind.
 pub(super) fn lease_answer(reply: &Reply, request_id: RequestId) -> Option<Message<'_>> {
     let leases = |leases: &[membership::LeaseView]| leases.iter().map(lease_view).collect();
     Some(match reply {
@@ -158,7 +158,7 @@ fn lease_view(view: &membership::LeaseView) -> LeaseView {
     LeaseView { shard, lease, left_ms: millis(left), give_back }
 }
 
-/// Whole milliseconds, rounded down: nobody is to believe in a lease that has ended.
+/// Whole milliseconds, rounded down so that no member relies on an expired lease.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

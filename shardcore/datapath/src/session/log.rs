@@ -1,7 +1,7 @@
-//! Requests about the records of a stream that are no plain publish (client-protocol 15, 16), and what they are answered.
+//! Requests about a stream's records other than plain publishes, and their responses.
 //! Scope: functions of a session.
-//! Invariants: a stream's right is checked before anything is looked up: to publish for what writes, to subscribe for what
-//! reads; a write is never handed on to another node.
+//! Invariants: the permission for a stream is checked before any lookup (publish for writes, subscribe for reads); a
+//! write is never forwarded to another node.
 //! Not here: what a request does (`shard::records`), where it goes (`turn::pending`).
 
 use bytes::{Bytes, BytesMut};
@@ -30,10 +30,10 @@ use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{ReadRecord, Reply, Request, Stats, StreamRequest};
 
-/// An encoded commit: its event and its values must fit the frames that bring them to clients, as base64.
+/// The largest encoded commit. In base64, its event and values must fit the frames that deliver them to clients.
 const COMMIT_BYTES_MAX: usize = 11 << 20;
 
-/// How the answer of a request about a log is written.
+/// How to encode the response to a log request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogAnswer {
     request_id: RequestId,
@@ -58,18 +58,18 @@ enum Answered {
 }
 
 impl LogAnswer {
-    /// Of `key_list`.
+    /// The response format for `key_list`.
     pub(super) fn keys(request_id: RequestId) -> LogAnswer {
         LogAnswer { request_id, of: Answered::Keys, reads_reused: false }
     }
 
-    /// Of `shard_inspect`.
+    /// The response format for `shard_inspect`.
     pub(super) fn inspect(request_id: RequestId, shards: u32, generation: Generation) -> LogAnswer {
         LogAnswer { request_id, of: Answered::Inspect(shards, generation), reads_reused: false }
     }
 }
 
-/// A request as it was read.
+/// A decoded log request.
 struct Wanted<'m> {
     right: Right,
     name: (&'m str, &'m str, &'m str),
@@ -78,7 +78,7 @@ struct Wanted<'m> {
     of: Answered,
 }
 
-/// Hands a request about a log on, or refuses it. False when it is about something else.
+/// Queues or refuses a log request. Returns false for any other message.
 pub(super) fn log_request(
     stream: &mut Stream,
     principal: &Principal,
@@ -144,7 +144,7 @@ fn hand_on(
     if !route.is_durable() && !matches!(of, Answered::Stats | Answered::Trim) {
         return Err(Refusal::invalid("this request needs a durable stream"));
     }
-    // A declared width counts for every publish that is routed by its key (client-protocol 10.6).
+    // A declared width applies to every publish that is routed by key.
     let declared = stream.declared.as_ref().filter(|d| *d.namespace == *name.1 && *d.stream == *name.2);
     let by = match by {
         Placing::Key { key, .. } if of == Answered::Publish => {
@@ -197,7 +197,7 @@ fn understood(message: &Message<'_>, features: Features) -> Result<StreamRequest
                 false => JSON_RECORD_LEN_MAX,
             },
         },
-        // A record has whole milliseconds.
+        // Record timestamps are in whole milliseconds.
         Message::OffsetForTime(m) => StreamRequest::TimeOf { at_ms: m.at_micros.div_ceil(1_000) },
         Message::ShardStats(m) => {
             StreamRequest::Stats { from: m.from, end: m.end, records_max: m.max_records.unwrap_or(u64::MAX) }
@@ -239,7 +239,7 @@ fn publish_if(m: &PublishIf<'_>) -> Result<StreamRequest, Refusal> {
     Ok(StreamRequest::PublishIf { records: m.payloads.clone(), expected: m.expected_offset })
 }
 
-/// Writes the refusal of a request, as the one of a number when it is that.
+/// Writes a refusal, as `publish_refused` if it concerns a producer's sequence number.
 pub(super) fn write_log_refusal(told: LogAnswer, refusal: &Refusal, codes: bool, out: &mut BytesMut) {
     match refusal.told_number(told.reads_reused) {
         Some(reason) => {
@@ -308,7 +308,7 @@ fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
     })
 }
 
-/// Writes the answer of a request about a log. False when it is the answer of another one.
+/// Writes the response to a log request. Returns false if `reply` belongs to another kind of request.
 pub(super) fn write_log_answer(told: LogAnswer, reply: &Reply, out: &mut BytesMut) -> bool {
     let request_id = told.request_id;
     let message = match (told.of, reply) {

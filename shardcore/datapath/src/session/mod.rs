@@ -1,7 +1,7 @@
-//! One connection: its streams, who they speak for, what they may have unanswered. Sans-io.
+//! One client connection: its streams, their identities, and the limits on unanswered requests. Sans-io.
 //! Scope: one per connection, on the core the connection landed on. Owns: the streams and identities of the connection.
-//! Invariants: nothing but `auth` is served on a stream that has not authenticated; a stream that is held back holds back
-//! no other; bytes of unfinished frames stay within the connection's bound, and one stream may always finish.
+//! Invariants: an unauthenticated stream is served only `auth`; backpressure on one stream never blocks another;
+//! partial frames stay within the connection's budget, but one stream may always finish its frame.
 //! Not here: where requests go (`turn`), subscriptions (`projection::stream`).
 
 pub mod acks;
@@ -57,36 +57,37 @@ use inspect::ListQuery;
 use refusal::Refusal;
 use stream::{OUT_BYTES_MAX, Phase, Stream};
 
-/// A frame may be incomplete this long before its rate counts, and the rate below which its stream is closed.
+/// How long a frame may be incomplete before its rate is checked, and the rate below which its stream is closed.
 const TRICKLE_GRACE: Duration = Duration::from_secs(10);
 const TRICKLE_BYTES_PER_S: u64 = 1_024;
-/// How often incomplete frames are looked at.
+/// How often incomplete frames are checked.
 const TRICKLE_CHECK: Duration = Duration::from_secs(1);
 /// Violations within the window that close the connection.
 const VIOLATIONS_MAX: u32 = 8;
 const VIOLATIONS_WINDOW: Duration = Duration::from_secs(10);
 /// A connection with no valid identity left is closed after this.
 const NO_IDENTITY_GRACE: Duration = Duration::from_secs(2);
-/// And after this also when it does not take the answers it is owed.
+/// The limit on that grace period if the client does not read its outstanding responses.
 const NO_IDENTITY_MAX: Duration = Duration::from_secs(12);
 /// How long a stream waits for a key set before it is refused.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
-/// Subjects one connection may speak for over its life.
+/// The most subjects that one connection may ever authenticate as.
 const IDENTITIES_MAX: usize = 1_024;
-/// Answers that a connection may leave unread over all its streams before none of them is read on.
+/// Unread response bytes, over all streams, above which none of the connection's streams is read.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
-/// Unread answers of a connection over which values are not answered with: what is in flight could be many large ones.
+/// Unread response bytes above which reads of values are refused, since many large values could be in flight.
 const UNREAD_VALUES_MAX: usize = 64 << 20;
-/// Held streams of a connection that get credit of their own; the published client has 12 streams that publish.
+/// The most held streams per connection that get extra flow-control credit. The published client has 12 publish
+/// streams.
 const HELD_CREDIT_STREAMS_MAX: usize = 12;
-/// Bidirectional streams that a connection may have open at first: what a client that opens its streams before the first answer needs.
+/// The initial limit on bidirectional streams: enough for a client that opens its streams before the first response.
 pub const STREAMS_FIRST: u32 = 64;
 /// Largest piece taken from QUIC at once.
 const READ_BYTES_MAX: usize = 64 << 10;
 /// Packets read at once within a frame. The stream keeps room for this many handles.
 const READ_CHUNKS_MAX: usize = 32;
 
-/// Application close codes (client-protocol 18); the last two are ours.
+/// Application close codes. The last two are this broker's additions to the protocol.
 pub const CLOSE_SHUTDOWN: u32 = 0;
 pub const CLOSE_AUTH: u32 = 1;
 pub const CLOSE_PROTOCOL: u32 = 2;
@@ -116,12 +117,12 @@ pub struct Cx<'a> {
     pub env: &'a Env,
 }
 
-/// What a session asks of its core.
+/// Work that a session hands to its core.
 #[derive(Debug)]
 pub enum Action {
     /// Settled with `Session::settle`.
     Publish(Publish),
-    /// Each of them settled like a publish.
+    /// Each publish of the run is settled like a single publish.
     PublishRun(PublishRun),
     /// Answered with `Session::answer_ask`.
     Ask(Box<RequestAction>),
@@ -148,13 +149,13 @@ pub struct Publish {
     pub ack: Option<AckSlot>,
 }
 
-/// Granted publishes of one stream that go to one shard, one behind the other, without numbers.
+/// Consecutive granted publishes from one stream to one shard, none of them idempotent.
 #[derive(Debug)]
 pub struct PublishRun {
     pub stream: StreamId,
     pub tenant: TenantSlot,
     pub place: Granted<Place>,
-    /// Of all of them.
+    /// The records of all the publishes.
     pub records: Records,
     pub parts: Vec<Part>,
 }
@@ -179,7 +180,7 @@ pub struct RequestAction {
 /// The released name.
 pub type AskAction = RequestAction;
 
-/// A question about the subscriptions of all cores.
+/// A request to list the subscriptions of all cores.
 #[derive(Debug)]
 pub struct ListAction {
     pub stream: StreamId,
@@ -197,12 +198,12 @@ pub struct SubscribeAction {
     pub start: Start,
     /// Events carry offsets.
     pub offsets: bool,
-    /// The client is told of offsets that hold no record.
+    /// The client is notified of offsets that hold no record.
     pub skips: bool,
     pub view: View,
     pub queue_frames: Option<u32>,
     pub identity: usize,
-    /// What the client reads at the end of a subscription.
+    /// Which end-of-subscription notices the client understands.
     pub reads_moved: bool,
     pub reads_deleted: bool,
     pub reads_lagged: bool,
@@ -218,36 +219,36 @@ pub struct WatchAction {
     pub interest: Interest,
     pub from: WatchFrom,
     pub identity: usize,
-    /// What the client reads at the end of a watch.
+    /// Which end-of-watch notices the client understands.
     pub reads_moved: bool,
     pub reads_codes: bool,
 }
 
-/// Somebody a stream of the connection speaks for.
+/// A tenant and subject that a stream of the connection has authenticated as.
 #[derive(Debug)]
 struct Identity {
-    /// The newest token's.
+    /// From the newest token.
     principal: Arc<Principal>,
-    /// Where its tenant is counted.
+    /// The slot of its tenant's metrics.
     tenant: TenantSlot,
     expired: bool,
     /// It expires at the next sweep.
     revoked: bool,
 }
 
-/// What a pump of a stream came to.
+/// The result of `Session::pump`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pumped {
     pub bytes: usize,
-    /// The budget ended it, not the stream.
+    /// The budget ran out before the stream's data did.
     pub again: bool,
 }
 
-/// See the module.
+/// The state of one client connection.
 #[derive(Debug)]
 pub struct Session {
     key: ConnKey,
-    /// Of the broker; never used again.
+    /// Unique within the broker, and never reused.
     number: ConnectionId,
     opened: Tick,
     streams: HashMap<StreamId, Stream, HashState>,
@@ -255,34 +256,34 @@ pub struct Session {
     /// Bytes in reassembly over all streams, and the one stream that may go over the bound.
     partial_bytes: usize,
     partial_owner: Option<StreamId>,
-    /// Streams that wait for partial bytes.
+    /// Streams that wait for room in the partial-frame budget.
     partial_waiting: Vec<StreamId>,
     /// Unread answers over all streams as of their last flush, and the streams that wait for them to be read.
     unread_bytes: usize,
-    /// How many the client may have open, once it has authenticated.
+    /// How many streams the client may have open once it has authenticated.
     streams_allowed: u32,
     crowded_out: Vec<StreamId>,
     violations: u32,
     violations_since: Tick,
     next_check: Option<Tick>,
     no_identity_since: Option<Tick>,
-    /// When the first stream has waited for keys for too long.
+    /// The earliest deadline of a stream that waits for keys.
     keys_due: Option<Tick>,
     closing: bool,
-    /// Streams that are not read because of us.
+    /// Streams that the broker has stopped reading, as backpressure.
     held_streams: usize,
-    /// What it holds of the core's budget for receive windows.
+    /// This connection's share of the core's budget for receive windows.
     pub window_bytes: usize,
     /// Subscriptions and watches of the connection; kept by the core.
     pub subscriptions: u32,
     /// Bytes of the keys and prefixes of its watches; kept by the core.
     pub watched_bytes: usize,
-    /// The stream that last asked for `watch_leaders` notices.
+    /// The stream that last requested `watch_leaders` notices.
     leader_watch: Option<StreamId>,
 }
 
 impl Session {
-    /// A connection whose handshake is complete; `number` names no other one of the broker.
+    /// Creates the session after the handshake. `number` must be unique within the broker.
     pub fn new(key: ConnKey, number: ConnectionId, now: Tick) -> Session {
         Session {
             key,
@@ -315,12 +316,12 @@ impl Session {
         !self.identities.is_empty()
     }
 
-    /// Nothing is unanswered and no answer unwritten.
+    /// Whether every request is answered and every response written.
     pub fn is_settled(&self) -> bool {
         self.streams.values().all(|s| s.is_settled() && s.out_bytes() == 0 && s.unsettled == 0)
     }
 
-    /// The tenant a stream works for, for fairness; empty before authentication.
+    /// The tenant of a stream, for fair scheduling. `None` before authentication.
     pub fn tenant_of(&self, stream: StreamId) -> Option<&Arc<str>> {
         match self.streams.get(&stream)?.phase {
             Phase::Open { identity } => self.identities.get(identity).map(|i| &i.principal.tenant),
@@ -333,12 +334,12 @@ impl Session {
         Some(&self.identities.get(self.streams.get(&stream)?.identity?)?.principal)
     }
 
-    /// Where the identity's tenant is counted.
+    /// The metrics slot of the identity's tenant.
     pub fn tenant_slot(&self, identity: usize) -> TenantSlot {
         self.identities.get(identity).map_or(TenantSlot::SHARED, |i| i.tenant)
     }
 
-    /// Whether the identity's tokens have all run out.
+    /// Whether all of the identity's tokens have expired.
     pub fn is_expired(&self, identity: usize) -> bool {
         self.identities.get(identity).is_none_or(|i| i.expired)
     }
@@ -360,8 +361,8 @@ impl Session {
         }
     }
 
-    /// Lets the client have so many streams open, as far as `streams_max` goes. One that is allowed costs some 130 bytes whether
-    /// it is opened or not, so a connection is allowed more as it uses them.
+    /// Raises the client's stream limit to `count`, capped by `streams_max`. Each allowed stream costs about 130 bytes
+    /// even if it is never opened, so the limit grows with use.
     fn allow_streams(&mut self, count: u32, cx: &mut Cx<'_>) {
         let count = count.min(cx.limits.streams_max);
         if count > self.streams_allowed {
@@ -370,7 +371,7 @@ impl Session {
         }
     }
 
-    /// Reads a stream: up to about `budget` bytes, frame by frame, as long as it may go on.
+    /// Reads about `budget` bytes from a stream, frame by frame, unless backpressure stops it earlier.
     pub fn pump(&mut self, id: StreamId, budget: usize, cx: &mut Cx<'_>) -> Pumped {
         let mut bytes = 0;
         let again = loop {
@@ -420,7 +421,7 @@ impl Session {
         flush
     }
 
-    /// The answer of a subscription.
+    /// Writes the response to a subscribe or watch request.
     pub fn answer(&mut self, ReplyTo { stream: id, slot }: ReplyTo, message: &Message<'_>, cx: &mut Cx<'_>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.awaiting = stream.awaiting.saturating_sub(1);
@@ -431,7 +432,7 @@ impl Session {
         self.flush(id, cx);
     }
 
-    /// The coded refusal of one.
+    /// Refuses a subscribe or watch request with an error code.
     pub fn answer_refusal(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
@@ -448,7 +449,7 @@ impl Session {
         reply.read_bytes().is_none_or(|bytes| bytes <= UNREAD_VALUES_MAX.saturating_sub(self.unread_bytes))
     }
 
-    /// The answer of a request that a shard carried out. Afterwards the stream is to be flushed.
+    /// Writes the response to a request that a shard carried out. Flush the stream afterwards.
     pub fn answer_ask(
         &mut self,
         id: StreamId,
@@ -479,7 +480,7 @@ impl Session {
         self.unread_bytes = self.unread_bytes + now - std::mem::replace(&mut stream.unread_counted, now);
     }
 
-    /// The client stopped reading our half. Whether requests of it are not answered.
+    /// Handles the client stopping our sending half. Returns whether the stream has unanswered requests.
     pub fn stopped(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
         let mut unanswered = false;
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -490,15 +491,16 @@ impl Session {
         unanswered
     }
 
-    /// Writes what can be written and forgets the stream when it is over. True when it was held back and may go on.
+    /// Writes what QUIC accepts, and removes the stream if it has finished. Returns true if a held stream can resume.
     pub fn flush(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
         let may_go_on = self.flush_stream(id, cx);
         self.fit_window(cx);
         may_go_on
     }
 
-    /// Gives the connection credit for what its held streams have unread, so that they do not use up the others'. Out of
-    /// the core's budget for windows; without room there the held streams share what the connection has.
+    /// Enlarges the connection's window to cover the unread data of held streams, so that they cannot starve the
+    /// others. The credit comes from the core's window budget; if that is used up, held streams share the existing
+    /// window.
     fn fit_window(&mut self, cx: &mut Cx<'_>) {
         let base = cx.limits.conn_window as usize;
         if self.window_bytes < base {
@@ -530,7 +532,7 @@ impl Session {
             && !matches!(stream.phase, Phase::WaitingKeys { .. })
     }
 
-    /// When it wants `handle_timeout`.
+    /// When to call `handle_timeout` next.
     pub fn next_timeout(&self, limits: &CoreLimits, now_s: u64, now: Tick) -> Option<Tick> {
         let auth = (!self.is_authenticated()).then(|| self.opened + limits.auth_timeout);
         let expiry = self.identities.iter().filter(|i| !i.expired).map(|i| {
@@ -541,7 +543,7 @@ impl Session {
         auth.into_iter().chain(expiry).chain(self.next_check).chain(self.keys_due).chain(closing).min()
     }
 
-    /// Deadlines. Identities that ran out are returned: their subscriptions must end.
+    /// Enforces deadlines. Returns the expired identities, whose subscriptions must end.
     pub fn handle_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
         if !self.is_authenticated() && cx.now >= self.opened + cx.limits.auth_timeout && !self.closing {
             cx.counters.add(Counter::AuthTimeouts, 1);
@@ -580,8 +582,7 @@ impl Session {
         }
     }
 
-    /// Streams that waited for the others of the connection, for room in reassembly or for answers to be read, and may
-    /// try again.
+    /// Takes the streams that can retry after waiting on a connection-wide limit: partial frames or unread responses.
     pub fn take_waiting(&mut self, limits: &CoreLimits, now: Tick) -> Vec<StreamId> {
         let mut ready = Vec::new();
         if self.partial_owner.is_none() || self.partial_bytes < self.partial_bytes_max(limits) {
@@ -598,7 +599,7 @@ impl Session {
         ready
     }
 
-    /// Bound of unfinished frames: strangers get the one frame that they need.
+    /// The budget for partial frames. An unauthenticated connection gets room for just the `auth` frame.
     fn partial_bytes_max(&self, limits: &CoreLimits) -> usize {
         if self.is_authenticated() {
             limits.partial_frame_bytes_max
@@ -628,7 +629,7 @@ impl Session {
         (read, end)
     }
 
-    /// A stream with nothing to read is in nobody's way.
+    /// Releases the partial-frame turn of a stream with nothing to read, so that it blocks no other stream.
     fn yield_partial(&mut self, id: StreamId) {
         let empty = self.streams.get(&id).is_none_or(|s| s.reader.buffered_bytes() == 0);
         if empty && self.partial_owner == Some(id) {
@@ -641,7 +642,7 @@ impl Session {
         if self.partial_bytes < self.partial_bytes_max(cx.limits) || self.partial_owner == Some(id) {
             return true;
         }
-        // A stream that has just finished a frame goes behind those that waited for it.
+        // A stream that has just finished a frame queues behind the streams that were waiting.
         if self.partial_owner.is_none() && self.partial_waiting.is_empty() {
             self.partial_owner = Some(id);
             return true;
@@ -652,7 +653,7 @@ impl Session {
         false
     }
 
-    /// Closes streams whose frame has been trickling in. Streams that we hold back ourselves do not count.
+    /// Closes streams whose frame is arriving too slowly. Streams held by backpressure are exempt.
     fn check_trickle(&mut self, cx: &mut Cx<'_>) {
         self.next_check = None;
         let mut slow = Vec::new();
@@ -701,7 +702,8 @@ impl Session {
         }
     }
 
-    /// Answers with the refusal where that is allowed, and reads no more of the stream. It ends with the last answer.
+    /// Sends the refusal if the protocol allows it, and stops reading the stream. The stream ends after its last
+    /// response.
     fn break_stream(&mut self, id: StreamId, refusal: &Refusal, cx: &mut Cx<'_>) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if !stream.publishes {
@@ -714,7 +716,7 @@ impl Session {
         self.flush(id, cx);
     }
 
-    /// Lets go of what was read of an unfinished frame: no more of the stream is read, though its end may be far.
+    /// Frees the partial frame of a stream that will not be read again, since the stream may stay open for a long time.
     fn read_no_more(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.phase = Phase::Over;
@@ -726,12 +728,12 @@ impl Session {
         }
     }
 
-    /// Bytes held of unfinished frames.
+    /// Bytes buffered in partial frames.
     pub fn partial_bytes(&self) -> usize {
         self.partial_bytes
     }
 
-    /// Unfinished frames that are worth giving up: since when, of which stream, how many bytes are held.
+    /// The partial frames that are worth dropping: start time, stream and buffered bytes.
     pub fn partials(&self) -> impl Iterator<Item = (Tick, StreamId, usize)> {
         let held = self.streams.values().map(|s| (s.frame_since, s.id, s.reader.buffered_bytes()));
         held.filter_map(|(since, id, bytes)| Some((since?, id, bytes))).filter(|p| p.2 >= READ_BYTES_MAX)
@@ -743,15 +745,16 @@ impl Session {
     }
 }
 
-/// The window of a connection with so many held streams, when the others of the core have `others` bytes. The extra
-/// credit is bounded per connection and comes out of half of the budget: one client cannot take what new connections need.
+/// The window of a connection with `held_streams`, when the core's other connections use `others` bytes. The extra
+/// credit is bounded per connection and comes from half of the budget, so one client cannot take what new connections
+/// need.
 fn window_with_held(held_streams: usize, others: usize, limits: &CoreLimits) -> usize {
     let base = limits.conn_window as usize;
     let extra = held_streams.min(HELD_CREDIT_STREAMS_MAX) * limits.stream_window as usize;
     (base + extra).min((limits.windows_bytes_max / 2).saturating_sub(others)).max(base)
 }
 
-/// Whether the stream must not be read on: its unsettled publishes or unread answers are at their bound.
+/// Whether reading must pause because the stream's unsettled publishes or unread responses are at their limit.
 fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
     (stream.unsettled > 0 && stream.unsettled_bytes >= limits.parked_bytes_per_stream)
         || stream.unsettled >= limits.publish_window as usize
@@ -761,7 +764,8 @@ fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
         || stream.paused
 }
 
-/// Writes an `error` with as much as the client reads, in the form of the request that was read last, after the answers of the requests before it.
+/// Writes an `error` after the responses to earlier requests. It uses the encoding of the last request read, and only
+/// the fields that the client supports.
 fn write_error(stream: &mut Stream, refusal: &Refusal) {
     if !stream.can_answer() {
         return;
@@ -785,7 +789,7 @@ fn queue_request(
     cx.actions.push(Action::Ask(Box::new(action)));
 }
 
-/// Says which node serves a shard.
+/// Builds the `not_leader` message that names a shard's owner.
 fn not_leader<'a>(node: &'a str, addr: Option<&'a str>, generation: Generation) -> Message<'a> {
     Message::NotLeader(NotLeader { node_id: node.into(), addr: addr.map(Into::into), generation })
 }

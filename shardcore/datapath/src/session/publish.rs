@@ -1,6 +1,6 @@
-//! Publishes: from a decoded request to a granted place (client-protocol 10).
-//! Scope: functions of a session. Invariants: an acked publish is answered exactly once, an unacked one never; what is
-//! refused here was not written.
+//! Authorizes and routes decoded publishes.
+//! Scope: functions of a session. Invariants: an acked publish gets exactly one reply, and an unacked publish none; a
+//! publish that is refused here was not written.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub(super) struct Incoming<'a> {
     pub shard: Option<ShardIndex>,
     pub records: Records,
     pub ack: Option<(RequestId, AckForm)>,
-    /// An idempotent producer and the number of this batch.
+    /// An idempotent producer and this batch's sequence number.
     pub producer: Option<(ProducerId, Sequence)>,
 }
 
@@ -145,11 +145,11 @@ impl Session {
         resumed
     }
 
-    /// The declaration of the width that keyed batches are routed by (client-protocol 10.6). Never answered.
+    /// Records the shard count by which the client routes keyed batches. There is no reply.
     pub(super) fn declare_width(&mut self, id: StreamId, width: &PublishWidth<'_>) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.publishes = true;
-        // Nothing has a longer name, so there is nothing to check, and nothing to remember.
+        // No stream has a longer name, so there is nothing to check or remember.
         if width.namespace.len().max(width.stream.len()) > NAME_BYTES_MAX {
             stream.declared = None;
             return;
@@ -313,7 +313,7 @@ struct Run<'p> {
 }
 
 impl Run<'_> {
-    /// Hands them on together. Afterwards there are none.
+    /// Queues the publishes as one action and empties the run.
     fn hand_on(&mut self, actions: &mut Vec<Action>) {
         let (stream, tenant) = (self.stream, self.tenant);
         let Some(place) = self.place.take() else { return };
@@ -330,8 +330,8 @@ impl Run<'_> {
     }
 }
 
-/// Finds the stream, if the identity may publish to it; the memo holds it afterwards, and is left as it is when nothing has
-/// changed since.
+/// Looks up the stream, checks the permission to publish, and stores the route in the memo. A memo that is still valid
+/// is left unchanged.
 fn publish_route(
     memo: &mut Option<Memo>,
     principal: &Arc<Principal>,
@@ -350,7 +350,7 @@ fn publish_route(
     let right = principal.stream(Right::StreamPublish, name, ()).map_err(Refusal::forbidden)?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
     let granted = right.map(|()| Arc::clone(route));
-    // Nothing that is served has a name too long for a frame.
+    // The name of an existing stream always fits a frame.
     let names = encode_names(name).unwrap_or_default();
     let by = Placing::Key { key: None, declared: None };
     let unkeyed = granted.try_map(|route| place_or_forward(route, by, &cx.routes.cluster)).ok();

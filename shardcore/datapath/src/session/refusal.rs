@@ -1,5 +1,6 @@
-//! Coded refusals of the broker (client-protocol 8). Scope: values.
-//! Invariants: a refusal says truly whether anything was written; only `unacknowledged` and its like leave it open.
+//! The broker's refusals and their error codes. Scope: values.
+//! Invariants: a refusal reports accurately whether anything was written; only codes such as `unacknowledged` leave
+//! that unknown.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,10 +20,10 @@ use crate::shard::request::RequestRefused;
 use crate::snapshot::Routes;
 use crate::store::{NotWritten, NumberRefusal};
 
-/// Of a right that is missing: the names in it are those of the request, which may be long.
+/// The longest description of a missing permission. It quotes names from the request, which may be long.
 const FORBIDDEN_LETTERS_MAX: usize = 400;
 
-/// What a client is told when it does not get what it asked for.
+/// The error that a client receives for a failed request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: ErrorCode,
@@ -30,7 +31,7 @@ pub struct Refusal {
     pub message: Cow<'static, str>,
     pub reason: Option<&'static str>,
     pub retry_after_ms: Option<u64>,
-    /// Answers a numbered publish with `publish_refused` instead.
+    /// If set, an idempotent publish gets `publish_refused` with this reason instead of the error.
     pub number: Option<Box<RefusalReason<'static>>>,
     /// Replaces `reason` in a refusal from another broker.
     pub relayed_reason: Option<Arc<str>>,
@@ -54,7 +55,7 @@ impl Refusal {
         }
     }
 
-    /// One message for every token that is not good.
+    /// The same message for every invalid token.
     pub fn unauthenticated() -> Refusal {
         Refusal::new(ErrorCode::Unauthenticated, "authentication failed")
     }
@@ -68,7 +69,7 @@ impl Refusal {
         }
     }
 
-    /// The right is missing. Clients that read no codes know it by the word `permission` (client-protocol 8).
+    /// A permission is missing. Clients that read no codes recognize this error by the word `permission`.
     pub fn forbidden(missing: Forbidden<'_>) -> Refusal {
         let shown = |letter: char| if letter.is_control() { '?' } else { letter };
         let missing: String = missing.to_string().chars().take(FORBIDDEN_LETTERS_MAX).map(shown).collect();
@@ -76,46 +77,46 @@ impl Refusal {
         Refusal { message, ..Refusal::new(ErrorCode::Forbidden, "") }
     }
 
-    /// No such stream, as far as this node's catalog goes.
+    /// The stream is not in this node's catalog.
     pub fn unknown_stream() -> Refusal {
         let mut refusal = Refusal::new(ErrorCode::NotFound, "unknown stream");
         refusal.retry_after_ms = Some(200);
         refusal
     }
 
-    /// The stream is not there; before the catalog has been read, it may be soon.
+    /// The stream is unknown, or the catalog has not been read yet and it may soon appear.
     pub fn no_stream(routes: &Routes) -> Refusal {
         if routes.is_known() { Refusal::unknown_stream() } else { Refusal::unavailable("not_ready") }
     }
 
-    /// No such cache, as far as this node's catalog goes.
+    /// The cache is not in this node's catalog.
     pub fn unknown_cache() -> Refusal {
         Refusal { message: Cow::Borrowed("unknown cache"), ..Refusal::unknown_stream() }
     }
 
-    /// The cache is not there; before the catalog has been read, it may be soon.
+    /// The cache is unknown, or the catalog has not been read yet and it may soon appear.
     pub fn no_cache(routes: &Routes) -> Refusal {
         if routes.is_known() { Refusal::unknown_cache() } else { Refusal::unavailable("not_ready") }
     }
 
-    /// Something of ours went wrong; nothing is known to have happened.
+    /// An internal error. The request is not known to have had any effect.
     pub fn internal() -> Refusal {
         Refusal::new(ErrorCode::Internal, "the request failed")
     }
 
-    /// More requests are unanswered than may be; nothing of this one happened.
+    /// Too many requests are in flight. This request had no effect.
     pub fn too_many_asks() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "too many requests in flight; retry later");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
-    /// Answers that are not read take too much memory; this one was a read.
+    /// A read was refused because unread responses take too much memory.
     pub fn unread_answers() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "the client has too many unread responses");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
-    /// The answer of a shard that refuses a request.
+    /// Converts a shard's refusal of a request.
     pub fn of_ask(why: &RequestRefused) -> Refusal {
         let said = |code, text: &Arc<str>| Refusal {
             message: Cow::Owned(text.as_ref().to_owned()),
@@ -136,7 +137,7 @@ impl Refusal {
         }
     }
 
-    /// A member that has to join again, or not, is told by the reason.
+    /// Converts a membership refusal. The reason shows whether the member must rejoin.
     fn of_lease(why: LeaseRefused) -> Refusal {
         let (code, reason) = match why {
             LeaseRefused::MemberName
@@ -172,12 +173,12 @@ impl Refusal {
         Refusal { message: Cow::Owned(why.to_string()), reason, ..Refusal::new(code, "") }
     }
 
-    /// The request does not make sense.
+    /// The request is invalid.
     pub fn invalid(message: &'static str) -> Refusal {
         Refusal::new(ErrorCode::InvalidRequest, message)
     }
 
-    /// Whatever the key is for, and whether it is written or read.
+    /// The key is too long. This applies to every kind of key, for reads and writes.
     pub fn key_too_long() -> Refusal {
         const { assert!(KEY_BYTES_MAX == 65_535) };
         Refusal::invalid("a key must be at most 65535 bytes")
@@ -194,7 +195,7 @@ impl Refusal {
         Refusal::new(ErrorCode::LimitExceeded, message)
     }
 
-    /// Waited for room for too long; nothing was claimed.
+    /// The request timed out waiting for room; no offsets were claimed.
     pub fn overloaded(retry_after_ms: u64) -> Refusal {
         let mut refusal = Refusal::new(ErrorCode::Overloaded, "the shard's queue is full; retry later");
         refusal.reason = Some("publish_queue_full");
@@ -202,7 +203,7 @@ impl Refusal {
         refusal
     }
 
-    /// The log of the shard takes no publish of this kind; nothing was written.
+    /// The shard's log rejected the publish; nothing was written.
     pub fn not_written(why: NotWritten) -> Refusal {
         let (code, message) = match why {
             NotWritten::NoSpace => (ErrorCode::Storage, "the volume of the log is nearly full"),
@@ -236,7 +237,7 @@ impl Refusal {
         refusal
     }
 
-    /// The publish was on its way to the disk when something happened to the log of the shard.
+    /// The shard's log failed or changed while the write was in flight, so its outcome is unknown.
     pub fn outcome_unknown(why: Doubt) -> Refusal {
         let (code, message) = match why {
             Doubt::LogFailed => {
@@ -264,12 +265,12 @@ impl Refusal {
         Refusal::new(code, message)
     }
 
-    /// The stream was deleted while the publish was on its way. Nobody has seen it, and nobody will.
+    /// The stream was deleted while the publish was in flight. No reader has seen it or ever will.
     fn deleted() -> Refusal {
         Refusal { message: Cow::Borrowed("the stream was deleted"), ..Refusal::unknown_stream() }
     }
 
-    /// What was asked for cannot be read from the log: bytes there are damaged, and will be so the next time.
+    /// The requested part of the log is damaged, so a retry will fail too.
     pub fn unreadable() -> Refusal {
         let retry = RetryClass::Fatal;
         Refusal { retry, ..Refusal::new(ErrorCode::Storage, "cannot read the log at this offset") }
@@ -287,14 +288,14 @@ impl Refusal {
         }
     }
 
-    /// The broker has no log for the shard: `why` is for whoever runs it, and trying again does not help.
+    /// The broker has no log for the shard. `why` is meant for the operator, and retrying does not help.
     pub fn no_log(why: &str) -> Refusal {
         let message = format!("the shard is not served, because its broker cannot use its log: {why}");
         let retry = RetryClass::Fatal;
         Refusal { retry, message: Cow::Owned(message), ..Refusal::new(ErrorCode::Storage, "") }
     }
 
-    /// As [`Refusal::unreadable`], with the range that is damaged and how to go on.
+    /// Like [`Refusal::unreadable`], with the damaged range and where to resume.
     pub fn damaged(from: Offset, next: Offset) -> Refusal {
         let message = format!(
             "the records from offset {from} up to {next} are damaged and cannot be read; those from offset {next} on can; \
@@ -303,7 +304,8 @@ impl Refusal {
         Refusal { message: Cow::Owned(message), ..Refusal::unreadable() }
     }
 
-    /// Whether a batch was stored before cannot be told, since the log is damaged where it may be; it was not written now.
+    /// The batch cannot be checked for duplicates, because the log is damaged where it may be. This attempt wrote
+    /// nothing.
     fn damaged_numbers(next: Offset) -> Refusal {
         let message = format!(
             "batches of this producer may be among the damaged ones below offset {next} of the shard; a new producer can publish"
@@ -311,7 +313,7 @@ impl Refusal {
         Refusal { message: Cow::Owned(message), ..Refusal::unreadable() }
     }
 
-    /// The memory for unfinished frames is needed for others.
+    /// Other streams need the memory for partial frames.
     pub fn no_room() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "no memory to buffer the frame; retry later");
         Refusal { retry_after_ms: Some(1_000), ..refusal }
@@ -334,7 +336,7 @@ impl Refusal {
         Refusal { message: Cow::Borrowed(message), ..Refusal::unavailable("not_ready") }
     }
 
-    /// Nobody serves the shard here now; nothing was written.
+    /// The shard is currently not served here; nothing was written.
     pub fn unavailable(reason: &'static str) -> Refusal {
         let message = match reason {
             crate::route::OTHER_REGION => {
@@ -364,7 +366,7 @@ impl Refusal {
         Refusal { reason: Some("owner_unavailable"), ..Refusal::new(ErrorCode::Unacknowledged, message) }
     }
 
-    /// The answer of a numbered publish that cannot be routed; these are not passed on to another node.
+    /// The refusal of an idempotent publish that cannot be routed. Such publishes are never forwarded.
     pub fn of_numbered(error: &RouteError<'_>) -> Refusal {
         let mut refusal = Refusal::from_route(error);
         if let RouteError::OtherNode { node, addr, .. } = error {
@@ -374,7 +376,7 @@ impl Refusal {
         refusal
     }
 
-    /// The answer of a request that cannot be routed.
+    /// The refusal of a request that cannot be routed.
     pub fn from_route(error: &RouteError<'_>) -> Refusal {
         match error {
             RouteError::NoSuchShard { .. } => Refusal::invalid("the stream has no such shard"),
@@ -387,7 +389,7 @@ impl Refusal {
         }
     }
 
-    /// The message that says so, with codes for clients that read them.
+    /// The error message, with codes for clients that read them.
     pub fn to_message(&self, codes: bool) -> Message<'_> {
         Message::Error(Error {
             message: self.message.as_ref().into(),
@@ -397,7 +399,7 @@ impl Refusal {
         })
     }
 
-    /// What it is told with as `publish_refused`: a client that does not know `sequence_reused` gets an error instead.
+    /// The reason to send in `publish_refused`. A client that does not know `sequence_reused` gets an error instead.
     pub fn told_number(&self, reads_reused: bool) -> Option<&RefusalReason<'static>> {
         self.number.as_deref().filter(|reason| reads_reused || **reason != RefusalReason::SequenceReused)
     }

@@ -1,5 +1,5 @@
-//! Every other JSON request (client-protocol 11, 16, 17). Scope: functions of a session.
-//! Invariants: a request that is not served gets a coded refusal and the stream goes on.
+//! All other JSON requests. Scope: functions of a session.
+//! Invariants: an unsupported request gets a coded refusal, and the stream continues.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ impl Session {
             return write_error(stream, &Refusal::unauthenticated());
         }
         match message {
-            // Nobody reads the answer, so there is none to make.
+            // The client cannot read a response, so none is built.
             Message::Topology
             | Message::StreamShards(_)
             | Message::ShardOwners(_)
@@ -180,7 +180,7 @@ fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, c
     let flags = stream.dialect.flags;
     let offsets = match route.is_durable() {
         true => flags.contains(Flags::EVENT_OFFSETS),
-        // In memory they are for clients that know what they are worth.
+        // In-memory offsets go only to clients that negotiated them, and so know their weaker guarantees.
         false => stream.features.contains(Features::POSITIONS),
     };
     cx.actions.push(Action::Subscribe(Box::new(SubscribeAction {

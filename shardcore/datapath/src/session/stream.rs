@@ -1,7 +1,7 @@
-//! One stream of a connection: bytes in to frames, answers out. Sans-io.
+//! One QUIC stream of a connection: reassembles frames and writes responses. Sans-io.
 //! Scope: one per stream that the client opened. Owns: its reassembly, its unwritten answers, its unanswered publishes.
-//! Invariants: answers are bounded (`OUT_BYTES_MAX`), because a stream whose answers are not read is not read either;
-//! our half is finished once the client's is and everything is answered.
+//! Invariants: buffered responses are bounded (`OUT_BYTES_MAX`), because the broker stops reading a stream whose client
+//! does not read them; our half is finished once the client's half is and every request is answered.
 //! Not here: what a frame means (`session`).
 
 use std::collections::VecDeque;
@@ -23,16 +23,16 @@ use crate::access::{Granted, Principal};
 use crate::route::Place;
 use crate::snapshot::StreamRoute;
 
-/// Answers that may wait for the client to read them, per stream.
+/// The most response bytes per stream that may wait for the client to read them.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
 
-/// Room for answers that a stream keeps when it has none: acks fit, large answers go with their buffer.
+/// The buffer capacity that an idle stream keeps. Acks fit in it; the buffer of a large response is released.
 const KEPT_BYTES: usize = 4 << 10;
 
-/// Answers are gathered in pieces of about so many bytes: a longer one would be copied each time it grows.
+/// Responses are collected in pieces of about this size, since a longer buffer would be copied each time it grows.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// How far the stream has come.
+/// The authentication state of the stream.
 #[derive(Debug)]
 pub enum Phase {
     /// Nothing but `auth` is accepted.
@@ -45,7 +45,7 @@ pub enum Phase {
     Over,
 }
 
-/// What the client announced in `auth`. Absent flags: it knows no negotiation.
+/// What the client announced in `auth`. A client that sends no flags does not support negotiation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClientWords {
     pub flags: Option<Flags>,
@@ -54,7 +54,7 @@ pub struct ClientWords {
     pub extended: bool,
 }
 
-/// The width a client said it routes by (client-protocol 10.6).
+/// The shard count that a client declared it routes by.
 #[derive(Debug)]
 pub struct Declared {
     pub namespace: Box<str>,
@@ -66,12 +66,12 @@ pub struct Declared {
 #[derive(Debug)]
 pub struct Memo {
     pub routes_version: u64,
-    /// Whose right was found. Held, so that no other principal can take its address.
+    /// The principal that was authorized. Holding it keeps another principal from reusing its address.
     pub principal: Arc<Principal>,
     pub granted: Granted<Arc<StreamRoute>>,
     /// The stream's names as a binary publish carries them.
     pub names: Box<[u8]>,
-    /// Where publishes without a key go, when they can go anywhere.
+    /// Where publishes without a key go, if they can be routed.
     pub unkeyed: Option<Granted<Place>>,
 }
 
@@ -82,22 +82,22 @@ impl Memo {
     }
 }
 
-/// The cache last asked about, so that the next request about it needs no look-up.
+/// The cache used last, so that the next request for it needs no lookup.
 #[derive(Debug)]
 pub struct CacheMemo {
     pub routes_version: u64,
-    /// Whose rights were found. Held, so that no other principal can take its address.
+    /// The principal that was authorized. Holding it keeps another principal from reusing its address.
     pub principal: Arc<Principal>,
     pub route: Arc<StreamRoute>,
-    /// To read and to write every key of it.
+    /// Permission to read, and to write, every key of the cache.
     pub reads: Option<Granted<()>>,
     pub writes: Option<Granted<()>>,
-    /// What requests about it looked like.
+    /// The headers of earlier requests for this cache.
     pub heads: KeyHeads,
 }
 
 impl CacheMemo {
-    /// Whether it is what would be looked up for `principal`.
+    /// Whether a lookup for `principal` would give the same result.
     pub fn holds(&self, principal: &Arc<Principal>, routes_version: u64) -> bool {
         self.routes_version == routes_version && Arc::ptr_eq(&self.principal, principal)
     }
@@ -108,7 +108,7 @@ impl CacheMemo {
         (&*own.stream, &*own.namespace, &*own.tenant) == (request.cache, request.namespace, request.tenant)
     }
 
-    /// The right to what a request asks, if there is one to ask it of every key.
+    /// The grant for a request, if the principal may perform its operation on every key.
     pub fn granted(&self, request: &KeyRequest<'_>) -> Option<Granted<()>> {
         if request.what.is_read() { self.reads } else { self.writes }
     }
@@ -122,7 +122,7 @@ enum Sending {
     Closed,
 }
 
-/// See the module.
+/// The state of one QUIC stream that the client opened.
 #[derive(Debug)]
 pub struct Stream {
     pub id: StreamId,
@@ -136,33 +136,33 @@ pub struct Stream {
     pub declared: Option<Declared>,
     pub memo: Option<Memo>,
     pub cache_memo: Option<CacheMemo>,
-    /// Publishes handed on and not settled.
+    /// Publishes handed to the core and not yet settled.
     pub unsettled: usize,
     pub unsettled_bytes: usize,
-    /// Requests whose answer comes from elsewhere, in their order.
+    /// Requests that are answered asynchronously, in request order.
     pub asked: AnswerRing,
-    /// Subscriptions that are not answered.
+    /// Subscribe requests that await their response.
     pub awaiting: u32,
-    /// A publish was read here: bare errors are not written any more (client-protocol 10.4).
+    /// The stream has carried a publish, so errors without a request id are no longer written to it.
     pub publishes: bool,
     /// The client's half has ended.
     pub read_done: bool,
-    /// Reading stopped because something of this stream is not settled, answered or read.
+    /// Reading is paused until this stream's publishes settle, or its responses are written or read.
     pub held: bool,
     /// Its tenant is over the publish quota.
     pub paused: bool,
-    /// Since when a frame is incomplete, and what has arrived since.
+    /// When the incomplete frame began, and how many bytes have arrived since.
     pub frame_since: Option<Tick>,
     pub frame_bytes: u64,
-    /// What the session has counted of its unread answers.
+    /// The unread response bytes that the session has counted for this stream.
     pub unread_counted: usize,
     sending: Sending,
-    /// Pieces that are full, and their bytes; the one that grows; the one that QUIC is taking.
+    /// The full pieces and their total size, the piece being filled, and the piece being written to QUIC.
     full: VecDeque<Bytes>,
     full_bytes: usize,
     out: BytesMut,
     front: Bytes,
-    /// Bytes of the piece that left last.
+    /// The size of the piece that was sent last.
     written_last: usize,
 }
 
@@ -208,7 +208,7 @@ impl Stream {
         }
     }
 
-    /// The width the client said it routes the stream of the memo by, if it did.
+    /// The shard count that the client declared for the memoized stream, if any.
     pub fn declared_width(&self, memo: &Memo) -> Option<(u32, KeyMapping)> {
         let name = &memo.granted.get().name;
         let declared = self.declared.as_ref();
@@ -221,7 +221,7 @@ impl Stream {
         self.unsettled_bytes += bytes;
     }
 
-    /// A frame is incomplete; its time begins at `now`, unless it has begun.
+    /// Starts the timer of an incomplete frame, unless it is already running.
     pub fn begin_frame(&mut self, now: Tick) {
         if self.frame_since.is_none() {
             self.frame_since = Some(now);
@@ -229,14 +229,14 @@ impl Stream {
         }
     }
 
-    /// The time so far was not the client's: an incomplete frame begins again at `now`.
+    /// Restarts the timer of an incomplete frame, because the delay so far was not the client's fault.
     pub fn restart_frame(&mut self, now: Tick) {
         if self.frame_since.take().is_some() {
             self.begin_frame(now);
         }
     }
 
-    /// Where answers are written; they leave with `flush`. Dropped when nobody can read them.
+    /// The buffer for responses, which `flush` sends. They are dropped if the client cannot read them.
     pub fn answers(&mut self) -> &mut BytesMut {
         &mut self.out
     }
@@ -260,7 +260,7 @@ impl Stream {
         self.asked.answer(slot, &mut self.out, write);
     }
 
-    /// Where the answer of the newest request is written at once. To be called only when nothing is unanswered.
+    /// The buffer for an immediate response to the newest request. Call it only when no request is unanswered.
     pub fn answer_at_once(&mut self) -> &mut BytesMut {
         debug_assert!(self.asked.is_empty(), "answers leave in the order of their requests");
         self.make_room();
@@ -273,12 +273,12 @@ impl Stream {
             let next = BytesMut::with_capacity(PIECE_BYTES + PIECE_BYTES / 2);
             self.full.push_back(std::mem::replace(&mut self.out, next).freeze());
         } else if self.out.capacity() == 0 {
-            // About as much as last time.
+            // Expect about as many bytes as last time.
             self.out.reserve(self.written_last.min(PIECE_BYTES));
         }
     }
 
-    /// What was written from byte `from` on answers the newest request: it waits for the answers of those before it.
+    /// Queues the bytes from `from` on, which answer the newest request, behind the responses to earlier requests.
     pub fn keep_order(&mut self, from: usize) {
         if !self.asked.is_empty() && self.out.len() > from {
             let answer = self.out.split_off(from);
@@ -286,7 +286,7 @@ impl Stream {
         }
     }
 
-    /// Bytes of answers that may leave and have not been taken out.
+    /// Response bytes that are ready to send and still buffered.
     pub fn written(&self) -> usize {
         self.out.len()
     }
@@ -318,7 +318,7 @@ impl Stream {
                 return;
             }
         }
-        // One that is broken still owes the answers of what was read before.
+        // A broken stream must still answer the requests that it read earlier.
         let over = matches!(self.phase, Phase::Over) && self.asked.is_empty();
         if over || (self.read_done && self.is_settled() && self.unsettled == 0) {
             quic.finish(conn, self.id);
@@ -327,7 +327,7 @@ impl Stream {
         }
     }
 
-    /// The answers that leave next.
+    /// Takes the next piece of responses to send.
     fn next_piece(&mut self) -> Option<Bytes> {
         if let Some(piece) = self.full.pop_front() {
             self.full_bytes -= piece.len();
@@ -336,7 +336,7 @@ impl Stream {
         let large = self.out.capacity() > KEPT_BYTES;
         if self.out.is_empty() {
             if large {
-                // Room that was made for an answer that waits for others.
+                // Free the capacity that was reserved for a response that is now queued behind others.
                 self.out = BytesMut::new();
             }
             return None;
@@ -352,7 +352,7 @@ impl Stream {
         self.full_bytes = 0;
     }
 
-    /// Nothing is owed to the client.
+    /// Whether the client is owed no response.
     pub fn is_settled(&self) -> bool {
         self.acks.unanswered() == 0
             && self.awaiting == 0
@@ -390,7 +390,7 @@ mod tests {
             }
         };
         (0..4).for_each(|at| answer(&mut stream, at));
-        // It makes room, and waits for the one before it.
+        // This response reserves capacity, then waits for the previous one.
         answer(&mut stream, 5);
         assert_eq!(stream.out_bytes(), 5 * (40 << 10));
         leave(&mut stream);

@@ -23,7 +23,7 @@ use crate::id::ShardId;
 use crate::snapshot::{Owner, Routes};
 
 impl Session {
-    /// Queues a `watch_leaders` notice if the client asked for them, and returns the stream to flush.
+    /// Queues a `watch_leaders` notice if the client requested them, and returns the stream to flush.
     pub fn announce_leaders(&mut self) -> Option<StreamId> {
         let stream = self.streams.get_mut(&self.leader_watch?)?;
         // Notices are all alike, so a client with unread ones misses nothing.
@@ -123,7 +123,7 @@ fn owner_entry<'r>(shard: ShardId, owner: &'r Owner, cluster: &'r Cluster) -> Sh
             }
         }
         Owner::Node { node, addr, generation } => {
-            // Without a replica here the core is unknown, and the client asks the owner.
+            // Without a replica here the core is unknown, and the client queries the owner.
             let replica = cluster.replicas.get(&shard);
             entry.core = replica.and_then(|replica| cluster.peer(node, replica)).map(|peer| peer.core);
             entry.node_id = Some(node.as_str().into());

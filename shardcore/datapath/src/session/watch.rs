@@ -1,5 +1,5 @@
-//! `cache_watch` (client-protocol 13). Scope: functions of a session.
-//! Invariants: a watch is handed on only when its caller may read every key that it could ever tell of.
+//! `cache_watch` requests. Scope: functions of a session.
+//! Invariants: a watch is accepted only if its caller may read every key that it could ever report.
 //! Not here: the watch itself (`shard::cache::watch`), its event stream (`turn::readers`).
 
 use felix_wire::client::CacheWatch;
@@ -17,7 +17,7 @@ use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Place, Placing, RouteError, place};
 use crate::snapshot::StreamRoute;
 
-/// Hands a watch on, or refuses it.
+/// Queues or refuses a watch request.
 pub(super) fn watch_request(
     stream: &mut Stream,
     (principal, identity): (&Principal, usize),
@@ -77,7 +77,7 @@ fn hand_on(
     })));
 }
 
-/// What the request says, whatever there is.
+/// Parses the request, without looking up the cache.
 fn understood(m: &CacheWatch<'_>) -> Result<(Interest, WatchFrom), Refusal> {
     let interest = match (&m.key, &m.prefix) {
         (Some(key), None) => Interest::Key(key.as_bytes().into()),
@@ -105,7 +105,7 @@ enum Misplaced<'r> {
     Route(RouteError<'r>),
 }
 
-/// A key is on its shard, whatever the request says; the keys of a prefix are on all.
+/// A key determines its shard, whatever shard the request names. The keys of a prefix are spread over all shards.
 fn placed<'r>(
     route: &'r StreamRoute,
     interest: &Interest,

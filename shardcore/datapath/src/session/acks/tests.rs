@@ -1,4 +1,4 @@
-//! Answers in order and out of order against a list of what is owed.
+//! Checks ordered and unordered acks against a list of the outstanding publishes.
 
 use felix_wire::frame::FrameReader;
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! Publishes that are taken in place are decided as those that are not.
+//! Publishes that are decoded in place get the same outcome as those that are not.
 
 use felix_wire::client::{CacheGet, EventBatch, RecordRun, Records, StartPosition, Subscribe};
 use felix_wire::id::ShardIndex;
@@ -91,8 +91,8 @@ fn encode(number: u64, sent: &Sent) -> BytesMut {
     out
 }
 
-/// The answers to publishes of one stream, the others, which may leave before or behind them, and the records of both
-/// shards, however they share frames.
+/// Returns the publish replies on one stream, the other responses (which may come before or after them), and the
+/// records of both shards, regardless of how they were framed.
 fn outcome(pieces: &[Bytes]) -> ([Vec<Frame>; 2], Vec<Vec<Bytes>>) {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = pair.publisher();
@@ -132,10 +132,10 @@ fn outcome(pieces: &[Bytes]) -> ([Vec<Frame>; 2], Vec<Vec<Bytes>>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 60 } else { 200 }))]
 
-    /// Frames that arrive together are taken in place; of frames that are cut in two none can be.
+    /// Frames that arrive together are decoded in place; frames that are cut in two cannot be.
     #[test]
     fn frames_in_one_piece_are_decided_as_frames_that_are_cut(frames in prop::collection::vec(sent(), 1..40), cut in 1_usize..12) {
-        // Eight violations end a connection, wherever it is then.
+        // Eight violations would close the connection at an arbitrary point.
         let mut violations = 0..6;
         let mut frames = frames;
         frames.retain(|sent| !matches!(sent, Sent::Broken { .. }) || violations.next().is_some());

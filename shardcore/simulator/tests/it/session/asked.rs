@@ -1,4 +1,4 @@
-//! Requests about keys that are taken in place are decided as those that are not.
+//! Key requests that are decoded in place get the same outcome as those that are not.
 
 use felix_wire::client::{CacheGet, CachePut, CounterAdd, CounterGet, Form};
 use felix_wire::features::Features;
@@ -37,7 +37,7 @@ struct Asked {
 }
 
 fn asked() -> impl Strategy<Value = Asked> {
-    // One that has ended at once, one that does not, one that cannot be told.
+    // A TTL that expires at once, one that does not, and one that is too large to represent.
     let ttl = prop_oneof![6 => Just(None), 1 => prop::sample::select(vec![Some(0), Some(3_600_000), Some(u64::MAX)])];
     let sent = prop_oneof![
         8 => Just(Sent::Get),
@@ -89,7 +89,8 @@ fn encode(number: u64, asked: &Asked) -> BytesMut {
     out
 }
 
-/// The answers of a stream whose token may do so, and those to a get of each key by one who may do all.
+/// Returns the responses on a stream whose token allows `actions`, and those to a get of each key with full
+/// permissions.
 fn outcome(pieces: &[Bytes], actions: &[&str]) -> (Vec<String>, Vec<String>) {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, actions);
@@ -110,8 +111,8 @@ fn outcome(pieces: &[Bytes], actions: &[&str]) -> (Vec<String>, Vec<String>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 60 } else { 200 }))]
 
-    /// Frames that arrive together are taken in place; of frames that are cut in two none can be. Behind a request that a job is
-    /// made for, all others get one too.
+    /// Frames that arrive together are decoded in place; frames that are cut in two cannot be. Once one request is
+    /// queued as a job, all later ones are too.
     #[test]
     fn requests_in_one_piece_are_decided_as_requests_that_are_cut(
         asked in prop::collection::vec(asked(), 1..40),
@@ -122,7 +123,7 @@ proptest! {
             2 => Just(&["cache.read", "cache.write:cache:acme/sim/s/open/*"][..]),
         ],
     ) {
-        // Eight violations end a connection, wherever it is then.
+        // Eight violations would close the connection at an arbitrary point.
         let mut violations = 0..6;
         let mut asked = asked;
         asked.retain(|asked| !matches!(asked.sent, Sent::Broken { .. }) || violations.next().is_some());

@@ -42,7 +42,7 @@ pub(super) fn encoded(message: &Message<'_>) -> BytesMut {
     out
 }
 
-/// One word for each answer that has come.
+/// Summarizes each received response in one word.
 pub(super) fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
     let mut found = Vec::new();
     while let Some(frame) = pair.next(stream) {
@@ -196,7 +196,7 @@ fn a_stream_with_as_many_unanswered_as_it_may_have_is_read_on_when_they_are_answ
     assert_eq!(told, (1..=50).map(|request| format!("ok {request}")).collect::<Vec<_>>());
 }
 
-/// A cache whose shard has no log: what is asked of it waits until its time is over.
+/// A cache whose shard has no log, so its requests wait until they time out.
 pub(super) fn without_log(pair: &mut Pair) {
     let mut routes = Pair::streams().to_vec();
     let owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];
@@ -230,7 +230,7 @@ fn a_broken_frame_and_a_subscription_are_answered_after_the_requests_before_them
         request_id: RequestId(2),
     };
     sent.extend_from_slice(&encoded(&Message::CacheShards(width)));
-    // One that is no message costs the frame; one that is no frame costs the stream.
+    // An invalid message fails only its frame; an invalid frame ends the stream.
     let mut nonsense = encoded(&Message::Topology);
     let last = nonsense.len() - 1;
     nonsense[last] = b'!';

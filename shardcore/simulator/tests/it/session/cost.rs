@@ -9,18 +9,19 @@ use super::*;
 use crate::cost::instructions::{Counted, FLOOR, case, count, say};
 use crate::cost::{held_bytes, is_alone, so_far};
 
-/// Requests that are written together, and how often.
+/// The number of requests per write, and the number of writes.
 const TOGETHER: u64 = 64;
 const TIMES: u64 = 20;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 256;
 const KEYS: u64 = 256;
 
-/// Whether they are puts; allocations for a request at most; instructions for one at most, 3 % above what was counted.
+/// Each entry: whether the requests are puts, the most allocations per request, and the most instructions per request
+/// (3 % above the measured count).
 const CEILINGS: [(bool, f64, f64); 2] = [
-    // 0.13 and 4,467.
+    // Measured: 0.13 and 4,467.
     (false, 0.5, 4_600.0),
-    // 1.17 and 4,382.
+    // Measured: 1.17 and 4,382.
     (true, 1.5, 4_500.0),
 ];
 
@@ -62,7 +63,7 @@ fn ask(pair: &mut Pair, stream: StreamId, puts: bool, times: u64) {
     }
 }
 
-/// Gives how many requests were answered. Callgrind finds it by its name.
+/// Returns how many requests were answered. Callgrind finds this function by name.
 #[inline(never)]
 fn measured(pair: &mut Pair, stream: StreamId, puts: bool) -> u64 {
     ask(pair, stream, puts, TIMES);
@@ -104,8 +105,8 @@ fn a_request_takes_no_more_instructions_than_its_ceiling() {
     assert!(wrong.is_empty(), "{wrong:#?}; the bounds are those of the profile ci");
 }
 
-/// Bytes of memory that both ends of a connection take at most that has authenticated and does nothing. Some 7 % above what was
-/// counted; the client's half is larger, as it lets the broker open 1,024 streams.
+/// The most memory that both ends of an idle, authenticated connection may use: about 7 % above the measured value. The
+/// client's half is larger, as it lets the broker open 1,024 streams.
 const IDLE_BYTES_MAX: usize = 102_000;
 
 #[test]

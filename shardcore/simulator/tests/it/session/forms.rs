@@ -1,4 +1,4 @@
-//! Requests in their binary form, beside those in JSON.
+//! Compares binary requests with their JSON equivalents.
 
 use felix_wire::client::{
     CacheDelete, CacheGet, CachePut, CacheValue, CounterAdd, Form, GroupPoll, RefusalReason, ShardKind,
@@ -25,7 +25,7 @@ fn auth_with(token: &str, private: Features) -> Message<'_> {
 
 const BOTH_OF_CACHES: [&str; 2] = ["cache.read", "cache.write"];
 
-/// A stream of such a client, and what it was told.
+/// Opens a stream for such a client, and returns the features that the broker announced.
 pub fn stream_of(pair: &mut Pair, private: Features, actions: &[&str]) -> (StreamId, Features) {
     let token = token("c", actions);
     let stream = pair.open();
@@ -88,7 +88,7 @@ fn encoded(requests: &[(Form, Message<'_>)]) -> BytesMut {
     out
 }
 
-/// One word for each answer that has come, with its form.
+/// Summarizes each received response in one word, with its encoding.
 pub fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
     let mut found = Vec::new();
     while let Some(frame) = pair.next(stream) {
@@ -224,10 +224,10 @@ fn a_broken_binary_frame_costs_the_frame_and_one_that_nobody_negotiated_too() {
     let mut broken = encoded(&[(Form::Binary, put(1, b"x"))]);
     broken[20..40].fill(0xff);
     broken.extend_from_slice(&encoded(&[(Form::Binary, put(2, b"x"))]));
-    // What only a broker says is no request.
+    // A message that only brokers send is not a valid request.
     let answer = Message::CacheOk(felix_wire::client::CacheOk { request_id: RequestId(3) });
     broken.extend_from_slice(&encoded(&[(Form::Binary, answer), (Form::Binary, get(4, "s"))]));
-    // Another flag beside it has no meaning.
+    // Combining it with another flag is invalid.
     broken.extend_from_slice(&frame(0x8001, b"1234"));
     pair.write(stream, &broken);
     let told = answers(&mut pair, stream);

@@ -1,4 +1,4 @@
-//! Requests about the members of groups that are refused before anybody looks at the group.
+//! Membership requests that are refused before they reach the group.
 
 use felix_wire::client::{GroupHeartbeat, GroupJoin, GroupLeave, GroupList, GroupMembers};
 use felix_wire::id::{MembershipId, ShardIndex};

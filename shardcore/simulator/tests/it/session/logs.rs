@@ -1,4 +1,4 @@
-//! Requests about logs that are refused before a shard sees them, and what operators are told.
+//! Log requests that are refused before they reach a shard, and responses to operator requests.
 
 use felix_wire::client::inspect::{SubscriptionCursor, SubscriptionFilter, SubscriptionsList};
 use felix_wire::client::{
@@ -98,7 +98,7 @@ fn what_is_asked_of_a_log_needs_the_right_of_its_kind_and_a_durable_stream() {
     }
 }
 
-/// Stream `s` has logs from now on, and none is there.
+/// Makes stream `s` durable, without opening any log for it.
 fn durable(pair: &mut Pair) {
     let mut routes = Pair::streams().to_vec();
     let owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];

@@ -1,4 +1,4 @@
-//! Sessions of a core as a client that writes raw frames sees them, in virtual time.
+//! Tests a core's sessions with a client that writes raw frames, in virtual time.
 
 mod again;
 mod asked;
@@ -46,7 +46,7 @@ const MS: Duration = Duration::from_millis(1);
 const UNIX_S: u64 = 1_800_000_000;
 const BOTH: [&str; 2] = ["stream.publish", "stream.subscribe"];
 
-/// One core and one client, and a network between them that loses nothing.
+/// One core and one client, connected by a lossless network.
 struct Pair {
     core: Core,
     /// The cores of further brokers.
@@ -55,11 +55,11 @@ struct Pair {
     conn: ConnKey,
     net: SimNet,
     now: Tick,
-    /// Frames read and not looked at yet, by stream; and which streams the broker has ended.
+    /// Received frames that the test has not checked yet, by stream, and whether the broker has ended the stream.
     inbox: BTreeMap<StreamId, (FrameReader, bool)>,
     closed: Option<CloseReason>,
     stopped: Vec<StreamId>,
-    /// It does not read event streams.
+    /// The client does not read event streams.
     deaf: bool,
     event_streams: Vec<StreamId>,
 }
@@ -99,7 +99,7 @@ impl Pair {
         pair
     }
 
-    /// A connection to a core that has been told nothing yet.
+    /// A connection to a core that has no routes or keys yet.
     fn unread(limits: CoreLimits) -> Pair {
         let held = Credentials::get();
         let limits = Arc::new(limits);
@@ -232,7 +232,7 @@ impl Pair {
         }
     }
 
-    /// Event streams are read from now on. Gives all that there were.
+    /// Starts reading event streams, and returns all that have been opened.
     fn hear(&mut self) -> Vec<StreamId> {
         self.deaf = false;
         let opened = self.event_streams.clone();
@@ -284,7 +284,7 @@ impl Pair {
         }
     }
 
-    /// The next frame, which answers a publish: its request and the code if it was refused.
+    /// The next frame, which must be a publish reply: its request id, and the error code if it was refused.
     fn ack(&mut self, stream: StreamId) -> (u64, Option<ErrorCode>) {
         let frame = self.next(stream).expect("an ack");
         let ack = PublishAck::decode(frame.flags, &frame.payload).unwrap();
@@ -493,7 +493,7 @@ fn a_stream_that_waits_for_keys_is_decided_by_the_answer_to_its_own_question() {
     let mut pair = Pair::new(CoreLimits::default(), false);
     let stream = pair.open();
     pair.send(stream, &auth(&token("p", &BOTH)));
-    // Made before the question came, or because of another tenant's.
+    // This key set predates the request for keys, or was fetched for another tenant.
     pair.core.handle_admin(pair.now, ToCore::Keys(Credentials::get().keys(2, pair.now, false)));
     pair.run(MS * 10);
     assert!(pair.next(stream).is_none(), "its key may exist");
@@ -636,7 +636,7 @@ fn a_quiet_stream_does_not_keep_the_turn_to_finish_from_the_others() {
     let (first, second) = (pair.publisher(), pair.publisher());
     let large = publish(1, None, 60_000);
     pair.write(first, &large[..50_000]);
-    // Over the bound now: whoever is read next has the turn, and has nothing more to say.
+    // The budget is now exceeded. The next stream to be read gets the turn, but has no more to send.
     pair.write(quiet, &publish(1, None, 1));
     pair.write(second, &large);
     pair.write(first, &large[50_000..]);

@@ -39,7 +39,8 @@ fn rights() -> String {
 }
 
 impl Pair {
-    /// One word for the answer to a watch on a stream of its own, and the event stream if there is one.
+    /// Starts a watch on a new stream. Returns a one-word summary of the response, and the event stream if there is
+    /// one.
     fn watch(&mut self, token: &str, watch: CacheWatch<'_>) -> (String, Option<StreamId>) {
         let stream = self.authed(token);
         let known: Vec<StreamId> = self.inbox.keys().copied().collect();
@@ -76,7 +77,7 @@ impl Pair {
         (word, opened)
     }
 
-    /// A word for each event that has come, and for the last frame.
+    /// Summarizes each received event, and the final frame, in one word.
     fn events(&mut self, stream: StreamId) -> Vec<String> {
         let mut found = Vec::new();
         while let Some(frame) = self.next(stream) {
@@ -259,7 +260,7 @@ fn a_client_that_does_not_read_a_watch_is_told_where_it_lags_and_holds_nothing_u
     pair.deaf = true;
     assert_eq!(pair.watch(&rights(), watch_of(Some(&one), None)).0, "from 0 None");
     let value = vec![b'v'; 100_000];
-    // Far more than the stream, the queues and what a shard in memory keeps can hold.
+    // Far more than the QUIC stream, the queues and the in-memory shard's history can hold.
     for request in 0..300 {
         pair.write(writer, &put(request, &one, &value));
         pair.run(MS * 20);
