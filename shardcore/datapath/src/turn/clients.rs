@@ -22,7 +22,7 @@ use crate::session::topology::leaders_changed;
 use crate::session::{Action, CLOSE_SHUTDOWN, Cx, Pumped, Session};
 use crate::snapshot::{FromCore, Keys, Routes};
 
-/// See the module.
+/// The QUIC endpoint of a core, and the sessions of its connections.
 pub struct Clients {
     quic: Quic,
     sessions: Map<ConnKey, Session>,
@@ -191,7 +191,7 @@ impl Clients {
         self.access.verify(tenant, token, clock, &self.keys, false)
     }
 
-    /// Asks the admin thread for a tenant's keys.
+    /// Requests a tenant's keys from the admin thread.
     pub fn request_keys(&mut self, tenant: Arc<str>, kid: Arc<str>) {
         self.admin.push_back(FromCore::NeedKeys { tenant, kid });
     }

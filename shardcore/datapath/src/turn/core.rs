@@ -46,7 +46,7 @@ const READ_BYTES_MIN: usize = 1_024;
 /// How often deadlines and budgets are checked.
 const SWEEP: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// The complete state machine of one core.
 pub struct Core {
     cx: Context,
     publishes: Publishes,
@@ -61,7 +61,7 @@ pub struct Core {
     meter: Meter,
 }
 
-/// What a core is made of.
+/// The inputs for building a core.
 pub struct CoreParts {
     pub id: CoreId,
     pub cores: u16,

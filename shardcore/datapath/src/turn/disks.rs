@@ -1,8 +1,9 @@
-//! The disks of a core: its volumes, the recovery of them all by the first core, and the way of each operation of its log
-//! engines to a file and back. Scope: one per core thread that has volumes.
-//! Owns: the open files; on the first core also the locks of the volumes, until everything of it is closed.
-//! Invariants: nothing is written before recovery has ended; an operation the disks had no room for goes first next time.
-//! Not here: what is asked (`felix_logstore`), when (`run`).
+//! A core's volumes: the first core recovers them all, and each core runs its log engines' operations on the files.
+//! Scope: one per core thread that has volumes.
+//! Owns: the open files; on the first core also the volume locks, until all of its files are closed.
+//! Invariants: nothing is written before recovery has ended; an operation that did not fit the disk queue is submitted
+//! first next time.
+//! Not here: which operations to run (`felix_logstore`), and when (`run`).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,10 +21,10 @@ use crate::logging::log;
 use crate::snapshot::RecoveredVolume;
 use crate::store::{StoreSettings, VolumeStart};
 
-/// Recovery looks again at least this often; its operations wake it earlier.
+/// Recovery polls at least this often; completions wake it earlier.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Received and dropped at once while nobody is served.
+/// Bytes received and discarded per call while the core is not serving.
 const DROP_BYTES: usize = 1 << 20;
 
 /// Where a core's logs are.
@@ -37,14 +38,14 @@ pub struct CoreStorage {
     pub roots: Vec<PathBuf>,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// Random; another one for every core and start.
+    /// Random, and different for every core and start.
     pub entropy: u64,
 }
 
-/// What the first core found, or why the volumes cannot be used.
+/// The volumes that the first core recovered, or why they cannot be used.
 pub type RecoveryOutcome = Result<Vec<RecoveredVolume>, String>;
 
-/// See the module.
+/// Runs a core's disk operations and holds its open files.
 pub struct Disks {
     pub core: CoreId,
     files: Files,
@@ -56,7 +57,7 @@ impl Disks {
     /// Opens the volumes. The first core recovers them too.
     ///
     /// # Errors
-    /// The volume that cannot be used for direct I/O, or that there is no ring.
+    /// A volume does not support direct I/O, or io_uring is unavailable.
     pub fn open(
         storage: CoreStorage,
         core: CoreId,
@@ -89,7 +90,7 @@ impl Disks {
         core.open_store(self.settings.clone(), volumes, self.files.pool(), now)
     }
 
-    /// Hands the core what has been answered. True when there was something.
+    /// Passes completed operations to the core. Returns whether there were any.
     pub fn answers(&mut self, core: &mut Core, now: Tick) -> bool {
         let mut any = false;
         while let Some(done) = self.files.poll_done() {
@@ -99,7 +100,7 @@ impl Disks {
         any
     }
 
-    /// Starts what the core asks for, as far as there is room. True when it asked.
+    /// Submits the core's operations while there is room. Returns whether the core had any.
     pub fn ask(&mut self, core: &mut Core) -> bool {
         let mut any = false;
         while let Some((token, op)) = self.held.take().or_else(|| core.poll_disk()) {
@@ -119,10 +120,10 @@ impl Disks {
     }
 }
 
-/// Waits while nobody is served. Datagrams are dropped: one that is left in the socket would end every wait at once, and
-/// the core would do nothing else.
+/// Waits while the core is not serving. Datagrams are dropped, because a datagram left in the socket would end every
+/// wait at once and make the core spin.
 pub(super) fn wait_unserved(io: &mut CoreIo, until: Tick) {
-    // An error of the socket is found by the core's own loop.
+    // The core's main loop will see any socket error.
     let _ = io.udp.recv(DROP_BYTES, |_| {});
     io.wait(Some(until));
 }
@@ -165,7 +166,7 @@ fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> Rec
     Ok(volumes)
 }
 
-/// The recovery of a volume. `start`: the kernel's boot id and a random number of this start.
+/// Starts the recovery of a volume. `start` is the kernel's boot id and a random number for this start.
 pub fn recovery_of(volume: u16, start: ([u8; 16], u64), pool: &BufPool) -> Recovery {
     let config = RecoveryConfig {
         volume: VolumeId(volume),

@@ -1,8 +1,8 @@
-//! Keeps the order of one core's publishes to one shard while they are refused and sent again. Sans-io.
-//! Scope: one per sending core and shard. Owns: the publishes not sent yet and those that came back.
-//! Invariants: publishes are sent in submit order; after a bounce nothing is sent until everything of that epoch has come
-//! back, and then the returned ones go first, so the shard sees them in submit order.
-//! Not here: credit of the pair of cores, deadlines (`turn::core`).
+//! Keeps one core's publishes to one shard in order while they bounce and are resent. Sans-io.
+//! Scope: one per sending core and shard. Owns: the unsent publishes and those that bounced.
+//! Invariants: publishes are sent in submit order; after a bounce, nothing is sent until every publish of that epoch
+//! has come back, and the returned publishes then go first, so the shard sees them in submit order.
+//! Not here: credit between cores, deadlines (`turn::core`).
 
 #[cfg(test)]
 mod tests;
@@ -16,30 +16,30 @@ use felix_wire::id::{CoreId, Generation};
 use crate::id::JobToken;
 use crate::shard::mail::{Bounce, Job, LanePos};
 
-/// A lane that was told `Moved` tries the same route again after this long, if no newer route came.
+/// After a `Moved` bounce, a lane retries the same route after this long unless a newer route arrives.
 const MOVED_RETRY: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Open,
-    /// Something bounced; the rest of the epoch is still out. `room`: the owner has already called for more.
+    /// A publish bounced, and the rest of its epoch is still outstanding. `room`: the owner has already signalled room.
     Returning {
         why: Bounce,
         room: bool,
     },
-    /// All is back; waits for room, or for a route.
+    /// Every publish has come back. The lane waits for room or for a route.
     Waiting {
         why: Bounce,
         retry_at: Tick,
     },
 }
 
-/// See the module.
+/// The ordered queue of one core's publishes to one shard.
 #[derive(Debug)]
 pub struct Lane {
     pub owner: CoreId,
     pub generation: Generation,
-    /// Of the next publish sent.
+    /// The position of the next publish to send.
     at: LanePos,
     state: State,
     queue: VecDeque<Job>,
@@ -47,9 +47,9 @@ pub struct Lane {
     /// Sent to another broker, which may hand them back in any order.
     forwarded: VecDeque<Job>,
     outstanding: u32,
-    /// In the core's list of lanes that hold something back.
+    /// The lane is in the core's list of blocked lanes.
     pub listed: bool,
-    /// In the core's queue for credit of the owner.
+    /// The lane is in the core's queue for credit at the owner.
     pub queued_for_credit: bool,
 }
 
@@ -80,13 +80,13 @@ impl Lane {
         self.state == State::Open && self.queue.is_empty()
     }
 
-    /// The position of the first of a run of publishes that are answered before anything else happens: nothing goes ahead
-    /// of them, and they never are outstanding. `passed` follows when they were appended.
+    /// The starting position for a run of publishes that are answered synchronously, if nothing is ahead of them. They
+    /// never become outstanding. Call `passed` if they were appended.
     pub fn at_once(&self) -> Option<LanePos> {
         self.is_open().then_some(self.at)
     }
 
-    /// So many publishes from the position on that `at_once` gave were appended.
+    /// Records that `publishes` publishes were appended at the position that `at_once` returned.
     pub fn passed(&mut self, publishes: u32) {
         self.at = self.at.behind(publishes);
     }
@@ -101,7 +101,7 @@ impl Lane {
         self.queue.front().filter(|_| self.state == State::Open)
     }
 
-    /// Whether the shard's last bounce said that it is not served, rather than full.
+    /// Whether the last bounce was because the shard is not served, rather than full.
     pub fn is_unserved(&self) -> bool {
         matches!(
             self.state,
@@ -158,7 +158,7 @@ impl Lane {
         self.settle_epoch(now);
     }
 
-    /// The owner can take more.
+    /// The owner has room again.
     pub fn room(&mut self) {
         match self.state {
             State::Returning { why: Bounce::Full, .. } => {
@@ -169,7 +169,7 @@ impl Lane {
         }
     }
 
-    /// Newer routes name this owner. What is outstanding at the old one will bounce or be settled there.
+    /// Switches to the owner that newer routes name. Publishes outstanding at the old owner bounce or settle there.
     pub fn reroute(&mut self, owner: CoreId, generation: Generation) {
         if (owner, generation) == (self.owner, self.generation) {
             return;
@@ -178,7 +178,7 @@ impl Lane {
         self.generation = generation;
         match self.state {
             State::Waiting { .. } => self.state = State::Open,
-            // The old owner's call for more, if any, says nothing about the new one: it is simply tried.
+            // Whether the old owner had room says nothing about the new owner, so just try it.
             State::Returning { .. } => self.state = State::Returning { why: Bounce::Moved, room: true },
             State::Open if self.outstanding > 0 => {
                 self.state = State::Returning { why: Bounce::Moved, room: true };
@@ -187,7 +187,7 @@ impl Lane {
         }
     }
 
-    /// When it wants `retry`.
+    /// When to call `handle_timeout` next.
     pub fn next_timeout(&self) -> Option<Tick> {
         match self.state {
             State::Waiting { why: Bounce::Moved, retry_at } => Some(retry_at),
@@ -195,7 +195,7 @@ impl Lane {
         }
     }
 
-    /// Opens a lane that waits for a route that did not come.
+    /// Reopens a lane whose wait for a new route has timed out.
     pub fn handle_timeout(&mut self, now: Tick) {
         if self.next_timeout().is_some_and(|at| at <= now) {
             self.state = State::Open;
@@ -212,7 +212,7 @@ impl Lane {
         self.queue.len() + self.returned.len()
     }
 
-    /// Takes out the queued publishes for which `expired` holds; nothing of them was claimed.
+    /// Removes the queued publishes for which `expired` is true. No offsets were claimed for them.
     pub fn expire(&mut self, mut expired: impl FnMut(JobToken) -> bool) -> Vec<Job> {
         let mut out = Vec::new();
         for queue in [&mut self.returned, &mut self.queue] {
@@ -225,7 +225,7 @@ impl Lane {
         out
     }
 
-    /// Nothing is outstanding: what is sent next begins a run that the owner can tell from the one before.
+    /// Starts a run that the owner can distinguish from the previous run. Nothing may be outstanding.
     fn begin_run(&mut self) {
         self.at = LanePos { epoch: self.at.epoch.wrapping_add(1), seq: 0 };
     }

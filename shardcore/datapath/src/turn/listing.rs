@@ -22,7 +22,7 @@ use crate::turn::core::Mail;
 // Released paths.
 pub use crate::session::inspect::{ListPlace, ListQuery};
 
-/// Requests under way that one core has taken.
+/// The most listings that one core may have in flight.
 const LISTINGS_MAX: usize = 16;
 
 /// One subscription.
@@ -41,14 +41,14 @@ pub struct ListRow {
     pub(super) age_ms: u64,
 }
 
-/// Between cores.
+/// A listing message between cores.
 #[derive(Debug)]
 pub enum ListMail {
     Ask { listing: usize, query: Arc<ListQuery> },
     Rows { listing: usize, rows: Vec<ListRow> },
 }
 
-/// A request that is not answered.
+/// A listing request in progress.
 #[derive(Debug)]
 pub struct Listing {
     conn: ConnKey,
@@ -68,7 +68,7 @@ pub struct Listings {
 }
 
 impl Listings {
-    /// Asks all cores for their subscriptions.
+    /// Requests the subscriptions of all cores.
     pub(super) fn list(&mut self, conn: ConnKey, action: ListAction, readers: &Readers, cx: &mut Context) {
         let ListAction { stream, slot, request_id, query } = action;
         if self.listings.len() >= LISTINGS_MAX {
@@ -89,7 +89,7 @@ impl Listings {
         self.take_rows(listing, rows, cx);
     }
 
-    /// A message of another core.
+    /// Takes a message from another core.
     pub(super) fn handle(&mut self, from: CoreId, mail: ListMail, readers: &Readers, cx: &mut Context) {
         match mail {
             ListMail::Ask { listing, query } => {
@@ -154,7 +154,7 @@ impl ListRow {
     }
 }
 
-/// The first subscriptions of this core that are wanted, one more than fits the answer.
+/// This core's first matching subscriptions, up to one more than fits the response.
 fn list_rows(query: &ListQuery, readers: &Readers, cx: &mut Context) -> Vec<ListRow> {
     let wanted = |row: &ListRow| {
         query.shard.is_none_or(|shard| shard == row.place.shard)

@@ -23,7 +23,7 @@ use crate::session::refusal::Refusal;
 use crate::shard::mail::ShardInput;
 use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request};
 
-/// See the module.
+/// The requests that a core has sent to shards and that await replies.
 #[derive(Default)]
 pub struct PendingRequests {
     in_flight: Slab<InFlight>,

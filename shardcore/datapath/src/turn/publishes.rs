@@ -34,7 +34,7 @@ use crate::session::{Part, Publish, PublishRun};
 use crate::shard::mail::{FromShard, Job, Served, ShardInput, ShardOutput, ToShard};
 use crate::snapshot::Owner;
 
-/// See the module.
+/// The publishes that a core has accepted and not yet completed.
 pub struct Publishes {
     in_flight: Slab<InFlight>,
     lanes: Map<ShardId, Lane>,

@@ -35,7 +35,7 @@ const WRITE_QUANTUM_BYTES: usize = 1 << 20;
 const KEY_BITS: u32 = 20;
 const WATCH_BIT: u64 = 1 << 63;
 
-/// See the module.
+/// All subscriptions and watches of a core's connections.
 #[derive(Default)]
 pub struct Readers {
     subs: Table<Sub>,
@@ -114,7 +114,7 @@ impl Readers {
         }
     }
 
-    /// Ends a reader without telling its client.
+    /// Ends a reader without notifying its client.
     pub fn end(&mut self, token: SubToken, cx: &mut Context) {
         let outlet =
             if is_watch(token) { self.remove_watch(token, cx) } else { self.remove_subscription(token, cx) };
@@ -134,7 +134,7 @@ impl Readers {
         }
     }
 
-    /// Ends the readers of an expired identity, telling them where to resume with a new token.
+    /// Ends the readers of an expired identity, and sends each the position to resume from with a new token.
     pub fn expire(&mut self, conn: ConnKey, identity: usize, cx: &mut Context) {
         for token in self.select(|outlet| outlet.conn == conn && outlet.identity == identity) {
             match self.outlet(token).and_then(|outlet| outlet.stream) {

@@ -1,4 +1,4 @@
-//! Whose turn it is to be read: deficit round robin over tenants, first come first served inside one. Sans-io.
+//! Chooses the next stream to read: deficit round robin across tenants, FIFO within a tenant. Sans-io.
 //! Scope: one per core. Owns: the streams with something to read.
 //! Invariants: a stream is queued once; a tenant with little to read is served within one round of the others' quanta.
 //! Not here: how much may be read in a turn (`turn::core`).
@@ -25,7 +25,7 @@ struct Lineup {
     queued: bool,
 }
 
-/// See the module. The empty tenant stands for streams that have not authenticated.
+/// The streams that wait to be read, queued by tenant. The empty tenant stands for unauthenticated streams.
 #[derive(Debug, Default)]
 pub struct Ready {
     tenants: HashMap<Arc<str>, Lineup, HashState>,
@@ -74,7 +74,7 @@ impl Ready {
         }
     }
 
-    /// What a stream of `tenant` read.
+    /// Charges `tenant` for the bytes that one of its streams read.
     pub fn charge(&mut self, tenant: Option<&Arc<str>>, bytes: usize) {
         let key = tenant.map_or("", |t| t);
         if let Some(lineup) = self.tenants.get_mut(key) {
@@ -82,7 +82,7 @@ impl Ready {
         }
     }
 
-    /// Nothing to read.
+    /// Whether no stream waits to be read.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }

@@ -1,6 +1,6 @@
 //! The one loop of a core: socket, disks, mailboxes and clock around `Core`. Scope: one per core thread.
-//! Invariants: nothing waits inside a turn; one wait per core; what found no room in a mailbox goes first next time; a core
-//! with logs ends only when they are closed, or had their time.
+//! Invariants: nothing waits inside a turn; each core waits in one place; a message that found its mailbox full is sent
+//! first next time; a core with logs exits only once they are closed or closing has timed out.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,18 +30,18 @@ use crate::snapshot::{CoreLimits, FromCore, ToCore};
 const MAIL_BATCH: usize = 1_024;
 /// Bytes read from other brokers before a turn. It exceeds the clients' share, so that replication keeps up with them.
 const PEER_RECEIVE_BYTES: usize = 2 << 20;
-/// Trains in one send batch.
+/// Datagram trains in one send batch.
 const TRANSMITS: usize = 64;
-/// How long logs may take to write down what has to be when the core ends.
+/// How long the logs may take to flush and close when the core exits.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
-/// With messages that found no room, the mailbox is tried again this often.
+/// How often a full mailbox is retried.
 const MAIL_RETRY: Duration = Duration::from_micros(200);
 
 /// Everything a core is started with.
 pub struct CoreArgs {
     pub core: CoreId,
     pub cores: u16,
-    /// The processor to stay on.
+    /// The CPU to pin the thread to.
     pub cpu: Option<usize>,
     pub spin: Duration,
     pub socket: PortSocket,
@@ -57,7 +57,7 @@ pub struct CoreArgs {
     pub counters: CounterWriter,
     /// Random per process.
     pub boot: u64,
-    /// Where its logs are, if it is to have any.
+    /// Where the core's logs are, if it has storage.
     pub storage: Option<CoreStorage>,
     pub peers: Option<PeerListener>,
     pub kafka: Option<KafkaListener>,
@@ -97,7 +97,7 @@ pub enum CoreStart {
 /// Starts the core's thread. It ends after `ToCore::Stop`.
 ///
 /// # Errors
-/// When the QUIC settings or the certificate cannot be used, or the thread or its ring is not to be had.
+/// The QUIC settings or the certificate are unusable, or the thread or its ring cannot be created.
 pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     let addr = args.socket.local_addr();
     let spec = CoreSpec {
@@ -193,7 +193,7 @@ impl Links {
         }
     }
 
-    /// Takes what other threads sent. False when the core is to end.
+    /// Takes messages from other threads. Returns false if the core must stop.
     fn receive(&mut self, core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>, now: Tick) -> bool {
         while let Some(message) = self.from_admin.try_recv() {
             if let ToCore::Measure = message {
@@ -317,21 +317,22 @@ fn receive_peers(core: &mut Core, io: &mut CoreIo, now: Tick) -> bool {
     received.map_or(true, |received| received.drained)
 }
 
-/// One turn of the core with what the disks have answered, and what it asks of them. True when there is more to do.
+/// Passes disk completions to the core, runs one turn and submits its disk operations. Returns whether there is more to
+/// do.
 fn turn(core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>) -> bool {
     let now = io.now();
     let answered = disks.as_mut().is_some_and(|disks| disks.answers(core, now));
     let unix_ms = io.clock().track(core.timeline_mut());
     let more = core.turn(now, unix_ms);
     if answered {
-        // What became durable is settled, and nobody has been told.
+        // Durable writes are settled, but no reply has been sent yet.
         failpoint::hit("settled");
     }
     let asked = disks.as_mut().is_some_and(|disks| disks.ask(core));
     more || answered && asked
 }
 
-/// The logs are closed, then the files.
+/// Closes the logs, then the files.
 fn close(mut core: Core, mut io: CoreIo, mut disks: Option<Disks>) {
     failpoint::enter(Phase::Stop);
     core.close_store();

@@ -1,4 +1,4 @@
-//! Cores joined by their mail alone: no connection, no clock.
+//! Cores that are connected only by their mail, with no client connection or clock.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Node {
         self.cores[core].tenants().rows()[1].counts[count as usize]
     }
 
-    /// A reader on `core` that never asks for anything pins the shard.
+    /// Pins the shard with a reader on `core` that never pulls.
     fn pin(&mut self, core: u16, owner: usize, stream: u64) {
         let what = ShardInput::Subscribe { token: SubToken(1), start: Start::Latest, hold: false };
         let to = ToShard { shard: shard(stream), generation: Generation(1), what };
@@ -297,7 +297,7 @@ fn publishes_given_up_while_they_wait_are_counted_for_their_tenant_and_an_idle_c
     }
     node.settle();
     let written = node.end(0, 1);
-    // Their connection is gone, so they are given up like acked ones after the wait.
+    // Their connection has closed, so they time out like acked publishes.
     let mut told = None;
     for _ in 0..100 {
         node.sweep();

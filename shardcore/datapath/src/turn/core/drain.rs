@@ -22,7 +22,7 @@ const YIELD_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Drain {
     No,
-    /// Since then clients have not been read, so that leaders can resign with no write in doubt.
+    /// Clients have not been read since this time, so that leaders can resign with no write in doubt.
     Yielding {
         since: Tick,
     },
@@ -33,7 +33,7 @@ pub(super) enum Drain {
     /// CONNECTION_CLOSE was sent.
     Closing(Tick),
     Done,
-    /// The admin thread knows.
+    /// The admin thread has been notified.
     Reported,
 }
 

@@ -1,5 +1,5 @@
-//! What a core holds, for tests and the simulator: everything here is zero once the work is done. Scope: functions of a
-//! core.
+//! Reports a core's outstanding work, for tests and the simulator. Everything here is zero once the work is done.
+//! Scope: functions of a core.
 
 use felix_runtime::quic::ConnKey;
 use felix_wire::id::CoreId;
@@ -65,7 +65,7 @@ impl Core {
         self.cx.hosts.take_steps()
     }
 
-    /// One of the core's numbers.
+    /// The value of one of the core's counters.
     pub fn count(&self, counter: Counter) -> u64 {
         self.cx.env.counters.get(counter)
     }
@@ -80,7 +80,7 @@ impl Core {
         self.cx.hosts.store().is_some_and(|store| store.engines().any(|engine| engine.stopped_logs() > 0))
     }
 
-    /// What is unfinished, by name. With `connections` also what an idle connection holds.
+    /// Named counts of unfinished work. With `connections`, this includes what idle connections hold.
     pub fn held(&self, connections: bool) -> Vec<(&'static str, u64)> {
         let rings: usize = self.cx.hosts.streams().map(|s| s.ring_bytes()).sum();
         let sessions = || self.cx.clients.sessions();

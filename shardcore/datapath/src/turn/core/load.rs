@@ -1,4 +1,4 @@
-//! Measures a core when the admin thread asks. Scope: part of [`Core`].
+//! Measures a core's load for the admin thread. Scope: part of [`Core`].
 
 use std::time::Duration;
 

@@ -33,7 +33,7 @@ pub(super) struct Moves {
 }
 
 enum Departure {
-    /// So many cores have sent `Held`.
+    /// The number of cores that have sent `Held`.
     Holding(u16),
     Packing {
         until: Tick,

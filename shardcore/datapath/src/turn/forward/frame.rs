@@ -44,14 +44,14 @@ pub(super) struct Forward {
     pub work: Work,
 }
 
-/// What a forward asks for.
+/// The operation that a forward requests.
 #[derive(Debug, PartialEq)]
 pub enum Work {
     Publish {
         acked: bool,
         records: Records,
     },
-    /// About a cache or its counters.
+    /// A cache or counter request.
     Request(Request),
 }
 

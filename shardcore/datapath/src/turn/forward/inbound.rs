@@ -30,7 +30,7 @@ use crate::snapshot::StreamName;
 use crate::turn::clients::Clients;
 use crate::turn::context::Context;
 
-/// See the module.
+/// Checks and tracks the forwards that other brokers send to this core.
 #[derive(Default)]
 pub struct Inbound {
     links: BTreeMap<ConnKey, Link>,
@@ -130,7 +130,7 @@ impl Inbound {
         self.links.remove(&conn);
     }
 
-    /// Asks the other brokers to keep their forwards for the next owner.
+    /// Signals the other brokers to keep their forwards for the next owner.
     pub fn drain(&mut self, peers: &mut Peers) {
         self.draining = true;
         self.links.keys().for_each(|conn| peers.write(*conn, &FromOwner::Draining));

@@ -25,7 +25,7 @@ use crate::turn::context::Context;
 /// One shard may take this fraction of a link's credit, so that a full shard does not stop the others.
 const SHARD_SHARE: u32 = 4;
 
-/// See the module.
+/// Tracks this core's forwards to other brokers, with each link's credit and bindings.
 #[derive(Default)]
 pub struct Outbound {
     links: BTreeMap<NodeId, Link>,
@@ -33,7 +33,7 @@ pub struct Outbound {
     pub waiting: bool,
 }
 
-/// What a forward was made for.
+/// The publish or request that a forward carries.
 #[derive(Clone, Copy, Debug)]
 pub enum Token {
     Publish(JobToken),

@@ -17,14 +17,14 @@ fn lane() -> Lane {
     Lane::new(CoreId(0), Generation(1))
 }
 
-/// What an owner says.
+/// An owner's reply.
 enum Said {
     Published,
     Bounced(Job, Bounce),
     Room,
 }
 
-/// One core as it behaves towards the lane; a shard that it opens knows nothing of earlier ones.
+/// A model of a core as the lane sees it. A newly opened shard has no state from earlier shards.
 #[derive(Default)]
 struct Owner {
     to: VecDeque<(Generation, LanePos, Job)>,
@@ -63,7 +63,7 @@ enum Mode {
 struct World {
     lane: Lane,
     owners: Vec<Owner>,
-    /// The owner that the newest routes name, and the one that serves the shard: it may not have heard yet.
+    /// The owner that the newest routes name, and the owner that serves the shard, which may not have those routes yet.
     routed: usize,
     generation: u64,
     serving: Option<usize>,
@@ -132,7 +132,7 @@ impl World {
             6 => self.full = !self.full,
             7 => self.call_for_more(which),
             8 => {
-                // The shard goes elsewhere; nothing it said before is taken back.
+                // The shard moves. Replies that it has already sent remain valid.
                 self.routed = which;
                 self.generation += 1;
                 self.serving = None;
@@ -152,12 +152,12 @@ impl World {
         self.send();
     }
 
-    /// The sender hears of the newest routes.
+    /// The sender receives the newest routes.
     fn reroute(&mut self) {
         self.lane.reroute(CoreId(self.routed as u16), Generation(self.generation));
     }
 
-    /// The owner hears of them.
+    /// The owner receives the newest routes.
     fn open(&mut self) {
         if self.serving.is_none() {
             self.serving = Some(self.routed);
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// Everything heals; afterwards nothing may be held back.
+    /// Ends all faults. Afterwards no publish may be held back.
     fn heal(&mut self) {
         self.full = false;
         for _ in 0..10 {

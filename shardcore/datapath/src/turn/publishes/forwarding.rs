@@ -68,7 +68,7 @@ impl Publishes {
         }
     }
 
-    /// Runs the lanes that hold publishes back, starting with another one each time.
+    /// Runs the lanes that hold publishes back, starting with a different lane each time.
     pub fn resume(&mut self, cx: &mut Context) {
         for at in 0..self.blocked.len() {
             self.run_lane(self.blocked[at], cx);

@@ -34,7 +34,7 @@ use crate::snapshot::{CoreLimits, StreamName};
 use crate::turn::context::Context;
 use crate::turn::listing::ListRow;
 
-/// What a subscriber's queue may always hold.
+/// The minimum capacity of a subscriber's queue.
 const QUEUE_BYTES_MIN: usize = 256 << 10;
 
 /// A moved shard has two feeds until its old owner has closed it.

@@ -1,5 +1,5 @@
 //! Cache watches at their connections. Scope: part of [`Readers`].
-//! Invariants: what watches hold is bounded for each one and for the core.
+//! Invariants: the memory that watches hold is bounded per watch and per core.
 //! Not here: which events a watch gets (`shard::cache::watch`), who may watch (`session::watch`).
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use crate::turn::context::Context;
 /// Bytes of watched keys and prefixes, per connection and per core.
 const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;
 const WATCHED_BYTES_MAX: usize = 64 << 20;
-/// What a watch may always request at once.
+/// The minimum bytes that a watch may request at once.
 const PULL_BYTES_MIN: usize = 4 << 10;
 /// Resets a lagging event stream that is in the middle of a frame.
 const RESET_LAGGED: u32 = 3;

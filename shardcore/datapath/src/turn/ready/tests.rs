@@ -9,7 +9,7 @@ fn stream(index: u64) -> Entry {
     (conn_key(), StreamId::new(Side::Client, Dir::Bi, index))
 }
 
-/// Reads until `rounds` streams were read; `want` says how much a stream has. Bytes by tenant.
+/// Performs `rounds` reads; `want` gives the bytes available on each stream. Returns the bytes read by tenant.
 fn run(
     ready: &mut Ready,
     rounds: usize,

@@ -1,4 +1,4 @@
-//! Shards of caches over logs, as another core sees them.
+//! Durable cache shards, as another core sees them.
 
 use bytes::Bytes;
 use felix_wire::id::{ProducerId, Sequence};
@@ -29,7 +29,7 @@ pub(super) fn cache_route() -> Arc<StreamRoute> {
     })
 }
 
-/// The first core leads the cache, whose logs were found or are new.
+/// Makes the first core lead the cache, with recovered or new logs.
 pub(super) fn serve(world: &mut World, mut found: Vec<LogState>) {
     let route = cache_route();
     for key in route.log_keys(ShardIndex(0)) {
@@ -69,7 +69,7 @@ pub(super) fn send(world: &mut World, token: u64, ask: Request) {
     world.cores[0].handle_mail(world.now, ELSEWHERE, Mail::ToShard(to));
 }
 
-/// What was answered since the last call, by token.
+/// The replies since the last call, by token.
 pub(super) fn answers(world: &mut World) -> Vec<(u64, Option<Reply>)> {
     let told = std::mem::take(&mut world.answers).into_iter().map(|answer| match answer {
         ShardOutput::Answered { token, reply } => (token.0, Some(reply)),
@@ -134,7 +134,7 @@ fn page(world: &mut World, counters: bool, prefix: &'static str, from: Option<Ke
     }
 }
 
-/// All keys, sorted, and on how many pages they came. `between` runs after each page.
+/// Returns all keys, sorted, and the number of pages. `between` runs after each page.
 fn listed(
     world: &mut World,
     (counters, prefix): (bool, &'static str),
@@ -173,7 +173,7 @@ fn keys_and_counters_are_listed_page_by_page_and_those_that_stay_once() {
     world.unix_ms += 5;
     let mut round = 0;
     let (keys, pages) = listed(&mut world, (false, ""), |world| {
-        // Values change, a key goes and another one comes.
+        // Change values, delete one key and add another.
         round += 1;
         ask(world, put(round, b"another"));
         ask(world, delete(KEYS - round));
@@ -434,7 +434,7 @@ fn a_disk_that_does_not_answer_is_told_and_writes_that_find_no_room_are_refused_
     world.disk.choose_faults(|asked| {
         (asked.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(200)))
     });
-    // More than may be on its way to the disk.
+    // More than the limit on writes in flight.
     for number in 0..400 {
         send(&mut world, number, put(number as usize, &[1; 200_000]));
     }
@@ -486,7 +486,7 @@ fn numbered(producer: u64, sequence: u64, delta: i64) -> Request {
 #[test]
 fn a_numbered_add_counts_once_however_often_it_comes_also_after_a_kill() {
     let mut world = open(Fsync::OnCommit);
-    // The copy comes while the first one is on its way: both are answered when that is durable.
+    // The duplicate arrives while the original is in flight. Both are answered once the original is durable.
     send(&mut world, 1, numbered(7, 0, 5));
     send(&mut world, 2, numbered(7, 0, 5));
     world.turn_once();
@@ -502,7 +502,7 @@ fn a_numbered_add_counts_once_however_often_it_comes_also_after_a_kill() {
     let mut world = restart(world, Fsync::OnCommit);
     assert_eq!(ask(&mut world, numbered(7, 0, 5)), Reply::Sum(Some(5)), "as the first time");
     assert_eq!(ask(&mut world, numbered(7, 2, -5)), Reply::Sum(Some(10)));
-    // Answers that memory has let go are read from the log, as long as it has them.
+    // Results that were evicted from memory are read from the log, as long as it has them.
     world.keeps_logs();
     for first in (0..17_000).step_by(1_000) {
         (first..first + 1_000).for_each(|sequence| send(&mut world, sequence, numbered(8, sequence, 1)));
@@ -514,7 +514,8 @@ fn a_numbered_add_counts_once_however_often_it_comes_also_after_a_kill() {
     assert_eq!(ask(&mut world, Request::CounterGet { key: key(1) }), Reply::Sum(Some(17_010)));
 }
 
-/// The disk answers the last writes, and before the core has taken that in, the routes name another generation of the shard.
+/// The disk completes the last writes, but the routes start a new generation of the shard before the core has processed
+/// the completions.
 #[test]
 fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
     let mut world = open(Fsync::OnCommit);
@@ -571,7 +572,7 @@ fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_g
     assert!(limit(ask(&mut world, put(taken, b"v"))) && limit(ask(&mut world, add(taken + 1))));
     assert_eq!(ask(&mut world, put(3, b"new")), Reply::Written);
     assert_eq!(ask(&mut world, add(3)), Reply::Sum(Some(2)));
-    // What is in the logs is read, whatever there is room for; then keys that go make room.
+    // The logs are loaded in full, regardless of the memory limit. Deleting keys then frees room.
     let mut world = restart(world, Fsync::None);
     world.cores[0].env_mut().limits =
         Arc::new(CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() });

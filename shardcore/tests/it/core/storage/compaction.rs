@@ -1,4 +1,4 @@
-//! Logs of caches, counters and groups that become shorter while they are written, through kills and losses of power.
+//! Compaction of cache, counter and group logs under writes, kills and power losses.
 
 use super::caches::{answers, ask, delete, get, key, put, send, serve};
 use super::*;
@@ -10,14 +10,14 @@ use felix_shardcore::shard::request::{GroupWhat, Reply, Request, RequestRefused}
 const KEYS: usize = 100;
 const KIB: u64 = 1 << 10;
 
-/// Everything that was asked of a cache, in the order of its log, and how much of it was answered.
+/// Every write sent to a cache, in log order, and how many were answered.
 #[derive(Default)]
 struct History {
-    /// Key, and the number in its value; none for a delete.
+    /// The key and the number in its value, or `None` for a delete.
     writes: Vec<(usize, Option<usize>)>,
     adds: Vec<usize>,
     answered: [usize; 2],
-    /// What had been answered when, for logs that answer before they sync.
+    /// How many writes had been answered at each time, for logs that reply before they sync.
     marks: VecDeque<(Tick, [usize; 2])>,
 }
 
@@ -31,7 +31,7 @@ impl History {
     fn write(&mut self, world: &mut World, rng: &mut SimRng) {
         let number = self.writes.len();
         let of = rng.below(KEYS as u64) as usize;
-        // A delete of nothing is answered at once: it is not in the log.
+        // Deleting a missing key is answered at once and is not logged.
         let there =
             self.writes.iter().rev().find(|(key, _)| *key == of).is_some_and(|(_, put)| put.is_some());
         let deletes = there && rng.below(10) == 0;
@@ -57,7 +57,7 @@ impl History {
         self.marks.push_back((world.now, self.answered));
     }
 
-    /// What must be there after a loss of power.
+    /// How many writes must survive a power loss.
     fn durable(&self, policy: Fsync, now: Tick) -> [usize; 2] {
         let old = |(at, _): &&(Tick, [usize; 2])| *at + Duration::from_secs(1) < now;
         match policy {
@@ -67,7 +67,8 @@ impl History {
         }
     }
 
-    /// The values and sums there are are those of one moment, which is not before `least`. What is behind it never was.
+    /// Checks that the values and sums match one point in the history, no earlier than `least`. Forgets the later
+    /// writes.
     fn check(&mut self, world: &mut World, least: [usize; 2]) {
         let mut found = (vec![None; KEYS], vec![0; KEYS]);
         for number in 0..KEYS {
@@ -113,7 +114,7 @@ impl History {
     }
 }
 
-/// Files of the logs of the first core, and where they begin.
+/// The file bytes of the first core's logs, and the logs' start offsets.
 fn disk_use(world: &World) -> (u64, [u64; 2]) {
     let store = world.cores[0].hosts().store().expect("there is a disk");
     let bytes = store.engines().map(|engine| engine.disk_use().1).sum();
@@ -127,7 +128,7 @@ fn disk_use(world: &World) -> (u64, [u64; 2]) {
     (bytes, starts.collect::<Vec<_>>().try_into().expect("two logs"))
 }
 
-/// The process dies, or power is lost; then it is the `boot`th start of the machine.
+/// Kills the process or cuts the power, then restarts as boot number `boot`.
 fn after_end(world: World, policy: Fsync, (power, boot): (bool, u8)) -> World {
     let World { mut disk, .. } = world;
     if power {
@@ -185,7 +186,7 @@ fn a_log_that_is_rewritten_for_long_stays_short_in_every_policy() {
             most = most.max(disk_use(&world).0);
         }
         assert_eq!(history.answered, [30_000; 2]);
-        // 24 MB of values and 3 MB of adds were written; some 70 KB live.
+        // 24 MB of values and 3 MB of adds were written; about 70 KB are live.
         assert!(most < 7 * MIB, "{most} bytes of files at most");
         world.run(Duration::from_secs(3));
         let (bytes, starts) = disk_use(&world);
@@ -201,7 +202,7 @@ fn a_log_that_is_rewritten_for_long_stays_short_in_every_policy() {
     }
 }
 
-/// A core alone on a disk of so many bytes.
+/// A single core on a disk of `bytes`.
 fn small_disk(bytes: u64) -> World {
     let disk = SimDisk::new(1, &[bytes], DiskFaults::none(Duration::from_micros(100)));
     let (mut world, _) = World::over(disk, Fsync::OnCommit, 1);
@@ -216,7 +217,7 @@ fn a_full_volume_is_made_emptier_by_compaction_and_writes_go_on_by_themselves() 
     let full = |reply: &Option<Reply>| {
         matches!(reply, Some(Reply::Refused(RequestRefused::NotWritten(NotWritten::NoSpace))))
     };
-    // Of all segments a part lives, so none goes before something of it is written once more.
+    // Every segment holds live data, so none can be removed until some of it is rewritten.
     let big = |number: usize| vec![number as u8; 100 << 10];
     let (mut number, mut lives) = (0, Vec::new());
     let refused = loop {
@@ -238,7 +239,7 @@ fn a_full_volume_is_made_emptier_by_compaction_and_writes_go_on_by_themselves() 
     answers(&mut world);
     assert_eq!(ask(&mut world, put(1, b"again")), Reply::Written, "there is space");
     let mut world = after_end(world, Fsync::OnCommit, (true, 2));
-    // The newest may be those that were refused.
+    // The newest writes may have been refused.
     for number in lives.iter().take(lives.len() - 4) {
         let Reply::Value { value, .. } = ask(&mut world, get(1_000 + number)) else { panic!() };
         assert_eq!(value.map(|value| value.to_vec()), Some(big(*number)), "{number}");
@@ -355,7 +356,7 @@ fn a_log_of_groups_stays_short_and_what_was_acked_does_not_come_again() {
     }
 }
 
-/// Bytes of the files of the log of groups, and where it begins.
+/// The file bytes of the groups log, and its start offset.
 fn groups_log(world: &World) -> (u64, u64) {
     let store = world.cores[0].hosts().store().expect("there is a disk");
     let at = world.cores[0].hosts().groups().next().expect("they were asked for").log();

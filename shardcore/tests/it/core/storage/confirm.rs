@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Writes of slots take `stall` from now on.
+/// Makes slot writes take `stall` from now on.
 fn stall_rounds(world: &mut World, stall: Duration) {
     world.disk.choose_faults(move |asked| {
         let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
@@ -41,7 +41,7 @@ fn a_publish_whose_disk_does_not_answer_is_told_as_unknown_and_is_stored_all_the
     assert!(answers.len() == 2 && late(0) && late(1), "{answers:?}");
     let refusal = Refusal::outcome_unknown(Doubt::Unconfirmed);
     assert_eq!((refusal.code, refusal.reason), (ErrorCode::Unacknowledged, Some("disk_unanswered")));
-    // The second copy of the numbered one came later.
+    // The duplicate of the idempotent publish arrived later.
     world.run(Duration::from_secs(20));
     assert_eq!(world.settled(), [(4, None)]);
     stall_rounds(&mut world, Duration::ZERO);

@@ -14,7 +14,7 @@ use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, R
 
 const MS: Duration = Duration::from_millis(1);
 
-/// A core that leads the shard, with `records` in it that say their offset.
+/// A core that leads the shard, with `records` records that each contain their offset.
 pub(super) fn world(policy: Fsync, records: u64) -> World {
     let mut world = World::new(policy);
     grant(&mut world, &mut Vec::new());
@@ -27,7 +27,7 @@ pub(super) fn world(policy: Fsync, records: u64) -> World {
     world
 }
 
-/// The log of the groups may be opened.
+/// Allows the core to open the groups log.
 pub(super) fn grant(world: &mut World, found: &mut Vec<LogState>) {
     let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Groups, ShardIndex(0));
     let source = match found.iter().position(|log| log.key == key) {
@@ -76,12 +76,12 @@ pub(super) fn answers(world: &mut World) -> Vec<(u64, Reply)> {
     told.collect()
 }
 
-/// Asks, as a core does: again when it comes back because the log of the groups is being read.
+/// Sends a request as a core does, retrying while it is returned because the groups log is loading.
 pub(super) fn ask(world: &mut World, what: GroupWhat) -> Reply {
     send(world, 1, what.clone());
     world.run(MS * 30);
     for _ in 0..20 {
-        // The log of the groups may have to be made.
+        // The groups log may have to be created first.
         if world.answers.is_empty() {
             world.run(MS * 30);
         }
@@ -96,7 +96,7 @@ pub(super) fn ask(world: &mut World, what: GroupWhat) -> Reply {
     reply.clone()
 }
 
-/// Offset, what the record says, and which time it is handed out.
+/// The offset, content and delivery attempt of each record.
 pub(super) fn records(reply: &Reply) -> Vec<(u64, u64, u32)> {
     let Reply::Polled(records) = reply else { panic!("not records: {reply:?}") };
     records.iter().map(|r| (r.handed.offset.0, number(&r.payload), r.handed.attempts)).collect()
@@ -144,7 +144,7 @@ fn polls_at_once_share_what_was_read_ahead_and_each_record_is_handed_out_once() 
         counted.fetch_add(usize::from(asked.kind == OpKind::Read), Ordering::Relaxed);
         None
     });
-    // What was read for the first poll is not kept for ever.
+    // Records that were read for the first poll are eventually evicted.
     world.run(MS * 5_000);
     (0..8).for_each(|token| send(&mut world, token, poll(40, Duration::ZERO)));
     world.run(MS * 100);
@@ -285,7 +285,7 @@ fn groups_are_moved_described_and_deleted_and_that_survives_a_kill() {
     assert_eq!(polled(&mut world, 1), [(0, 0, 1)]);
 }
 
-/// What who holds these permissions is shown behind `after`.
+/// Lists the groups after `after` that are visible with `permissions`.
 fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>, bool) {
     let permissions = permissions.iter().map(|text| Permission::parse(text).unwrap());
     let grants = Grants::from_permissions(permissions);
@@ -309,7 +309,7 @@ fn listed(world: &mut World, permissions: &[&str], after: &str) -> (Vec<String>,
 #[test]
 fn groups_are_listed_page_by_page_to_whoever_manages_them() {
     let mut world = world(Fsync::OnCommit, 3);
-    // The log of the groups is made for the first one that asks.
+    // The first request creates the groups log.
     ask(&mut world, GroupWhat::Describe);
     let name = |number: usize| format!("g{number:03}");
     let names: Vec<String> = (0..GROUP_LIST_MAX + 3).map(name).collect();
@@ -325,7 +325,7 @@ fn groups_are_listed_page_by_page_to_whoever_manages_them() {
     assert_eq!(listed(&mut world, &all, ""), (first.to_vec(), true));
     assert_eq!(listed(&mut world, &all, &first[first.len() - 1]), (rest.to_vec(), false));
     assert_eq!(listed(&mut world, &all, "z"), (Vec::new(), false));
-    // Whoever manages some of them is not told that there are others.
+    // A principal that manages some groups does not learn that others exist.
     let some = [all[0], "group.manage:group:t/n/s/g001", "group.manage:group:t/n/s/g101"];
     assert_eq!(listed(&mut world, &some, ""), (vec![name(1), name(101)], false));
     assert_eq!(listed(&mut world, &some[2..], "g001"), (vec![name(101)], false));
@@ -388,7 +388,7 @@ fn groups_of_a_volume_that_is_nearly_full_go_on_and_refuse_writes_alone() {
     let unread = GroupWhat::Nack { offset: Offset(2), attempts: 1, delay: Duration::ZERO, unread: true };
     assert_eq!(ask(&mut world, unread), Reply::Written, "there is nothing to write");
     assert_eq!(polled(&mut world, 1), [(2, 2, 1)]);
-    // That claims lapse is a change too, and finds no space.
+    // Expiring a claim is also a write, and finds no space either.
     for attempts in 2..5 {
         world.run(Duration::from_secs(61));
         assert_eq!(polled(&mut world, 2), [(1, 1, attempts), (2, 2, attempts)]);

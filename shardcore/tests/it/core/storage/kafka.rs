@@ -23,7 +23,7 @@ const EXPIRES_S: u64 = 100_000;
 struct Pipe {
     sent: BytesMut,
     received: BytesMut,
-    /// The client has closed it, the broker has, and the client does not read.
+    /// The client has closed the socket; the broker has closed it; the client does not read.
     hung_up: bool,
     closed: bool,
     stalled: bool,
@@ -72,7 +72,7 @@ impl Streams for Pipes {
 struct Rig {
     world: World,
     pipes: Pipes,
-    /// Of the topic.
+    /// The topic's incarnation.
     incarnation: u64,
     version: u64,
 }

@@ -1,4 +1,5 @@
-//! Members of the groups of a stream whose shard 0 a core leads, as another core sees them, and what leases do to polls.
+//! Group membership on the core that leads a stream's shard 0, as another core sees it, and the effect of leases on
+//! polls.
 
 use felix_wire::id::LeaseId;
 
@@ -53,7 +54,7 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     let mut world = world(Fsync::OnCommit, 4);
     let a = join(&mut world, 1, "a", MS * 700);
     let first = a.leases[0].lease;
-    // The log of the groups is made for the first one that asks.
+    // The first request creates the groups log.
     world.ask(
         0,
         ShardInput::Ask {

@@ -1,4 +1,4 @@
-//! Cores with logs over one simulated disk, seen from another core: what it sends and what it is answered.
+//! Cores with logs on one simulated disk. The tests act as another core, which sends requests and checks the replies.
 
 mod caches;
 mod compaction;
@@ -44,7 +44,7 @@ use felix_shardcore::store::{LogSource, NotWritten, NumberRefusal, StoreSettings
 use felix_shardcore::turn::core::{Core, Mail};
 
 const CORES: u16 = 3;
-/// The core that is not there: the test speaks for it.
+/// The core that the test plays.
 const ELSEWHERE: CoreId = CoreId(2);
 const SHARD: ShardId = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
 const MIB: u64 = 1 << 20;
@@ -68,17 +68,17 @@ fn settings(policy: Fsync) -> StoreSettings {
     }
 }
 
-/// Cores of one broker, the disk they share, and what they said to the core elsewhere.
+/// The cores of one broker, their shared disk, and what they have sent to `ELSEWHERE`.
 struct World {
     disk: SimDisk,
     cores: Vec<Core>,
-    /// Whose operation is under which token of the disk.
+    /// Maps each disk token to the core that submitted the operation, and that core's token.
     asked: BTreeMap<Token, (usize, Token)>,
     next_token: u64,
     now: Tick,
-    /// Milliseconds since 1970, as the cores are told.
+    /// The wall time given to the cores, in milliseconds since 1970.
     unix_ms: u64,
-    /// The lane from elsewhere, and what came back of it.
+    /// The position of the lane from `ELSEWHERE`, and the publishes that were returned to it.
     at: LanePos,
     returned: VecDeque<Job>,
     incarnation: u64,
@@ -87,7 +87,7 @@ struct World {
 }
 
 impl World {
-    /// No log becomes shorter from now on.
+    /// Stops compaction on all cores.
     fn keeps_logs(&mut self) {
         self.cores.iter_mut().for_each(|core| core.hosts_mut().stop_compaction());
     }
@@ -96,8 +96,7 @@ impl World {
         World::over(SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100))), policy, 1).0
     }
 
-    /// Recovers the disk, starts the cores, and gives what was found beside.
-    /// `boot`: the machine's starts.
+    /// Recovers the disk and starts the cores. Also returns the recovered logs. `boot` counts the machine's boots.
     fn over(disk: SimDisk, policy: Fsync, boot: u8) -> (World, Vec<LogState>) {
         World::over_with(disk, &|| settings(policy), boot)
     }
@@ -136,13 +135,13 @@ impl World {
         (world, logs)
     }
 
-    /// The process dies; another one takes over what the disk holds.
+    /// Kills the process and starts another on the same disk.
     fn restart(mut self, policy: Fsync) -> World {
         self.disk.kill();
         World::take_over(self.incarnation, World::over(self.disk, policy, 1))
     }
 
-    /// Power is lost, and a process of the machine's next start takes over.
+    /// Cuts the power and starts a process after the reboot.
     fn lose_power(mut self, policy: Fsync) -> World {
         self.disk.crash(&mut SimRng::new(1));
         World::take_over(self.incarnation, World::over(self.disk, policy, 2))
@@ -156,10 +155,10 @@ impl World {
         world
     }
 
-    /// As [`World::restart`], with a bit of the payload of the batch at offset `hit` turned meanwhile.
+    /// Like [`World::restart`], but flips a payload bit in the batch at offset `hit` in between.
     fn restart_damaged(self, policy: Fsync, hit: u64) -> World {
         let incarnation = self.incarnation;
-        // The recovery of the first start brings every batch to its segment.
+        // The first restart's recovery moves every batch to its segment.
         let mut world = self.restart(policy);
         world.disk.kill();
         let mut image = world.disk.image();
@@ -182,7 +181,7 @@ impl World {
         World::take_over(incarnation, World::over(disk, policy, 1))
     }
 
-    /// The answer to a record that says `token`.
+    /// Publishes a record that contains `token`, and returns the reply.
     fn answer(&mut self, token: u64, producer: Option<(ProducerId, Sequence)>) -> ShardOutput {
         self.publish(0, token, producer);
         self.run(Duration::from_millis(20));
@@ -191,7 +190,7 @@ impl World {
         answer
     }
 
-    /// The offset at which that record is stored.
+    /// Publishes a record that contains `token`, and returns its offset.
     fn stored(&mut self, token: u64, producer: Option<(ProducerId, Sequence)>) -> u64 {
         match self.answer(token, producer) {
             ShardOutput::Published { base, logged: true, .. } => base.0,
@@ -212,7 +211,7 @@ impl World {
         })
     }
 
-    /// The log comes from `source` to the core, which leads the shard.
+    /// Makes the core lead the shard, with its log from `source`.
     fn serve(&mut self, core: u16, source: LogSource) {
         let owner = Owner::Here { core: CoreId(core), generation: Generation(1) };
         let route = self.route(owner);
@@ -233,7 +232,7 @@ impl World {
         self.cores[core].handle_mail(self.now, ELSEWHERE, Mail::ToShard(to));
     }
 
-    /// One record that says `token`, in a lane that never broke.
+    /// Publishes one record that contains `token`, on a lane that has never been broken.
     fn publish(&mut self, core: usize, token: u64, producer: Option<(ProducerId, Sequence)>) {
         let records = Records::from_payloads([token.to_be_bytes()]);
         self.send(core, Job { token: JobToken(token), records, producer });
@@ -245,7 +244,7 @@ impl World {
         self.ask(core, ShardInput::Publish { at, job });
     }
 
-    /// Turns only, until nobody has anything to say: the disk does nothing.
+    /// Runs turns until the cores are quiet, without completing any disk operation.
     fn turn(&mut self) {
         loop {
             let before = self.at;
@@ -269,7 +268,7 @@ impl World {
                 let Mail::FromShard(answer) = mail else { continue };
                 match answer.what {
                     ShardOutput::Bounced { job, why: Bounce::Full } => self.returned.push_back(job),
-                    // What came back is sent again in its order, as a lane does.
+                    // Resend the returned publishes in order, as a lane does.
                     ShardOutput::Room => {
                         self.at = LanePos { epoch: self.at.epoch + 1, seq: 0 };
                         for job in std::mem::take(&mut self.returned) {
@@ -295,7 +294,7 @@ impl World {
         self.asked.len() < before
     }
 
-    /// Everything, for that long.
+    /// Runs the cores and the disk for `time`.
     fn run(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
@@ -327,7 +326,7 @@ impl World {
         settled.collect()
     }
 
-    /// The records from `from` on, by the pages a subscription below its feed asks for.
+    /// Reads the records starting at `from`, page by page, as a subscription that is behind its feed does.
     fn read(&mut self, core: usize, from: u64) -> Vec<u64> {
         let token = SubToken(99);
         let mut at = from;
@@ -454,7 +453,7 @@ fn a_failed_write_leaves_the_outcome_unknown_and_the_log_refuses_until_the_next_
     assert!(read == [0, 3] || read == [0, 1, 3], "{read:?}");
 }
 
-/// It was never tried again, and its shard not served until the next start of the broker.
+/// Creating the log must be retried, or its shard would be unavailable until the broker restarts.
 #[test]
 fn a_log_that_could_not_be_made_is_made_when_the_disk_works_again() {
     let mut world = World::new(Fsync::OnCommit);
@@ -495,7 +494,7 @@ fn a_numbered_publish_sent_again_is_stored_once_also_after_a_kill() {
     let numbered = |sequence| Some((ProducerId(7), Sequence(sequence)));
     world.publish(0, 10, numbered(0));
     world.turn();
-    // Again while the first is on its way.
+    // Resend while the first attempt is in flight.
     let again = Records::from_payloads([10u64.to_be_bytes()]);
     world.send(0, Job { token: JobToken(99), records: again, producer: numbered(0) });
     world.run(Duration::from_millis(20));
@@ -522,7 +521,7 @@ fn a_numbered_publish_sent_again_is_stored_once_also_after_a_kill() {
     assert_eq!(world.read(0, 0), [10, 11, 12]);
 }
 
-/// The offsets between the records and the next one were read for producers without end, in one turn of the core.
+/// Loading producers must skip the offset gap after the last record, or the core's turn would never end.
 #[test]
 fn a_numbered_publish_right_after_a_power_loss_is_decided() {
     let mut world = World::new(Fsync::None);
@@ -682,7 +681,7 @@ fn a_volume_whose_folder_is_gone_is_not_told_as_full_and_goes_on_when_it_is_back
         let records = Records::from_payloads([vec![7; 20_000]]);
         world.send(0, Job { token: JobToken(token), records, producer: None });
         world.run(Duration::from_millis(20));
-        // What waits for room in vain is refused as late, and the next one is tried again.
+        // A publish that times out waiting for room is refused as late, and the next one is retried.
         world.returned.clear();
         world.at = LanePos { epoch: world.at.epoch + 1, seq: 0 };
         refused = std::mem::take(&mut world.answers).into_iter().find_map(|answer| match answer {
@@ -787,7 +786,7 @@ fn a_numbered_publish_to_a_damaged_log_is_refused_only_where_its_batches_may_be_
     assert_eq!(world.stored(10, of(own, 0)), 10, "its id was given after the start, the damage is older");
     assert_eq!(world.stored(11, of(own, 1)), 11);
     assert_eq!(world.stored(11, of(own, 1)), 11);
-    // Retention removes what is damaged.
+    // Retention removes the damaged records.
     let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
     let store = world.cores[0].hosts_mut().store_mut().expect("logs");
     store.engine(at).expect("there").move_start(at.log, Offset(5));

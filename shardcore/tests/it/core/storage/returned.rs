@@ -1,4 +1,5 @@
-//! Logs that are ordered away and are back before they have gone, as another core sees their shards.
+//! Logs that a core is ordered to release and gets back before the release completes, as another core sees their
+//! shards.
 
 use bytes::Bytes;
 
@@ -7,7 +8,8 @@ use super::*;
 use felix_shardcore::projection::cache::Condition;
 use felix_shardcore::shard::request::{Reply, Request};
 
-/// The first core has to give the `logs` logs of a shard away while its disk is slow, and leads the shard again before it has.
+/// Orders the first core to release a shard's `logs` logs while its disk is slow, then makes it the leader again before
+/// it has finished.
 fn away_and_back(world: &mut World, route: &StreamRoute, logs: usize) {
     let named = |version, owner| {
         let route = Arc::new(StreamRoute { owners: vec![owner], ..route.clone() });
@@ -26,7 +28,7 @@ fn away_and_back(world: &mut World, route: &StreamRoute, logs: usize) {
     for _ in 0..100 {
         world.run(Duration::from_millis(20));
         for told in std::mem::take(&mut world.told) {
-            // What the book of logs says then.
+            // Respond as the `LogBook` would.
             if let FromCore::LogReleased { key, volume, source } = told {
                 let order = LogOrder::Open { key, volume, source };
                 world.cores[0].handle_admin(world.now, ToCore::Logs([order].into()));

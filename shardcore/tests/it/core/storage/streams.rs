@@ -22,7 +22,7 @@ pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
     StateChange::Put { key: key.as_bytes(), value: value.as_bytes() }
 }
 
-/// A commit whose event says `number`.
+/// A commit whose event contains `number`.
 pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamRequest {
     let event = number.to_be_bytes();
     let record = CommitRecord { event: &event, changes: changes.to_vec() }.encode(1 << 20).expect("it fits");
@@ -72,7 +72,7 @@ fn answers(world: &mut World) -> Vec<(u64, Reply)> {
     told.collect()
 }
 
-/// Asks, as a core does: again when it comes back because the log is being read.
+/// Sends a request as a core does, retrying while it is returned because the log is loading.
 pub(super) fn ask(world: &mut World, what: StreamRequest) -> Reply {
     send(world, 1, what.clone());
     world.run(MS * 30);
@@ -100,7 +100,7 @@ pub(super) fn is(value: &str, version: u64, as_of: u64) -> (Option<String>, Opti
     (Some(value.to_owned()), Some(version), Some(as_of))
 }
 
-/// Offsets and numbers of a page, and where the next begins.
+/// The offsets and numbers in a page, and the offset of the next page.
 fn read(world: &mut World, what: StreamRequest) -> (Vec<(u64, u64)>, u64) {
     match ask(world, what) {
         Reply::Records { records, next } => {
@@ -213,7 +213,7 @@ fn a_numbered_commit_is_made_once_however_often_it_comes_also_after_a_kill() {
     send(&mut world, 1, first.clone());
     send(&mut world, 2, first.clone());
     world.run(MS * 60);
-    // The log is read first, for what it says of the producer.
+    // The log is read first, to load the producer's state.
     assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
     let other = numbered(commit(3, &[put("k", "2")]), 0);
     let number = |why| refused(RequestRefused::NotWritten(NotWritten::Number(why)));
@@ -224,7 +224,7 @@ fn a_numbered_commit_is_made_once_however_often_it_comes_also_after_a_kill() {
     assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3)))]);
     let gap = NumberRefusal::Gap { expected: Sequence(1) };
     assert_eq!(ask(&mut world, numbered(commit(5, &[]), 2)), number(gap));
-    // One that was made is answered as the first time, whatever the next offset is.
+    // A retry of an applied publish gets the original reply, whatever the next offset is.
     assert_eq!(ask(&mut world, at(first, 3)), Reply::Placed(Offset(3)));
     let second = numbered(commit(4, &[put("k", "2")]), 1);
     assert!(matches!(ask(&mut world, second), Reply::Placed(offset) if offset >= Offset(4)));
@@ -358,7 +358,8 @@ fn state_is_refused_where_damage_may_hide_a_newer_value() {
     assert_eq!(state(&mut world, "old"), is("w", 3, 3));
 }
 
-/// What a world with a write under way, one that waits for what that meets, and a read says when its log goes.
+/// Returns the replies to a commit in flight, a conditional publish queued behind it, and a read, when the log is taken
+/// away.
 fn told_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Option<Reply>)> {
     let mut world = world(3).restart(Fsync::OnCommit);
     assert_eq!(ask(&mut world, commit(3, &[])), Reply::Placed(Offset(3)));

@@ -1,4 +1,4 @@
-//! Watches of a shard of a cache over its log, as another core sees them.
+//! Watches on a durable cache shard, as another core sees them.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use felix_shardcore::shard::mail::Ending;
 
 const ALL: &[u8] = b"";
 
-/// Offset, key and length of the value of an event; without a value it is a delete.
+/// An event's offset, key and value length. An event without a value is a delete.
 type Shown = (u64, String, Option<usize>);
 
 fn to_watch(world: &mut World, token: u64, ask: WatchRequest) {
@@ -28,7 +28,7 @@ fn pull(world: &mut World, token: u64) {
     to_watch(world, token, WatchRequest::Pull { bytes_max: 64 << 10 });
 }
 
-/// What was said about watches since the last call; answers of other requests are dropped.
+/// The watch replies since the last call. Replies to other requests are dropped.
 fn told(world: &mut World) -> Vec<(u64, WatchTold)> {
     let told = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
         ShardOutput::Watch { token, told } => Some((token.0, told)),
@@ -37,7 +37,7 @@ fn told(world: &mut World) -> Vec<(u64, WatchTold)> {
     told.collect()
 }
 
-/// How a watch began.
+/// Takes a watch's start reply, which must be the only pending reply.
 fn started(world: &mut World, token: u64) -> Started {
     let mut told = told(world);
     let Some((of, WatchTold::Started(started))) = told.pop() else { panic!("it did not begin: {told:?}") };
@@ -45,14 +45,14 @@ fn started(world: &mut World, token: u64) -> Started {
     started
 }
 
-/// One watch that begins now, and how.
+/// Starts a watch and returns its start reply.
 fn watch(world: &mut World, token: u64, prefix: &[u8], from: WatchFrom) -> Started {
     begin(world, token, prefix, from);
     world.run(Duration::from_millis(5));
     started(world, token)
 }
 
-/// Pulls until nothing comes for a while: offsets, keys and values, and the end if there was one.
+/// Pulls until the watch is quiet for a while. Returns the events, and how the watch ended if it did.
 fn events(world: &mut World, token: u64) -> (Vec<Shown>, Option<WatchEnd>) {
     let (mut found, mut end) = (Vec::new(), None);
     pull(world, token);
@@ -146,7 +146,7 @@ fn a_watch_from_an_offset_reads_the_log_and_joins_what_comes_also_after_a_kill()
     let mut world = restart(world, Fsync::OnCommit);
     let began = watch(&mut world, 1, ALL, WatchFrom::Offset(Offset(37)));
     assert_eq!((began.resume, began.resnapshot, began.values), (Offset(37), false, 0));
-    // What comes meanwhile is behind what is read.
+    // Changes that arrive meanwhile come after the records read from the log.
     let mut found = Vec::new();
     pull(&mut world, 1);
     for number in 0..400 {
@@ -207,7 +207,7 @@ fn current_values_come_first_also_those_that_are_only_in_the_log() {
     ask(&mut world, put(6, b"last"));
     begin(&mut world, 1, ALL, WatchFrom::Retained);
     world.turn_once();
-    // It is in the table already or will be told as a change.
+    // This put is either in the table already or will be reported as a change.
     send(&mut world, 9, put(7, b"meanwhile"));
     world.run(Duration::from_millis(20));
     let began = started(&mut world, 1);
@@ -273,7 +273,7 @@ fn a_log_that_fails_tells_nothing_that_is_not_settled_and_history_stays_readable
     assert!(told(&mut world).is_empty());
     watch(&mut world, 2, ALL, WatchFrom::Offset(Offset(0)));
     assert_eq!(events_of(&mut world, 2), [(0, "k1".to_owned(), Some(3))]);
-    // Whether the second write is there is known after the start; a watch that goes on sees it if it is.
+    // Whether the second write survived is known only after the restart. If it did, a resumed watch sees it.
     world.disk.choose_faults(|_| None);
     let mut world = restart(world, Fsync::OnCommit);
     let resumed = watch(&mut world, 1, ALL, WatchFrom::Offset(Offset(1)));
@@ -301,7 +301,7 @@ fn a_page_that_cannot_be_read_ends_the_watch_that_wanted_it_and_no_other() {
     assert_eq!(held(&world).0, 1);
 }
 
-/// Milliseconds until a value that only the log has is answered.
+/// The milliseconds that a get takes for a value that is only in the log.
 fn time_of_get(world: &mut World, number: usize) -> usize {
     send(world, 5, caches::get(number));
     let is_it = |answer: &ShardOutput| matches!(answer, ShardOutput::Answered { token, .. } if token.0 == 5);
@@ -415,7 +415,7 @@ fn compaction_keeps_a_position_that_only_skipped_offsets_follow() {
     panic!("the log was never compacted");
 }
 
-/// The offsets that watch 1 is told, sorted.
+/// The offsets that watch 1 receives, sorted.
 fn offsets_of(world: &mut World) -> Vec<u64> {
     let mut found = offsets(world, 1);
     found.sort_unstable();
@@ -439,7 +439,7 @@ fn large_values_that_nobody_reads_do_not_take_more_than_all_watches_may_hold() {
         world.run(Duration::from_millis(10));
         most = most.max(held(&world).1);
     }
-    // Two times a quarter, and the pages that were under way.
+    // Twice a quarter of the budget, plus the pages that were in flight.
     assert!(most > 16 << 20 && most < 48 << 20, "{most}");
     world.answers.clear();
     let (found, end) = events(&mut world, 7);
