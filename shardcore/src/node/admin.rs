@@ -1,6 +1,6 @@
-//! The loop of the admin thread: calls to the control plane, messages of the cores, the certificate, signals, the end.
-//! Scope: per process. Owns: everything that is not a core's.
-//! Invariants: nothing here blocks the thread; the metrics listener is the last to end (semantics 8.2).
+//! The admin thread's loop: control-plane calls, messages from the cores, certificate reloads, signals and shutdown.
+//! Scope: per process. Owns: all state that does not belong to a core.
+//! Invariants: nothing here blocks the thread; the metrics listener stops last.
 //! Not here: starting (`node`), the decisions (`agent`, `shutdown`).
 
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use super::tls::{CertificateFiles, FileWatch};
 use crate::admin::logs::LogBook;
 use crate::snapshot::{FromCore, ToCore};
 
-/// How soon a lane without room is tried again.
+/// How soon a full lane is retried.
 const LANE_RETRY: Duration = Duration::from_millis(2);
-/// From one try to write the ready file to the next while there is no space for it.
+/// How often to retry writing the ready file while the disk is full.
 const READY_FILE_RETRY: Duration = Duration::from_secs(10);
-/// Longest time without looking at clocks and lanes.
+/// The longest wait before timers and lanes are checked.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// A certificate that is read again when it changes.
@@ -45,7 +45,7 @@ pub struct EndSignals {
 }
 
 impl EndSignals {
-    /// From here on the signals do not end the process by themselves.
+    /// Installs handlers, so that the signals no longer terminate the process.
     ///
     /// # Errors
     /// When the system refuses a handler.
@@ -99,10 +99,10 @@ enum Event {
 }
 
 impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
-    /// Runs until the end is done.
+    /// Runs until shutdown is complete.
     ///
     /// # Errors
-    /// A core that ended by itself, or a ready file that cannot be written.
+    /// A core exited unexpectedly, or the ready file cannot be written.
     pub async fn run(&mut self) -> Result<(), NodeError> {
         let mut ready_file = None;
         let mut was_ready = false;
@@ -117,7 +117,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
                 self.agent.tell(&mut self.links, &mut self.logs);
                 self.tier.follow(&self.agent);
                 if now >= count_due {
-                    // Looks at every log.
+                    // This scans every log.
                     let unclaimed = self.logs.unclaimed(|key| self.agent.is_orphan(key));
                     self.status.logs_unclaimed.store(unclaimed as u64, Relaxed);
                     count_due = now + IDLE;

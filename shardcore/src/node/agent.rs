@@ -1,9 +1,9 @@
 //! The control plane's client: registers the node, keeps its heartbeat, follows the catalog and the assignments, fetches
 //! keys. Scope: per process, on the admin thread.
 //! Owns: the machines that decide (`catalog`, `membership`, `keys`, `reports`, `routes`) and the calls in flight.
-//! Invariants: this file only carries: what is due becomes a call, an answer goes to its machine, what changed goes to
-//! the cores. A failed call changes nothing that is served. The broker registers only after recovery has locked its
-//! volumes, and reads the catalog only after the control plane has accepted them.
+//! Invariants: this file only passes things along: due work becomes a call, each response goes to its machine, and
+//! changes go to the cores. A failed call changes nothing that is served. The broker registers only after recovery has
+//! locked its volumes, and reads the catalog only after the control plane has accepted them.
 //! Not here: the loop that drives it (`admin`).
 
 mod api;
@@ -69,12 +69,12 @@ pub use self::credential::Credential;
 pub use self::endpoints::{Endpoints, Route};
 pub use self::kafka::{KafkaCalls, TopicReply};
 
-/// Least time between two key snapshots: tokens with made-up key ids must not cost a snapshot each.
+/// The minimum time between key snapshots, so that tokens with bogus key ids cannot cause a snapshot each.
 const KEYS_GAP: Duration = Duration::from_millis(20);
-/// Requests for keys that may wait for the first reading; more are answered with nothing.
+/// The most key requests that may wait for the first catalog read. Further requests do not wait for it.
 const EARLY_MAX: usize = 1_024;
 
-/// What the agent is for.
+/// The agent's configuration.
 pub struct AgentSettings {
     pub node: NodeId,
     pub cores: u16,
@@ -84,16 +84,16 @@ pub struct AgentSettings {
     /// See `shards_per_core` in the configuration.
     pub shards_per_core: u32,
     pub stream_metrics_max: usize,
-    /// Time between two readings of the catalog.
+    /// The interval between catalog reads.
     pub sync_interval: Duration,
-    /// How the node presents itself.
+    /// The registration that the node sends.
     pub registration: RegisterNode,
     pub default_retention: Retention,
     pub record_publishers: bool,
     pub default_store: bool,
 }
 
-/// A call that ended.
+/// A completed call.
 pub enum Done {
     Catalog(Kind, Result<Answer, ApiError>),
     Registration(Result<Admission, ApiError>),
@@ -107,7 +107,7 @@ pub enum Done {
     Usage(Result<PerCore<Allowance>, ApiError>),
 }
 
-/// How far the start has come.
+/// The startup phase.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Recovering,
@@ -115,7 +115,7 @@ enum Phase {
     Joined,
 }
 
-/// See the module.
+/// Connects the state machines that track the control plane to their HTTP calls and to the cores.
 pub struct Agent {
     phase: Phase,
     process: NodeProcess,
@@ -135,7 +135,7 @@ pub struct Agent {
     auth_trouble: Trouble,
     routes: RouteMaker,
     calls: JoinSet<Done>,
-    /// Requests from before the first reading: which tenants exist is not known yet.
+    /// Key requests from before the first catalog read, when the tenants are not known yet.
     early: BTreeSet<(Arc<str>, Arc<str>)>,
     /// A core waits for a key snapshot that no call will bring.
     answer_keys: bool,
@@ -157,7 +157,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Asks nothing before `ask`.
+    /// Creates the agent. No call starts until `ask`.
     pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
         let mut routes = RouteMaker::new(settings.node.clone(), settings.cores, settings.shards_per_core);
         routes.serves_kafka = settings.registration.spec.kafka_addr.is_some();
@@ -336,7 +336,7 @@ impl Agent {
         }
     }
 
-    /// The next call that ends; never when none is in flight. Dropping the future loses nothing.
+    /// Waits for the next call to complete, forever if none is in flight. Dropping the future loses nothing.
     pub async fn done(&mut self) -> Done {
         match self.calls.join_next().await {
             Some(Ok(done)) => done,
@@ -564,8 +564,8 @@ impl Agent {
         self.status.credential_ends_at.store(self.api.credential_expires_at().unwrap_or(0), Relaxed);
     }
 
-    /// A core met a token whose key it does not have. Before the first reading nobody is refused for want of keys: the
-    /// request waits for it.
+    /// Handles a token whose key a core lacks. Before the first catalog read, the request waits instead of being
+    /// refused.
     pub fn request_keys(&mut self, tenant: &Arc<str>, kid: &Arc<str>) {
         if !self.catalog.is_synced() && self.early.len() < EARLY_MAX {
             self.early.insert((Arc::clone(tenant), Arc::clone(kid)));
@@ -577,8 +577,8 @@ impl Agent {
         }
     }
 
-    /// Sends the cores what changed. Routes are sent only once everything was read, so a core never takes an early
-    /// snapshot for the whole truth.
+    /// Sends changes to the cores. Routes are sent only after every feed has been read, so a core never mistakes a
+    /// partial snapshot for a complete one.
     pub fn tell(&mut self, links: &mut Links, logs: &mut LogBook) {
         let now = self.clock.now();
         self.status.member_live.store(self.membership.is_live(now), Relaxed);
@@ -648,7 +648,7 @@ impl Agent {
         self.membership.lease().is_some_and(|lease| self.routes.tenure.update(lease, now))
     }
 
-    /// When `ask` or `tell` has something to do, if no call ends before.
+    /// When `ask` or `tell` next has work, unless a call completes first.
     pub fn next_due(&self) -> Option<Tick> {
         let told = self.answer_keys.then(|| self.keys_told_at + KEYS_GAP);
         let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
@@ -675,8 +675,8 @@ impl Agent {
         self.process.peer_listener && self.phase == Phase::Joined
     }
 
-    /// Asks the control plane to move the leaderships that were not handed over. The call outlives `stop`.
-    /// If it fails, peers notice the exit.
+    /// Requests that the control plane move the leaderships that were not handed over. The call outlives `stop`. If it
+    /// fails, peers notice the exit.
     pub fn announce_shutdown(&mut self) {
         if self.sends_reports() {
             let (api, node, report) =
@@ -685,7 +685,7 @@ impl Agent {
         }
     }
 
-    /// Ends all calls; nothing is asked any more.
+    /// Cancels all calls and starts no new ones.
     pub fn stop(&mut self) {
         self.membership.leave();
         self.calls.abort_all();

@@ -1,4 +1,5 @@
-//! The command line of `felix-broker`: one flag per setting, made from the table. Scope: per process, once at start.
+//! The command line of `felix-broker`: one flag per setting, generated from the settings table. Scope: per process,
+//! once at start.
 //! Owns: reading arguments, the environment and the configuration file.
 //! Invariants: nothing is bound, written or logged here.
 //! Not here: what the settings mean (`config`).
@@ -13,14 +14,14 @@ use super::doctor::Doctor;
 use super::inspect::InspectLog;
 use super::repair::RepairLog;
 
-/// What the arguments ask for.
+/// The command that the arguments select.
 #[derive(Debug)]
 pub enum Invocation {
     /// Serve.
     Run(Config),
-    /// Show the configuration, with or without where each value came from, and end.
+    /// Print the configuration, optionally with each value's origin, and exit.
     PrintConfig { config: Config, with_origin: bool },
-    /// Look at a log directory, and end.
+    /// Inspect a log directory, and exit.
     InspectLog(InspectLog),
     /// Repair a log directory, and exit.
     RepairLog(RepairLog),
@@ -30,10 +31,10 @@ pub enum Invocation {
     Manual(Manual, Box<Command>),
 }
 
-/// Why the arguments lead nowhere.
+/// Why the arguments yield no command to run.
 #[derive(Debug, thiserror::Error)]
 pub enum ArgsError {
-    /// Wrong usage, or `--help`, or `--version`: `exit()` prints it and ends with the right status.
+    /// Wrong usage, `--help` or `--version`. `exit()` prints it and exits with the right status.
     #[error("{0}")]
     Usage(#[from] clap::Error),
     #[error(transparent)]

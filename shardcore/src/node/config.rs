@@ -1,5 +1,5 @@
 //! The broker's configuration: one typed value, and where each part of it came from.
-//! Scope: per process, made once at start and then only read.
+//! Scope: per process, built once at start and then read-only.
 //! Owns: the merged settings, their origins, and what `config print` shows.
 //! Invariants: a value comes from the first of flag, environment, file and default that names it; `check` has passed
 //! before anything is bound.
@@ -44,7 +44,7 @@ pub enum ConfigError {
     /// A value has the wrong type or does not parse; `origin` is the flag, variable or file that holds it.
     #[error("{origin}: {reason}")]
     Value { origin: String, reason: String },
-    /// Values that do not go together, or required ones that are missing; one line each.
+    /// Conflicting values or missing required values, one line each.
     #[error("the configuration cannot be used:\n  {}", .0.join("\n  "))]
     Refused(Vec<String>),
 }
@@ -73,7 +73,7 @@ pub struct Config {
     pub settings: Settings,
     /// One per row of `SETTINGS`, in its order.
     pub origins: Vec<Origin>,
-    /// What to log once logging is up (unknown variables).
+    /// Warnings about unknown variables, to log once logging is set up.
     pub warnings: Vec<String>,
 }
 
@@ -94,14 +94,14 @@ const WINDOW_MEMORY_PERCENT: u64 = 25;
 const QUEUE_MEMORY_PERCENT: u64 = 15;
 /// Share of a core's memory that one other core's unanswered requests may hold, divided by the cores, in percent.
 const PAIR_MEMORY_PERCENT: u64 = 10;
-/// Smallest and largest byte credit of a pair of cores: at least one largest frame must fit.
+/// The minimum and maximum byte credit between two cores. The largest frame must fit.
 const PAIR_BYTES: (u64, u64) = (16 << 20, 64 << 20);
 /// Share of a core's memory for Kafka requests and responses, in percent.
 const KAFKA_MEMORY_PERCENT: u64 = 15;
 /// Room for a few of the largest Kafka frames.
 const KAFKA_BUFFER_BYTES_MIN: u64 = 32 << 20;
 
-/// Buffers for rounds, headers and reads beside what is on its way to the disk.
+/// Buffers for rounds, headers and reads, in addition to the writes in flight.
 const POOL_EXTRA_BYTES: usize = 32 << 20;
 
 impl Settings {
@@ -125,7 +125,7 @@ impl Settings {
         self.peer_cert.is_some()
     }
 
-    /// The folders of the volumes; none without a data folder.
+    /// The volume directories. Empty if there is no data directory.
     pub fn storage_dirs(&self) -> Vec<PathBuf> {
         match (&self.storage_dir, &self.data_dir) {
             (Some(dirs), _) => dirs.split(',').map(|dir| PathBuf::from(dir.trim())).collect(),
@@ -151,7 +151,7 @@ impl Settings {
         }
     }
 
-    /// What the logs of a core are to be like.
+    /// The settings of a core's logs.
     pub fn store_settings(&self) -> StoreSettings {
         StoreSettings {
             policy: self.fsync.into(),
@@ -174,7 +174,7 @@ impl Settings {
         }
     }
 
-    /// How much a core asks of its disks at once.
+    /// The limits on a core's concurrent disk operations.
     pub fn files_settings(&self) -> FilesSettings {
         FilesSettings {
             pool_bytes: self.log_memory.get().saturating_add(POOL_EXTRA_BYTES),
@@ -182,8 +182,8 @@ impl Settings {
         }
     }
 
-    /// The bounds of one of `cores` cores, when the broker may plan with `memory_bytes` in all.
-    /// Bounds of the whole broker are divided by the cores and rounded up, so each core can always take one.
+    /// The limits of one of `cores` cores, given a total budget of `memory_bytes`. Broker-wide limits are divided among
+    /// the cores and rounded up, so that each core gets at least one.
     pub fn core_limits(&self, cores: u16, memory_bytes: u64) -> CoreLimits {
         let cores = u64::from(cores.max(1));
         let share = self.memory_budget(memory_bytes) / cores;

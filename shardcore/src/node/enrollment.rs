@@ -216,7 +216,7 @@ fn node_id(settings: &Settings, saved: Option<&Enrollment>) -> Result<String, St
     }
 }
 
-/// Asks the instances that the broker knows, and those in its join token.
+/// Tries the instances that the broker knows, and those in its join token.
 async fn request(
     settings: &Settings,
     node_id: &str,

@@ -1,6 +1,6 @@
 //! The metrics listener: `/metrics`, `/settings`, `/live`, `/ready`. Scope: per process, on the admin thread.
-//! Invariants: `/live` looks at nothing outside the process; `/ready` is 200 only while traffic may come; there is no
-//! authentication, so nothing here changes anything, and connections are few and short.
+//! Invariants: `/live` checks nothing outside the process; `/ready` is 200 only while the broker can take traffic;
+//! there is no authentication, so nothing here changes state, and connections are few and short-lived.
 //! Not here: what is counted.
 
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use super::config::{Kind, SETTINGS, Settings};
 use super::metrics::{CONTENT_TYPE, Metrics};
 use super::status::{NodeStatus, Readiness};
 
-/// Connections open at once; one more waits to be accepted.
+/// The most open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a connection may take for a request head, also between two requests.
+/// How long a client may take to send request headers, including the idle time between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection is closed at this age, so that one that does not read its answers holds no slot for ever.
+/// A connection is closed at this age, so that a client that does not read its responses cannot hold a slot forever.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 /// Pause after a failed accept (no file descriptor left), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -84,7 +84,7 @@ async fn serve_bounded(
             .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app.clone()));
         let connection = connections.watch(connection);
         tokio::spawn(async move {
-            // A connection that breaks is the client's business.
+            // A broken connection is the client's problem.
             let _ = tokio::time::timeout(CONNECTION_AGE_MAX, connection).await;
             drop(slot);
         });
@@ -93,7 +93,7 @@ async fn serve_bounded(
     connections.shutdown().await;
 }
 
-/// The next connection once there is a slot for it. None after a failure, which may pass.
+/// Accepts the next connection once a slot is free. Returns `None` after a failure, which may be transient.
 async fn accept(listener: &TcpListener, slots: &Arc<Semaphore>) -> Option<(TcpStream, OwnedSemaphorePermit)> {
     let slot = Arc::clone(slots).acquire_owned().await.ok()?;
     match listener.accept().await {

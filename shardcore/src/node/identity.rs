@@ -1,5 +1,5 @@
-//! Who this node says it is: its name, and the addresses it gives to others.
-//! Invariants: an address given out is never an unspecified one (`0.0.0.0`, `::`) and never has port 0.
+//! The node's identity: its name and the addresses that it advertises.
+//! Invariants: an advertised address is never unspecified (`0.0.0.0`, `::`) and never has port 0.
 //! Not here: registering (`agent`).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -11,7 +11,7 @@ use felix_wire::control::{
 
 use super::config::Settings;
 
-/// How the node presents itself once `bound` is its client address. Wildcards remain until [`resolve`].
+/// The node's registration, with `bound` as its client address. Wildcards remain until [`resolve`].
 pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> RegisterNode {
     RegisterNode {
         node_id: node_id.to_owned(),

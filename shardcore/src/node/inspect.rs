@@ -1,7 +1,7 @@
 //! `felix-broker inspect log`: what a stopped broker's log directory holds and what is wrong with it. Scope: per command.
 //! Owns: the arguments, the exit status.
-//! Invariants: nothing is written but the report; status 0 is a sound log, 1 one with damage, 2 no report.
-//! Not here: looking (`felix_logstore::inspect`).
+//! Invariants: nothing is written except the report; exit status 0 means a sound log, 1 a damaged log, and 2 no report.
+//! Not here: the inspection itself (`felix_logstore::inspect`).
 
 mod json;
 mod text;
@@ -24,7 +24,7 @@ use crate::id::LogRole;
 const BATCH_ROWS: &str = "100";
 const EXIT_STATUSES: &str = "Exit status: 0 sound, 1 damage found, 2 wrong usage, in use, or not readable";
 
-/// A log directory to look at, and how to show it.
+/// A log directory to inspect, and the output options.
 #[derive(Debug)]
 pub struct InspectLog {
     dir: PathBuf,
@@ -32,7 +32,7 @@ pub struct InspectLog {
     show: Show,
 }
 
-/// What is shown beside the shards and the findings.
+/// What to show in addition to the shards and the findings.
 #[derive(Debug, Clone, Copy)]
 struct Show {
     json: bool,
@@ -119,10 +119,10 @@ impl InspectLog {
         }
     }
 
-    /// Looks at the directory. Reads all of it and blocks until it has.
+    /// Inspects the directory. Reads all of it and blocks until done.
     ///
     /// # Errors
-    /// No report: status 2.
+    /// No report could be produced, which is exit status 2.
     pub fn run(&self) -> Result<Shown, InspectError> {
         let report = inspect(&self.dir, &self.options)?;
         let keys: Vec<ShardKey> = report.shards.iter().map(|row| row.key).collect();
@@ -136,7 +136,7 @@ impl InspectLog {
     }
 }
 
-/// What a log is of by its hash, of those that are known.
+/// The stream or cache of each known log, by the log's hash.
 pub(super) type Names = BTreeMap<u128, LogOf>;
 
 pub(super) fn log_role_name(role: LogRole) -> &'static str {

@@ -1,8 +1,8 @@
 //! The lanes from the admin thread to the cores. Scope: per process, on the admin thread.
-//! Owns: what could not be handed over yet.
-//! Invariants: of each kind only the newest snapshot waits, so a slow core costs one of each; nothing is lost; orders about
-//! logs come in order, and before routes that are sent after them; an order
-//! to drain or stop comes after every snapshot that was sent before it.
+//! Owns: the messages that have not been sent yet.
+//! Invariants: only the newest snapshot of each kind waits, so a slow core costs one of each; nothing is lost; log
+//! orders arrive in order, and before routes that are sent after them; an order to drain or stop arrives after every
+//! snapshot that was sent before it.
 //! Not here: what is in a snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,10 +17,10 @@ use crate::peer::PeerTls;
 use crate::snapshot::{Keys, LogOrder, Routes, ToCore};
 use crate::store::VolumeStart;
 
-/// Slots of the lane to a core: a few of each kind; more would only be replaced by newer ones.
+/// The slots in a core's lane: a few per kind of message, since older snapshots would be superseded anyway.
 pub const LANE_SLOTS: u32 = 16;
 
-/// What a core is told to do with its life; a later one includes the earlier.
+/// A shutdown order for a core. Later variants imply the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Order {
     Drain,
@@ -35,13 +35,13 @@ struct Link {
     allowances: Option<BTreeMap<String, Allowance>>,
     routes: Option<Arc<Routes>>,
     volumes: Option<Vec<VolumeStart>>,
-    /// About logs, in order; none is replaced.
+    /// Log orders, in order. None replaces another.
     logs: VecDeque<LogOrder>,
     /// `ToCore::Topic` messages, in order.
     topics: VecDeque<ToCore>,
     measure: bool,
     order: Option<Order>,
-    /// The core's end is gone.
+    /// The core has dropped its end of the lane.
     closed: bool,
 }
 
@@ -51,7 +51,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// Over these lanes.
+    /// Wraps one lane per core.
     pub fn new(lanes: Vec<LaneSender<ToCore>>) -> Links {
         let link = |lane| Link {
             lane,
@@ -75,7 +75,7 @@ impl Links {
         self.each(|link| link.routes = Some(Arc::clone(routes)));
     }
 
-    /// What each core is to open its log engines with, in core order.
+    /// Sends each core the volumes to open its log engines on, in core order.
     pub fn volumes(&mut self, volumes: Vec<Vec<VolumeStart>>) {
         for (link, volumes) in self.links.iter_mut().zip(volumes) {
             link.volumes = Some(volumes);
@@ -116,27 +116,27 @@ impl Links {
         }
     }
 
-    /// Every core is to report its load.
+    /// Orders every core to report its load.
     pub fn measure(&mut self) {
         self.each(|link| link.measure = true);
     }
 
-    /// Every core is to settle and close.
+    /// Orders every core to finish its requests and close its connections.
     pub fn drain(&mut self) {
         self.each(|link| link.order = link.order.max(Some(Order::Drain)));
     }
 
-    /// Every core is to end at once.
+    /// Orders every core to stop at once.
     pub fn stop(&mut self) {
         self.each(|link| link.order = Some(Order::Stop));
     }
 
-    /// Whether something still waits for room: `flush` again soon.
+    /// Whether a message waits for room. If so, call `flush` again soon.
     pub fn is_waiting(&self) -> bool {
         self.links.iter().any(|link| !link.is_empty())
     }
 
-    /// Whether some core has ended.
+    /// Whether any core has exited.
     pub fn any_closed(&self) -> bool {
         self.links.iter().any(|link| link.closed)
     }
@@ -148,7 +148,7 @@ impl Links {
         }
     }
 
-    /// Hands over what waits, as far as there is room.
+    /// Sends the waiting messages that fit.
     pub fn flush(&mut self) {
         for link in &mut self.links {
             link.flush();
@@ -215,7 +215,7 @@ impl Link {
         if let Some(volumes) = self.volumes.take() {
             return Some(ToCore::Volumes(volumes));
         }
-        // All at once: a node has many more logs than the lane has slots.
+        // Sent as one message, because a node has many more logs than the lane has slots.
         if !self.logs.is_empty() {
             return Some(ToCore::Logs(std::mem::take(&mut self.logs)));
         }

@@ -51,7 +51,7 @@ impl SharedTotals {
     }
 }
 
-/// See the module.
+/// Combines the cores' measurements into load reports and stream metrics.
 #[derive(Default)]
 pub struct LoadReporter {
     pub totals: SharedTotals,
@@ -108,7 +108,7 @@ impl LoadReporter {
         self.moving.extend(shards);
     }
 
-    /// Takes the measurement of one of so many cores.
+    /// Takes the measurement of one of the `cores` cores.
     pub fn take(&mut self, sample: CoreSample, cores: u16, routes: &Routes) {
         self.samples.get_or_insert_default().push(sample);
         let Some(mut samples) = self.samples.take_if(|samples| samples.len() == usize::from(cores)) else {

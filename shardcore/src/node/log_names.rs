@@ -1,8 +1,8 @@
-//! Which streams and caches the logs of a volume are of: a file beside the logs, for people who look at them, since logs are
-//! named by hashes. Scope: per process, on the admin thread.
-//! Owns: the names that are known, and the one write that is under way.
-//! Invariants: a name counts only for a log whose hash it has; the file is written whole
-//! and is bounded, and a disk that does not take it holds up nothing.
+//! A file on each volume that names the streams and caches of its logs. It is for operators, since logs are named by
+//! hashes. Scope: per process, on the admin thread.
+//! Owns: the known names, and the one write in flight.
+//! Invariants: a name applies only to a log whose hash it matches; the file is bounded and written whole, and a failed
+//! or slow write blocks nothing.
 //! Not here: showing it (`inspect`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,37 +18,37 @@ use super::ready_file;
 use crate::id::{LogRole, Resource};
 use crate::snapshot::{Routes, StreamName, log_key, salted, unsalted};
 
-/// The file in the folder of a volume; hidden, so that it is none of the log's.
+/// The file in a volume's directory. It is hidden, so that it is not taken for one of the log's files.
 const FILE: &str = ".stream-names";
-/// Streams and caches that are remembered, those that were deleted among them: their logs may be there still.
+/// The most streams and caches that are remembered. Deleted ones count, since their logs may still exist.
 const NAMES_MAX: usize = 65_536;
-/// Bytes read of a file: more than the longest names need.
+/// The most bytes read from a file: more than the longest names need.
 const FILE_BYTES_MAX: u64 = NAMES_MAX as u64 * 512;
-/// Widest stream there is.
+/// The most shards that a stream can have.
 const SHARDS_MAX: u32 = 65_536;
-/// Shards whose hashes are compared when a file is read: it may say anything.
+/// The most shard hashes that are compared when a file is read, since its contents are untrusted.
 const HASHES_MAX: u64 = 4 << 20;
 
 /// Streams and caches, and their widths.
 type Names = BTreeMap<(StreamName, Resource), u32>;
 
-/// What stands behind the width of a cache.
+/// The marker that follows a cache's shard count in the file.
 const CACHE: &str = "cache";
 
-/// What a log is of.
+/// The stream or cache that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOf {
     pub role: LogRole,
-    /// Of the stream or cache.
+    /// The name of the stream or cache.
     pub name: StreamName,
     pub shard: ShardIndex,
 }
 
-/// See the module.
+/// The known stream and cache names, and the state of their files.
 pub struct LogNames {
     roots: Vec<PathBuf>,
     names: Names,
-    /// Not written yet.
+    /// There are changes that have not been written yet.
     changed: bool,
     writing: Option<JoinHandle<()>>,
 }
@@ -83,7 +83,7 @@ impl LogNames {
         }
     }
 
-    /// Names those of the logs whose hash matches a known name.
+    /// Identifies the logs whose hash matches a known name.
     pub fn of_logs(&self, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
         identify(&self.names, keys)
     }
@@ -93,7 +93,7 @@ impl LogNames {
         self.names.get(&(name.clone(), resource)).copied().unwrap_or(0)
     }
 
-    /// Writes what is new, on a thread for such things; one write at a time.
+    /// Writes new names on a blocking thread, one write at a time.
     pub fn write(&mut self) {
         let busy = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
         if busy || !std::mem::take(&mut self.changed) {
@@ -110,7 +110,7 @@ impl LogNames {
     }
 }
 
-/// What those of the logs are of whose hash is that of a name in the volume's file.
+/// Identifies the logs whose hash matches a name in the volume's file.
 pub fn of_logs(root: &Path, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
     identify(&read(root), keys)
 }
@@ -148,7 +148,7 @@ fn render(names: &Names) -> String {
     names.iter().map(line).collect()
 }
 
-/// The lines of the file that make sense; none when there is no such file.
+/// The valid lines of the file. Empty if there is no file.
 fn read(root: &Path) -> Names {
     let mut bytes = Vec::new();
     let Ok(file) = std::fs::File::open(root.join(FILE)) else { return Names::new() };
@@ -275,7 +275,7 @@ mod tests {
         ] {
             assert_eq!(named(lie), 0, "{lie:?}");
         }
-        // A damaged line takes no other one with it.
+        // A damaged line does not affect the others.
         assert_eq!(named(b"\xff\nt/n/orders 1"), 1);
         assert!(of_logs(&folder.path().join("nowhere"), &[key]).is_empty());
     }

@@ -1,5 +1,6 @@
 //! Logging of the process: text or JSON lines on standard error, written by a thread of its own. Scope: per process.
-//! Invariants: a full log queue drops lines instead of holding a core (the writer counts them); installed once.
+//! Invariants: a full log queue drops lines instead of blocking a core (the writer counts them); the logger is
+//! installed once.
 //! Not here: what is logged.
 
 use felix_wire::input::excerpt;
@@ -21,7 +22,7 @@ pub enum LogError {
 /// Installs the process's logger. What is still queued is written when the guard is dropped.
 ///
 /// # Errors
-/// A level that does not parse, or a logger that is already there.
+/// The level does not parse, or a logger is already installed.
 pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> {
     let filter = filter(level)?;
     let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());

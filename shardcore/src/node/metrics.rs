@@ -1,6 +1,6 @@
-//! `/metrics`: the cores' counters and the node's status, read at the moment they are asked for. Scope: per process.
-//! Owns: the registry. Invariants: a scrape takes no lock a core could wait for; names are those of semantics 11 where
-//! they exist there, and no label carries a node id.
+//! `/metrics`: the cores' counters and the node's status, read at scrape time. Scope: per process.
+//! Owns: the registry. Invariants: a scrape takes no lock that a core could wait for; no label carries a node id; a
+//! metric that the Felix specification defines keeps its name from there.
 //! Not here: counting (`count::counters`, `status`), HTTP (`http`).
 
 mod load;
@@ -25,7 +25,7 @@ use crate::count::counters::{Counter, Kind};
 use crate::count::kafka::{self, Refused};
 use crate::count::tenants::TenantCount;
 
-/// Media type of the text that `Metrics::text` makes.
+/// Media type of the text that `Metrics::text` returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Everything that is exported.
@@ -34,7 +34,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Over the blocks of all cores, in core order, the node's status and the tenants' totals.
+    /// Exports the counters of all cores (in core order), the node's status and the tenants' totals.
     pub fn new(cores: Vec<CounterReader>, status: Arc<NodeStatus>, tenants: SharedTenants) -> Metrics {
         let mut registry = Registry::with_prefix("felix");
         registry.register_collector(Box::new(CoreCollector { cores }));
@@ -58,7 +58,7 @@ impl Metrics {
     /// The exposition text, as of now.
     ///
     /// # Errors
-    /// Only what formatting into a string can fail with.
+    /// Only if formatting into a string fails.
     pub fn text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
@@ -102,7 +102,7 @@ impl Collector for CoreCollector {
     }
 }
 
-/// The node's own numbers.
+/// Exports the node-level metrics.
 #[derive(Debug)]
 struct StatusCollector {
     status: Arc<NodeStatus>,
@@ -156,7 +156,7 @@ impl Collector for StatusCollector {
     }
 }
 
-/// What is set and not counted.
+/// The node's gauges: name, help and value.
 fn gauges(status: &NodeStatus) -> [(&'static str, &'static str, i64); 8] {
     let load = |cell: &AtomicU64| cell.load(Relaxed);
     let age_ms = load(&status.now_ms).saturating_sub(load(&status.heartbeat_sent_ms));
@@ -223,7 +223,7 @@ const TENANT_FAMILIES: [(&str, &str, TenantCount); 5] = [
     ("tenant_publish_refused", "Publishes refused with nothing written.", TenantCount::Refused),
 ];
 
-/// What a publish to a full shard came to, by the label `action`.
+/// The outcomes of a publish to a full shard, by the label `action`.
 const QUEUE_FULL: [(&str, TenantCount); 2] = [("shed", TenantCount::Shed), ("expired", TenantCount::Expired)];
 
 impl Collector for TenantCollector {

@@ -1,7 +1,8 @@
-//! One broker process: configuration, certificate, control-plane client, metrics, ordered end. Scope: per process, on the
-//! admin thread (a single-threaded tokio runtime); cores run beside it and are spoken to by lanes only.
-//! Owns: the start and the end of everything.
-//! Invariants: nothing listens before the configuration was checked; cores are ended before the metrics listener.
+//! One broker process: configuration, certificate, control-plane client, metrics and graceful shutdown. Scope: per
+//! process, on the admin thread (a single-threaded tokio runtime); the cores run on other threads and are reached only
+//! through lanes.
+//! Owns: the startup and shutdown of everything.
+//! Invariants: nothing listens before the configuration is checked; the cores stop before the metrics listener.
 //! Not here: what a core does (`turn`).
 
 mod admin;
@@ -71,12 +72,12 @@ use self::volumes::Volumes;
 use crate::admin::logs::LogBook;
 use crate::turn::CoreStart;
 
-/// How long the metrics listener may take to answer what is open when everything else has ended.
+/// How long the metrics listener may take to finish its open requests once everything else has stopped.
 const HTTP_END: Duration = Duration::from_secs(1);
-/// How long threads of cores that were told to stop are waited for.
+/// How long to wait for the threads of stopped cores.
 const JOIN_BUDGET: Duration = Duration::from_secs(2);
 
-/// Why the broker did not start, or ended by itself.
+/// Why the broker did not start, or exited unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
@@ -113,12 +114,13 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Whether `Node::run` has logged it; the others came before logging, or are for the one who typed the command.
+    /// Whether `Node::run` has logged this error. Other errors precede logging, or are meant for the user who ran the
+    /// command.
     pub fn is_logged(&self) -> bool {
         !matches!(self, NodeError::Config(_) | NodeError::Log(_))
     }
 
-    /// Whether it would be well with more space on a drive.
+    /// Whether more disk space would resolve the error.
     fn is_no_space(&self) -> bool {
         matches!(self, NodeError::Io { error, .. } if error.kind() == std::io::ErrorKind::StorageFull)
     }
@@ -132,10 +134,12 @@ impl NodeError {
 pub struct Node;
 
 impl Node {
-    /// Serves until SIGTERM or SIGINT, then drains; a second signal ends at once. Uses the calling thread as admin thread.
+    /// Serves until SIGTERM or SIGINT, then drains; a second signal stops it at once. The calling thread becomes the
+    /// admin thread.
     ///
     /// # Errors
-    /// What is wrong with the configuration or the machine, before anything is served; or a core that ended by itself.
+    /// A problem with the configuration or the machine, found before anything is served, or a core that exited
+    /// unexpectedly.
     pub fn run(config: Config) -> Result<(), NodeError> {
         config.settings.check()?;
         let log_queue = logs::install(config.settings.log_format, &config.settings.log_level)?;
@@ -240,7 +244,7 @@ async fn serve(settings: &Settings, api: ControlPlane, signals: EndSignals) -> R
         when_ready: || write_ready_file(settings, node_id, broker_addr, kafka.addr, metrics_addr),
     };
     let outcome = admin.run().await;
-    // Also when the loop ended by itself.
+    // The cores must also stop if the loop exited unexpectedly.
     admin.links.stop();
     start::join(joins, JOIN_BUDGET).await;
     if matches!(outcome, Err(NodeError::Rejected(_))) {

@@ -1,5 +1,5 @@
 //! The ready file: where the broker can be reached, for scripts. Scope: per process, written once serving.
-//! Invariants: the file is complete or absent, mode 0600, and gone again before an orderly end.
+//! Invariants: the file is complete or absent, has mode 0600, and is removed before a graceful exit.
 //! Not here: when the broker counts as serving (`node`).
 
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use felix_wire::input::sync_parent;
 pub use felix_wire::input::write_private;
 use serde::Serialize;
 
-/// What the file says.
+/// The contents of the file.
 #[derive(Debug, Serialize)]
 pub struct Ready<'a> {
     /// Client address, `ip:port`.
@@ -22,15 +22,15 @@ pub struct Ready<'a> {
     pub pid: u32,
 }
 
-/// A ready file that was written; `remove` takes it away.
+/// A ready file that has been written. `remove` deletes it.
 #[derive(Debug)]
 pub struct ReadyFile(PathBuf);
 
 impl ReadyFile {
-    /// Writes beside `path`, syncs and renames.
+    /// Writes a temporary file next to `path`, syncs it and renames it.
     ///
     /// # Errors
-    /// Any failure of those steps; then nothing is left behind at `path`, or what was there before.
+    /// Any of those steps failed. `path` is then absent or has its previous contents.
     pub fn write(path: &Path, ready: &Ready<'_>) -> io::Result<ReadyFile> {
         let mut text = serde_json::to_vec_pretty(ready)?;
         text.push(b'\n');
@@ -38,7 +38,7 @@ impl ReadyFile {
         Ok(ReadyFile(path.to_owned()))
     }
 
-    /// Takes the file away; one that is already gone is fine.
+    /// Deletes the file. It is fine if the file is already gone.
     pub fn remove(self) {
         let _ = fs::remove_file(&self.0);
     }

@@ -1,39 +1,39 @@
-//! The order of an end: readiness off, predrain and handovers, drain of the cores, stop, and the budgets of each. Sans-io.
+//! The shutdown sequence and its deadlines: readiness off, predrain and handovers, drain of the cores, stop. Sans-io.
 //! Scope: per process, on the admin thread.
-//! Owns: which step it is and when it has to be over.
-//! Invariants: steps only go forward; every step has a deadline, so an end is bounded; a second signal skips to the stop
-//! (semantics 8.2).
+//! Owns: the current step and its deadline.
+//! Invariants: steps only go forward; every step has a deadline, so a shutdown is bounded; a second signal skips to the
+//! stop.
 //! Not here: doing the steps (`admin`).
 
 use std::time::Duration;
 
 use felix_runtime::Tick;
 
-/// How long cores that were told to stop may take: logs are closed then.
+/// How long the cores may take to stop, which includes closing their logs.
 const STOP_BUDGET: Duration = Duration::from_secs(12);
 /// The longest that handovers may prolong the predrain.
 const HANDOVER_BUDGET: Duration = Duration::from_secs(10);
 /// How long clients get to move to the new leaders. A request that arrives during the drain is never answered.
 const HANDOVER_LINGER: Duration = Duration::from_secs(1);
-/// Bound on the first signal to the last step, beside the drain budget and the predrain: what the steps around cost.
+/// The allowance for overhead between the first signal and the last step, on top of the predrain and drain budgets.
 const SLACK: Duration = Duration::from_secs(1);
 
-/// Where the end is.
+/// The current step of a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     /// Serving.
     Run,
-    /// Readiness is off; connections are still taken, so that a balancer can see it.
+    /// Readiness is off, but connections are still accepted so that a load balancer has time to notice.
     Predrain,
     /// No new connections; open ones settle.
     Drain,
-    /// Cores end.
+    /// The cores are stopping.
     Stop,
-    /// Everything has ended, or had its time.
+    /// Everything has stopped or timed out.
     Done,
 }
 
-/// See the module.
+/// The state machine of a shutdown.
 #[derive(Debug)]
 pub struct Shutdown {
     /// While set, the predrain goes on.
@@ -43,7 +43,7 @@ pub struct Shutdown {
     drain: Duration,
     deadline: Tick,
     began: Tick,
-    /// Cores that have not said that they are drained.
+    /// The number of cores that have not reported being drained.
     undrained: u16,
     forced: u16,
 }
@@ -63,12 +63,12 @@ impl Shutdown {
         }
     }
 
-    /// Where it is.
+    /// The current step.
     pub fn step(&self) -> Step {
         self.step
     }
 
-    /// When the step is over at the latest; `Tick::MAX` while serving.
+    /// The deadline of the current step, or `Tick::MAX` while serving.
     pub fn deadline(&self) -> Tick {
         match self.step {
             Step::Predrain if self.handing_over => self.deadline.max(self.began + HANDOVER_BUDGET),
@@ -86,7 +86,7 @@ impl Shutdown {
         }
     }
 
-    /// The process was asked to end.
+    /// Handles a shutdown signal.
     pub fn signal(&mut self, now: Tick) {
         match self.step {
             Step::Run => {
@@ -105,12 +105,12 @@ impl Shutdown {
         self.advance(now);
     }
 
-    /// Every core has ended.
+    /// Notes that every core has exited.
     pub fn cores_ended(&mut self) {
         self.enter(Step::Done, Tick::MAX);
     }
 
-    /// Time has passed.
+    /// Moves on if the current step's deadline has passed.
     pub fn advance(&mut self, now: Tick) {
         if self.step == Step::Predrain && now >= self.deadline() {
             self.enter(Step::Drain, now + self.drain);
@@ -128,7 +128,7 @@ impl Shutdown {
         (now.saturating_since(self.began), self.forced)
     }
 
-    /// The longest an end can take.
+    /// The longest that a shutdown can take.
     pub fn bound(&self) -> Duration {
         self.predrain.max(HANDOVER_BUDGET) + self.drain + STOP_BUDGET + SLACK
     }

@@ -1,6 +1,6 @@
-//! Looks at the machine, binds the client port and starts the cores. Scope: per process, once at start.
-//! Owns: which processor each core gets, the lanes and mailboxes between everybody.
-//! Invariants: a core that cannot start is an error of the whole start, and those started before it are stopped.
+//! Probes the machine, binds the client port and starts the cores. Scope: per process, once at start.
+//! Owns: the choice of CPU for each core, and the lanes and mailboxes between the threads.
+//! Invariants: if a core cannot start, startup fails and the cores that have already started are stopped.
 //! Not here: the loop afterwards (`admin`).
 
 mod clock_file;
@@ -30,7 +30,7 @@ use super::watchdog::Watchdog;
 use crate::snapshot::{CoreLimits, FromCore};
 use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
 
-/// Slots of the lane from each core to the admin thread: requests for keys beyond it are made again by the core.
+/// The slots in the lane from each core to the admin thread. A core repeats key requests that do not fit.
 const FROM_CORE_SLOTS: u32 = 256;
 /// Assumed when the host does not report its memory.
 const UNKNOWN_MEMORY_BYTES: u64 = 1 << 30;
@@ -38,7 +38,7 @@ const UNKNOWN_MEMORY_BYTES: u64 = 1 << 30;
 /// What the machine offers, measured against the settings.
 #[derive(Debug)]
 pub struct Machine {
-    /// One per core; the same processor may come twice where more cores than processors were asked for.
+    /// One CPU per core. A CPU may repeat if more cores than CPUs were requested.
     cpus: Vec<usize>,
     pin: bool,
     memory_bytes: u64,
@@ -46,7 +46,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Probes the machine and logs what is not as it should be.
+    /// Probes the machine and logs any problems.
     ///
     /// # Errors
     /// `Machine` with everything that keeps the broker from starting.
@@ -103,7 +103,7 @@ impl Machine {
     /// Binds the client port for all cores.
     ///
     /// # Errors
-    /// A port that somebody else has, or an address that is not ours.
+    /// The port is in use, or the address is not local.
     pub fn bind(&self, settings: &Settings) -> Result<ReusePortGroup, NodeError> {
         let group = ReusePortGroup::bind(settings.quic_bind, self.cores(), buffers(settings))?;
         tracing::debug!(steering = ?group.steering, dual_stack = group.dual_stack, granted = ?group.granted, "bound");
@@ -129,14 +129,14 @@ pub fn buffers(settings: &Settings) -> BufferSizes {
     BufferSizes { recv_bytes: settings.udp_recv_buffer.get(), send_bytes: settings.udp_send_buffer.get() }
 }
 
-/// What cores are started from.
+/// The inputs for starting the cores.
 pub struct Cores<'a> {
     pub settings: &'a Settings,
     pub machine: &'a Machine,
     pub keys: &'a TransportKeys,
     pub tls: Arc<rustls::ServerConfig>,
     pub clock: Clock,
-    /// The folders of the volumes, which are there, and the kernel's boot id.
+    /// The volume directories, which must exist, and the kernel's boot id.
     pub roots: &'a [PathBuf],
     pub kernel_boot: [u8; 16],
 }
@@ -261,7 +261,7 @@ impl Cores<'_> {
     }
 }
 
-/// Waits for the threads of cores that were told to stop; those that take longer are left to the end of the process.
+/// Waits up to `budget` for the threads of stopped cores. Slower threads end with the process.
 pub async fn join(joins: Vec<CoreJoin<()>>, budget: Duration) {
     let waiting = tokio::task::spawn_blocking(move || {
         for join in joins {

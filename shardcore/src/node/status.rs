@@ -1,14 +1,15 @@
-//! What the admin thread knows about the node: readiness and the numbers that are not a core's. Scope: per process.
+//! The node's readiness, and the metrics that do not belong to a core. Scope: per process.
 //! Owns: the cells. Written by the admin thread; the metrics listener reads them at any time.
-//! Invariants: ready means that every core serves, the control plane was read and took this node, and no drain began.
+//! Invariants: ready means that every core serves, the control plane has been read and has accepted this node, and no
+//! drain has begun.
 //! Not here: the cores' counters (`count::counters`), how it is shown (`metrics`, `http`).
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
 
-/// Kinds of failure that are counted apart, as `ApiError::kind` names them.
+/// The failure kinds that are counted separately, as `ApiError::kind` names them.
 pub const FAILURE_KINDS: [&str; 5] = ["credential", "unreachable", "unauthorized", "refused", "answer"];
 
-/// Whether traffic may come.
+/// Whether the broker can take traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
@@ -35,7 +36,7 @@ pub struct NodeStatus {
     pub heartbeat_sent_ms: AtomicU64,
     /// Milliseconds of the process's clock now, as of the admin thread's last turn.
     pub now_ms: AtomicU64,
-    /// Seconds since 1970 when the node's credential ends; 0 if it does not say.
+    /// The expiry of the node's credential in seconds since 1970, or 0 if it states none.
     pub credential_ends_at: AtomicU64,
     /// Seconds since 1970 as of the admin thread's last turn.
     pub unix_s: AtomicU64,
@@ -83,27 +84,27 @@ impl NodeStatus {
         self.cores
     }
 
-    /// One more core serves.
+    /// Notes that one more core is serving.
     pub fn core_ready(&self) {
         self.cores_ready.fetch_add(1, Relaxed);
     }
 
-    /// The first full reading of the control plane is in.
+    /// Notes that the control plane has been read in full for the first time.
     pub fn set_synced(&self) {
         self.synced.store(true, Relaxed);
     }
 
-    /// The control plane took this node.
+    /// Notes that the control plane has accepted this node.
     pub fn set_registered(&self) {
         self.registered.store(true, Relaxed);
     }
 
-    /// From now on this node is on its way out.
+    /// Notes that this node is shutting down.
     pub fn set_draining(&self) {
         self.draining.store(true, Relaxed);
     }
 
-    /// Whether traffic may come.
+    /// Whether the broker can take traffic.
     pub fn readiness(&self) -> Readiness {
         if self.draining.load(Relaxed) {
             Readiness::Draining
@@ -118,7 +119,7 @@ impl NodeStatus {
         }
     }
 
-    /// Counts a failure by the word of `ApiError::kind`.
+    /// Counts a failure under its `ApiError::kind`.
     pub fn count_failure(cells: &[AtomicU64; FAILURE_KINDS.len()], kind: &str) {
         if let Some(cell) = FAILURE_KINDS.iter().position(|known| *known == kind).and_then(|at| cells.get(at))
         {

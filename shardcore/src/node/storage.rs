@@ -7,7 +7,7 @@ pub fn capacity(root: &Path) -> u64 {
     rustix::fs::statvfs(root).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize))
 }
 
-/// The kernel's boot id: another one means that what was not synced is gone.
+/// The kernel's boot id. If it has changed, unsynced writes may be lost.
 pub fn boot_id() -> std::io::Result<[u8; 16]> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
@@ -15,10 +15,10 @@ pub fn boot_id() -> std::io::Result<[u8; 16]> {
     u128::from_str_radix(&digits, 16).map(u128::to_be_bytes).map_err(|_| wrong())
 }
 
-/// Makes the directories of the volumes and gives their paths.
+/// Creates the volume directories and returns their paths.
 ///
 /// # Errors
-/// The first one that cannot be made or looked at.
+/// The first directory that cannot be created or inspected.
 pub fn make_roots(dirs: &[PathBuf]) -> Result<Vec<PathBuf>, (PathBuf, std::io::Error)> {
     let make = |dir: &PathBuf| {
         let made = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));

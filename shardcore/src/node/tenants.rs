@@ -1,7 +1,7 @@
-//! The tenants' numbers of all cores together. Scope: per process, on the admin thread.
+//! Sums the tenants' metrics over all cores. Scope: per process, on the admin thread.
 //! Owns: the newest report of each core, and which tenants have a label of their own.
-//! Invariants: at most `labels_max` own labels, given at first sight and kept, so every series only grows; nothing is
-//! counted twice, also when a tenant has a row on one core and shares one on another.
+//! Invariants: at most `labels_max` tenants get their own label, first come first served and for good, so every series
+//! only grows; nothing is counted twice, even if a tenant has its own row on one core and shares a row on another.
 //! Not here: counting (`count::tenants`), the text (`metrics`).
 
 use std::collections::HashMap;
@@ -16,45 +16,46 @@ pub struct TenantTotal {
     pub counts: [u64; TENANT_COUNTS],
 }
 
-/// The totals, held by the admin loop and the metrics listener, which run on one thread: the lock is never waited for.
+/// The totals, shared by the admin loop and the metrics listener. Both run on one thread, so the lock is uncontended.
 #[derive(Clone, Debug)]
 pub struct SharedTenants(Arc<Mutex<TenantTotals>>);
 
 impl SharedTenants {
-    /// Of a node with `cores` cores.
+    /// Empty totals for a node with `cores` cores.
     pub fn new(cores: u16, labels_max: u32) -> SharedTenants {
         SharedTenants(Arc::new(Mutex::new(TenantTotals::new(cores, labels_max))))
     }
 
-    /// A newer report of a core.
+    /// Replaces a core's report.
     pub fn take(&self, report: TenantReport) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take(report);
     }
 
-    /// The sums over all cores, the shared label first, and how often that one was used for want of another.
+    /// The sums over all cores, with the shared label first, and how often that label was used because no other was
+    /// left.
     pub fn totals(&self) -> (Vec<TenantTotal>, u64) {
         let totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (totals.totals(), totals.overflowed())
     }
 }
 
-/// See the module.
+/// The latest tenant report of each core, and the assignment of labels.
 #[derive(Debug)]
 pub struct TenantTotals {
     labels_max: usize,
     /// By core.
     reports: Vec<Option<TenantReport>>,
-    /// Label to its place in `labels`; the shared label is not among them.
+    /// Maps a label to its index in `labels`. The shared label is not included.
     own: HashMap<Arc<str>, usize>,
     labels: Vec<Arc<str>>,
-    /// Rows of cores that found no label left.
+    /// The number of core rows for which no label was left.
     folded: u64,
-    /// Rows of each core that have been looked at for a label.
+    /// For each core, how many rows have been considered for a label.
     seen: Vec<usize>,
 }
 
 impl TenantTotals {
-    /// Of a node with `cores` cores.
+    /// Empty totals for a node with `cores` cores.
     pub fn new(cores: u16, labels_max: u32) -> TenantTotals {
         let cores = usize::from(cores);
         TenantTotals {
@@ -67,7 +68,7 @@ impl TenantTotals {
         }
     }
 
-    /// A newer report of a core.
+    /// Replaces a core's report.
     pub fn take(&mut self, report: TenantReport) {
         let core = usize::from(report.core.0);
         let (Some(held), Some(seen)) = (self.reports.get_mut(core), self.seen.get_mut(core)) else { return };
@@ -100,7 +101,8 @@ impl TenantTotals {
         totals
     }
 
-    /// How often a tenant was counted under the shared label for want of its own: identities on cores, and rows of cores.
+    /// How often a tenant was counted under the shared label because it had none of its own: identities on cores, plus
+    /// core rows.
     pub fn overflowed(&self) -> u64 {
         self.folded + self.reports.iter().flatten().map(|report| report.overflowed).sum::<u64>()
     }

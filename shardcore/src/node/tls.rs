@@ -1,8 +1,8 @@
-//! The broker's certificate: from files that are read again when they change, or generated for loopback.
+//! The broker's certificate: loaded from files that are reread when they change, or generated for loopback.
 //! Scope: per process, on the admin thread.
 //! Owns: the certificate files' last good content.
 //! Invariants: a pair that clients would reject never replaces one that works; a pair is reported as bad once.
-//! Not here: TLS settings (`runtime::quic`), telling the cores (`links`).
+//! Not here: TLS settings (`runtime::quic`), notifying the cores (`links`).
 
 mod leaf;
 #[cfg(test)]
@@ -38,17 +38,17 @@ pub enum TlsError {
     Generate(#[from] rcgen::Error),
 }
 
-/// Names the generated certificate is good for.
+/// The names that the generated certificate is valid for.
 const GENERATED_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// A certificate that was made here, for development on loopback only.
+/// A certificate that the broker generated, for development on loopback only.
 pub struct Generated {
     pub config: Arc<ServerConfig>,
-    /// What a client has to trust.
+    /// The certificate that a client must trust.
     pub pem: String,
 }
 
-/// Makes a self-signed `localhost` leaf that cannot sign others, with a key that is nowhere else.
+/// Generates a self-signed `localhost` leaf that cannot sign other certificates, with a new key.
 ///
 /// # Errors
 /// When the random source or the crypto library fails.
@@ -66,15 +66,15 @@ pub fn generate() -> Result<Generated, TlsError> {
     Ok(Generated { config, pem })
 }
 
-/// A certificate and its key on disk, and what was read of them last.
+/// The certificate and key files, and their last contents.
 pub struct CertificateFiles {
     cert: PathBuf,
     key: PathBuf,
     /// Clients must present a certificate from one of these CAs.
     client_ca: Option<PathBuf>,
-    /// Content of the last reading, usable or not.
+    /// The contents last read, usable or not.
     seen: Option<Pems>,
-    /// Whether that content was unusable, and whether the last reading failed.
+    /// Whether those contents were unusable, and whether the last read failed.
     rejected: bool,
     unreadable: bool,
     expires_at: u64,
@@ -91,7 +91,7 @@ impl CertificateFiles {
     /// Reads the pair.
     ///
     /// # Errors
-    /// A file that cannot be read, holds no certificate or key, or a key of another certificate.
+    /// A file is unreadable or holds no certificate or key, or the key belongs to another certificate.
     pub fn load(
         cert: &Path,
         key: &Path,
@@ -112,10 +112,10 @@ impl CertificateFiles {
         Ok((files, config))
     }
 
-    /// Reads the pair again. `None` when nothing changed since the last reading.
+    /// Rereads the pair. Returns `None` if nothing has changed since the last read.
     ///
     /// # Errors
-    /// As `load`; a pair reported as bad is not reported again until it changes. What is in use stays in use.
+    /// As for `load`. A bad pair is not reported again until it changes, and the current pair stays in use.
     pub fn reload(&mut self) -> Result<Option<Arc<ServerConfig>>, TlsError> {
         let pems = self.read();
         self.unreadable = pems.is_err();
@@ -140,7 +140,8 @@ impl CertificateFiles {
         self.expires_at
     }
 
-    /// The folders to watch: of both files, as a mounted secret replaces a link beside them.
+    /// The directories to watch: those of both files, because a mounted secret is updated by replacing a link next to
+    /// them.
     pub fn folders(&self) -> Vec<PathBuf> {
         let mut folders: Vec<PathBuf> =
             [&self.cert, &self.key].into_iter().chain(&self.client_ca).map(|path| parent(path)).collect();

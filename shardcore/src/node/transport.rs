@@ -1,6 +1,6 @@
 //! Settings of the QUIC machines: the same for every core except its number. Scope: per process, once at start.
-//! Owns: the keys that all cores share; kept in the data folder, so that a restarted broker can still tell clients that
-//! their old connections are gone.
+//! Owns: the keys that all cores share. They are kept in the data directory, so that a restarted broker can still
+//! notify clients that their old connections are gone.
 //! Not here: the machines (`runtime::quic`).
 
 use std::io::{self, Read};
@@ -17,10 +17,10 @@ use super::ready_file::{create_dirs, write_private};
 use crate::session::STREAMS_FIRST;
 use crate::snapshot::CoreLimits;
 
-/// The file in the data folder.
+/// The key file in the data directory.
 const KEY_FILE: &str = "quic-keys";
 
-/// Unidirectional streams a client may have open at once; they only carry publishes that nobody answers.
+/// The most unidirectional streams that a client may have open. They carry only unacked publishes.
 const UNI_STREAMS: u32 = 64;
 
 /// Stateless reset key and address validation key.
@@ -30,10 +30,11 @@ pub struct TransportKeys {
 }
 
 impl TransportKeys {
-    /// Those of the data folder, made there if there are none; without a folder they live as long as the process.
+    /// Loads the keys from the data directory, creating them if needed. Without a directory, they last as long as the
+    /// process.
     ///
     /// # Errors
-    /// A folder that cannot be written, a file that is not one of these, or no random source.
+    /// The directory is not writable, the file is not a key file, or there is no random source.
     pub fn load(data_dir: Option<&Path>) -> io::Result<TransportKeys> {
         let Some(folder) = data_dir else { return TransportKeys::generate() };
         create_dirs(folder)?;
@@ -93,7 +94,7 @@ impl TransportKeys {
     }
 }
 
-/// A number no earlier start of this node had, for positions in memory.
+/// A random number that distinguishes this start from earlier ones, for in-memory positions.
 pub fn boot_number() -> u64 {
     rand::rng().next_u64()
 }

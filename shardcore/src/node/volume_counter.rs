@@ -27,11 +27,11 @@ pub struct Stored {
 pub struct Probe {
     /// `None` unless every volume has stored it.
     pub counter: Option<u64>,
-    /// What the fullest volume can still take.
+    /// The free space of the fullest volume.
     pub free_bytes: Option<u64>,
 }
 
-/// See the module.
+/// Advances the counter and writes it to every volume.
 #[derive(Clone, Debug, Default)]
 pub struct VolumeCounter {
     roots: Arc<[PathBuf]>,

@@ -17,7 +17,7 @@ const STALLED_CHECKS_MAX: u32 = 30;
 /// Time for the log's thread to write the last line.
 const LOG_WAIT: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// Detects a hung core from its count of turns.
 #[derive(Default)]
 pub struct Watchdog {
     cores: Vec<Watched>,

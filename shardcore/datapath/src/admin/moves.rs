@@ -13,10 +13,11 @@ use crate::id::ShardId;
 use crate::logging::log;
 use crate::snapshot::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
 
-/// How long after a failed move it is tried again. It doubles five times.
+/// The delay before a failed move is retried. It doubles up to five times.
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 
-/// See the module. For each new snapshot, call `pin` for every local shard and then `follow`.
+/// The core pins of local shards, and their moves in progress. For each new snapshot, call `pin` for every local shard
+/// and then `follow`.
 #[derive(Default)]
 pub struct CoreMoves {
     /// Every shard that has been here, because a replica stays on its core while it has no route.
@@ -43,7 +44,7 @@ struct Move {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Wanted,
-    /// So many cores have flushed.
+    /// The number of cores that have flushed.
     Holding(u16),
     Packed,
     Stays,

@@ -1,7 +1,7 @@
 //! The control plane over HTTP: one function for each route a broker uses. Scope: per process, on the admin thread.
 //! Owns: the credential.
-//! Invariants: every call ends by its deadline; an answer is read only up to `ANSWER_BYTES_MAX`; a 401 is tried once
-//! more with the token read again; only a registration accepts a response from another cluster.
+//! Invariants: every call ends by its deadline; a response is read only up to `ANSWER_BYTES_MAX`; after a 401 the token
+//! is reread and the call retried once; only a registration accepts a response from another cluster.
 //! Not here: when to call, and what an answer means (`catalog`, `membership`, `keys`), which instance (`endpoints`).
 
 use std::sync::Arc;
@@ -25,19 +25,19 @@ use super::credential::Credential;
 use super::endpoints::{Endpoints, Route};
 use super::feed::FeedItem;
 
-/// Deadline of a call that does not wait for anything.
+/// The deadline of a call that is not a long poll.
 const CALL: Duration = Duration::from_secs(5);
 /// A snapshot may be large.
 const SNAPSHOT: Duration = Duration::from_secs(30);
-/// Room for the server's answer after a long poll.
+/// Extra time for the server's response after a long poll ends.
 const POLL_SLACK: Duration = Duration::from_secs(10);
-/// Largest answer taken, in bytes: a catalog of 100,000 streams is about 40 MB.
+/// The largest accepted response, in bytes. A catalog of 100,000 streams is about 40 MB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// Nodes asked for at once, and pages read at most.
+/// Nodes requested per page, and the most pages read.
 const NODES_PER_PAGE: usize = 1_000;
 const NODE_PAGES_MAX: usize = 100;
 
-/// Why a call brought nothing.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     #[error("control plane client: {0}")]
@@ -108,7 +108,7 @@ impl Call {
         Call { path, body: None, deadline, long_poll: false }
     }
 
-    /// `path` has a query already.
+    /// `path` must already have a query string.
     fn poll(path: &str, wait: Duration) -> Call {
         let path =
             if wait.is_zero() { path.to_owned() } else { format!("{path}&wait_ms={}", wait.as_millis()) };
@@ -197,7 +197,7 @@ impl ControlPlane {
         self.call(Call::post(format!("/v1/nodes/{node_id}/usage"), usage)).await
     }
 
-    /// Seconds since 1970 when the credential ends, if it says so.
+    /// The credential's expiry in seconds since 1970, if it states one.
     pub fn credential_expires_at(&self) -> Option<u64> {
         self.credential.expires_at()
     }
@@ -205,7 +205,7 @@ impl ControlPlane {
     /// `POST /v1/nodes`.
     ///
     /// # Errors
-    /// As every call here: not reached, refused, or not understood.
+    /// As for every call here: the control plane is unreachable, refuses the call, or sends an invalid response.
     pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
         let mut body = body.clone();
         crate::node::identity::resolve(&mut body.node.spec, &self.url())
@@ -320,7 +320,7 @@ impl ControlPlane {
             .await
     }
 
-    /// Asks what the catalog wants to know. A failure is an answer too.
+    /// Performs a fetch for the catalog.
     pub async fn fetch(&self, fetch: Fetch) -> Result<Answer, ApiError> {
         Ok(match fetch.kind() {
             Kind::Tenants => Answer::Tenants(self.feed("tenants", fetch).await?),

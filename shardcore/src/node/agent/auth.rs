@@ -20,7 +20,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 const UNSUPPORTED_GAP: Duration = Duration::from_secs(3);
 const USAGE_GAP: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The auth feed's latest snapshot and polling schedule, and the cores' quota usage and shares.
 pub struct AuthFeed {
     /// `None` until the control plane has answered. An older one has no feed, which counts as empty.
     snapshot: Option<Arc<AuthSnapshot>>,

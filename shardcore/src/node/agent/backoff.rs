@@ -1,5 +1,5 @@
-//! How long to wait after failures in a row. Scope: one per thing that is retried.
-//! Invariants: doubles from the first to the longest wait; a success starts over.
+//! Exponential backoff after consecutive failures. Scope: one per operation that is retried.
+//! Invariants: the wait doubles from the first to the longest; a success resets it.
 //! Not here: clocks.
 
 use std::time::Duration;
@@ -9,21 +9,21 @@ const FIRST: Duration = Duration::from_millis(100);
 /// Longest wait.
 const LONGEST: Duration = Duration::from_secs(5);
 
-/// Failures in a row, and what they cost.
+/// Tracks consecutive failures to compute the next wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backoff {
     failures: u32,
 }
 
 impl Backoff {
-    /// One more failure; the time to wait before the next try.
+    /// Records a failure, and returns how long to wait before retrying.
     pub fn failed(&mut self) -> Duration {
         let wait = FIRST.saturating_mul(1 << self.failures.min(16)).min(LONGEST);
         self.failures = self.failures.saturating_add(1);
         wait
     }
 
-    /// It worked.
+    /// Resets the backoff.
     pub fn succeeded(&mut self) {
         self.failures = 0;
     }

@@ -1,8 +1,9 @@
-//! What the control plane said, and what to ask it next. Sans-io. Scope: per process, on the admin thread.
-//! Owns: the five feeds, the brokers, and when each is asked again.
-//! Invariants: each thing is asked at most once at a time; a failed or empty answer removes nothing (see `feed`); the
-//! first snapshots come in the order tenants, namespaces, caches, streams, assignments.
-//! Not here: HTTP (`api`), what a core is told (`routes`).
+//! The broker's copy of the catalog, and the schedule for refreshing it. Sans-io. Scope: per process, on the admin
+//! thread.
+//! Owns: the five feeds, the list of brokers, and when each is next fetched.
+//! Invariants: each kind has at most one request in flight; a failed or empty response removes nothing (see `feed`);
+//! the first snapshots come in the order tenants, namespaces, caches, streams, assignments.
+//! Not here: HTTP (`api`), what the cores are sent (`routes`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,12 +21,12 @@ use super::feed::{Feed, FeedItem, Taken};
 use crate::cluster::Broker;
 use crate::id::Resource;
 
-/// How long a question for assignment changes may wait for one.
+/// How long a long poll for assignment changes may wait.
 pub const LONG_POLL: Duration = Duration::from_secs(20);
-/// Least time between two questions for assignments when the first answer came back empty at once.
+/// The minimum time between two assignment polls if the first returned empty at once.
 const EMPTY_POLL_GAP: Duration = Duration::from_millis(250);
 
-/// What can be asked. The order is the order of the first questions.
+/// What can be fetched, in the order of the initial fetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Tenants,
@@ -39,11 +40,11 @@ pub enum Kind {
 const KINDS: [Kind; 6] =
     [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Assignments, Kind::Nodes];
 
-/// One question.
+/// A request to the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetch {
     Snapshot(Kind),
-    /// Changes from `since` on; the server may wait `wait` for the first.
+    /// The changes starting at `since`. The server may wait up to `wait` for the first change.
     Changes {
         kind: Kind,
         since: u64,
@@ -56,7 +57,7 @@ pub enum Fetch {
 }
 
 impl Fetch {
-    /// What it asks about.
+    /// The kind of item that it fetches.
     pub fn kind(&self) -> Kind {
         match self {
             Fetch::Snapshot(kind) | Fetch::Changes { kind, .. } => *kind,
@@ -65,17 +66,17 @@ impl Fetch {
     }
 }
 
-/// An answer about one feed.
+/// A response from one feed.
 pub enum FeedAnswer<T: FeedItem> {
     Snapshot(Snapshot<T>),
-    /// `since` is the one of the question.
+    /// `since` is copied from the request.
     Changes {
         since: u64,
         changes: Changes<T::Change>,
     },
 }
 
-/// One answer.
+/// The response to a `Fetch`.
 pub enum Answer {
     Tenants(FeedAnswer<Tenant>),
     Namespaces(FeedAnswer<Namespace>),
@@ -83,15 +84,15 @@ pub enum Answer {
     Streams(FeedAnswer<Stream>),
     Assignments(FeedAnswer<Assignment>),
     Nodes(NodePage),
-    /// No answer, or one that is not understood.
+    /// There was no response, or it was invalid.
     Failed(Kind),
 }
 
-/// When one kind is asked next.
+/// The fetch schedule of one kind.
 #[derive(Clone, Copy, Default)]
 struct Pace {
     in_flight: bool,
-    /// Something happened while the question was in flight: its answer may be too old.
+    /// Something changed while the request was in flight, so its response may be stale.
     again: bool,
     due: Tick,
     sent_at: Tick,
@@ -100,7 +101,7 @@ struct Pace {
     backoff: Backoff,
 }
 
-/// Everything the control plane told this node.
+/// Everything that this node has learned from the control plane.
 pub struct Catalog {
     sync_interval: Duration,
     tenants: Feed<Tenant>,
@@ -123,7 +124,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Knows nothing yet. `sync_interval` is the time between two readings of the catalog.
+    /// An empty catalog. `sync_interval` is the time between two catalog reads.
     pub fn new(sync_interval: Duration) -> Catalog {
         Catalog {
             sync_interval,
@@ -144,7 +145,7 @@ impl Catalog {
         }
     }
 
-    /// The next question that is due, if any. It counts as asked until `answered`.
+    /// The next request that is due, if any. It is in flight until `answered`.
     pub fn next_fetch(&mut self, now: Tick) -> Option<Fetch> {
         for kind in KINDS {
             let fetch = self.fetch_of(kind);
@@ -154,20 +155,20 @@ impl Catalog {
                 return Some(fetch);
             }
             if !self.has_snapshot(kind) {
-                // The later kinds refer to this one: first things first.
+                // Later kinds refer to this kind, so it must be read first.
                 return None;
             }
         }
         None
     }
 
-    /// When `next_fetch` may have something, if no answer comes before.
+    /// When `next_fetch` may next return a request, unless a response arrives first.
     pub fn next_due(&self) -> Option<Tick> {
         let asked_first = KINDS.iter().position(|kind| !self.has_snapshot(*kind)).unwrap_or(KINDS.len() - 1);
         self.paces.iter().take(asked_first + 1).filter(|pace| !pace.in_flight).map(|pace| pace.due).min()
     }
 
-    /// Takes the answer to a question of `next_fetch`.
+    /// Takes the response to a request from `next_fetch`.
     pub fn answered(&mut self, answer: Answer, now: Tick) {
         let was_synced = self.is_synced();
         let (kind, taken) = match answer {
@@ -213,14 +214,15 @@ impl Catalog {
         KINDS.iter().all(|kind| self.has_snapshot(*kind))
     }
 
-    /// Whether anything changed since the last call. Changed assignments count once streams and caches were read after them,
-    /// or could not be: the assignments of a deleted one go with it, and without its end they look like a move.
+    /// Whether anything changed since the last call. Assignment changes count only after streams and caches have been
+    /// reread, or that has failed. Deleting a stream or cache removes its assignments, which looks like a move until
+    /// the deletion is known.
     pub fn take_changed(&mut self) -> bool {
         let older = self.streams_may_be_older || self.caches_may_be_older;
         !older && self.paces[Kind::Nodes as usize].tried && std::mem::take(&mut self.changed)
     }
 
-    /// Makes `take_changed` true, so that the routes are made again.
+    /// Makes `take_changed` true, so that the routes are rebuilt.
     pub fn touch(&mut self) {
         self.changed = true;
     }
@@ -240,7 +242,7 @@ impl Catalog {
         self.tenants.take_ended()
     }
 
-    /// Whether the tenant is there.
+    /// Whether the tenant exists.
     pub fn has_tenant(&self, tenant: &str) -> bool {
         self.tenants.get(&tenant.to_owned()).is_some()
     }
@@ -333,7 +335,7 @@ impl Catalog {
         self.assignments.items()
     }
 
-    /// Which regions may have the data of which others.
+    /// Which regions may hold data from which other regions.
     pub fn bridges(&self) -> &RegionBridges {
         &self.bridges
     }

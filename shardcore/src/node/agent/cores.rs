@@ -19,10 +19,10 @@ pub struct Led<'a> {
     pub shards: Vec<ShardIndex>,
 }
 
-/// Gives shards to cores by rendezvous hashing, under a cap for each core and an even spread of each stream.
+/// Assigns shards to cores by rendezvous hashing, with a cap per core and an even spread of each stream.
 pub struct CorePlan {
     cores: u16,
-    /// Most shards of a core while others have room; 0: an even share.
+    /// The most shards on one core while others have room. 0 means an even share.
     cap: u32,
     held: BTreeMap<ShardId, CoreId>,
 }
@@ -48,7 +48,7 @@ impl CorePlan {
         self.held.insert(shard, core);
     }
 
-    /// Replaces the set of shards that are led here. Those held before keep their core.
+    /// Replaces the set of shards that are led here. Shards that were already in it keep their core.
     pub fn lead(&mut self, led: &[Led<'_>]) {
         let wanted: BTreeSet<ShardId> = led
             .iter()

@@ -1,5 +1,5 @@
 //! The node's own credential for the control plane. Scope: per process, on the admin thread.
-//! Owns: where it is; the file is read for every use, so a renewed token is used from the next request on.
+//! Owns: the credential's location; its file is read on every use, so a renewed token applies from the next request on.
 //! Invariants: the token is never logged or shown.
 //! Not here: what it permits (the control plane decides).
 
@@ -42,7 +42,7 @@ impl Credential {
         }
     }
 
-    /// Seconds since 1970 when the token ends, if it says so. For display only: nothing is verified.
+    /// The token's expiry in seconds since 1970, if it states one. For display only: nothing is verified.
     pub fn expires_at(&self) -> Option<u64> {
         #[derive(serde::Deserialize)]
         struct Expiry {

@@ -110,7 +110,7 @@ impl Endpoints {
         self.0.send_replace(Route { at, ..route });
     }
 
-    /// Sends a request that `build` makes for a base URL. A `long_poll` is abandoned when other calls move on.
+    /// Sends a request that `build` creates for a base URL. A `long_poll` is abandoned when other calls move on.
     pub async fn send(
         &self,
         long_poll: bool,

@@ -1,9 +1,9 @@
 //! One feed of the control plane: a snapshot, then changes. Scope: one per kind, inside `Catalog`.
-//! Owns: the items of the kind and the place in the feed.
-//! Invariants: nothing is removed because an answer was empty, late or an error: only a deletion in the feed, or a
-//! complete snapshot at a higher sequence than ever held, removes. Only such a snapshot takes a stream or cache back
-//! to an older incarnation, as after a restore; an assignment never goes back unless it is frozen.
-//! Not here: when to ask (`catalog`), HTTP (`api`).
+//! Owns: the items of that kind and the position in the feed.
+//! Invariants: an empty, late or failed response removes nothing; only a deletion in the feed does, or a complete
+//! snapshot at a higher sequence than any seen before. Only such a snapshot takes a stream or cache back to an older
+//! incarnation, as after a restore; an assignment never goes back unless it is frozen.
+//! Not here: when to fetch (`catalog`), HTTP (`api`).
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub trait FeedItem: Clone + PartialEq {
     /// What the change does to its key.
     fn edit(change: Self::Change) -> Edit<Self>;
 
-    /// How new the item is among items of its key; an older one never replaces a newer one.
+    /// Orders items with the same key. An older item never replaces a newer one.
     fn version(&self) -> u64;
 
     /// Whether any other item replaces it, whatever their versions.
@@ -31,7 +31,7 @@ pub trait FeedItem: Clone + PartialEq {
         false
     }
 
-    /// Whether an item of the same version still replaces (`false` where every write has a version of its own).
+    /// Whether an item with the same version replaces the stored item. False if every write gets a new version.
     const EQUAL_REPLACES: bool;
 }
 
@@ -39,7 +39,7 @@ pub trait FeedItem: Clone + PartialEq {
 pub struct Edit<T: FeedItem> {
     pub seq: u64,
     pub key: T::Key,
-    /// The version the change is about; 0 where the control plane does not say.
+    /// The version that the change applies to, or 0 if the control plane does not report it.
     pub version: u64,
     pub what: Written<T>,
 }
@@ -62,25 +62,25 @@ impl<T> Written<T> {
     }
 }
 
-/// What an answer did.
+/// The effect of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Taken {
     /// Some item was added, replaced or removed.
     pub changed: bool,
-    /// More changes are there now.
+    /// More changes are available now.
     pub more: bool,
 }
 
-/// The items of one kind, as far as the feed told.
+/// The items of one kind, as of the last response from the feed.
 pub struct Feed<T: FeedItem> {
     items: BTreeMap<T::Key, T>,
-    /// Where to go on; `None`: a snapshot is needed.
+    /// The sequence to resume from, or `None` if a snapshot is needed.
     since: Option<u64>,
-    /// The highest sequence ever held: what a snapshot must exceed to remove.
+    /// The highest sequence ever seen. A snapshot must exceed it to remove items.
     highest: u64,
     /// Items whose exact version the feed reported as deleted; never those that were replaced or left out.
     ended: Vec<T>,
-    /// A snapshot from below `highest` was merged: some items may be gone there.
+    /// A snapshot from below `highest` was merged, so some items may no longer exist in the control plane.
     unconfirmed: bool,
     synced: bool,
 }
@@ -99,7 +99,7 @@ impl<T: FeedItem> Default for Feed<T> {
 }
 
 impl<T: FeedItem> Feed<T> {
-    /// The sequence to ask changes from, or `None` when a snapshot has to come first.
+    /// The sequence to request changes from, or `None` if a snapshot must come first.
     pub fn since(&self) -> Option<u64> {
         self.since
     }
@@ -134,8 +134,8 @@ impl<T: FeedItem> Feed<T> {
         std::mem::take(&mut self.ended)
     }
 
-    /// Takes a snapshot. Below or at the highest sequence ever held it only adds: the control plane was reset, or an
-    /// old instance answered, and what it does not name may still be ours.
+    /// Takes a snapshot. At or below the highest sequence ever seen, it only adds items: the control plane was reset or
+    /// an old instance responded, so the items that it omits may still be valid.
     pub fn take_snapshot(&mut self, snapshot: Snapshot<T>) -> Taken {
         let mut changed = false;
         let complete = !self.synced || snapshot.next_seq > self.highest;
@@ -158,8 +158,8 @@ impl<T: FeedItem> Feed<T> {
         Taken { changed, more: false }
     }
 
-    /// Takes the answer to "changes from `since` on". An answer to an older question is ignored; one that shows that
-    /// changes are missing (control-plane-api 5) changes nothing and asks for a snapshot.
+    /// Takes the changes starting at `since`. A response to an older request is ignored. A response with a gap changes
+    /// nothing and triggers a snapshot.
     pub fn take_changes(&mut self, since: u64, changes: Changes<T::Change>) -> Taken {
         if self.since != Some(since) {
             return Taken::default();
@@ -183,7 +183,7 @@ impl<T: FeedItem> Feed<T> {
         }
         self.since = Some(changes.next_seq);
         if self.unconfirmed && changes.next_seq > self.highest {
-            // Now a snapshot can tell which of the merged items are really gone.
+            // A snapshot can now show which of the merged items are really gone.
             self.since = None;
         }
         self.highest = self.highest.max(if self.unconfirmed { 0 } else { changes.next_seq });
@@ -307,7 +307,7 @@ impl FeedItem for Stream {
 impl FeedItem for Assignment {
     type Key = AssignmentKey;
     type Change = AssignmentChange;
-    /// The store raises the generation with every write, so one at or below the held one is old news.
+    /// The store raises the generation with every write, so a generation at or below the current one is stale.
     const EQUAL_REPLACES: bool = false;
 
     fn key(&self) -> AssignmentKey {

@@ -31,7 +31,7 @@ pub struct TopicReply {
     pub outcome: Result<TopicChanged, TopicError>,
 }
 
-/// See the module.
+/// The control-plane calls in flight for Kafka clients.
 pub struct KafkaCalls {
     node: NodeId,
     topics: JoinSet<TopicReply>,

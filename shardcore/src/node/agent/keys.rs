@@ -1,8 +1,8 @@
-//! The verification keys of each tenant, and when to ask for them. Sans-io. Scope: per process, on the admin thread.
-//! Owns: the key sets fetched so far and the questions in flight.
-//! Invariants: at most `FETCHES_MAX` questions at once and one for each tenant; an unknown key id costs one question
-//! per tenant and `RETRY_AFTER`, however many tokens name it; a failed question leaves the keys as they are; every
-//! request is answered, by `Answered` now or by the change that its question makes (control-plane-api 2.2).
+//! The verification keys of each tenant, and when to fetch them. Sans-io. Scope: per process, on the admin thread.
+//! Owns: the key sets fetched so far and the fetches in flight.
+//! Invariants: at most `FETCHES_MAX` fetches are in flight, and one per tenant; unknown key ids cause one fetch per
+//! tenant per `RETRY_AFTER`, however many tokens name them; a failed fetch leaves the keys unchanged; every request is
+//! answered, either at once or by the snapshot that follows its fetch.
 //! Not here: checking tokens (`access`), HTTP (`api`).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,15 +15,15 @@ use jsonwebtoken::DecodingKey;
 
 use crate::snapshot::{KEYS_STAND_FOR, Keys, TenantKeys};
 
-/// A key set is asked again after this long, in case the control plane has no auth feed.
+/// A key set is fetched again after this long, in case the control plane has no auth feed.
 const FRESH_FOR: Duration = Duration::from_secs(3_600);
-/// An outcome, good or bad, stands for this long before an unknown key id leads to a new question.
+/// After a fetch succeeds or fails, how long until an unknown key id can trigger another.
 const RETRY_AFTER: Duration = KEYS_STAND_FOR;
-/// Questions at once.
+/// The most fetches in flight.
 pub const FETCHES_MAX: usize = 8;
-/// Tenants that may wait for a question; more are answered with what is there.
+/// The most tenants that may wait for a fetch. Further requests are answered with the cached keys.
 const WAITING_MAX: usize = 1_024;
-/// Keys taken from one set: the current one and those that only verify; more are not needed by any rotation.
+/// The most keys taken from one set, current and verify-only together. No rotation needs more.
 const KEYS_PER_TENANT_MAX: usize = 64;
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ struct Entry {
     waiting: bool,
     /// The request in flight may return the keys of a deleted tenant.
     outdated: bool,
-    /// End of the last question, and whether it failed.
+    /// When the last fetch ended, and whether it failed.
     asked_at: Option<Tick>,
     /// When the keys were fetched.
     fetched_at: Option<Tick>,
@@ -45,12 +45,12 @@ impl Entry {
     }
 }
 
-/// What a core's request leads to.
+/// How a core's key request is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Send the cores a snapshot now: nothing better will come soon.
+    /// Send the cores a snapshot now, because no newer keys will come soon.
     Answer,
-    /// A question is in flight or waiting; its outcome is the answer.
+    /// A fetch is in flight or queued, and its outcome will answer the request.
     Wait,
 }
 
@@ -66,8 +66,8 @@ pub struct KeyCache {
 }
 
 impl KeyCache {
-    /// A core met a token of `tenant` with the unknown key `kid`. `known` says whether the catalog holds the tenant;
-    /// for others nobody is asked.
+    /// Handles a token of `tenant` with the unknown key `kid`. `known` is whether the catalog has the tenant; nothing
+    /// is fetched for unknown tenants.
     pub fn request(&mut self, tenant: &Arc<str>, kid: &str, known: bool, now: Tick) -> Request {
         if !known {
             return Request::Answer;
@@ -86,7 +86,7 @@ impl KeyCache {
         Request::Wait
     }
 
-    /// The next tenant to ask for. It counts as asked until `fetched`.
+    /// The next tenant whose keys to fetch. The fetch is in flight until `fetched`.
     pub fn next_fetch(&mut self, now: Tick) -> Option<Arc<str>> {
         if self.in_flight >= FETCHES_MAX {
             return None;
@@ -102,7 +102,7 @@ impl KeyCache {
         Some(tenant)
     }
 
-    /// When a key set gets stale next.
+    /// When the next key set becomes stale.
     pub fn next_due(&self) -> Option<Tick> {
         let due = |entry: &Entry| {
             if entry.in_flight || entry.waiting {
@@ -114,7 +114,7 @@ impl KeyCache {
         self.tenants.values().filter_map(due).min()
     }
 
-    /// The outcome of a question; `None` is a failure. Cores get a snapshot either way.
+    /// Takes the outcome of a fetch, or `None` if it failed. Cores get a snapshot either way.
     pub fn fetched(&mut self, tenant: &Arc<str>, jwks: Option<&Jwks>, now: Tick) {
         self.changed = true;
         let Some(entry) = self.tenants.get_mut(tenant) else { return };
@@ -164,7 +164,8 @@ impl KeyCache {
         std::mem::take(&mut self.changed)
     }
 
-    /// A snapshot of all keys, newer than every one before. A tenant that was asked for and has none is in it, empty.
+    /// A snapshot of all keys, with a higher version than any before. A requested tenant without keys gets an empty
+    /// entry.
     pub fn snapshot(&mut self) -> Keys {
         self.version += 1;
         let tenants = self

@@ -1,8 +1,8 @@
 //! This node's place in the control plane's registry: registration, then heartbeats. Sans-io. Scope: per process.
-//! Owns: the registration's incarnation and when to speak next.
-//! Invariants: at most one question at a time; a refused heartbeat leads to a new registration, never to silence; after
-//! `leave` nothing is asked any more.
-//! Not here: HTTP (`api`), what is served meanwhile (a node keeps serving while the control plane is away).
+//! Owns: the registration's incarnation and the time of the next call.
+//! Invariants: at most one call is in flight; a refused heartbeat always leads to a new registration; no call starts
+//! after `leave`.
+//! Not here: HTTP (`api`), what is served meanwhile (a node keeps serving while the control plane is down).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use felix_wire::control::{HeartbeatAnswer, Lifecycle, RegisterAnswer};
 
 use super::backoff::Backoff;
 
-/// Bounds on the interval the control plane may ask for.
+/// Bounds on the interval the control plane may request.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(60));
 /// Bound on the lease the control plane may grant.
 const LEASE_MAX: Duration = Duration::from_secs(86_400);
 
-/// What to say.
+/// The next call to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Say {
     Register,
     Heartbeat { incarnation: u64 },
 }
 
-/// How it went.
+/// The outcome of a call.
 #[derive(Debug)]
 pub enum Said {
     Registered(Box<RegisterAnswer>),
     Heard(HeartbeatAnswer),
-    /// The control plane does not take this heartbeat (unknown node, or a newer registration of the same name).
+    /// The control plane rejected the heartbeat: the node is unknown, or its name has a newer registration.
     Unknown,
     /// The node token is missing, expired or not accepted.
     Unauthorized,
@@ -47,14 +47,14 @@ pub struct Membership {
     left: bool,
     backoff: Backoff,
     sent_at: Tick,
-    /// When the last heartbeat (or registration) that was answered had been sent.
+    /// When the last acknowledged heartbeat or registration was sent.
     heard_at: Option<Tick>,
     lifecycle: Option<Lifecycle>,
     lease_end: Tick,
 }
 
 impl Membership {
-    /// What is due, if anything. It counts as said until `answered`.
+    /// The call that is due, if any. It is in flight until `answered`.
     pub fn next(&mut self, now: Tick) -> Option<Say> {
         if self.in_flight || self.left || self.due > now {
             return None;
@@ -67,7 +67,7 @@ impl Membership {
         })
     }
 
-    /// When `next` may have something, if no answer comes before.
+    /// When `next` may next return a call, unless a response arrives first.
     pub fn next_due(&self) -> Option<Tick> {
         (!self.in_flight && !self.left).then_some(self.due)
     }
@@ -116,7 +116,7 @@ impl Membership {
         self.due = Tick::ZERO;
     }
 
-    /// The node ends: no more heartbeats.
+    /// Stops the heartbeats, because the node is shutting down.
     pub fn leave(&mut self) {
         self.left = true;
     }

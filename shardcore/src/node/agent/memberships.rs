@@ -25,7 +25,7 @@ const WRITE_RETRY: Duration = Duration::from_secs(1);
 /// The `voters_generation` of each shard in one version of the file.
 type Generations = BTreeMap<ShardRef, u64>;
 
-/// See the module.
+/// The latest known voters of this broker's shards, and how much of that is on disk.
 #[derive(Default)]
 pub struct Memberships {
     roots: Vec<PathBuf>,

@@ -20,10 +20,10 @@ use crate::snapshot::Routes;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Short and constant, because a failover may be waiting for the control plane to return.
 const RETRY: Duration = Duration::from_millis(250);
-/// How often a broker that is handing over asks whether it may shut down.
+/// How often a broker that is handing over checks whether it may shut down.
 const LEAVING_INTERVAL: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// The replica and peer states to report, and the reporting schedule.
 #[derive(Default)]
 pub struct Reporter {
     process: RandomId,
@@ -110,7 +110,7 @@ impl Reporter {
         }
     }
 
-    /// Asks the control plane to hand this broker's leaderships over.
+    /// Requests that the control plane hand this broker's leaderships over.
     pub fn leave(&mut self) {
         if self.leaving_after.is_none() {
             self.handing_over =
@@ -221,7 +221,7 @@ impl Reporter {
         }
     }
 
-    /// One core can tell that a process is dead, but it is silent only if no core hears it.
+    /// One core is enough to detect a dead process, but a peer is silent only if no core hears it.
     fn suspects(&self) -> Vec<Suspect> {
         let suspect = |(node, cores): (&NodeId, &BTreeMap<CoreId, PeerReport>)| {
             let process = self.routes.cluster.brokers.get(node)?.process;

@@ -1,8 +1,8 @@
-//! Makes the routing snapshot that cores serve by. Scope: per process, on the admin thread.
-//! Owns: the number of each life of a stream or cache, the core of each shard led here, the last snapshot's parts.
-//! Invariants: a number is never used for two lives; a shard is here only if the assignment names this node and the
-//! stream's own incarnation; a replicated shard is here only together with its replica; the version always rises.
-//! Not here: what the control plane said (`catalog`), which core (`cores`).
+//! Builds the routing snapshots that the cores use. Scope: per process, on the admin thread.
+//! Owns: the uid of each incarnation of a stream or cache, the core of each shard led here, the last snapshot's parts.
+//! Invariants: a uid is never used for two incarnations; a shard is local only if its assignment names this node and
+//! the stream's own incarnation; a replicated shard is local only together with its replica; the version always rises.
+//! Not here: the catalog's contents (`catalog`), choosing a core (`cores`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::cluster::{Cluster, ReplicaRoute, TierRoute};
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
-/// Widest stream or cache that is served; wider ones are a mistake of the control plane and get no route.
+/// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
 pub const SHARDS_MAX: u32 = 65_536;
 /// Stands for a voter that has no replica yet. No replica has this id.
 pub(super) const VACANT: ReplicaId = ReplicaId(0);
 
-/// A stream or cache of the catalog, as far as its route goes.
+/// The parts of a catalog stream or cache that determine its route.
 struct Spec {
     key: LifeKey,
     shards: u32,
@@ -69,7 +69,7 @@ impl Spec {
         }
     }
 
-    /// A cache has a log wherever there is a folder for one (semantics 6.1).
+    /// A cache has a log whenever the broker has a log directory.
     fn of_cache(cache: &Cache, logs: &LogBook) -> Spec {
         let key = StreamKey {
             tenant_id: cache.tenant_id.clone(),
@@ -87,7 +87,7 @@ impl Spec {
     }
 }
 
-/// One life of one stream or cache.
+/// One incarnation of a stream or cache.
 struct Life {
     incarnation: u64,
     uid: StreamUid,
@@ -120,7 +120,7 @@ pub struct RouteMaker {
 }
 
 impl RouteMaker {
-    /// For this node with `cores` cores; `shards_per_core` as in `CorePlan`.
+    /// For this node, with `cores` cores. `shards_per_core` is the cap of `CorePlan`.
     pub fn new(node: NodeId, cores: u16, shards_per_core: u32) -> RouteMaker {
         RouteMaker {
             node,
@@ -336,7 +336,8 @@ impl RouteMaker {
                         why: "it is a replica, but the catalog has lost its voters".into(),
                     };
                 }
-                // Without its logs a durable shard is not served at all: an ack would promise what is not kept.
+                // A durable shard without its logs is not served at all, because an ack would falsely promise
+                // durability.
                 let mut vital = LogRole::of(resource).iter().zip(keys).filter(|(role, _)| role.is_vital());
                 vital
                     .find_map(|(_, key)| logs.obstacle(key))
@@ -381,7 +382,7 @@ impl RouteMaker {
     }
 }
 
-/// The assignment of the shard, if it is about this life of its stream or cache.
+/// The shard's assignment, if it belongs to this incarnation of the stream or cache.
 fn current<'a>(catalog: &'a Catalog, spec: &Spec, shard: u32) -> Option<&'a Assignment> {
     catalog.assignment(spec.key.0, &spec.key.1, shard).filter(|a| a.incarnation == spec.incarnation)
 }

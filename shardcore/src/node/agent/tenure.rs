@@ -27,7 +27,7 @@ enum State {
     },
 }
 
-/// See the module.
+/// Tracks the lease under which this broker leads its in-memory streams.
 #[derive(Default)]
 pub struct Tenure {
     state: State,

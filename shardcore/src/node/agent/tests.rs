@@ -1,4 +1,4 @@
-//! Tests of the agent's machines against small models, and of the whole agent against a control plane in the process.
+//! Tests the agent's machines against small models, and the whole agent against an in-process control plane.
 
 mod carrier;
 mod catalog;

@@ -1,7 +1,7 @@
-//! Which values go together. Scope: functions of the settings.
-//! Owns: the refused pairs (semantics 12, those that exist here) and the ranges of single values.
+//! Validates the settings, singly and in combination. Scope: functions of the settings.
+//! Owns: the forbidden combinations and the range of each value.
 //! Invariants: every problem is reported, not only the first, and each names the settings by their keys.
-//! Not here: whether files exist or addresses can be bound; the start finds that out.
+//! Not here: whether files exist or addresses can be bound; startup checks that.
 
 use felix_wire::control::{NameKind, check_name, check_node_id};
 use felix_wire::input::excerpt;
@@ -16,27 +16,27 @@ const INITIAL_MTU: std::ops::RangeInclusive<u64> = 1_200..=1_452;
 const DATAGRAM_BYTES: std::ops::RangeInclusive<u64> = 1_200..=65_507;
 /// Every client may send datagrams of this size.
 const ANNOUNCED_PAYLOAD_MIN: u64 = 4_096;
-/// The transport has an entry for each.
+/// The transport keeps an entry for each stream.
 const STREAMS_PER_CONN_MAX: u64 = 65_536;
 /// A shorter interval would only load the control plane.
 const SYNC_INTERVAL_MS_MIN: u64 = 50;
 /// Every label costs each core a row that is copied once a second.
 const TENANT_METRICS_MAX: u64 = 10_000;
-/// Drives one broker can have.
+/// The most drives that one broker can have.
 const VOLUMES_MAX: usize = 64;
-/// Sizes of the largest segment of a log: a batch of 16 MiB must fit.
+/// The range of a log's maximum segment size. A batch of 16 MiB must fit.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=256 << 20;
 /// Sizes of a commit slot.
 const SLOT_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
-/// Two of the largest batches, to what a core can use.
+/// From two of the largest batches up to the most that a core can use.
 const LOG_MEMORY: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 30;
-/// From two objects up.
+/// At least two objects must fit.
 const OFFLOAD_CACHE: std::ops::RangeInclusive<u64> = 8 << 20..=64 << 30;
 /// Longest time any setting may name, in milliseconds: one day.
 const TIME_MS_MAX: u64 = 86_400_000;
 
 impl Settings {
-    /// Refuses what cannot work.
+    /// Rejects settings that cannot work.
     ///
     /// # Errors
     /// `ConfigError::Refused` with one line for each problem.
@@ -406,7 +406,7 @@ impl Settings {
         refuse(self.region_id.is_empty(), "region_id is empty".to_owned());
     }
 
-    /// What works but deserves a warning at start.
+    /// Startup warnings about settings that work but are questionable.
     pub fn doubts(&self) -> Vec<String> {
         let mut doubts = Vec::new();
         if let Some(host) = self.controlplane_url.as_deref().and_then(|url| url.strip_prefix("http://")) {

@@ -1,4 +1,4 @@
-//! Puts the layers of the configuration together: flag over environment over file over default.
+//! Merges the configuration layers: flags override the environment, then the file, then the defaults.
 //! Scope: per process, once at start. The environment and the file's text are arguments: nothing here reads the process.
 //! Invariants: an unknown key in the file is an error; an unknown `FELIX_*` variable is a warning; an empty variable
 //! counts as unset.
@@ -28,7 +28,8 @@ pub struct Sources<'a> {
     pub flags: Vec<(&'static str, String)>,
 }
 
-/// Variables with our prefix that are not settings: they say where the file is, or set the log filter of other programs.
+/// Variables with our prefix that are not settings: they name the configuration file, or set other binaries' log
+/// filters.
 const KNOWN_OTHERS: &[&str] = &[
     super::CONFIG_ENV,
     "FELIX_AUTH_TENANT",
@@ -45,7 +46,7 @@ const KNOWN_OTHERS: &[&str] = &[
     "FELIX_REGION_BRIDGES",
     "FELIX_SERVER_NAME",
 ];
-/// And those whose names begin so: the control plane's, and how others reach it.
+/// The prefixes of further such variables: the control plane's settings, and those that others use to reach it.
 const FAMILIES_OF_OTHERS: &[&str] =
     &["FELIX_BOOTSTRAP_", "FELIX_CONTROLPLANE_", "FELIX_NODE_EXPIRY_", "FELIX_SHARD_"];
 
@@ -107,7 +108,7 @@ fn file_layer(file: &FileText<'_>, parser: &mut Parser<'_>) -> Result<Layer, Con
     Ok(Layer { name, values: values.into() })
 }
 
-/// A variable of another program, and no slip for one of ours.
+/// Whether the variable belongs to another binary, rather than being a typo for a broker setting.
 fn is_of_others(name: &str) -> bool {
     FAMILIES_OF_OTHERS.iter().any(|family| name.starts_with(family))
         && !is_typo(name, SETTINGS.iter().map(|s| s.env))

@@ -14,7 +14,7 @@ use super::values::{CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, SettingTy
 /// One row of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// Name in the file; with `-` for `_` the flag.
+    /// The name in the file. The flag is the same with `-` for `_`.
     pub key: &'static str,
     /// Name in the environment.
     pub env: &'static str,
@@ -26,7 +26,7 @@ pub struct Setting {
 
 macro_rules! settings {
     ($( $(#[doc = $doc:literal])+ $key:ident: $type:ty = $default:expr, $env:literal $(, $kind:ident)?; )+) => {
-        /// The settings as they were asked for, before they are checked against each other.
+        /// The settings as given, before they are checked against each other.
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub struct Settings {

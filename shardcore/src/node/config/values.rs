@@ -145,7 +145,7 @@ impl fmt::Display for CoreList {
     }
 }
 
-/// What a subscriber that does not keep up gets (semantics 4.2).
+/// What happens when a subscriber's queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QueuePolicy {
@@ -164,15 +164,15 @@ impl From<QueuePolicy> for SlowSubscriber {
     }
 }
 
-/// When a publish to a durable stream is acknowledged (semantics 3.2).
+/// When a publish to a durable stream is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FsyncMode {
-    /// Written; durable when there is another reason to sync.
+    /// Once written. It becomes durable only when something else causes a sync.
     None,
-    /// Written; durable within the interval.
+    /// Once written. It becomes durable within the interval.
     Periodic,
-    /// Durable.
+    /// Once durable.
     OnCommit,
 }
 

@@ -22,7 +22,7 @@ use crate::node::tls::{self, CertificateFiles, TlsError};
 use crate::node::{enrollment, peers};
 
 const DAY_S: i64 = 86_400;
-/// A certificate gets a warning in the last third of its life, but no earlier than this.
+/// A certificate gets a warning in the last third of its validity, but no earlier than this.
 const WARNING_S: i64 = 30 * DAY_S;
 const RENEW: &str =
     "start the broker and the control plane; if both are running, see why renewal fails in the broker's log";

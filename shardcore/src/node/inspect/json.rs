@@ -1,4 +1,4 @@
-//! A report for programs. Scope: functions.
+//! The report as JSON. Scope: functions.
 //! Invariants: field names and codes never change; offsets and counts are numbers, hashes and epochs hexadecimal text.
 //! Not here: what is in the report.
 
@@ -12,7 +12,7 @@ use super::{LogOf, Names, kind_name, log_role_name, policy_name, role_name, seve
 use crate::id::LogRole;
 use crate::snapshot::StreamName;
 
-/// One object, with a line end.
+/// Renders one JSON object and a newline.
 pub(super) fn render(dir: &Path, (report, names): (&Report, &Names), with_batches: bool) -> String {
     let mut object = json!({
         "directory": dir.display().to_string(),

@@ -1,4 +1,4 @@
-//! A report for people: tables, then a line per finding. Scope: functions.
+//! The report as text: tables, then one line per finding. Scope: functions.
 //! Not here: what is in the report.
 
 use std::fmt::Write;
@@ -11,7 +11,7 @@ use super::{LogOf, Names, Show, kind_name, role_name, severity_name, state_name}
 use crate::id::LogRole;
 use crate::snapshot::StreamName;
 
-/// All of it, with line ends.
+/// Renders the whole report, with newlines.
 pub(super) fn render(
     dir: &Path,
     (report, names): (&Report, &Names),
@@ -195,7 +195,7 @@ fn batches(report: &Report, out: &mut String) {
     table(out, &header, rows.collect());
 }
 
-/// Columns as wide as their widest cell, two spaces between; an empty line behind it.
+/// Writes a table and then an empty line. Columns are as wide as their widest cell, with two spaces between them.
 fn table(out: &mut String, header: &[&str], rows: Vec<Vec<String>>) {
     let widths: Vec<usize> = header
         .iter()

@@ -1,6 +1,6 @@
-//! Says when watched files may have changed: on a change in their folders, on SIGHUP, and every half minute.
+//! Signals when watched files may have changed: on a change in their directories, on SIGHUP, and every half minute.
 //! Scope: per process, on the admin thread.
-//! Invariants: no change is missed for longer than the poll interval, also where the system cannot watch.
+//! Invariants: no change goes unnoticed for longer than the poll interval, even where the system cannot watch files.
 //! Not here: what changed; the caller compares contents.
 
 use std::path::PathBuf;
@@ -17,23 +17,23 @@ const POLL: Duration = Duration::from_secs(30);
 /// Files of a pair are written one after the other; wait for the second.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// Watches folders.
+/// Watches directories for changes.
 pub struct FileWatch {
     changed: Arc<Notify>,
     hangup: Option<Signal>,
-    /// When to look next whatever was reported.
+    /// When to poll next, regardless of notifications.
     look_at: Instant,
-    /// Reports only while it lives. None where watching is not possible: then polling has to do.
+    /// Sends notifications until it is dropped. `None` if watching is not possible, which leaves only polling.
     _watcher: Option<notify::RecommendedWatcher>,
 }
 
 impl FileWatch {
-    /// Starts watching. A folder that cannot be watched is polled.
+    /// Starts watching. A directory that cannot be watched is polled.
     pub fn start(folders: &[PathBuf]) -> FileWatch {
         let changed = Arc::new(Notify::new());
         let tell = Arc::clone(&changed);
         let watcher = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
-            // Reading the files is an event too; answering it would never end.
+            // Reading the files causes events too, and reacting to those would loop forever.
             if event.map_or(true, |event| !event.kind.is_access()) {
                 tell.notify_one();
             }
@@ -55,7 +55,7 @@ impl FileWatch {
         }
     }
 
-    /// Returns when the files should be looked at again. Cancelling it loses nothing.
+    /// Returns when the files should be checked again. Cancelling it loses nothing.
     pub async fn wait(&mut self) {
         loop {
             let hangup = async {

@@ -1,4 +1,4 @@
-//! The whole agent over HTTP against a small control plane in the process.
+//! Tests the whole agent over HTTP against a small in-process control plane.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -36,7 +36,7 @@ struct Plane {
     key_fetches: u64,
     /// Every route answers 503.
     down: bool,
-    /// The token that is taken.
+    /// The token that is accepted.
     token: String,
 }
 

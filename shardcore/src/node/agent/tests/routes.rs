@@ -30,7 +30,7 @@ impl World {
         World { catalog, maker: RouteMaker::new(NodeId::new("me").unwrap(), cores, 0), logs, seq: 0 }
     }
 
-    /// What the control plane says now, as complete snapshots of a later sequence.
+    /// Replaces the control plane's state, with complete snapshots at a later sequence.
     pub fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Arc<Routes> {
         self.seq += 1;
         let answers = [
