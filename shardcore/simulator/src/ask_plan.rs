@@ -1,7 +1,7 @@
-//! What one seed does with caches, counters and consumer groups: on top of the durable plan of the same seed, made smaller.
-//! Scope: one per simulation of requests. Invariants: everything is drawn from the seed by generators of its own; what a
-//! history could not judge is left out: streams are not deleted, nothing is removed by retention, and power is lost only where
-//! answers wait for the sync.
+//! The cache, counter and consumer group workload of one seed, added to a scaled-down durable plan of the same seed.
+//! Scope: one per simulation of requests. Invariants: everything is drawn from the seed by separate generators;
+//! whatever a history could not check is left out: streams are not deleted, retention removes nothing, and power is
+//! lost only if responses wait for the sync.
 //! Not here: the rest of the plan (`plan`, `storage_plan`).
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::plan::{Happening, Plan, on};
 use crate::storage_plan::{End, StorageHappening, StoragePlan};
 
 const MS: Duration = Duration::from_millis(1);
-/// Clients of a plan, and publishing streams of each.
+/// The most clients in a plan, and the most publishing streams per client.
 const CLIENTS_MAX: usize = 3;
 const PUBLISHERS_MAX: usize = 2;
 /// Publishes of one stream.
@@ -25,7 +25,7 @@ const PUBLISHES_MAX: u32 = 40;
 /// Shards of a stream.
 const SHARDS_MAX: u32 = 2;
 
-/// What a stream of requests is about.
+/// The workload of a request stream.
 #[derive(Clone, Copy, Debug)]
 pub enum ErrandPlan {
     Cache(CachePlan),
@@ -40,7 +40,7 @@ pub struct CachePlan {
     pub cache: usize,
     pub keys: u32,
     pub value_max: usize,
-    /// Puts that give a life.
+    /// Puts with a TTL, in parts per million.
     pub ttl_ppm: u32,
     /// It never waits for a write, so it keeps reading from a leader that is cut off.
     pub reads_only: bool,
@@ -60,7 +60,7 @@ pub struct CounterPlan {
     pub reads_all: bool,
 }
 
-/// Commits to a shard of a stream, and questions about its state.
+/// Commits to a shard of a stream, and reads of its state.
 #[derive(Clone, Copy, Debug)]
 pub struct CommitPlan {
     pub stream: usize,
@@ -81,10 +81,10 @@ pub struct GroupPlan {
     pub visibility_ms: u64,
     /// It acknowledges everything until nothing is left.
     pub drains: bool,
-    /// The name that it gives itself; others may have it too. With it it takes back what is held under that name, once for each
-    /// stream that it opens.
+    /// The member name that it chooses, which others may share. A named consumer reclaims the records held under that
+    /// name, once for each stream that it opens.
     pub member: Option<u32>,
-    /// Requests that move the group.
+    /// Seeks, in parts per million.
     pub seek_ppm: u32,
 }
 
@@ -92,15 +92,15 @@ pub struct GroupPlan {
 #[derive(Clone, Copy, Debug)]
 pub struct WatchPlan {
     pub cache: usize,
-    /// That of its key, when it watches one key; else it watches all of the shard.
+    /// The shard of the watched key, or the shard to watch in full.
     pub shard: u32,
     pub key: Option<u32>,
     /// It begins with the current values.
     pub retained: bool,
-    /// It begins with everything that was ever written, as far as the log has it.
+    /// It starts from the oldest change that the log still has.
     pub history: bool,
     pub begins: Tick,
-    /// Events are not read in this time.
+    /// The period in which events are not read.
     pub stalled: (Tick, Tick),
 }
 
@@ -111,26 +111,26 @@ pub struct AskerPlan {
     pub begins: Tick,
     /// Requests to make before `heal_at`.
     pub requests: u32,
-    /// Unanswered ones.
+    /// The most requests in flight.
     pub depth: usize,
-    /// Between two requests.
+    /// The time between two requests.
     pub pace: Duration,
-    /// It looks at everything when all is over.
+    /// It performs the final reads at the end of the run.
     pub last: bool,
 }
 
-/// See the module.
+/// The caches and groups that a plan's requests use.
 #[derive(Clone, Debug)]
 pub struct AskPlan {
     /// Width of each cache.
     pub caches: Vec<u32>,
-    /// Keys of each, which are its counters too.
+    /// The number of keys in each cache. Its counters have the same names.
     pub keys: u32,
-    /// Groups that are asked for.
+    /// The groups that the clients use.
     pub groups: Vec<GroupPlan>,
 }
 
-/// Makes a durable plan one of requests.
+/// Turns a durable plan into a plan of requests.
 pub fn add(plan: &mut Plan) {
     let mut rng = SimRng::new(plan.seed ^ 0xa5c5_fe11);
     let rng = &mut rng;
@@ -162,8 +162,8 @@ pub fn add(plan: &mut Plan) {
     plan.asks = Some(asks);
 }
 
-/// Consumers with names, and some that move their group. By a generator of their own, as all that follows: the rest of a seed
-/// is drawn as it was without them.
+/// Gives consumers names, and lets some of them seek. Like the functions below, it uses its own generator, so that it
+/// does not change the rest of a seed's plan.
 fn name_members(plan: &mut Plan) {
     let mut rng = SimRng::new(plan.seed ^ 0x4e4e_fe11);
     let rng = &mut rng;
@@ -176,7 +176,7 @@ fn name_members(plan: &mut Plan) {
     }
 }
 
-/// Clients that commit.
+/// Adds clients that commit.
 fn commit(plan: &mut Plan, asks: &AskPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0xc033_fe11);
     let rng = &mut rng;
@@ -200,13 +200,13 @@ fn commit(plan: &mut Plan, asks: &AskPlan) {
     }
 }
 
-/// Watches.
+/// Adds watches.
 fn watch(plan: &mut Plan, asks: &AskPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0x3a7c_fe11);
     let rng = &mut rng;
     let heal_at = plan.heal_at;
     if on(rng) {
-        // Queues are full soon, also those that are not stalled.
+        // Queues fill quickly, even those that are not stalled.
         plan.limits.subscriber_queues_bytes_max = 16 << 10;
     }
     for client in &mut plan.clients {
@@ -229,7 +229,7 @@ fn watch(plan: &mut Plan, asks: &AskPlan) {
     }
 }
 
-/// Caches that are deleted, most of which come back.
+/// Adds deletions of caches, most of which are recreated.
 fn delete_caches(plan: &mut Plan, asks: &AskPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0xde1e_fe11);
     let rng = &mut rng;
@@ -252,7 +252,7 @@ pub fn shard_of(key: u32, shards: u32) -> u32 {
     shard_for(Some(format!("k{key}").as_bytes()), shards, KeyMapping::JumpHash).0
 }
 
-/// Fewer clients, shards and records, and none of what ends a stream or a token.
+/// Reduces the clients, shards and records, and removes everything that ends a stream or a token.
 fn shrink(plan: &mut Plan) {
     plan.shards.iter_mut().for_each(|shards| *shards = (*shards).min(SHARDS_MAX));
     let shards = plan.shards.clone();
@@ -283,7 +283,7 @@ fn shrink(plan: &mut Plan) {
     }
 }
 
-/// What a history cannot judge does not happen.
+/// Removes the faults that a history cannot check.
 fn calm(rng: &mut SimRng, storage: &mut StoragePlan) {
     storage.retention = Retention::default();
     storage.happenings.retain(|(_, what)| {
@@ -369,8 +369,7 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &AskPlan) -> Vec<AskerPlan> {
     errands.into_iter().map(asker).collect()
 }
 
-/// Streams that look at everything when all is over: at the caches that are not `gone`, the state of all shards, and all
-/// groups.
+/// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
 pub fn last_askers(asks: &AskPlan, caches: &[Entry], shards: &[(usize, u32)], now: Tick) -> Vec<AskerPlan> {
     let asker = |errand, requests| {
         let (begins, depth, pace, last) = (now, 1, MS * 10, true);

@@ -120,7 +120,7 @@ impl Broker {
         broker
     }
 
-    /// Whether a log has failed, or could not be read at the start: only another process takes writes to it again.
+    /// Whether a log has failed or was unreadable at startup. It accepts writes again only after a restart.
     pub fn has_stopped_log(&self) -> bool {
         if self.storage.as_ref().is_some_and(|storage| storage.is_up() && storage.book.refused() > 0) {
             return true;
@@ -139,7 +139,7 @@ impl Broker {
         self.storage.as_ref().is_none_or(Storage::is_up)
     }
 
-    /// Ends the process; another one starts `down` later. False when it is not up, or on its way down.
+    /// Ends the process, and starts another `down` later. Returns false if it is not up or is already stopping.
     pub fn end(&mut self, now: Tick, how: End, down: Duration) -> bool {
         let Some(storage) = &mut self.storage else { return false };
         match (storage.phase(), how) {
@@ -170,7 +170,7 @@ impl Broker {
         }
     }
 
-    /// Starts a process, lets recovery go on, or sees that the cores have closed their logs.
+    /// Starts a process, continues recovery, or checks whether the cores have closed their logs.
     fn run_process(&mut self, now: Tick, trace: &mut Trace) -> Result<(), String> {
         let Some(storage) = &mut self.storage else { return Ok(()) };
         storage.disks.advance(now);
@@ -212,7 +212,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether the first core is still looking at the volumes: then it serves nobody.
+    /// Whether the first core is still recovering the volumes, and therefore not serving.
     fn is_recovering(&self) -> bool {
         self.storage.as_ref().is_some_and(|storage| matches!(storage.phase(), Phase::Recovering(_)))
     }

@@ -1,9 +1,9 @@
-//! What the clients may see. Scope: one per simulation. Owns: the fate of every record as its publisher knows it, and what
-//! every subscription was given.
-//! Invariants checked at once: per subscription and publishing stream records come in publish order, none twice; a record
-//! refused as not written is never seen; offsets rise, and one offset of one life of a shard is one record for everybody.
-//! Checked at the end: what was acked (or sent unacked on a connection that lived) reached every subscription that was
-//! there before it was sent and is owed everything; gaps are counted by the broker.
+//! Checks what the clients observe. Scope: one per simulation. Owns: the fate of every record as its publisher knows
+//! it, and what every subscription received. Checked immediately: each subscription gets the records of a publishing
+//! stream in publish order and without duplicates; a record that was refused as not written is never seen; offsets
+//! rise, and within one incarnation of a shard all clients see the same record at an offset. Checked at the end: a
+//! record that was acked (or sent unacked on a connection that survived) reached every subscription that predates it
+//! and is owed everything; the broker has counted all gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +22,9 @@ pub struct RecordId {
 /// What the publisher knows of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Sent, and an answer is owed, or none will come because the connection went.
+    /// Sent, and the reply is either pending or was lost with the connection.
     Unknown,
-    /// Sent without asking for an answer.
+    /// Sent without requesting an ack.
     Unacked,
     Acked,
     Refused,
@@ -35,57 +35,57 @@ pub enum Fate {
 pub struct Sent {
     pub at: Tick,
     pub fate: Fate,
-    /// When it was answered last.
+    /// When it was last answered.
     pub answered: Option<Tick>,
-    /// Where its publisher was told that it is.
+    /// The offset that its publisher received.
     pub offset: Option<u64>,
 }
 
-/// Where a subscription was given a record.
+/// The position at which a subscription received a record.
 #[derive(Clone, Copy, Debug)]
 pub struct Position {
-    /// Of the shard's offsets.
+    /// The incarnation or generation that the offset belongs to.
     pub life: u64,
     pub offset: u64,
-    /// Offsets right before it that were told to hold nothing.
+    /// The number of offsets just before it that were reported to hold no record.
     pub skipped: u64,
 }
 
-/// A record where somebody saw it first.
+/// The first sighting of a record at an offset.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen {
     pub record: RecordId,
     pub at: Tick,
 }
 
-/// Everything a subscription from the beginning was given.
+/// Everything received by a subscription that started at the beginning.
 #[derive(Clone, Debug, Default)]
 pub struct Kept {
     pub start: u64,
     pub records: BTreeMap<u64, RecordId>,
 }
 
-/// What one subscription was given, over all its resumptions.
+/// What one subscription received, across all its resumptions.
 #[derive(Debug, Default)]
 pub struct Reader {
     pub shard: ShardKey,
-    /// Everything sent from here on must come; none when nothing is owed.
+    /// Every record sent from this time on must arrive. `None` if nothing is owed.
     pub owed_since: Option<Tick>,
     /// It began while its shard was moving: the old core may still take records that only its own readers get.
     pub began_in_move: bool,
     last: BTreeMap<u32, u64>,
     seen: BTreeSet<RecordId>,
-    /// The next offset and the life it belongs to, for subscriptions with positions.
+    /// The next offset and its incarnation, for subscriptions with positions.
     position: Option<(u64, u64)>,
     pub gaps: u64,
-    /// The first of them: life, the offset that was due, the one that came.
+    /// The first gap: its incarnation, the expected offset and the received offset.
     pub gap_at: Option<(u64, u64, u64)>,
     pub records: u64,
-    /// For one that looks at the whole log.
+    /// Set for a subscription that reads the whole log.
     pub kept: Option<Kept>,
 }
 
-/// See the module.
+/// The model of what was published and delivered, against which deliveries are checked.
 #[derive(Debug, Default)]
 pub struct Model {
     sent: BTreeMap<(ShardKey, u32), Vec<Sent>>,
@@ -93,23 +93,23 @@ pub struct Model {
     readers: Vec<Reader>,
     /// By shard and generation: what lies at each offset.
     log: BTreeMap<(ShardKey, u64), BTreeMap<u64, Seen>>,
-    /// Of durable streams: what was given to anybody, and when first.
+    /// For durable streams: the records that any subscription received, and when first.
     given: BTreeMap<(ShardKey, RecordId), Tick>,
     durable: bool,
-    /// First offset told to a publisher, and the record there.
+    /// The base offsets in acks, each with the record that belongs there.
     told: Vec<(ShardKey, u64, RecordId)>,
     pub acked: u64,
     pub refused: u64,
-    /// Subscriptions that ended and went on exactly where they were told to.
+    /// Subscriptions that ended and resumed exactly where the broker directed.
     pub went_on: u64,
-    /// Those that were told that this is not held any more.
+    /// Subscriptions whose resume offset had already been removed.
     pub too_old: u64,
-    /// Offsets that subscriptions were told to hold no record.
+    /// Offsets that were reported to subscriptions as holding no record.
     pub skipped: u64,
 }
 
 impl Reader {
-    /// The next offset, for one that is told offsets.
+    /// The next offset, for a subscription that receives offsets.
     pub fn next(&self) -> Option<u64> {
         self.position.map(|(_, next)| next)
     }
@@ -143,7 +143,7 @@ impl Model {
         &mut self.readers[id]
     }
 
-    /// A record is about to be sent; its number.
+    /// Registers a record that is about to be sent, and returns its number.
     pub fn send(&mut self, now: Tick, shard: ShardKey, lane: u32, acked: bool) -> u64 {
         let all = self.sent.entry((shard, lane)).or_default();
         let fate = if acked { Fate::Unknown } else { Fate::Unacked };
@@ -151,7 +151,7 @@ impl Model {
         all.len() as u64 - 1
     }
 
-    /// An answer for `count` records from `first` on, which lie from `offset` on.
+    /// Records the reply for `count` records starting at `first`, which are stored starting at `offset`.
     pub fn settle(
         &mut self,
         now: Tick,
@@ -175,7 +175,7 @@ impl Model {
         }
     }
 
-    /// `count` records from `first` on are sent again: nobody knows what becomes of them.
+    /// Notes that `count` records starting at `first` are being resent, so their fate is unknown again.
     pub fn resend(&mut self, shard: ShardKey, first: RecordId, count: u64) {
         let Some(all) = self.sent.get_mut(&(shard, first.lane)) else { return };
         for sent in all.iter_mut().skip(first.seq as usize).take(count as usize) {
@@ -196,17 +196,17 @@ impl Model {
         self.sent.get(&(shard, record.lane))?.get(usize::try_from(record.seq).ok()?)
     }
 
-    /// What anybody saw at the offsets of a life.
+    /// The records that any client saw at the offsets of one incarnation.
     pub fn seen(&self, shard: ShardKey, life: u64) -> impl Iterator<Item = (u64, Seen)> {
         self.log.get(&(shard, life)).into_iter().flatten().map(|(offset, seen)| (*offset, *seen))
     }
 
-    /// What was given to anybody of durable streams, and when first.
+    /// The records of durable streams that any subscription received, and when first.
     pub fn given(&self) -> impl Iterator<Item = (ShardKey, RecordId, Tick)> {
         self.given.iter().map(|((shard, record), at)| (*shard, *record, *at))
     }
 
-    /// A consumer of a group was handed a record.
+    /// Checks a record that was delivered to a group's consumer.
     ///
     /// # Errors
     /// It was never sent, or refused as not written.
@@ -218,7 +218,7 @@ impl Model {
         }
     }
 
-    /// The connection of a publishing stream is gone: nobody knows what became of what was not answered.
+    /// Handles the loss of a publishing stream's connection: the fate of its unacked records becomes unknown.
     pub fn abandon(&mut self, lane: u32) {
         for ((_, of), all) in &mut self.sent {
             if *of == lane {
@@ -229,10 +229,10 @@ impl Model {
         }
     }
 
-    /// A subscription was given a record.
+    /// Checks a record that a subscription received.
     ///
     /// # Errors
-    /// What it breaks.
+    /// The invariant that the delivery violates.
     pub fn deliver(
         &mut self,
         now: Tick,
@@ -288,7 +288,7 @@ impl Model {
         Ok(())
     }
 
-    /// A subscription stands at `offset` of a life of its shard: a jump from there counts as a gap.
+    /// Sets a subscription's position to `offset` in an incarnation of its shard. A jump from there counts as a gap.
     pub fn stand(&mut self, reader: usize, life: u64, offset: u64) {
         let held = &mut self.readers[reader];
         if held.position.is_none_or(|(before, _)| before != life) {
@@ -304,7 +304,8 @@ impl Model {
         }
     }
 
-    /// Records that a subscription is owed and was not given. `unacked` counts those sent without asking for an answer.
+    /// The records that a subscription is owed and did not receive. `unacked` includes those sent without requesting an
+    /// ack.
     pub fn missing(&self, reader: usize, unacked: bool) -> Vec<RecordId> {
         let held = &self.readers[reader];
         let Some(since) = held.owed_since else { return Vec::new() };
@@ -326,7 +327,8 @@ impl Model {
         self.readers.iter().enumerate()
     }
 
-    /// Offsets that publishers were told and that subscriptions saw another record at. Only where no shard had two lives.
+    /// Finds an acked offset at which a subscription saw a different record. Valid only if no shard had a second
+    /// incarnation.
     pub fn mistold(&self) -> Option<String> {
         self.told.iter().find_map(|(shard, offset, record)| {
             let seen = &self.log.get(&(*shard, 1))?.get(offset)?.record;

@@ -1,7 +1,7 @@
 //! A simulated client process: its connections and their streams, frame by frame. Scope: one per client.
-//! Owns: its QUIC machine, tokens, and what each stream is for. Invariants: behaves as client-protocol says a 0.6.2 client
-//! does (one `auth` per stream, awaited; FIN behind `subscribe`; events read only once the answer is there), or as ours does.
-//! Not here: what is published (`publisher`), what subscriptions do (`subscriber`), what is right (`check`).
+//! Owns: its QUIC machine, its tokens, and the role of each stream. Invariants: it behaves like a 0.6.2 client (one
+//! awaited `auth` per stream; FIN after `subscribe`; events read only after the response), or like our SDK.
+//! Not here: what is published (`publisher`), what subscriptions do (`subscriber`), checking the results (`check`).
 
 mod state;
 mod streamless;
@@ -38,7 +38,7 @@ use crate::watcher::Watcher;
 use felix_datapath::fixtures::credentials::{Credentials, TENANT};
 use felix_datapath::session::{CLOSE_AUTH, CLOSE_SHUTDOWN};
 
-/// What the 0.6.2 Python client announces (client-protocol 4.1).
+/// The flags that the 0.6.2 Python client announces.
 const PYTHON_FLAGS: u16 = 8_191;
 const PYTHON_FEATURES: u32 = 4_218_945_535;
 const PYTHON_FEATURES_HI: u32 = 15;
@@ -47,10 +47,10 @@ const OUT_BYTES_MAX: usize = 64 << 10;
 /// After a lost connection it dials again this much later.
 const REDIAL: Duration = Duration::from_millis(100);
 
-/// Code of a reset of the stream of a watch that does not read.
+/// The code with which the broker resets the stream of a watch that does not read.
 const RESET_LAGGED: u64 = 3;
 
-/// What a client that asks about caches and groups may do.
+/// The permissions of a client that uses caches and groups.
 const ASKS_RIGHTS: [&str; 5] =
     ["stream.publish", "stream.subscribe", "stream.manage", "cache.read", "cache.write"];
 
@@ -63,9 +63,9 @@ pub enum Role {
     Requests(usize),
     /// A watch of a cache.
     Watch(usize),
-    /// Nothing but a newer token.
+    /// It only presents a newer token.
     Renew,
-    /// A unidirectional stream of the broker; the subscription once its hello was read.
+    /// A unidirectional stream from the broker, with the subscription id once its hello has been read.
     Events(Option<u64>),
 }
 
@@ -89,9 +89,9 @@ pub struct Wire {
     pub reader: FrameReader,
     out: BytesMut,
     front: Bytes,
-    /// The broker accepted the token; for events, there is nothing to accept.
+    /// The broker has accepted the token. Event streams need no token.
     pub ready: bool,
-    /// End of the token it was opened with, seconds since 1970.
+    /// The expiry of the token that it was opened with, in seconds since 1970.
     expires_s: u64,
     fin: bool,
     done: bool,
@@ -107,7 +107,7 @@ pub enum Link {
 
 type WireKey = (ConnKey, StreamId);
 
-/// See the module.
+/// A simulated client, with its connections, streams and workloads.
 pub struct Client {
     pub index: usize,
     pub addr: SocketAddr,
@@ -118,13 +118,13 @@ pub struct Client {
     pub subscribers: Vec<Subscriber>,
     pub askers: Vec<Asker>,
     pub watchers: Vec<Watcher>,
-    /// Streams of watches that were reset before their hello was read, and of which watch is not known.
+    /// By connection: the watch streams that were reset before their hello was read, so that their watch is unknown.
     resets_unread: BTreeMap<ConnKey, usize>,
     pub dead: bool,
-    /// The broker is ending or the client is: nothing is begun any more.
+    /// The broker or the client is shutting down, so nothing new is started.
     pub closing: bool,
     pub drained: bool,
-    /// It is there to look at everything after healing.
+    /// This client performs the final checks after healing.
     pub probes: bool,
     quic: Quic,
     /// A cluster gets one connection per broker.
@@ -150,7 +150,7 @@ pub struct Surroundings<'a> {
     pub catalog: &'a Catalog,
     /// Not every core has the newest routes.
     pub moving: bool,
-    /// What has happened that explains refusals and losses.
+    /// The faults so far that explain refusals and losses.
     pub excuses: &'a Excuses,
 }
 
@@ -228,7 +228,7 @@ impl Client {
     /// Does everything that can be done now.
     ///
     /// # Errors
-    /// What the broker did wrong.
+    /// The broker's violation.
     pub fn step(&mut self, net: &mut SimNet, around: &mut Surroundings<'_>) -> Result<(), String> {
         if self.dead {
             return Ok(());
@@ -248,7 +248,7 @@ impl Client {
         Err(format!("client {} does not come to rest", self.index))
     }
 
-    /// Ends it, with a word to the broker or without.
+    /// Ends the client. If `silent`, the broker is not notified.
     pub fn end(&mut self, now: Tick, silent: bool, net: &mut SimNet, around: &mut Surroundings<'_>) {
         if !silent {
             self.quic.close_all(now, VarInt::from_u32(0), &Bytes::new());
@@ -265,19 +265,19 @@ impl Client {
         self.watchers.iter_mut().for_each(|watcher| watcher.end(around));
     }
 
-    /// Closes its connections in order; it goes on answering until they are gone.
+    /// Closes its connections gracefully. It keeps responding until they are gone.
     pub fn close(&mut self, now: Tick) {
         self.closing = true;
         self.quic.close_all(now, VarInt::from_u32(0), &Bytes::new());
     }
 
-    /// Whether one of its publishers goes on only with another process.
+    /// Whether one of its publishers can continue only after a broker restart.
     pub fn is_stuck(&self) -> bool {
         let publishes = self.publishers.iter().any(Publisher::is_stuck);
         !self.dead && (publishes || self.askers.iter().any(Asker::is_stuck))
     }
 
-    /// Another process begins.
+    /// Notes that a new broker process has started.
     pub fn unstick(&mut self) {
         self.publishers.iter_mut().for_each(Publisher::unstick);
         self.askers.iter_mut().for_each(Asker::unstick);
@@ -287,7 +287,7 @@ impl Client {
         self.links.iter().filter_map(|l| if let Link::Up(key) = l { Some(*key) } else { None }).collect()
     }
 
-    /// A stream of its own for `role`, with its `auth` on the way. Nothing when no connection is up or it has no credit.
+    /// Opens a stream for `role` and queues its `auth`. Returns `None` if no connection is up or has stream credit.
     fn open(&mut self, role: Role, around: &mut Surroundings<'_>) -> Option<WireKey> {
         let up = self.up();
         let conn = *up.get(around.rng.below(up.len() as u64) as usize)?;
@@ -332,7 +332,7 @@ impl Client {
         self.wires.values().all(|w| w.out.is_empty() && w.front.is_empty())
     }
 
-    /// The token it would use now: renewed at two thirds of its life if it renews.
+    /// The token to use now. If the client renews tokens, it does so after two thirds of their lifetime.
     fn token(&mut self, now: Tick) -> Arc<str> {
         let now_s = UNIX_S + now.as_micros() / 1_000_000;
         let life = self.plan.token_life_s;
@@ -461,7 +461,7 @@ impl Client {
                         self.readable.remove(&key);
                         self.finished(key, around)?;
                     }
-                    // It did not read, and its last frame could not say so; perhaps not even its hello was read.
+                    // The watch did not read, so no final frame could report its lag. Even its hello may be unread.
                     ReadOutcome::Reset(code)
                         if code.into_inner() == RESET_LAGGED && self.is_of_watch(key) =>
                     {
@@ -497,7 +497,7 @@ impl Client {
                     || self.watchers.iter().any(|w| w.state.is_called(key.0, id))
             };
             if matches!(wire.role, Role::Events(Some(id)) if !called(id)) {
-                return Ok(()); // until the answer is there
+                return Ok(()); // Wait for the response.
             }
             let next = wire.reader.next().map_err(|error| format!("{key:?}: {error}"))?;
             let Some(frame) = next else { return Ok(()) };
@@ -543,7 +543,7 @@ impl Client {
         Ok(())
     }
 
-    /// Events that were faster than the answer.
+    /// Reads the events that arrived before the response.
     fn early_events(&mut self, state: State, around: &mut Surroundings<'_>) -> Result<(), String> {
         let waits = |key: &WireKey, wire: &Wire| matches!(wire.role, Role::Events(Some(id)) if state.is_called(key.0, id));
         match self.wires.iter().find(|(key, wire)| waits(key, wire)).map(|(key, _)| *key) {
@@ -593,7 +593,7 @@ impl Client {
                     "auth refused",
                     [self.index as u64, key.1.index(), wire.role.number()],
                 );
-                // It may have waited behind large frames of the connection until its token was over.
+                // It may have waited behind the connection's large frames until its token expired.
                 let now_s = UNIX_S + around.now.as_micros() / 1_000_000;
                 let ran_out = wire.expires_s <= now_s;
                 let excused = (code == "unauthenticated" && ran_out)
@@ -649,7 +649,7 @@ impl Client {
         }
     }
 
-    /// Publishes, subscribes and renews as far as it wants to and may.
+    /// Publishes, subscribes and renews as far as the plan and the limits allow.
     fn act(&mut self, around: &mut Surroundings<'_>) {
         if self.closing {
             return;
@@ -700,7 +700,7 @@ impl Client {
         self.ask(around);
     }
 
-    /// Makes requests as far as it wants to and may.
+    /// Sends requests as far as the plan and the limits allow.
     fn ask(&mut self, around: &mut Surroundings<'_>) {
         for at in 0..self.askers.len() {
             if self.askers[at].wants_stream(around.now)

@@ -43,7 +43,7 @@ pub struct Reports {
     pub stored: BTreeMap<ShardId, Assignment>,
 }
 
-/// See the module.
+/// The simulated control plane's assignments, and the broker reports that it bases them on.
 pub struct Control {
     pub view: View,
     pub reports: BTreeMap<NodeId, Reports>,

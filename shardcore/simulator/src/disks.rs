@@ -1,7 +1,8 @@
 //! The simulated volumes of one broker, shared by its cores. Scope: one per broker; they outlive the broker's process.
-//! Owns: the machine's disks, whose operation is under which of their tokens, answers nobody has taken yet.
-//! Invariants: an answer goes to the core that asked, under the token it chose; after a crash nobody is answered.
-//! Not here: what is asked, when a crash is.
+//! Owns: the machine's disks, the core and token behind each disk token, and the undelivered completions.
+//! Invariants: a completion goes to the core that submitted the operation, under the token that it chose; nothing
+//! completes after a crash.
+//! Not here: which operations are submitted, and when crashes happen.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +10,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::{Disk, Done, Full, Op, Token};
 use felix_runtime::sim::{SimDisk, SimRng};
 
-/// See the module.
+/// Multiplexes the cores' operations onto one simulated disk.
 pub struct Disks {
     disk: SimDisk,
     asked: BTreeMap<Token, (usize, Token)>,
@@ -17,7 +18,7 @@ pub struct Disks {
     answers: Vec<VecDeque<Done>>,
 }
 
-/// The disks as one core has them.
+/// One core's handle to the disks.
 pub struct Seat<'a> {
     disks: &'a mut Disks,
     core: usize,
@@ -30,17 +31,17 @@ impl Disks {
         Disks { disk, asked: BTreeMap::new(), next_token: 0, answers }
     }
 
-    /// What a core asks and is answered.
+    /// The handle through which a core submits operations and takes completions.
     pub fn seat(&mut self, core: usize) -> Seat<'_> {
         Seat { disks: self, core }
     }
 
-    /// The machine's disks, to change what goes wrong there.
+    /// The machine's disks, for changing their faults.
     pub fn machine(&mut self) -> &mut SimDisk {
         &mut self.disk
     }
 
-    /// Lets everything happen that is due at `now`, and hands out the answers.
+    /// Runs everything that is due at `now`, and distributes the completions.
     pub fn advance(&mut self, now: Tick) {
         self.disk.advance_to(now);
         while let Some(Done { token, result }) = self.disk.poll_done() {
@@ -55,12 +56,12 @@ impl Disks {
         self.disk.next_due()
     }
 
-    /// Whether an answer waits for that core.
+    /// Whether a completion is waiting for that core.
     pub fn has_answer(&self, core: usize) -> bool {
         self.answers.get(core).is_some_and(|answers| !answers.is_empty())
     }
 
-    /// The process is gone; what it asked of the kernel happens all the same.
+    /// Kills the process. The operations that it has submitted to the kernel still complete.
     pub fn kill(&mut self) {
         self.disk.kill();
         self.forget();

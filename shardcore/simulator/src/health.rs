@@ -47,7 +47,7 @@ pub fn judge_health_with(new: fn() -> Box<dyn Judge>) {
     JUDGE.get_or_init(|| new);
 }
 
-/// See the module.
+/// Feeds broker reports to the health check, and tracks what it should have found.
 #[derive(Default)]
 pub struct HealthCheck {
     judge: Option<Box<dyn Judge>>,

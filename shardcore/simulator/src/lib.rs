@@ -39,7 +39,7 @@ pub use self::history::register;
 pub use plan::{Kind, Plan};
 pub use world::{Failure, Report, World};
 
-/// Seeds that failed once. They are run for ever.
+/// Seeds that have failed before, and are therefore always run.
 pub fn regressions(kind: Kind) -> impl Iterator<Item = u64> {
     let text = match kind {
         Kind::Memory => include_str!("regressions.txt"),
@@ -54,15 +54,15 @@ pub fn regressions(kind: Kind) -> impl Iterator<Item = u64> {
 /// Runs one seed.
 ///
 /// # Errors
-/// The first thing that is not as it must be.
+/// The first violated guarantee.
 pub fn run(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
     World::new(Plan::of(seed, kind)).run().map_err(Box::new)
 }
 
-/// Runs one durable seed as it was before reads that go wrong were drawn.
+/// Runs one durable seed without read faults.
 ///
 /// # Errors
-/// The first thing that is not as it must be.
+/// The first violated guarantee.
 pub fn run_with_sound_reads(seed: u64) -> Result<Report, Box<Failure>> {
     World::new(Plan::of(seed, Kind::Durable).with_sound_reads()).run().map_err(Box::new)
 }

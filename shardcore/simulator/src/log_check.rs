@@ -1,8 +1,8 @@
-//! What a log must hold when everything is over (reliability I1, I4, I9-I12, I21). Scope: one look at a model.
-//! Checked, for the life of a stream that is there at the end: every record there was sent, not refused, and not acked in an
-//! earlier life; what was acked, or given to a subscription, lies where it was told to lie. Only power loss excuses that it
-//! does not, only where acks do not wait for the sync, and then for all of what came after it too.
-//! Not here: order, duplicates and gaps, which the model checks with each record that comes.
+//! Checks the contents of the logs at the end of a run. Scope: one check of a model. Checked for each stream's final
+//! incarnation: every record in the log was sent, was not refused, and was not acked in an earlier incarnation; every
+//! record that was acked or delivered is at its reported offset. Only a power loss excuses a missing record, only if
+//! acks do not wait for the sync, and then all later records must be missing too.
+//! Not here: order, duplicates and gaps, which the model checks on each delivery.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use felix_runtime::clock::Tick;
 
 use crate::check::{Fate, Kept, Model, RecordId, Seen, ShardKey};
 
-/// One life of a stream's name.
+/// One incarnation of a stream.
 #[derive(Clone, Copy, Debug)]
 pub struct Life {
     pub number: u64,
     pub created: Tick,
-    /// From here on every core knows it.
+    /// When every core had learned of it.
     pub agreed: Option<Tick>,
 }
 
@@ -33,18 +33,18 @@ pub struct Facts<'a> {
     pub lives: &'a [Vec<Life>],
 }
 
-/// A record that somebody was told of.
+/// A record whose offset was reported to a client.
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     record: RecordId,
     offset: u64,
-    /// When its publisher sent it, and when it was told first. It was written at some time in between.
+    /// When its publisher sent it, and when it was first reported. It was written at some time in between.
     sent: Tick,
     at: Tick,
 }
 
 impl Promise {
-    /// The power loss that may have taken it.
+    /// The power loss that may have discarded it.
     fn loss(&self, losses: &[Tick]) -> Option<Tick> {
         losses.iter().copied().find(|loss| *loss > self.sent)
     }
@@ -55,10 +55,10 @@ impl Promise {
     }
 }
 
-/// Checks every log that was read from its beginning; gives how many there were.
+/// Checks every log that was read from its beginning, and returns how many there were.
 ///
 /// # Errors
-/// The first thing that is not as it must be.
+/// The first violation.
 pub fn check(model: &Model, facts: &Facts<'_>) -> Result<usize, String> {
     let mut looked = 0;
     for (_, reader) in model.readers() {
@@ -74,7 +74,7 @@ pub fn check(model: &Model, facts: &Facts<'_>) -> Result<usize, String> {
     Ok(looked)
 }
 
-/// What is there may be there.
+/// Checks that every record in the log is allowed to be there.
 fn check_held(
     model: &Model,
     shard: ShardKey,
@@ -97,7 +97,7 @@ fn check_held(
     Ok(())
 }
 
-/// Retention may remove what lies before the start, and nothing else may.
+/// Checks that only retention has removed the records before the log's start.
 fn check_start(
     model: &Model,
     shard: ShardKey,
@@ -121,7 +121,7 @@ fn check_start(
     Ok(())
 }
 
-/// Everything that somebody was told lies at an offset of this life, by offset.
+/// Every record that was reported at an offset of this incarnation, sorted by offset.
 fn promises(model: &Model, shard: ShardKey, (life, agreed): (&Life, Tick)) -> Vec<Promise> {
     let acked = model.sent().filter_map(|(of, record, sent)| {
         let counts = of == shard && sent.fate == Fate::Acked && sent.at > agreed;
@@ -137,14 +137,14 @@ fn promises(model: &Model, shard: ShardKey, (life, agreed): (&Life, Tick)) -> Ve
     all
 }
 
-/// What somebody was told is there is there.
+/// Checks that every reported record is at its offset.
 fn check_promised(
     promises: Vec<Promise>,
     shard: ShardKey,
     kept: &Kept,
     facts: &Facts<'_>,
 ) -> Result<(), String> {
-    // By power loss: the first offset that it took.
+    // For each power loss, the first record that it discarded.
     let mut gone: BTreeMap<Tick, Promise> = BTreeMap::new();
     for promise in promises.into_iter().filter(|promise| promise.offset >= kept.start) {
         let found = kept.records.get(&promise.offset);
@@ -159,7 +159,7 @@ fn check_promised(
         match promise.loss(facts.losses) {
             _ if !facts.early_acks => return Err(format!("{told}; acks wait for the sync")),
             None => return Err(format!("{told}; no power was lost since")),
-            // An offset that somebody saw is not given to another record.
+            // An offset that a client has seen must not be reused for another record.
             Some(_) if found.is_some() => return Err(told),
             Some(loss) if promise.is_of(loss, facts.losses) => {
                 gone.entry(loss).or_insert(promise);
@@ -170,7 +170,7 @@ fn check_promised(
     Ok(())
 }
 
-/// What subscriptions that are told no offsets were given is there too.
+/// Checks that the records delivered to subscriptions without offsets are in the log too.
 fn check_given(
     model: &Model,
     shard: ShardKey,

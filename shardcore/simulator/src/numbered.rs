@@ -1,7 +1,7 @@
-//! The batches of a numbered publisher that are not known to be there. Scope: one per numbered publishing stream, over its
-//! reconnections. Owns: its producer, the next number of each shard, what has to be sent again.
-//! Invariants: batches of a shard are sent in the order of their numbers, again after an outcome that is not known or a
-//! refusal, and then in the same order; one that may have been stored is never taken for refused.
+//! The unconfirmed batches of an idempotent publisher. Scope: one per idempotent publishing stream, across its
+//! reconnections. Owns: its producer, the next sequence number of each shard, and the batches to resend.
+//! Invariants: a shard's batches are sent in sequence order, and resent in that order after a refusal or an unknown
+//! outcome; a batch that may have been stored is never treated as refused.
 //! Not here: frames and answers (`publisher`).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,7 +10,7 @@ use felix_wire::id::{ProducerId, Sequence};
 
 use crate::check::{Fate, Model, RecordId, ShardKey};
 
-/// Batches that may be open: fewer than a shard remembers.
+/// The most open batches. It is fewer than a shard remembers.
 const OPEN_MAX: usize = 48;
 
 /// One batch.
@@ -22,21 +22,21 @@ pub struct Batch {
     /// Lengths of its records.
     pub lens: Vec<usize>,
     pub json: bool,
-    /// A copy was sent whose outcome nobody knows.
+    /// An earlier attempt has an unknown outcome.
     pub maybe: bool,
 }
 
-/// See the module.
+/// An idempotent producer's sequence numbers and open batches.
 #[derive(Debug, Default)]
 pub struct Numbered {
     pub producer: Option<ProducerId>,
     next: BTreeMap<ShardKey, u64>,
     open: VecDeque<Batch>,
-    /// Of `open`, so many were sent on the stream of now.
+    /// How many batches of `open` have been sent on the current stream.
     sent: usize,
-    /// Nothing is sent until everything is answered; then all of it again.
+    /// Sending is paused until every attempt is answered. All open batches are then resent.
     halted: bool,
-    /// The producer is at its end: what is open is given up.
+    /// The producer cannot continue, so its open batches are abandoned.
     over: bool,
 }
 
@@ -51,7 +51,7 @@ impl Numbered {
         !self.halted && self.sent < self.open.len()
     }
 
-    /// Whether a new batch may be made.
+    /// Whether a new batch may be created.
     pub fn has_room(&self) -> bool {
         !self.halted && self.sent == self.open.len() && self.open.len() < OPEN_MAX
     }
@@ -78,7 +78,7 @@ impl Numbered {
         self.open.iter().position(|batch| batch.shard == shard && batch.sequence == sequence)
     }
 
-    /// The batch is there.
+    /// Notes that the batch is stored.
     pub fn acked(&mut self, shard: ShardKey, sequence: Sequence) {
         if let Some(at) = self.find(shard, sequence) {
             self.open.remove(at);
@@ -86,7 +86,7 @@ impl Numbered {
         }
     }
 
-    /// Nobody knows whether this copy of the batch is there.
+    /// Notes that this attempt has an unknown outcome.
     pub fn unknown(&mut self, shard: ShardKey, sequence: Sequence) {
         if let Some(at) = self.find(shard, sequence) {
             self.open[at].maybe = true;
@@ -94,7 +94,7 @@ impl Numbered {
         self.halted = true;
     }
 
-    /// This copy of the batch is not there. Gives what is known of the batch then.
+    /// Notes that this attempt was not stored, and returns the batch's resulting fate.
     pub fn refused(&mut self, shard: ShardKey, sequence: Sequence) -> Fate {
         self.halted = true;
         match self.find(shard, sequence) {
@@ -103,18 +103,18 @@ impl Numbered {
         }
     }
 
-    /// Whether the shard's expecting `expected` is explained by what is open.
+    /// Whether an open batch explains why the shard expects `expected`.
     pub fn is_open(&self, shard: ShardKey, expected: Sequence) -> bool {
         self.find(shard, expected).is_some()
     }
 
-    /// The producer can go on with nothing it has open.
+    /// Abandons the open batches, because the producer cannot continue with them.
     pub fn give_up(&mut self) {
         (self.halted, self.over) = (true, true);
     }
 
-    /// Everything sent on the stream was answered: what is open can be sent again, or is forgotten. True when there was a
-    /// halt.
+    /// Notes that every attempt on the stream was answered, so open batches can be resent or forgotten. Returns whether
+    /// sending was halted.
     pub fn answered(&mut self) -> bool {
         if !self.halted {
             return false;
@@ -127,7 +127,7 @@ impl Numbered {
         true
     }
 
-    /// Its stream is gone: of what was sent nobody knows anything.
+    /// Handles the loss of its stream: the outcomes of the batches in flight are unknown.
     pub fn lost(&mut self) {
         for batch in self.open.iter_mut().take(self.sent) {
             batch.maybe = true;
@@ -139,7 +139,7 @@ impl Numbered {
         }
     }
 
-    /// It will not be sent again.
+    /// Drops the open batches without resending them.
     pub fn forget(&mut self) {
         *self = Numbered::default();
     }

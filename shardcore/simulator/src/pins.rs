@@ -69,7 +69,7 @@ impl Pins {
         self.moves = CoreMoves::default();
     }
 
-    /// Puts the pins into a snapshot that is being made, as the real admin thread does.
+    /// Puts the pins into a snapshot that is being built, as the real admin thread does.
     pub fn apply(&mut self, routes: &mut [StreamRoute], cluster: &mut Cluster, cores: u16) {
         for route in routes {
             for (shard, owner) in (0..).zip(&mut route.owners) {

@@ -1,6 +1,6 @@
 //! What one seed does: the shape of the broker, its limits, the clients, the faults and when. Scope: one per broker.
-//! Invariants: everything is drawn from the seed; each seed leaves out about half of the features, so that the rest is met
-//! alone as well as together. After `heal_at` nothing is made worse any more.
+//! Invariants: everything is drawn from the seed; each seed leaves out about half of the features, so that the others
+//! are tested both alone and in combination. No new fault starts after `heal_at`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Something that happens at its time, whatever the clients do.
+/// An event that occurs at a fixed time, regardless of the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Happening {
     /// The shard goes to the core at the next generation.
@@ -33,7 +33,7 @@ pub enum Happening {
         core: u16,
         time: Duration,
     },
-    /// The client is gone from one moment to the next, with or without closing.
+    /// The client disappears at once, with or without closing its connections.
     Kill {
         client: usize,
         silent: bool,
@@ -48,7 +48,7 @@ pub enum Happening {
     DeleteCache {
         cache: usize,
     },
-    /// One that was deleted gets its name again, as another life.
+    /// A deleted cache is recreated as a new incarnation.
     CreateCache {
         cache: usize,
     },
@@ -93,22 +93,22 @@ pub struct PublisherPlan {
     pub stream: usize,
     /// Only to this shard.
     pub only: Option<u32>,
-    /// Publishes to make before `heal_at`, as fast as the window lets it.
+    /// Publishes to send before `heal_at`, as fast as the window allows.
     pub publishes: u32,
     pub batch_max: u32,
     pub payload_max: usize,
     /// Records per million that are tiny whatever `payload_max` is.
     pub tiny_ppm: u32,
-    /// Percent of publishes that want an answer, and that are JSON.
+    /// The percentage of publishes that request an ack, and of those that are JSON.
     pub acked: u32,
     pub json: u32,
-    /// Unanswered publishes of its own choice.
+    /// Its own limit on publishes in flight.
     pub depth: usize,
-    /// Between two publishes.
+    /// The time between two publishes.
     pub pace: Duration,
     /// Answers are not read before this.
     pub reads_from: Tick,
-    /// It numbers its batches, and sends again what was not answered.
+    /// It is idempotent, and resends unanswered batches.
     pub numbered: bool,
 }
 
@@ -139,9 +139,9 @@ pub struct SubscriberPlan {
     pub shard: u32,
     pub begins: Tick,
     pub earliest: bool,
-    /// Events are not read in this time.
+    /// The period in which events are not read.
     pub stalled: (Tick, Tick),
-    /// It looks at the whole log.
+    /// It reads the whole log.
     pub keeps: bool,
 }
 
@@ -156,7 +156,7 @@ pub struct ClientPlan {
     pub askers: Vec<AskerPlan>,
     /// Watches of caches.
     pub watchers: Vec<WatchPlan>,
-    /// Life of its tokens, and whether it fetches new ones in time.
+    /// The lifetime of its tokens, and whether it renews them in time.
     pub token_life_s: u64,
     pub renews: bool,
 }
@@ -168,11 +168,11 @@ impl ClientPlan {
     }
 }
 
-/// See the module.
+/// The configuration, workload and faults that one seed produces.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
-    /// More than one form a cluster.
+    /// Two or more brokers form a cluster.
     pub brokers: u8,
     /// The cluster's shards have `leader` consistency.
     pub leased: bool,
@@ -182,18 +182,18 @@ pub struct Plan {
     pub faults: Faults,
     /// Datagrams that reach a core that does not own them.
     pub stray_ppm: u32,
-    /// Longest way of a message between cores, and room for messages under way per pair.
+    /// The longest delay of a message between cores, and the most messages in flight per pair of cores.
     pub mail_delay: Duration,
     pub mail_slots: usize,
-    /// Key sets come this late when they are asked for; zero: they are there from the beginning.
+    /// How long a requested key set takes to arrive. Zero means that the keys are there from the start.
     pub keys_delay: Duration,
     pub shards: Vec<u32>,
     pub clients: Vec<ClientPlan>,
     pub happenings: Vec<(Tick, Happening)>,
     pub heal_at: Tick,
-    /// The streams are durable, and this happens to their logs.
+    /// If set, the streams are durable, with these disk settings and faults.
     pub storage: Option<StoragePlan>,
-    /// There are caches, counters and groups, and this is asked of them.
+    /// If set, the workload for caches, counters and groups.
     pub asks: Option<AskPlan>,
     /// From each tick on, the broker's wall clock is wrong by that much.
     pub clock_errors_ms: Vec<(Tick, i64)>,
@@ -296,7 +296,7 @@ impl Plan {
     /// The plan of a seed with durable streams.
     fn draw_durable(seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
-        // A process ends in other ways here.
+        // A durable plan has its own ways of ending the process.
         plan.happenings.retain(|(_, what)| *what != Happening::Drain);
         let storage = StoragePlan::draw(&plan);
         for (client, numbered) in plan.clients.iter_mut().zip(&storage.numbered) {
@@ -309,7 +309,7 @@ impl Plan {
         plan
     }
 
-    /// The same without reads that go wrong.
+    /// The same plan without read faults.
     #[must_use]
     pub fn with_sound_reads(mut self) -> Plan {
         if let Some(storage) = &mut self.storage {

@@ -1,6 +1,5 @@
 //! One publishing stream of a simulated client. Scope: one per stream of the plan, over its reconnections.
-//! Invariants: every publish is told to the model before its bytes leave; every answer must be the one that is due next
-//! (client-protocol 10.4, 10.5).
+//! Invariants: every publish is recorded in the model before it is sent; replies must arrive in publish order.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,9 +24,9 @@ use crate::numbered::{Batch, Numbered};
 use crate::plan::PublisherPlan;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
-/// After a refusal that says to, it tries again this much later.
+/// The delay before retrying after a retryable refusal.
 const RETRY: Duration = Duration::from_millis(100);
-/// Bytes of a record that say which one it is.
+/// The bytes of a record that identify it.
 pub const RECORD_HEAD: usize = 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +39,7 @@ struct Unanswered {
     sequence: Option<Sequence>,
 }
 
-/// See the module.
+/// One publishing stream of a simulated client, with its publishes in flight.
 #[derive(Debug)]
 pub struct Publisher {
     pub plan: PublisherPlan,
@@ -53,12 +52,12 @@ pub struct Publisher {
     unanswered: VecDeque<Unanswered>,
     next_at: Tick,
     retry_at: Tick,
-    /// Its token has run out for good.
+    /// Its token has expired and will not be renewed.
     over: bool,
     numbered: Option<Numbered>,
-    /// The request for a producer that is not answered yet.
+    /// The pending request for a producer id.
     init: Option<u64>,
-    /// It was told that it cannot go on with its numbers here, before anything was taken of it again.
+    /// The broker refused its sequence numbers, and has accepted none of its batches since.
     stuck: bool,
     /// It ends its stream and tries any broker next.
     redirected: bool,
@@ -86,17 +85,18 @@ impl Publisher {
         }
     }
 
-    /// Whether its numbers are refused for what the broker has read of the log, which only another process reads again.
+    /// Whether its sequence numbers are refused because of what the broker read from the log, which only a restart
+    /// rereads.
     pub fn is_stuck(&self) -> bool {
         self.stuck && self.wire.is_some()
     }
 
-    /// Another process begins, which has told it nothing yet.
+    /// Clears the stuck state, because a new broker process has started.
     pub fn unstick(&mut self) {
         self.stuck = false;
     }
 
-    /// Publishes not made yet, and those not answered.
+    /// The numbers of unsent and of unanswered publishes.
     pub fn open(&self) -> (u32, usize) {
         (self.left, self.unanswered.len())
     }
@@ -120,12 +120,12 @@ impl Publisher {
         self.wire.is_none() && !self.is_done() && !self.over && now >= self.retry_at
     }
 
-    /// Nothing is to be published, now or again.
+    /// Whether nothing is left to send or resend.
     fn is_done(&self) -> bool {
         self.left == 0 && self.numbered.as_ref().is_none_or(Numbered::is_settled)
     }
 
-    /// Its stream authenticated.
+    /// Notes that its stream has authenticated.
     pub fn ready(&mut self, window: usize, model: &mut Model) {
         (self.is_ready, self.redirected) = (true, false);
         if self.numbered.as_ref().is_none_or(|numbered| numbered.producer.is_none()) {
@@ -135,7 +135,7 @@ impl Publisher {
         self.next_request = 0;
     }
 
-    /// Its stream may be asked to end: nothing is to come and nothing owed.
+    /// The stream to finish, if nothing is left to send or to wait for.
     pub fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         let settled = self.numbered.as_ref().is_none_or(Numbered::is_settled) && self.init.is_none();
         let done = (self.left == 0 || around.now >= around.heal_at) && self.unanswered.is_empty() && settled;
@@ -157,7 +157,7 @@ impl Publisher {
         self.wire.filter(|_| self.is_ready && !self.redirected && room && due && wants)
     }
 
-    /// The next request: a publish, a publish again, or one for a producer.
+    /// The next request: a publish, a resend, or a request for a producer id.
     pub fn request(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
         let Some(numbered) = &mut self.numbered else { return self.publish(shards, around) };
         let Some(producer) = numbered.producer else {
@@ -238,10 +238,10 @@ impl Publisher {
         encode(shard, shards, &payloads, (request, None), json)
     }
 
-    /// An answer.
+    /// Handles a reply.
     ///
     /// # Errors
-    /// It is not the one that is due, or not one that this publish can have.
+    /// It is out of order, or is not a valid reply to this publish.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         if let Some(asked) = self.init {
             return self.take_producer(asked, frame);
@@ -304,7 +304,7 @@ impl Publisher {
         }
     }
 
-    /// What an answer makes of a batch when it is numbered: another copy may be there, or come to be.
+    /// Adjusts a reply's fate for an idempotent batch, since another attempt may have been stored or may still be.
     fn take_fate(&mut self, due: &Unanswered, fate: Fate) -> Fate {
         let Some((numbered, sequence)) = self.numbered.as_mut().zip(due.sequence) else { return fate };
         match fate {
@@ -320,7 +320,7 @@ impl Publisher {
         }
     }
 
-    /// Nothing that it sends is taken any more.
+    /// Notes that its token has expired, so the broker accepts nothing more from it.
     fn token_is_over(&mut self) {
         self.over = true;
         self.left = 0;
@@ -329,7 +329,7 @@ impl Publisher {
         }
     }
 
-    /// What becomes of a publish that was refused.
+    /// The fate of a refused publish.
     ///
     /// # Errors
     /// There is no reason to.
@@ -373,7 +373,7 @@ impl Publisher {
         Ok(if unknown { Fate::Unknown } else { Fate::Refused })
     }
 
-    /// What becomes of a batch whose number does not fit.
+    /// The fate of a batch whose sequence number was refused.
     ///
     /// # Errors
     /// There is no reason to.
@@ -408,7 +408,8 @@ impl Publisher {
         Ok(Fate::Refused)
     }
 
-    /// Its stream is gone with the connection: what was not answered stays unknown, and nothing is sent again.
+    /// Handles the loss of its connection. Unanswered publishes keep an unknown fate; only idempotent batches are
+    /// resent.
     pub fn lost(&mut self, model: &mut Model) {
         if self.is_ready {
             model.abandon(self.lane);
@@ -426,7 +427,7 @@ impl Publisher {
         self.unanswered.clear();
     }
 
-    /// Its `auth` was refused; for good when there will be no better token.
+    /// Handles a refused `auth`. The refusal is final if no better token will come.
     pub fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
         self.lost(model);
         match at {
@@ -443,7 +444,7 @@ impl Publisher {
     /// The broker ended its half of the stream.
     ///
     /// # Errors
-    /// Nobody had asked it to.
+    /// The client had not finished its own half, or publishes are still unanswered.
     pub fn finished(&mut self, asked: bool) -> Result<(), String> {
         self.wire = None;
         self.is_ready = false;
@@ -484,7 +485,7 @@ pub fn record(id: RecordId, shard: ShardKey, len: usize) -> Vec<u8> {
 /// Which record a payload is.
 ///
 /// # Errors
-/// It is none of ours, or not for that shard, or its bytes changed on the way.
+/// It is not one of our records, belongs to another shard, or was corrupted in transit.
 pub fn read_record(payload: &[u8], shard: ShardKey) -> Result<RecordId, String> {
     let number = |from: usize, len: usize| -> Option<u64> {
         let bytes = payload.get(from..from + len)?;
@@ -552,7 +553,7 @@ fn encode(
     out
 }
 
-/// What an answer says.
+/// The contents of a reply.
 enum Outcome {
     Redirected,
     Ok(Option<u64>),

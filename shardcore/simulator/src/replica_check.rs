@@ -15,7 +15,7 @@ use felix_datapath::projection::hash::HashState;
 
 type Verdict = Result<(), &'static str>;
 
-/// See the module.
+/// What the replicas have written, voted and committed so far, for checking each new step.
 #[derive(Default)]
 pub struct ReplicaCheck {
     shards: BTreeMap<ShardKey, Shard>,

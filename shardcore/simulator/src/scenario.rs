@@ -94,7 +94,7 @@ impl Scenario {
     pub fn new(plan: Plan, machine: Machine) -> Scenario {
         let mut rng = SimRng::new(plan.seed);
         let start = |(machine, index): (Machine, u64)| {
-            // Brokers of a cluster differ in their cores and in their disks' luck.
+            // The brokers of a cluster differ in their cores and in their random disk behavior.
             let mut own = Plan {
                 cores: plan.cores + u16::from(index == 1 && plan.seed.is_multiple_of(3)),
                 ..plan.clone()
@@ -328,19 +328,19 @@ impl Scenario {
     /// Whether subscriptions are owed everything by policy.
     fn blocks(&self) -> bool {
         if self.shared.excuses.durable {
-            // What does not fit a queue is read from the log, as long as it is there.
+            // Records that do not fit a queue are read from the log, as long as it has them.
             return !self.shared.excuses.retention;
         }
         self.plan.limits.slow_subscriber == SlowSubscriber::Block
     }
 
-    /// Whether publishes nobody asked an answer for must arrive too.
+    /// Whether unacked publishes must arrive too.
     fn unacked_count(&self) -> bool {
         let lives = !self.shared.excuses.durable;
         lives && self.plan.clients.iter().all(|c| c.renews || c.token_life_s >= 1_000)
     }
 
-    /// What is still to be waited for.
+    /// Describes the work that is still outstanding, if any.
     pub fn unfinished(&self) -> Option<String> {
         if self.draining {
             return (!self.brokers[0].is_drained()).then(|| "a core is not drained".to_owned());
@@ -436,7 +436,8 @@ impl Scenario {
         Ok(())
     }
 
-    /// Once every subscription has ended: what was skipped was counted, and without skipping nothing lacks.
+    /// Checks, after every subscription has ended, that skipped records were counted, and that nothing is missing if
+    /// none were skipped.
     fn check_drops(&self) -> Result<(), String> {
         let dropped = self.count(Counter::SubscribeDropped);
         let gaps: u64 = self.shared.model.readers().map(|(_, r)| r.gaps).sum();

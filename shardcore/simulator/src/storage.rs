@@ -1,7 +1,7 @@
-//! The durable side of one simulated broker: its disks, the recovery at each start, the book of its logs, and how far the
-//! process is from serving them. Scope: one per durable broker; it outlives the broker's processes.
-//! Owns: the disks, the machine's boot id. Invariants: recovery, engines and the book are those of the broker; only the
-//! carrying of operations and orders is done here.
+//! The storage of one simulated broker: its disks, recovery at each start, its `LogBook`, and the phase of its process.
+//! Scope: one per durable broker; it outlives the broker's processes.
+//! Owns: the disks and the machine's boot id. Invariants: recovery, the engines and the book are the real broker's;
+//! this module only carries operations and orders between them.
 //! Not here: the cores (`broker`), when a process ends (`scenario`).
 
 use std::path::PathBuf;
@@ -24,16 +24,16 @@ use felix_datapath::turn::disks::recovery_of;
 const MIB: u64 = 1 << 20;
 /// Buffers of one core for its disks, in bytes.
 const POOL_BYTES: usize = 96 << 20;
-/// Bytes on their way to the disk, per core and volume: the least that an engine takes.
+/// Bytes in flight to the disk, per core and volume: the minimum that an engine accepts.
 const MEMORY_BYTES: usize = 32 << 20;
 
-/// How far the process is.
+/// The phase of the broker's process.
 pub enum Phase {
-    /// There is none; one starts then.
+    /// No process is running. The next starts at the given time.
     Down {
         until: Tick,
     },
-    /// The first core looks at the volumes, and nobody is served by it.
+    /// The first core is recovering the volumes, and is not serving.
     Recovering(Box<Recovering>),
     Up,
     /// Its cores close their logs. The next process starts that long after.
@@ -42,7 +42,7 @@ pub enum Phase {
     },
 }
 
-/// A recovery under way.
+/// A recovery in progress.
 pub struct Recovering {
     recovery: Recovery,
     driver: Driver,
@@ -59,7 +59,7 @@ impl CarriesOrders for Orders {
     }
 }
 
-/// See the module.
+/// A simulated broker's disks, logs and process phase.
 pub struct Storage {
     pub plan: StoragePlan,
     pub disks: Disks,
@@ -67,18 +67,18 @@ pub struct Storage {
     pub orders: Orders,
     phase: Phase,
     rng: SimRng,
-    /// Starts of the machine, which are its boot ids.
+    /// The number of the machine's boots, which serves as its boot id.
     boots: u8,
     cores: u16,
     entropy: u64,
     pool: BufPool,
-    /// What goes wrong now.
+    /// The current disk faults.
     faults: DiskFaults,
     reads: ReadFaults,
-    /// Operations fail by chance now, or for want of space.
+    /// Operations currently fail at random or for lack of space.
     errors: bool,
     small: bool,
-    /// They may have failed since the process started.
+    /// Operations may have failed since the process started.
     fails: bool,
 }
 
@@ -123,7 +123,7 @@ impl Storage {
         new
     }
 
-    /// How far the process is.
+    /// The phase of the process.
     pub fn phase(&self) -> &Phase {
         &self.phase
     }
@@ -139,7 +139,7 @@ impl Storage {
         matches!(self.phase, Phase::Up)
     }
 
-    /// What logs are to be like.
+    /// The settings of the logs.
     pub fn settings(&self) -> StoreSettings {
         StoreSettings {
             policy: self.plan.policy,
@@ -164,7 +164,7 @@ impl Storage {
         BufPool::new(POOL_BYTES)
     }
 
-    /// A process begins to look at the volumes.
+    /// Starts a process, which begins to recover the volumes.
     pub fn start(&mut self) {
         let roots = (0..self.plan.volumes).map(|volume| PathBuf::from(format!("/volume-{volume}")));
         self.book = LogBook::new(roots.collect(), [self.boots; 16]);
@@ -181,7 +181,7 @@ impl Storage {
         Recovering { recovery, driver: Driver::default(), found }
     }
 
-    /// Lets the recovery do what it can. Gives what every core is to open its engines with once it has ended.
+    /// Advances recovery. Once it has ended, returns the volumes for each core's engines.
     ///
     /// # Errors
     /// A volume that cannot be used.
@@ -210,12 +210,12 @@ impl Storage {
         }
     }
 
-    /// The cores were told to close their logs.
+    /// Notes that the cores have been ordered to close their logs.
     pub fn stopping(&mut self, down: Duration) {
         self.phase = Phase::Stopping { down };
     }
 
-    /// The process is gone, in one way or another.
+    /// Notes that the process has ended.
     pub fn ended(&mut self, how: End, until: Tick) {
         match how {
             // Nothing is in flight, and what is open is closed with the process.
@@ -229,20 +229,20 @@ impl Storage {
         self.phase = Phase::Down { until };
     }
 
-    /// Nothing goes wrong any more.
+    /// Ends all faults.
     pub fn heal(&mut self) {
         self.set_faults(self.plan.sound);
         self.set_reads(ReadFaults::default());
         self.resize(self.plan.volume_bytes);
     }
 
-    /// What goes wrong from now on, but for reads.
+    /// Sets the faults of all operations except reads.
     pub fn set_faults(&mut self, faults: DiskFaults) {
         self.faults = faults;
         self.apply_faults();
     }
 
-    /// What goes wrong with reads from now on.
+    /// Sets the read faults.
     pub fn set_reads(&mut self, reads: ReadFaults) {
         self.reads = reads;
         self.apply_faults();

@@ -1,7 +1,7 @@
-//! What one seed does to the disks of a broker: how its logs are written, what goes wrong and when the process ends.
-//! Scope: one per durable simulation. Invariants: everything is drawn from the seed by a generator of its own, so that the
-//! plan beside it is the one of the seed in memory; each seed leaves out about half of what can go wrong; after `heal_at`
-//! nothing is made worse any more.
+//! The storage part of one seed's plan: log settings, disk faults and restarts.
+//! Scope: one per durable simulation. Invariants: everything is drawn from the seed by a separate generator, so that
+//! the rest of the plan equals the seed's in-memory plan; each seed leaves out about half of the possible faults; no
+//! new fault starts after `heal_at`.
 
 use std::time::Duration;
 
@@ -15,21 +15,21 @@ use crate::plan::{Happening, Plan, before, chance, on};
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const MS: Duration = Duration::from_millis(1);
-/// Room for all logs of a plan, many times.
+/// Enough for all logs of a plan many times over.
 const VOLUME_BYTES: u64 = 512 * MIB;
 
 /// How the broker's process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It is told to, and closes its logs.
+    /// It shuts down gracefully and closes its logs.
     Stop,
-    /// From one moment to the next; what the kernel has stays.
+    /// It is killed. Writes that reached the kernel survive.
     Kill,
     /// The machine loses power; what was not synced may be gone.
     Power,
 }
 
-/// Something that happens at its time.
+/// A scheduled storage event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorageHappening {
     /// The process ends, and another one starts that much later.
@@ -40,7 +40,7 @@ pub enum StorageHappening {
     Delete {
         stream: usize,
     },
-    /// The stream comes back under its name, as another life.
+    /// The stream is recreated as a new incarnation.
     Create {
         stream: usize,
     },
@@ -48,29 +48,29 @@ pub enum StorageHappening {
     Size {
         bytes: u64,
     },
-    /// What goes wrong with operations from now on.
+    /// Sets the faults of disk operations.
     Faults(DiskFaults),
-    /// What goes wrong with reads from now on, whatever else does.
+    /// Sets the read faults, independently of the other faults.
     Reads(ReadFaults),
 }
 
-/// What goes wrong with reads, in parts per million of them. The bytes on the disk stay right.
+/// Read faults, in parts per million of reads. The bytes on the disk stay intact.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadFaults {
-    /// They fail.
+    /// Reads that fail.
     pub error_ppm: u32,
-    /// They bring less than they could.
+    /// Short reads.
     pub short_ppm: u32,
-    /// They bring one wrong bit. Not often while a recovery reads, which looks twice: of what both times brings one in what was
-    /// written last it takes for the torn end of a log.
+    /// Reads with one flipped bit. They are rare during recovery, which reads twice: if both reads of the last write
+    /// have a flipped bit, recovery mistakes it for a torn tail.
     pub flip_ppm: u32,
 }
 
-/// Then about one recovery in a million meets two in a row where it matters.
+/// At this rate, about one recovery in a million gets two flips in a row where it matters.
 const RECOVERY_FLIP_PPM_MAX: u32 = 1_000;
 
 impl ReadFaults {
-    /// `faults` with these reads.
+    /// `faults` combined with these read faults.
     pub fn over(self, faults: DiskFaults, recovering: bool) -> DiskFaults {
         DiskFaults {
             read_error_ppm: self.error_ppm,
@@ -81,7 +81,7 @@ impl ReadFaults {
     }
 }
 
-/// See the module.
+/// The log settings, disk faults and restarts of one seed.
 #[derive(Clone, Debug)]
 pub struct StoragePlan {
     pub policy: Fsync,
@@ -90,22 +90,22 @@ pub struct StoragePlan {
     pub segment_bytes_max: u64,
     pub volumes: u16,
     pub volume_bytes: u64,
-    /// Of every stream.
+    /// The retention of every stream.
     pub retention: Retention,
     pub retain_every: Duration,
-    /// A disk on which nothing goes wrong but time.
+    /// A disk with latency but no faults.
     pub sound: DiskFaults,
-    /// By client and publisher, as the plan beside it has them: whether it numbers its batches.
+    /// Whether each publisher is idempotent, indexed by client and publisher as in the main plan.
     pub numbered: Vec<Vec<bool>>,
     pub happenings: Vec<(Tick, StorageHappening)>,
-    /// A restart when everything has healed, before the logs are looked at.
+    /// A final restart after healing, before the logs are checked.
     pub last: Option<End>,
-    /// Of the disks' own chance.
+    /// The seed of the disks' random generator.
     pub seed: u64,
 }
 
 impl StoragePlan {
-    /// What the seed of `plan` does beside it.
+    /// Draws the storage plan for the seed of `plan`.
     pub fn draw(plan: &Plan) -> StoragePlan {
         let mut rng = SimRng::new(plan.seed ^ 0xd15c_fe11);
         let rng = &mut rng;
@@ -136,7 +136,7 @@ impl StoragePlan {
         storage
     }
 
-    /// The same without reads that go wrong: what the seed was before they were drawn.
+    /// Removes the read faults, and leaves the rest of the plan unchanged.
     pub fn drop_read_faults(&mut self) {
         self.happenings.retain(|(_, what)| !matches!(what, StorageHappening::Reads(_)));
     }
@@ -208,8 +208,8 @@ fn wrong(rng: &mut SimRng, sound: DiskFaults) -> DiskFaults {
     DiskFaults { write_error_ppm: ppm(), sync_error_ppm: ppm(), other_error_ppm: ppm() / 4, ..sound }
 }
 
-/// Reads that fail or bring wrong bytes, for some time. They are drawn by a generator of their own, so that the rest of a seed
-/// is what it was without them.
+/// Periods in which reads fail or return wrong bytes. They are drawn by a separate generator, so that they do not
+/// change the rest of a seed's plan.
 fn wrong_reads(plan: &Plan) -> Vec<(Tick, StorageHappening)> {
     let mut rng = SimRng::new(plan.seed ^ 0x4ead_fa11);
     let rng = &mut rng;

@@ -1,6 +1,6 @@
 //! One subscription of a simulated client, over its resumptions. Scope: one per subscription of the plan.
-//! Invariants: as long as nothing interrupts it, or it goes on exactly where it was told to, it is one reader of the
-//! model; after anything else it is a new one that is owed nothing from before.
+//! Invariants: while it is uninterrupted, or resumes exactly where the broker directed, it is one reader of the model;
+//! after any other interruption it is a new reader that is owed no earlier records.
 
 use std::time::Duration;
 
@@ -22,25 +22,25 @@ use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 const RETRY: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// One subscription of a simulated client.
 #[derive(Debug)]
 pub struct Subscriber {
     pub plan: SubscriberPlan,
-    /// Its client is told offsets.
+    /// Its client receives offsets.
     positions: bool,
     pub state: State,
     start: StartPosition,
     reader: Option<usize>,
-    /// Of the life it reads; unknown to a client without positions when the shard moved while it asked.
+    /// The generation that it reads. A client without positions does not know it if the shard moved during the request.
     generation: Option<u64>,
-    /// What it was told to go on with.
+    /// The offset at which the broker directed it to resume.
     expected: Option<u64>,
-    /// Where the records ended when it began.
+    /// The shard's tail when the subscription began.
     live: u64,
 }
 
 impl Subscriber {
-    /// A subscription that is not asked for yet.
+    /// A subscription that has not been requested yet.
     pub fn new(plan: SubscriberPlan, positions: bool) -> Subscriber {
         Subscriber {
             positions,
@@ -68,7 +68,7 @@ impl Subscriber {
         !(from..to).contains(&now)
     }
 
-    /// The stream authenticated: the request.
+    /// Writes the subscribe request, once the stream has authenticated.
     pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         // While routes change, some cores may not know the newest incarnation.
         let epoch = (!around.excuses.durable || !around.moving).then(|| self.life(around));
@@ -87,7 +87,7 @@ impl Subscriber {
         Message::Subscribe(message).encode_frame(out);
     }
 
-    /// The life of its shard's offsets now.
+    /// The incarnation or generation that its shard's offsets currently belong to.
     fn life(&self, around: &Surroundings<'_>) -> u64 {
         match around.excuses.durable {
             true => around.catalog.streams[self.plan.stream].incarnation,
@@ -95,7 +95,7 @@ impl Subscriber {
         }
     }
 
-    /// Whether it looks at the whole log and has not come to the end that there was when it began.
+    /// Whether it reads the whole log and has not yet reached the tail from when it began.
     pub fn is_reading(&self, model: &Model) -> bool {
         if !self.plan.keeps || self.state == State::Over {
             return false;
@@ -104,10 +104,10 @@ impl Subscriber {
         !matches!(self.state, State::Live { .. }) || at.is_none_or(|at| at < self.live)
     }
 
-    /// The answer to the request.
+    /// Handles the response to the request.
     ///
     /// # Errors
-    /// It is none, or none that this request can have.
+    /// It is not a valid response to this request.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         let State::Asking { on, epoch } = self.state else {
             return Err("a second answer to a subscribe".to_owned());
@@ -158,7 +158,7 @@ impl Subscriber {
         Ok(())
     }
 
-    /// Its stream was deleted, and is there again or may be.
+    /// Whether its stream was deleted and has been, or may be, recreated.
     fn may_come_back(&self, around: &Surroundings<'_>) -> bool {
         let gone = around.catalog.streams[self.plan.stream].gone && around.now >= around.heal_at;
         around.excuses.durable && around.catalog.streams[self.plan.stream].was_deleted() && !gone
@@ -210,10 +210,10 @@ impl Subscriber {
         self.state = State::Live { id: answer.subscription_id.0, conn };
     }
 
-    /// A frame of its event stream.
+    /// Handles a frame of its event stream.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The frame is invalid.
     pub fn event(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         if frame.flags != 0 {
             return self.events(frame, around);
@@ -272,7 +272,7 @@ impl Subscriber {
         Ok(())
     }
 
-    /// It is to go on elsewhere, or with another token.
+    /// Handles a notice to resume elsewhere or with a new token.
     fn moved(&mut self, moved: &ShardMoved<'_>, around: &mut Surroundings<'_>) {
         let resume = moved.resume_from.unwrap_or(Offset(0));
         self.expected = Some(moved.generation.0);
@@ -280,19 +280,19 @@ impl Subscriber {
         self.state = State::Idle { until: around.now + Duration::from_millis(1) };
     }
 
-    /// Its stream or connection is gone; it asks again later, from the beginning.
+    /// Handles the loss of its stream or connection. It subscribes again later, from the beginning.
     pub fn lost(&mut self, at: Tick, model: &mut Model) {
         self.broken(model);
         self.state = State::Idle { until: at };
     }
 
-    /// Its `auth` was refused; for good when there will be no better token.
+    /// Handles a refused `auth`. The refusal is final if no better token will come.
     pub fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
         self.broken(model);
         self.state = at.map_or(State::Over, |until| State::Idle { until });
     }
 
-    /// What comes is not the continuation of what was.
+    /// Notes that later events do not continue the earlier ones.
     pub fn broken(&mut self, model: &mut Model) {
         self.forget(model);
         self.start = Subscriber::first(&self.plan);
@@ -302,7 +302,7 @@ impl Subscriber {
     fn forget(&mut self, model: &mut Model) {
         if let Some(reader) = self.reader.take() {
             let held = model.reader_mut(reader);
-            // Retention may remove what it has not read yet: what it was given is not all that was there.
+            // Retention may remove records before they are read, so the subscription may not receive everything.
             (held.owed_since, held.kept) = (None, None);
         }
     }

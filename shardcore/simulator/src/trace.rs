@@ -1,6 +1,6 @@
-//! What happened, as one number and as the last lines before a failure. Scope: one per broker.
-//! Invariants: the hash follows from times, kinds, ids and sizes only, never from what TLS made up, so that one seed has
-//! one hash.
+//! The trace of a run: a hash of all events, and the last lines before a failure. Scope: one per broker.
+//! Invariants: the hash depends only on times, kinds, ids and sizes, never on TLS randomness, so each seed has one
+//! hash.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,7 +9,7 @@ use felix_runtime::clock::Tick;
 
 use felix_datapath::turn::core::Mail;
 
-/// Lines kept for a failure, unless all are asked for.
+/// Lines kept for a failure report, unless all are requested.
 const LAST: usize = 200;
 
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ impl fmt::Display for Line {
     }
 }
 
-/// See the module.
+/// A running hash of the events, and the most recent lines.
 #[derive(Debug)]
 pub struct Trace {
     hash: u64,
@@ -43,7 +43,7 @@ impl Default for Trace {
 }
 
 impl Trace {
-    /// Something happened.
+    /// Records an event.
     pub fn note(&mut self, at: Tick, what: &'static str, numbers: [u64; 3]) {
         for word in [at.as_nanos(), what.len() as u64, numbers[0], numbers[1], numbers[2]] {
             self.hash = (self.hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -62,12 +62,12 @@ impl Trace {
         }
     }
 
-    /// One number for everything so far.
+    /// The hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many things happened.
+    /// The number of events.
     pub fn len(&self) -> u64 {
         self.lines
     }

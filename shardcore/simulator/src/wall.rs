@@ -27,8 +27,8 @@ impl WallClock {
         reading.wall_ms
     }
 
-    /// A new process resumes the timeline. Uptime runs on through a power loss: no broker could tell a step during a
-    /// reboot from downtime, so the checkers could not hold it to exact TTLs.
+    /// A new process resumes the timeline. Uptime runs on through a power loss: no broker could distinguish a step
+    /// during a reboot from downtime, so the checkers could not hold it to exact TTLs.
     pub fn restart(&mut self, now: Tick) {
         let reading = self.reading(now);
         let saved = self.timeline.checkpoint(0, reading, 0);

@@ -1,7 +1,7 @@
 //! One watch of a cache of a simulated client, over its resumptions. Scope: one per watch of the plan.
-//! Invariants: it goes on exactly where it was told to, or behind what it was told last; where nobody can say where that is
-//! it begins anew, and is owed nothing from before.
-//! Not here: whether what it is told can be true (`history::watch`).
+//! Invariants: it resumes exactly where the broker directed, or after the last event that it received; if that position
+//! is unknown, it starts over and is owed no earlier changes.
+//! Not here: checking its events (`history::watch`).
 
 use std::time::Duration;
 
@@ -21,20 +21,20 @@ use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 const RETRY: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// One cache watch of a simulated client.
 #[derive(Debug)]
 pub struct Watcher {
     pub plan: WatchPlan,
     pub state: State,
-    /// Where it goes on; else it begins as planned.
+    /// The offset to resume from. With `None` it starts as planned.
     from: Option<u64>,
     run: Option<usize>,
-    /// Of the cache, when it is known.
+    /// The cache's incarnation, if known.
     life: Option<u64>,
 }
 
 impl Watcher {
-    /// One that is not asked for yet.
+    /// A watch that has not been requested yet.
     pub fn new(plan: WatchPlan) -> Watcher {
         Watcher { state: State::Idle { until: plan.begins }, plan, from: None, run: None, life: None }
     }
@@ -45,13 +45,13 @@ impl Watcher {
         !(from..to).contains(&now)
     }
 
-    /// The life of its cache, when every core knows of it.
+    /// The incarnation of its cache, if every core knows it.
     fn life(&self, around: &Surroundings<'_>) -> Option<u64> {
         (!around.moving && !around.catalog.caches[self.plan.cache].gone)
             .then(|| around.catalog.caches[self.plan.cache].incarnation)
     }
 
-    /// The stream authenticated: the request.
+    /// Writes the watch request, once the stream has authenticated.
     pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         if let State::Asking { on, .. } = self.state {
             self.state = State::Asking { on, epoch: self.life(around) };
@@ -72,10 +72,10 @@ impl Watcher {
         Message::CacheWatch(message).encode_frame(out);
     }
 
-    /// The answer to the request.
+    /// Handles the response to the request.
     ///
     /// # Errors
-    /// It is none, or none that this request can have.
+    /// It is not a valid response to this request.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         let State::Asking { on, epoch: life } = self.state else {
             return Err("a second answer to a watch".to_owned());
@@ -87,7 +87,7 @@ impl Watcher {
                 self.begin(&started, known, around)?;
                 self.state = State::Live { id: started.subscription_id.0, conn: on.0 };
             }
-            // In another life of the cache there is not so much.
+            // A recreated cache may not have reached that offset.
             Message::SubscribeCursorError(_)
                 if self.from.is_some() && around.catalog.caches[self.plan.cache].was_deleted() =>
             {
@@ -147,10 +147,10 @@ impl Watcher {
         Ok(())
     }
 
-    /// A frame of its event stream.
+    /// Handles a frame of its event stream.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The frame is invalid.
     pub fn event(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         let Some(run) = self.run else { return Err("an event without a watch".to_owned()) };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
@@ -199,7 +199,7 @@ impl Watcher {
     /// Its event stream ended without a last frame.
     ///
     /// # Errors
-    /// It should have been told where to go on.
+    /// The broker should have sent a position to resume from.
     pub fn finished(&mut self, around: &mut Surroundings<'_>) -> Result<(), String> {
         if self.run.is_some_and(|run| around.histories.watches.has_all_values(run)) {
             return Err(format!("{self:?} ended without a last frame"));
@@ -208,7 +208,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Its stream or connection is gone: it asks again then, behind what it was told.
+    /// Handles the loss of its stream or connection. At `at`, it resumes after the last event that it received.
     pub fn lost(&mut self, at: Tick, around: &mut Surroundings<'_>) {
         if matches!(self.state, State::Live { .. }) {
             self.from = self.run.and_then(|run| around.histories.watches.lost(run));
@@ -230,7 +230,7 @@ impl Watcher {
         }
     }
 
-    /// As if it had never been told anything.
+    /// Starts over as if it had received nothing.
     fn begin_anew(&mut self, at: Tick) {
         (self.run, self.from, self.life) = (None, None, None);
         self.state = State::Idle { until: at };

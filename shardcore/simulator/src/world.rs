@@ -17,7 +17,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(100);
 /// Idle time-outs and draining connections are over after this.
 const COOL_DOWN: Duration = Duration::from_secs(24);
-/// So long after faults have healed, or a process has started, shards may refuse writes.
+/// How long shards may still refuse writes after faults have healed or a process has started.
 const HEALING: Duration = Duration::from_secs(2);
 
 /// Totals over all brokers of a run.
@@ -29,7 +29,7 @@ pub struct Report {
     pub refused: u64,
     pub delivered: u64,
     pub core_moves: u64,
-    /// What the run met, by name.
+    /// Named counts of what the run exercised.
     pub met: Vec<(&'static str, u64)>,
 }
 

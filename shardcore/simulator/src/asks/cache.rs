@@ -1,6 +1,6 @@
-//! Requests about the keys of a cache. Scope: one per stream. Owns: the versions that it was told last.
-//! Invariants: the bytes of a value say which put of which key wrote it.
-//! Not here: the stream (`super`), whether answers can be true (`history::register`).
+//! Requests about the keys of a cache. Scope: one per stream. Owns: the versions that it last received.
+//! Invariants: the bytes of a value identify the key and the put that wrote it.
+//! Not here: the stream (`super`), checking the responses (`history::register`).
 
 use std::collections::BTreeMap;
 
@@ -17,21 +17,21 @@ use crate::client::Surroundings;
 use crate::history::register::{KeyAsk, KeyTold, Outcome};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
-/// Bytes of a value that say what wrote it.
+/// The bytes of a value that identify its put.
 const VALUE_HEAD: usize = 12;
 
-/// See the module.
+/// The key workload of one request stream.
 #[derive(Debug)]
 pub struct CacheErrand {
     plan: CachePlan,
     versions: BTreeMap<u32, u64>,
-    /// For one that reads every key.
+    /// The next key, for a workload that reads every key.
     next_key: u32,
     again: Vec<u32>,
 }
 
 impl CacheErrand {
-    /// One that knows of nothing yet.
+    /// A workload that knows no versions yet.
     pub fn new(plan: CachePlan) -> CacheErrand {
         CacheErrand { plan, versions: BTreeMap::new(), next_key: 0, again: Vec::new() }
     }
@@ -76,7 +76,7 @@ impl CacheErrand {
         (key, what)
     }
 
-    /// A request; `value`: the bytes that it puts, if it does.
+    /// Builds a request. `value` is the bytes to write, for a put.
     fn message(
         &self,
         key: u32,
@@ -113,10 +113,10 @@ impl CacheErrand {
         Message::CachePutIf(put)
     }
 
-    /// An answer.
+    /// Handles a response.
     ///
     /// # Errors
-    /// It is none, or has a value that nobody wrote.
+    /// It is not a valid response, or has a value that was never written.
     pub fn answer(
         &mut self,
         ticket: Ticket,
@@ -146,7 +146,7 @@ impl CacheErrand {
         Ok(())
     }
 
-    /// A request was refused, or its answer is lost.
+    /// Handles a request that was refused or whose response was lost.
     pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         if let Ticket::Key(key, op) = ticket {
             around.histories.key_done((self.plan.cache, key), op, refused.outcome());

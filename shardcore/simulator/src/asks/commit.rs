@@ -1,7 +1,7 @@
-//! Atomic commits to one shard of a stream, and questions about the state that they make. Scope: one per stream of requests.
-//! Invariants: the event of a commit is a record of a lane of its own, so that it is looked for in the log as any other; the
-//! value that it puts names it.
-//! Not here: the stream (`super`), whether answers can be true (`history::commit`).
+//! Atomic commits to one shard of a stream, and reads of the resulting state. Scope: one per request stream.
+//! Invariants: a commit's event is a record in a lane of its own, so the log checks treat it like any other record; the
+//! value that a commit puts identifies the commit.
+//! Not here: the stream (`super`), checking the responses (`history::commit`).
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{Change, Commit, Message, StateGet};
@@ -16,17 +16,17 @@ use crate::history::commit::{Changes, Told};
 use crate::publisher::{RECORD_HEAD, read_record, record};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
-/// See the module.
+/// The commit workload of one request stream.
 #[derive(Debug)]
 pub struct CommitErrand {
     plan: CommitPlan,
-    /// For one that reads every key.
+    /// The next key, for a workload that reads every key.
     next_key: u32,
     again: Vec<u32>,
 }
 
 impl CommitErrand {
-    /// One that has committed nothing.
+    /// A workload that has committed nothing yet.
     pub fn new(plan: CommitPlan) -> CommitErrand {
         CommitErrand { plan, next_key: 0, again: Vec::new() }
     }
@@ -97,10 +97,10 @@ impl CommitErrand {
         Ticket::Commit(made)
     }
 
-    /// An answer.
+    /// Handles a response.
     ///
     /// # Errors
-    /// It is none, or has a value that nobody committed.
+    /// It is not a valid response, or has a value that was never committed.
     pub fn answer(
         &mut self,
         ticket: Ticket,
@@ -128,7 +128,7 @@ impl CommitErrand {
         Ok(())
     }
 
-    /// A request was refused, or its answer is lost.
+    /// Handles a request that was refused or whose response was lost.
     pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         match ticket {
             Ticket::Commit(made) if !refused.unknown => {

@@ -1,8 +1,8 @@
-//! Requests about counters, with numbers or without. Scope: one per stream. Owns: its producer, the next number of each
-//! shard, the add that has no outcome yet.
-//! Invariants: one numbered add is open at a time, and is sent again with its number until its outcome is known; to the
-//! history it is one operation however often it is sent.
-//! Not here: the stream (`super`), whether answers can be true (`history::register`).
+//! Counter requests, idempotent or not. Scope: one per stream. Owns: its producer, the next sequence number of each
+//! shard, and the add whose outcome is pending.
+//! Invariants: one idempotent add is open at a time, and is resent with the same sequence number until its outcome is
+//! known; the history records it as one operation however often it is sent.
+//! Not here: the stream (`super`), checking the responses (`history::register`).
 
 use std::collections::BTreeMap;
 
@@ -19,14 +19,14 @@ use crate::client::Surroundings;
 use crate::history::register::{Outcome, SumAsk, SumTold};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
-/// A numbered add without an outcome.
+/// An idempotent add whose outcome is not known yet.
 #[derive(Clone, Copy, Debug)]
 struct Open {
     key: u32,
     op: usize,
     delta: i64,
     sequence: u64,
-    /// It was sent and is not answered.
+    /// It is in flight.
     sent: bool,
     /// When it was first sent, and to which incarnation of the cache.
     call: Tick,
@@ -34,13 +34,13 @@ struct Open {
 }
 
 impl Open {
-    /// Whether it is the operation with that number on that key.
+    /// Whether this is operation `op` on `key`.
     fn is(&self, key: u32, op: usize) -> bool {
         (self.key, self.op) == (key, op)
     }
 }
 
-/// See the module.
+/// The counter workload of one request stream.
 #[derive(Debug)]
 pub struct CounterErrand {
     plan: CounterPlan,
@@ -48,13 +48,13 @@ pub struct CounterErrand {
     asked_producer: bool,
     next: BTreeMap<u32, u64>,
     open: Option<Open>,
-    /// For one that reads every counter.
+    /// The next key, for a workload that reads every counter.
     next_key: u32,
     again: Vec<u32>,
 }
 
 impl CounterErrand {
-    /// One that has added nothing.
+    /// A workload that has added nothing yet.
     pub fn new(plan: CounterPlan) -> CounterErrand {
         CounterErrand {
             plan,
@@ -67,12 +67,12 @@ impl CounterErrand {
         }
     }
 
-    /// Whether an add has no outcome yet and is sent again.
+    /// Whether an add has no outcome yet and will be resent.
     pub fn owes(&self) -> bool {
         self.open.is_some()
     }
 
-    /// Whether it has something to ask now; `new`: it may begin something.
+    /// Whether it has a request to send now. `new`: it may start a new operation.
     pub fn may_ask(&self, new: bool) -> bool {
         match self.open {
             Some(open) => !open.sent,
@@ -152,10 +152,10 @@ impl CounterErrand {
         Message::CounterAdd(add).encode_frame(out);
     }
 
-    /// An answer.
+    /// Handles a response.
     ///
     /// # Errors
-    /// It is none that this request can have.
+    /// It is not a valid response to this request.
     pub fn answer(
         &mut self,
         ticket: Ticket,
@@ -178,7 +178,7 @@ impl CounterErrand {
                 let told = Outcome::Told(around.now, SumTold::Sum(value.value));
                 around.histories.sum_done((self.plan.cache, key), op, told);
             }
-            // Its producers are not those of the life before.
+            // A recreated cache does not know the producers of its previous incarnation.
             (Ticket::Sum(key, op), Message::PublishRefused(_))
                 if around.catalog.caches[self.plan.cache].was_deleted() =>
             {
@@ -192,7 +192,7 @@ impl CounterErrand {
         Ok(())
     }
 
-    /// A numbered add has its outcome.
+    /// Closes an idempotent add whose outcome is now known.
     fn settled(&mut self, key: u32, op: usize) {
         if let Some(open) = self.open.take_if(|open| open.is(key, op)) {
             let shard = self.shard_of(open.key);
@@ -200,14 +200,15 @@ impl CounterErrand {
         }
     }
 
-    /// Its cache was deleted: whether an add without an outcome counted nobody knows, and its number means nothing more.
+    /// Gives up an open add after its cache was deleted: its outcome is unknown, and its sequence number no longer
+    /// applies.
     fn forget(&mut self, key: u32, op: usize) {
         if self.open.take_if(|open| open.is(key, op)).is_some() {
             (self.producer, self.next) = (None, BTreeMap::new());
         }
     }
 
-    /// A request was refused, or its answer is lost.
+    /// Handles a request that was refused or whose response was lost.
     pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         let (key, op) = match ticket {
             Ticket::Sum(key, op) => (key, op),
@@ -219,7 +220,7 @@ impl CounterErrand {
             return self.forget(key, op);
         }
         if refused.code == ErrorCode::InvalidRequest {
-            // Nothing was added, and its number is free again.
+            // Nothing was added, so the sequence number can be reused.
             self.open.take_if(|open| open.is(key, op));
             let told = Outcome::Told(around.now, SumTold::Overflow);
             return around.histories.sum_done(history, op, told);
@@ -234,7 +235,7 @@ impl CounterErrand {
     }
 }
 
-/// Mostly small, and now and then one that brings the sum near its bound.
+/// Mostly small, but sometimes large enough to bring the sum near its limit.
 fn draw_delta(rng: &mut felix_runtime::sim::SimRng) -> i64 {
     match rng.below(50) {
         0 => i64::MAX,

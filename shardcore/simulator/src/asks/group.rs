@@ -1,7 +1,7 @@
 //! Requests of one consumer of a group. Scope: one per stream. Owns: the records that it holds and has not settled.
-//! Invariants: a record that it was handed is acknowledged, given back or forgotten, as chance will; one that drains
-//! acknowledges everything until the group has finished all there is.
-//! Not here: the stream (`super`), whether answers can be true (`history::queue`).
+//! Invariants: each delivered record is acked, nacked or abandoned at random; a draining consumer acks everything until
+//! the group has finished all records.
+//! Not here: the stream (`super`), checking the responses (`history::queue`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,36 +21,36 @@ use crate::history::queue::Handed;
 use crate::publisher::read_record;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
-/// How far one that drains has come.
+/// The progress of a draining consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Polling,
-    /// A poll brought nothing: is there nothing?
+    /// A poll was empty, so it checks whether any records remain.
     Describing,
-    /// There is nothing: what are the dead letters?
+    /// No records remain, so it lists the dead letters.
     Listing,
 }
 
-/// See the module.
+/// The consumer workload of one request stream.
 #[derive(Debug)]
 pub struct GroupErrand {
     plan: GroupPlan,
     held: VecDeque<(u64, u32)>,
     stage: Stage,
-    /// It has taken back what is held under its name, on the stream that it has now.
+    /// On its current stream, it has reclaimed the records held under its name.
     reclaimed: bool,
-    /// A record that it was handed some time.
+    /// A record that was delivered to it at some point.
     seen: Option<u64>,
 }
 
 impl GroupErrand {
-    /// One that holds nothing.
+    /// A consumer that holds no records.
     pub fn new(plan: GroupPlan) -> GroupErrand {
         let (held, stage) = (VecDeque::new(), Stage::Polling);
         GroupErrand { plan, held, stage, reclaimed: false, seen: None }
     }
 
-    /// It has another stream.
+    /// Notes that it has opened a new stream.
     pub fn opened(&mut self) {
         self.reclaimed = false;
     }
@@ -101,7 +101,7 @@ impl GroupErrand {
         }
     }
 
-    /// Moves the group back, or forward to what somebody was handed.
+    /// Seeks the group backward, or forward to a record that has been delivered.
     fn seek(&self, request_id: RequestId, around: &mut Surroundings<'_>, out: &mut BytesMut) -> Ticket {
         let to = self.seen.filter(|_| around.rng.chance(500_000));
         let number = around.histories.queue(self.group()).0.seeking(to.unwrap_or(0), around.now);
@@ -159,7 +159,8 @@ impl GroupErrand {
         make(request).encode_frame(out);
     }
 
-    /// How many records from this one on are to be acked with it: those that are held next, as long as they follow.
+    /// Takes the held records that directly follow `offset`, and returns how many records to ack together, including
+    /// that one.
     fn with_neighbours(&mut self, offset: u64) -> u32 {
         let mut count = 1;
         while self.held.front().is_some_and(|(next, _)| *next == offset + u64::from(count)) {
@@ -210,10 +211,10 @@ impl GroupErrand {
         Message::GroupNack(nack).encode_frame(out);
     }
 
-    /// An answer. False when there is nothing more to do.
+    /// Handles a response. Returns false when there is nothing more to do.
     ///
     /// # Errors
-    /// It is none, or what it says cannot be.
+    /// It is not a valid response, or its contents are impossible.
     pub fn answer(
         &mut self,
         ticket: Ticket,
@@ -275,7 +276,7 @@ impl GroupErrand {
         Ok(())
     }
 
-    /// A request was refused, or its answer is lost.
+    /// Handles a request that was refused or whose response was lost.
     pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         let queue = around.histories.queue(self.group()).0;
         match ticket {

@@ -1,8 +1,8 @@
-//! One stream of requests about a cache, its counters, a consumer group or commits of a simulated client. Scope: one per
-//! stream of the plan, over its reconnections.
-//! Invariants: every request is told to the histories before its bytes leave; answers come in the order of requests
-//! (client-protocol 12, 14); a refusal is one that something explains.
-//! Not here: what is asked and what an answer means (`cache`, `counter`, `group`, `commit`), whether it can be true
+//! A simulated client's stream of cache, counter, consumer group or commit requests. Scope: one per stream of the plan,
+//! across its reconnections.
+//! Invariants: every request is recorded in the histories before it is sent; responses arrive in request order; every
+//! refusal must have a known cause.
+//! Not here: the requests and the meaning of their responses (`cache`, `counter`, `group`, `commit`), checking them
 //! (`history`).
 
 pub mod cache;
@@ -30,10 +30,10 @@ use super::check::RecordId;
 use super::client::Surroundings;
 use super::history::register::Outcome;
 
-/// After a refusal, or when there is nothing to do, it tries again this much later.
+/// The delay before retrying after a refusal, or when there is nothing to do.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// What an answer is the answer to.
+/// Identifies the operation that a response belongs to.
 #[derive(Clone, Copy, Debug)]
 pub enum Ticket {
     /// The operation with that number on that key.
@@ -43,7 +43,7 @@ pub enum Ticket {
     Poll {
         call: Tick,
         holds: Duration,
-        /// What its member held before may be given back: the number of that.
+        /// The number of its reclaim, if the poll may release the records that its member held before.
         reclaim: Option<usize>,
     },
     Ack {
@@ -62,23 +62,23 @@ pub enum Ticket {
     Describe,
 }
 
-/// A request that is not answered.
+/// A request in flight.
 #[derive(Clone, Copy, Debug)]
 struct Due {
     request_id: RequestId,
     ticket: Ticket,
 }
 
-/// What a refusal leaves of a request.
+/// What a refusal implies about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     pub code: ErrorCode,
-    /// Whether it happened is not known; else it did not.
+    /// The outcome is unknown. Otherwise the request had no effect.
     pub unknown: bool,
 }
 
 impl Refused {
-    /// What that makes of an operation.
+    /// The operation's outcome for the history.
     pub fn outcome<T>(&self) -> Outcome<T> {
         if self.unknown { Outcome::Open } else { Outcome::Refused }
     }
@@ -92,7 +92,7 @@ enum Errand {
     Commit(CommitErrand),
 }
 
-/// See the module.
+/// One request stream of a simulated client, with its workload and its requests in flight.
 #[derive(Debug)]
 pub struct Asker {
     pub plan: AskerPlan,
@@ -104,14 +104,14 @@ pub struct Asker {
     next_at: Tick,
     retry_at: Tick,
     errand: Errand,
-    /// It was told why what it asks about is not served here, and nothing else since.
+    /// The broker's reason for not serving its target, if no other response has come since.
     stuck: Option<String>,
     /// It ends its stream and tries any broker next.
     redirected: bool,
 }
 
 impl Asker {
-    /// One that has no stream yet.
+    /// A requester that has no stream yet.
     pub fn new(plan: AskerPlan) -> Asker {
         let errand = match plan.errand {
             ErrandPlan::Cache(plan) => Errand::Cache(CacheErrand::new(plan)),
@@ -134,22 +134,22 @@ impl Asker {
         }
     }
 
-    /// Whether only another process of the broker can serve it.
+    /// Whether it can be served only after a broker restart.
     pub fn is_stuck(&self) -> bool {
         self.stuck.is_some() && self.wire.is_some() && self.is_busy()
     }
 
-    /// Another process begins, which has told it nothing yet.
+    /// Clears the stuck state, because a new broker process has started.
     pub fn unstick(&mut self) {
         self.stuck = None;
     }
 
-    /// Whether it still wants something, now or later.
+    /// Whether it has work left, now or later.
     pub fn is_busy(&self) -> bool {
         self.left > 0 || !self.due.is_empty() || self.owes()
     }
 
-    /// Whether a request of it has no outcome yet and will be made again.
+    /// Whether one of its requests has no outcome yet and will be resent.
     fn owes(&self) -> bool {
         match &self.errand {
             Errand::Counter(counter) => counter.owes(),
@@ -170,7 +170,7 @@ impl Asker {
         self.wire.is_none() && (self.left > 0 || self.owes()) && now >= self.retry_at
     }
 
-    /// Its stream authenticated.
+    /// Notes that its stream has authenticated.
     pub fn ready(&mut self) {
         (self.is_ready, self.redirected, self.next_request) = (true, false, 0);
         if let Errand::Group(group) = &mut self.errand {
@@ -178,7 +178,7 @@ impl Asker {
         }
     }
 
-    /// Its stream may be asked to end: nothing is to come and nothing owed.
+    /// The stream to finish, if nothing is left to send or to wait for.
     pub fn wants_end(&mut self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         if around.now >= around.heal_at {
             self.left = 0;
@@ -186,7 +186,7 @@ impl Asker {
         self.wire.filter(|_| self.is_ready && (!self.is_busy() || self.redirected && self.due.is_empty()))
     }
 
-    /// The stream to ask on, if it wants to ask now.
+    /// The stream to send on, if it wants to send a request now.
     pub fn wants_request(&self, now: Tick) -> Option<(ConnKey, StreamId)> {
         let room = self.due.len() < self.plan.depth && now >= self.next_at;
         let wants = match &self.errand {
@@ -217,10 +217,10 @@ impl Asker {
         out
     }
 
-    /// An answer.
+    /// Handles a response.
     ///
     /// # Errors
-    /// It is not the one that is due, or not one that this request can have.
+    /// It is out of order, or is not a valid response to this request.
     pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
         let Some(due) = self.due.pop_front() else {
@@ -279,7 +279,7 @@ impl Asker {
         let adds = matches!(due.ticket, Ticket::Sum(..));
         let explained = match code {
             ErrorCode::Overloaded | ErrorCode::ShardUnavailable => !unknown,
-            // A change of a group that found no space is written when there is some.
+            // A group change that found no space is written once there is space.
             ErrorCode::Storage if unknown && of_group => excuses.unsettled || excuses.refused,
             ErrorCode::Unacknowledged | ErrorCode::Storage | ErrorCode::LeadershipLost if unknown => {
                 excuses.unsettled
@@ -318,7 +318,7 @@ impl Asker {
         }
     }
 
-    /// The cache that it asks about.
+    /// The cache that its requests are for.
     fn cache(&self) -> Option<usize> {
         match self.plan.errand {
             ErrandPlan::Cache(plan) => Some(plan.cache),
@@ -327,7 +327,7 @@ impl Asker {
         }
     }
 
-    /// Its stream or connection is gone: of what was not answered nobody knows anything.
+    /// Handles the loss of its stream or connection. The outcomes of unanswered requests are unknown.
     pub fn lost(&mut self, around: &mut Surroundings<'_>) {
         for due in std::mem::take(&mut self.due) {
             self.fail(due.ticket, &Refused { code: ErrorCode::Unacknowledged, unknown: true }, around);
@@ -339,7 +339,7 @@ impl Asker {
     /// The broker ended its half of the stream.
     ///
     /// # Errors
-    /// Nobody had asked it to.
+    /// The client had not finished its own half, or requests are still unanswered.
     pub fn finished(&mut self, asked: bool) -> Result<(), String> {
         (self.wire, self.is_ready) = (None, false);
         if !asked || !self.due.is_empty() {
@@ -365,7 +365,7 @@ fn kind_of(ticket: Ticket) -> u64 {
     }
 }
 
-/// The request that an answer names.
+/// The request id in a response.
 fn request_of(message: &Message<'_>) -> Option<RequestId> {
     Some(match message {
         Message::CacheValue(m) => m.request_id?,

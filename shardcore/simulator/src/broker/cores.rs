@@ -24,7 +24,7 @@ use felix_datapath::turn::core::{Core, CoreParts, Datagram, Mail};
 
 /// A core with mail that found no room tries again after this.
 const MAIL_RETRY: Duration = Duration::from_micros(200);
-/// Turns that a core may want at once in a row; more are a loop that only time ends.
+/// The most consecutive runs with a timer still due. More indicate a busy loop that only the passing of time would end.
 const SPINS_MAX: u32 = 5_000;
 /// How long logs may take to close, as in `turn::run`.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
@@ -130,7 +130,7 @@ impl Broker {
         }
     }
 
-    /// The next moment at which something happens in it.
+    /// When the broker next has something to do.
     pub fn next(&self) -> Option<Tick> {
         let due = |(id, thread): (usize, &CoreThread)| {
             let datagram = thread.datagrams.front().map(|_| Tick::ZERO);
@@ -152,7 +152,7 @@ impl Broker {
     /// Runs every core that has something to do.
     ///
     /// # Errors
-    /// A core that never comes to rest.
+    /// A core keeps running without becoming idle.
     pub fn run(&mut self, now: Tick, net: &mut SimNet, trace: &mut Trace) -> Result<(), String> {
         self.run_process(now, trace)?;
         for id in 0..self.threads.len() {

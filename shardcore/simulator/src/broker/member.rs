@@ -21,7 +21,7 @@ use felix_datapath::snapshot::ToCore;
 /// Above the bits in which the ids of one broker's replicas differ.
 const ID_MASK_STEP: u64 = 1 << 32;
 
-/// See the module.
+/// A simulated broker's exchanges with the control plane, and its view of the cluster.
 #[derive(Default)]
 pub struct Member {
     /// `None` until this process has registered.

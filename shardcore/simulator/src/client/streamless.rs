@@ -13,13 +13,14 @@ impl Client {
         self.watchers.iter().position(|watcher| watcher.state.is_called(key.0, id))
     }
 
-    /// Whether a stream is that of a watch, or may be.
+    /// Whether a stream belongs to a watch, or may.
     pub(super) fn is_of_watch(&self, key: WireKey) -> bool {
         self.wires.get(&key).is_none_or(|wire| wire.role == Role::Events(None))
             || self.watcher_of(key).is_some()
     }
 
-    /// A watch of which nothing but the stream was known is any that is live without one, now or when it is answered.
+    /// Handles the reset of a watch's stream. If its watch is unknown, it is one that is live without a stream, now or
+    /// once its response arrives.
     pub(super) fn watch_reset(&mut self, key: WireKey, around: &mut Surroundings<'_>) {
         let known = self.watcher_of(key);
         self.readable.remove(&key);
@@ -33,7 +34,8 @@ impl Client {
         }
     }
 
-    /// Restarts the watches of `conn` that have no stream, once there is a reset for each. Until then one may only be late.
+    /// Restarts the watches of `conn` that have no stream, once there is a reset for each. Until then, a stream may
+    /// just be late.
     pub(super) fn lose_streamless(&mut self, conn: ConnKey, around: &mut Surroundings<'_>) {
         let Some(&resets) = self.resets_unread.get(&conn) else { return };
         let has_stream =

@@ -1,6 +1,6 @@
-//! What was committed to the shards of streams, and what state was told of (reliability I10, I17). Scope: one per simulation.
-//! Checked when the logs have been read: an answer about a key tells what the last commit up to the one that it names made of
-//! it, all changes of a commit or none; what was answered before an answer was asked for is in it.
+//! The history of atomic commits and state reads. Scope: one per simulation. Checked after the logs have been read: a
+//! read of a key reflects the last commit up to the offset that it names; a commit's changes are all visible or none
+//! are; a read reflects every commit that was acked before the read was sent.
 //! Not here: where the events of commits lie (`crate::log_check`), the requests (`crate::asks::commit`).
 
 use std::collections::BTreeMap;
@@ -9,29 +9,29 @@ use felix_runtime::clock::Tick;
 
 use crate::check::{RecordId, ShardKey};
 
-/// What a commit does to the keys that it names: whether it puts a value.
+/// The keys that a commit changes, each with whether it puts a value.
 pub type Changes = Vec<(u32, bool)>;
 
 #[derive(Debug)]
 struct Made {
     changes: Changes,
-    /// When it was answered, and where it lies.
+    /// When it was acked, and its offset.
     done: Option<(Tick, u64)>,
 }
 
-/// What was told of a key.
+/// The response to a read of a key.
 #[derive(Clone, Copy, Debug)]
 pub struct Told {
     pub shard: ShardKey,
     pub key: u32,
     pub call: Tick,
-    /// The commit that put its value, and the offset that was told of that.
+    /// The commit that put the value, and the offset reported for that commit.
     pub value: Option<(RecordId, u64)>,
     /// The last commit that the answer reflects.
     pub as_of: Option<u64>,
 }
 
-/// See the module.
+/// All commits and state reads of a simulation.
 #[derive(Debug, Default)]
 pub struct CommitHistory {
     made: BTreeMap<(ShardKey, RecordId), Made>,
@@ -39,34 +39,34 @@ pub struct CommitHistory {
 }
 
 impl CommitHistory {
-    /// A commit is about to be sent; its event is that record.
+    /// Registers a commit that is about to be sent, with `record` as its event.
     pub fn commit(&mut self, shard: ShardKey, record: RecordId, changes: Changes) {
         self.made.insert((shard, record), Made { changes, done: None });
     }
 
-    /// It was answered that it lies at `offset`.
+    /// Notes that a commit was acked at `offset`.
     pub fn committed(&mut self, shard: ShardKey, record: RecordId, offset: u64, now: Tick) {
         if let Some(made) = self.made.get_mut(&(shard, record)) {
             made.done = Some((now, offset));
         }
     }
 
-    /// An answer about a key.
+    /// Records the response to a read of a key.
     pub fn told(&mut self, told: Told) {
         self.told.push(told);
     }
 
-    /// Commits that were answered, answers about keys, and those with a value.
+    /// The numbers of acked commits, of reads, and of reads that returned a value.
     pub fn counts(&self) -> (u64, u64, u64) {
         let done = self.made.values().filter(|made| made.done.is_some()).count();
         let values = self.told.iter().filter(|told| told.value.is_some()).count();
         (done as u64, self.told.len() as u64, values as u64)
     }
 
-    /// Looks at every answer; `records` gives what the log of a shard has.
+    /// Checks every read. `records` returns the contents of a shard's log.
     ///
     /// # Errors
-    /// The first that is not so.
+    /// The first read that is inconsistent.
     pub fn check<'a>(
         &self,
         records: impl Fn(ShardKey) -> Option<&'a BTreeMap<u64, RecordId>>,
@@ -114,7 +114,8 @@ mod tests {
         RecordId { lane: 1, seq }
     }
 
-    /// The verdict on an answer at 100 about key 1 after commits of these offsets and changes, answered at 10 times those.
+    /// Checks a read of key 1 at tick 100, after the given commits (offset and changes), each acked at 10 times its
+    /// offset.
     fn check(commits: &[(u64, Changes)], value: Option<u64>, as_of: Option<u64>) -> Result<(), String> {
         let mut history = CommitHistory::default();
         let mut log = BTreeMap::from([(0, RecordId { lane: 9, seq: 0 })]);

@@ -1,7 +1,8 @@
-//! Whether the operations on one register have an order in which each of them makes sense: the search of Wing and Gong, with
-//! operations whose outcome nobody knows. Scope: functions over one history.
-//! Invariants: an operation stands somewhere between its call and its return; one without a return may stand anywhere behind
-//! its call, or nowhere. Every order is tried that is not the same as one before; a search that would take too long says so.
+//! Checks that the operations on one register are linearizable, using the Wing and Gong search extended to operations
+//! with unknown outcomes. Scope: functions over one history.
+//! Invariants: an operation takes effect between its call and its return; an operation without a return may take effect
+//! any time after its call, or never. Every distinct order is tried, and a search that would take too long reports
+//! that.
 //! Not here: what operations do (`register`).
 
 use std::collections::HashMap;
@@ -9,10 +10,10 @@ use std::hash::Hash;
 
 use felix_runtime::clock::Tick;
 
-/// Places that one search may look at.
+/// The most states that one search may visit.
 const LOOKS_MAX: usize = 2_000_000;
 
-/// When an operation was under way.
+/// When an operation was in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     pub call: Tick,
@@ -22,18 +23,18 @@ pub struct Span {
     pub read_only: bool,
 }
 
-/// What a search came to.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// A valid order exists.
     Orderly,
-    /// There is none. The first operations can be ordered up to these, of which none fits next.
+    /// No valid order exists. A prefix can be ordered, but none of the `stuck` operations can come next.
     Disorderly { stuck: Vec<usize> },
-    /// It was given up.
+    /// The search gave up.
     Undecided,
 }
 
-/// Which operations have their place already.
+/// The operations that have been placed in the order so far.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Placed {
     words: Vec<u64>,
@@ -59,8 +60,8 @@ impl Placed {
     }
 }
 
-/// Looks for an order of operations from `start` on. `steps` gives the states that an operation may lead to from a state;
-/// none when it cannot have been answered as it was there.
+/// Searches for a valid order, starting from the state `start`. `steps` returns the states that an operation can lead
+/// to from a given state, or none if its response is impossible in that state.
 pub fn search<S: Clone + Eq + Hash>(
     spans: &[Span],
     start: S,
@@ -112,12 +113,13 @@ pub fn search_pruned<S: Clone + Eq + Hash>(
             stack.push((placed.with(read), state, done + 1));
             continue;
         }
-        // The last one pushed is tried first: the one that had to be done first, and those that need not be done last.
+        // The last operation pushed is tried first. That is the one with the earliest return; optional operations are
+        // tried last.
         next.sort_by_key(|at| std::cmp::Reverse(spans[*at].ret.unwrap_or(Tick::MAX)));
         for at in next {
             let open = spans[at].ret.is_none();
             for after in steps(&state, at) {
-                // One that need not be done and changes nothing is not done.
+                // Skip an optional operation that changes nothing.
                 if !(open && after == state) {
                     stack.push((placed.with(at), after, done + usize::from(!open)));
                 }
@@ -127,7 +129,7 @@ pub fn search_pruned<S: Clone + Eq + Hash>(
     Verdict::Disorderly { stuck: furthest.1 }
 }
 
-/// The operations that may come next: those that began before any other one had to be over.
+/// The operations that may come next: those that were called before any other unplaced operation returned.
 fn candidates(spans: &[Span], placed: &Placed) -> Vec<usize> {
     let left = || spans.iter().enumerate().filter(|(at, _)| !placed.has(*at));
     let first_end = left().filter_map(|(_, span)| span.ret).min().unwrap_or(Tick::MAX);

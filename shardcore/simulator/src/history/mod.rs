@@ -1,6 +1,6 @@
-//! What clients asked of caches, counters and groups, with the times of calls and answers, and whether it can be true.
+//! The histories of cache, counter and group requests, with their call and return times, and their consistency checks.
 //! Scope: one per simulation. Owns: the history of every key, counter, group and watch.
-//! Invariants: an operation is noted before its bytes leave, and has at most one outcome.
+//! Invariants: an operation is recorded before it is sent, and has at most one outcome.
 //! Not here: the requests (`asks`), records of streams (`check`).
 
 pub mod commit;
@@ -20,12 +20,12 @@ use self::watch::{Change, WatchHistory};
 use super::ask_plan::shard_of;
 use super::check::{Model, Reader, ShardKey};
 
-/// A key of a cache, or the counter of that name beside it.
+/// A key of a cache, or the counter with the same name.
 pub type KeyOf = (usize, u32);
 /// A group of a shard.
 pub type GroupOf = (ShardKey, u32);
 
-/// See the module.
+/// All request histories of a simulation.
 #[derive(Debug, Default)]
 pub struct Histories {
     keys: BTreeMap<KeyOf, KeyHistory>,
@@ -37,24 +37,24 @@ pub struct Histories {
     /// Width of each cache, and how many keys it has.
     caches: Vec<u32>,
     keys_max: u32,
-    /// Deletions of caches that not every core knows of.
+    /// Cache deletions that have not reached every core yet.
     wiping: Vec<(usize, Tick)>,
     wiped: BTreeMap<usize, u64>,
 }
 
 impl Histories {
-    /// Before anything was asked of caches of these widths, with so many keys.
+    /// Empty histories for caches with these shard counts and `keys_max` keys each.
     pub fn new(caches: &[u32], keys_max: u32) -> Histories {
         Histories { caches: caches.to_vec(), keys_max, ..Histories::default() }
     }
 
-    /// A cache is being deleted: all of its keys and counters are gone when every core knows.
+    /// Notes that a cache is being deleted. All of its keys and counters are gone once every core knows.
     pub fn cache_deleted(&mut self, cache: usize, now: Tick) {
         self.wiping.push((cache, now));
         *self.wiped.entry(cache).or_default() += 1;
     }
 
-    /// Every core knows what there is.
+    /// Notes that every core has the current catalog.
     pub fn agreed(&mut self, now: Tick) {
         for (cache, call) in std::mem::take(&mut self.wiping) {
             for key in (0..self.keys_max).map(|key| (cache, key)) {
@@ -66,48 +66,48 @@ impl Histories {
         }
     }
 
-    /// Something is asked of a key; its number.
+    /// Records a request for a key, and returns its number.
     pub fn ask_key(&mut self, key: KeyOf, call: Tick, what: KeyAsk) -> usize {
         let history = self.keys.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
     }
 
-    /// What came of it.
+    /// Records the outcome of a key request.
     pub fn key_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<KeyTold>) {
         if let Some(entry) = self.keys.get_mut(&key).and_then(|history| history.get_mut(op)) {
             entry.outcome = outcome;
         }
     }
 
-    /// Something is asked of a counter; its number.
+    /// Records a request for a counter, and returns its number.
     pub fn ask_sum(&mut self, key: KeyOf, call: Tick, what: SumAsk) -> usize {
         let history = self.sums.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
     }
 
-    /// What came of it.
+    /// Records the outcome of a counter request.
     pub fn sum_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<SumTold>) {
         if let Some(entry) = self.sums.get_mut(&key).and_then(|history| history.get_mut(op)) {
             entry.outcome = outcome;
         }
     }
 
-    /// A group, and what holds for all of them.
+    /// A group's history, and the rules that apply to all groups.
     pub fn queue(&mut self, group: GroupOf) -> (&mut QueueHistory, &Rules) {
         (self.queues.entry(group).or_default(), &self.rules)
     }
 
-    /// Nobody holds anything any more of what was claimed up to now.
+    /// Voids all claims up to `now`.
     pub fn void_claims(&mut self, now: Tick) {
         self.rules.void_until = now;
     }
 
-    /// Looks at every history, when the logs of the streams have been read.
+    /// Checks every history. Call it after the streams' logs have been read.
     ///
     /// # Errors
-    /// The first one that cannot be true.
+    /// The first inconsistent history.
     pub fn check(&mut self, model: &Model) -> Result<(), String> {
         self.check_watches()?;
         let kept = |shard: ShardKey| {
@@ -128,7 +128,7 @@ impl Histories {
         Ok(())
     }
 
-    /// What clients were told of versions is known of changes too, of a cache that has had one life.
+    /// Checks the watches. In a cache that was never deleted, the versions in responses also count as known changes.
     fn check_watches(&mut self) -> Result<(), String> {
         for ((cache, key), history) in
             self.keys.iter().filter(|((cache, _), _)| !self.wiped.contains_key(cache))
@@ -152,7 +152,7 @@ impl Histories {
         self.watches.check(ends).map_err(|why| format!("watches: {why}"))
     }
 
-    /// What there was, by name.
+    /// Named counts of what the histories contain.
     pub fn met(&self) -> Vec<(&'static str, u64)> {
         let told = |history: &KeyHistory| {
             history.iter().filter(|entry| matches!(entry.outcome, Outcome::Told(..))).count() as u64

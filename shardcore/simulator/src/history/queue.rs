@@ -1,11 +1,10 @@
-//! What the consumers of one group of one shard were handed and what they said to it (reliability I15, I16). Scope: one per
-//! group.
-//! Checked with each poll: a record was published, and is the same for everybody; what was acknowledged does not come again,
-//! unless the group was moved back; a record that somebody holds is nobody else's until its time is over, it is given back,
-//! its member takes back what it held, or the group is moved; attempts only rise, and never above what there may be. Checked
-//! at the end: every record was handed out, and again when the group was moved before it, or is a dead letter that had all its
-//! attempts; nothing is both acknowledged and a dead letter.
-//! Claims are in the memory of the broker: when its process ends, or a shard moves, they are void, and so is their number.
+//! The history of deliveries, acks, nacks and seeks in one group on one shard. Scope: one per group. Checked on each
+//! poll: the record was published, and is the same for every consumer; an acked record is not redelivered unless the
+//! group seeks back; a held record goes to no other consumer until its claim expires, it is nacked, its member reclaims
+//! it, or the group seeks; attempts only rise, and never exceed the limit. Checked at the end: every record was
+//! delivered, and again after a seek to before it, or is a dead letter that used all its attempts; no record is both
+//! acked and a dead letter. Claims exist only in the broker's memory, so a restart or a shard move voids them and their
+//! attempt counts.
 //! Not here: what is polled and acknowledged (`asks`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,20 +14,21 @@ use felix_runtime::clock::Tick;
 
 use crate::check::RecordId;
 
-/// A record that a poll was answered with.
+/// One delivery of a record in a poll response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Handed {
     pub record: RecordId,
     pub attempts: u32,
-    /// When the poll was asked and answered: it was claimed in between, for so long.
+    /// When the poll was sent and answered. The record was claimed in between, for the duration `holds`.
     pub call: Tick,
     pub ret: Tick,
     pub holds: Duration,
-    /// Under this name.
+    /// The member name that the claim is held under.
     pub member: Option<u32>,
 }
 
-/// Something that was asked of the whole group. Between `call` and `ret` it happened, or at any time behind `call`.
+/// A request that affects the whole group. It took effect between `call` and `ret`, or any time after `call` if it has
+/// no `ret`.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     call: Tick,
@@ -40,13 +40,13 @@ impl Asked {
         Asked { call, ret: None }
     }
 
-    /// Whether it may have happened behind `from` and before `to`.
+    /// Whether it may have taken effect between `from` and `to`.
     fn may_be_within(&self, from: Tick, to: Tick) -> bool {
         self.call <= to && self.ret.is_none_or(|ret| ret >= from)
     }
 }
 
-/// The group is to begin at `to`.
+/// A seek of the group to `to`.
 #[derive(Clone, Copy, Debug)]
 struct Seek {
     to: u64,
@@ -54,11 +54,11 @@ struct Seek {
     refused: bool,
 }
 
-/// What happens to the claims of a group beside polls and acks.
+/// The requests other than polls and acks that affect a group's claims.
 #[derive(Debug, Default)]
 struct Moves {
     seeks: Vec<Seek>,
-    /// By the member that takes back what it holds.
+    /// Each reclaim, with the member that requested it.
     reclaims: Vec<(u32, Asked)>,
 }
 
@@ -67,7 +67,7 @@ impl Moves {
         self.seeks.iter().filter(|seek| !seek.refused)
     }
 
-    /// Whether what `before` claimed may not be held any more when `now` is handed out, because of one of these.
+    /// Whether a seek or reclaim may have voided the claim of `before` by the time of the delivery `now`.
     fn may_void(&self, before: &Handed, now: &Handed) -> bool {
         let within = |asked: &Asked| {
             asked.may_be_within(before.call, now.ret) || asked.may_be_within(now.call, before.ret)
@@ -77,7 +77,7 @@ impl Moves {
             || reclaims.any(|(member, asked)| before.member == Some(*member) && within(asked))
     }
 
-    /// Whether the record at `offset` may be unfinished again though it was finished.
+    /// Whether a seek may have reopened the record at `offset` after it was finished.
     fn may_bring_back(&self, offset: u64, first: Option<&Handed>, until: Tick) -> bool {
         let from = first.map_or(Tick::ZERO, |first| first.call);
         self.seeks().any(|seek| seek.to <= offset && seek.asked.may_be_within(from, until))
@@ -87,7 +87,7 @@ impl Moves {
         self.seeks().any(|seek| seek.to > offset)
     }
 
-    /// The last time from which on the record at `offset` was certainly to be handed out once more.
+    /// The time of the last seek after which the record at `offset` had to be delivered again.
     fn due_again(&self, offset: u64) -> Option<Tick> {
         let back = self.seeks().filter(|seek| seek.to <= offset && seek.asked.ret.is_some());
         let last = back.map(|seek| seek.asked.call).max()?;
@@ -101,32 +101,32 @@ impl Moves {
 #[derive(Debug, Default)]
 struct Item {
     handed: Vec<Handed>,
-    /// When the first answer came that it is finished.
+    /// When an ack of it was first confirmed.
     acked: Option<Tick>,
-    /// It was held when that came, so it was finished by it. One that had become a dead letter is finished too.
+    /// The record was held when the ack was confirmed, so the ack finished it. Acks of dead letters are confirmed too.
     acked_held: bool,
-    /// It was asked to be finished.
+    /// An ack was sent for it.
     maybe_acked: bool,
-    /// When it was first asked to be given back.
+    /// When a nack was first sent for it.
     nacked: Option<Tick>,
 }
 
-/// What is true of all groups while they are asked.
+/// The limits and faults that apply to all groups.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rules {
     pub attempts_max: u32,
-    /// Claims of polls that were asked before are void, and their attempts may not be counted.
+    /// The claims of polls sent before this time are void, and their attempts may not have been counted.
     pub void_until: Tick,
-    /// Power loss may have taken what was acknowledged.
+    /// A power loss may have discarded acks.
     pub lossy: bool,
-    /// Disks fail: groups may begin again from their log at any time.
+    /// Disks fail, so groups may reload from their log at any time.
     pub unsteady: bool,
     /// Records may become dead letters because they cannot be read.
     pub unreadable: bool,
 }
 
 impl Item {
-    /// What is wrong with handing it out so.
+    /// The rule that this delivery violates, if any.
     fn fault(&self, offset: u64, now: &Handed, (rules, moves): (&Rules, &Moves)) -> Option<&'static str> {
         if self.handed.iter().any(|before| before.record != now.record) {
             return Some("it is two records");
@@ -153,22 +153,22 @@ impl Item {
     }
 }
 
-/// See the module.
+/// The history of one group on one shard.
 #[derive(Debug, Default)]
 pub struct QueueHistory {
     items: BTreeMap<u64, Item>,
     moves: Moves,
-    /// Polls that may have claimed records that nobody was given.
+    /// Polls that may have claimed records without delivering them.
     pub lost_polls: u64,
-    /// The dead letters, when all is over.
+    /// The dead letters at the end of the run.
     pub dead: Option<BTreeSet<u64>>,
 }
 
 impl QueueHistory {
-    /// A poll was answered with a record at `offset`.
+    /// Records a delivery of the record at `offset`.
     ///
     /// # Errors
-    /// What it breaks.
+    /// The rule that the delivery violates.
     pub fn handed(&mut self, offset: u64, now: Handed, rules: &Rules) -> Result<(), String> {
         let item = self.items.entry(offset).or_default();
         if let Some(fault) = item.fault(offset, &now, (rules, &self.moves)) {
@@ -186,7 +186,7 @@ impl QueueHistory {
         self.items.entry(offset).or_default().maybe_acked = true;
     }
 
-    /// It was answered that it is finished.
+    /// Notes that an ack was confirmed.
     pub fn acked(&mut self, offset: u64, now: Tick) {
         let item = self.items.entry(offset).or_default();
         item.acked.get_or_insert(now);
@@ -195,62 +195,62 @@ impl QueueHistory {
         item.acked_held |= held;
     }
 
-    /// The group is about to be moved. Gives the number of that.
+    /// Registers a seek that is about to be sent, and returns its number.
     pub fn seeking(&mut self, to: u64, now: Tick) -> usize {
         self.moves.seeks.push(Seek { to, asked: Asked::at(now), refused: false });
         self.moves.seeks.len() - 1
     }
 
-    /// It was.
+    /// Notes that a seek succeeded.
     ///
     /// # Errors
-    /// To somewhere else.
+    /// The group did not move, or moved to a different offset.
     pub fn sought(&mut self, number: usize, (to, moved): (u64, bool), now: Tick) -> Result<(), String> {
         let Some(seek) = self.moves.seeks.get_mut(number) else { return Ok(()) };
         seek.asked.ret = Some(now);
         if moved && to == seek.to { Ok(()) } else { Err(format!("moved to {to} ({moved}): {seek:?}")) }
     }
 
-    /// It was not.
+    /// Notes that a seek was refused.
     pub fn not_sought(&mut self, number: usize) {
         if let Some(seek) = self.moves.seeks.get_mut(number) {
             seek.refused = true;
         }
     }
 
-    /// A member is about to take back what is held under its name. Gives the number of that.
+    /// Registers a member's reclaim that is about to be sent, and returns its number.
     pub fn reclaiming(&mut self, member: u32, now: Tick) -> usize {
         self.moves.reclaims.push((member, Asked::at(now)));
         self.moves.reclaims.len() - 1
     }
 
-    /// It has.
+    /// Notes that a reclaim succeeded.
     pub fn reclaimed(&mut self, number: usize, now: Tick) {
         if let Some((_, asked)) = self.moves.reclaims.get_mut(number) {
             asked.ret = Some(now);
         }
     }
 
-    /// How often it was moved, and how often a member took back what it held.
+    /// The numbers of seeks and of reclaims.
     pub fn moves(&self) -> (u64, u64) {
         (self.moves.seeks().count() as u64, self.moves.reclaims.len() as u64)
     }
 
-    /// A record is about to be given back.
+    /// A record is about to be nacked.
     pub fn nacking(&mut self, offset: u64, now: Tick) {
         self.items.entry(offset).or_default().nacked.get_or_insert(now);
     }
 
-    /// So many deliveries, and so many that were acknowledged.
+    /// The numbers of deliveries and of acked records.
     pub fn counts(&self) -> (u64, u64) {
         let handed = self.items.values().map(|item| item.handed.len() as u64).sum();
         (handed, self.items.values().filter(|item| item.acked.is_some()).count() as u64)
     }
 
-    /// Looks at everything when the group says that it has finished all there is; `records` is what the log has.
+    /// Runs the final checks, once the group reports that it has finished all records. `records` is the log's contents.
     ///
     /// # Errors
-    /// What is not as it must be.
+    /// The first violation.
     pub fn check(&self, records: &BTreeMap<u64, RecordId>, rules: &Rules) -> Result<(), String> {
         let Some(dead) = &self.dead else { return Err("nobody has asked for its dead letters".to_owned()) };
         for (offset, record) in records {

@@ -1,8 +1,8 @@
-//! What clients asked of the keys of caches and of counters, and were told (reliability I17, I18). Scope: one per key.
-//! Checked: the operations on a key have an order in which each one is answered as it was; one that was refused did nothing;
-//! of one whose outcome nobody knows it is only known that it happened once or not at all. A value ends when its life does, as
-//! far as clocks tell, and does not come back. Since the value of every key and counter is read when all is over, what was
-//! answered is there: confirmed adds, and of others any, are in the sum.
+//! The history of requests and responses for cache keys and counters. Scope: one per key. Checked: the operations on a
+//! key are linearizable; a refused operation had no effect; an operation with an unknown outcome took effect once or
+//! not at all. A value expires at the end of its TTL, within clock precision, and never reappears. Every key and
+//! counter is read at the end of the run, so every confirmed write must be present: a sum includes all confirmed adds
+//! and any subset of the unconfirmed ones.
 //! Not here: the search for the order (`linear`).
 
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use super::linear::{Span, Verdict, search, search_pruned};
 /// Clocks of cores are whole milliseconds.
 const CLOCK_MS: u64 = 1;
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
-    /// It is on its way, or nobody will ever know.
+    /// It is in flight, or its outcome will never be known.
     Open,
     /// Nothing happened.
     Refused,
@@ -32,7 +32,7 @@ pub struct Entry<W, T> {
     pub outcome: Outcome<T>,
 }
 
-/// Asked of a key. A value is named by the number of the put that wrote it.
+/// A request for a key. A value is identified by the number of the put that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyAsk {
     Get,
@@ -50,14 +50,14 @@ pub enum KeyAsk {
     DeleteIf {
         version: u64,
     },
-    /// Nobody asks it: its cache is deleted.
+    /// Not a client request: the cache is deleted.
     Wipe,
 }
 
-/// Told of a key.
+/// The response to a key request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyTold {
-    /// What it has, or had before its delete, and the version of that when it was told.
+    /// The key's value, or its value before a delete, and the version if the response had one.
     Value(Option<usize>, Option<u64>),
     Written,
     Condition {
@@ -66,16 +66,16 @@ pub enum KeyTold {
     },
 }
 
-/// Asked of a counter.
+/// A request for a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SumAsk {
     Get,
     Add(i64),
-    /// Nobody asks it: its cache is deleted.
+    /// Not a client request: the cache is deleted.
     Wipe,
 }
 
-/// Told of a counter.
+/// The response to a counter request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SumTold {
     Sum(Option<i64>),
@@ -87,12 +87,12 @@ pub type KeyHistory = Vec<Entry<KeyAsk, KeyTold>>;
 pub type SumHistory = Vec<Entry<SumAsk, SumTold>>;
 
 impl KeyAsk {
-    /// Whether it writes a value that ends by itself.
+    /// Whether it writes a value with a TTL.
     pub fn ends(self) -> bool {
         self.life().is_some_and(|life| life.is_some())
     }
 
-    /// The life of the value that it writes; none when it writes none.
+    /// The TTL of the value that it writes, or `None` if it writes no value.
     fn life(self) -> Option<Option<u64>> {
         match self {
             KeyAsk::Put { ttl_ms } | KeyAsk::PutIfAbsent { ttl_ms } | KeyAsk::PutIf { ttl_ms, .. } => {
@@ -103,7 +103,7 @@ impl KeyAsk {
     }
 }
 
-/// Those that may have happened and what they say, with their numbers in the history.
+/// The history indexes and spans of the operations that may have had an effect or returned a result.
 fn placed<W: Copy, T: Copy>(
     history: &[Entry<W, T>],
     reads: impl Fn(&Entry<W, T>) -> bool,
@@ -142,10 +142,10 @@ fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
     }
 }
 
-/// Looks for an order of the operations on a counter.
+/// Checks that the operations on a counter are linearizable.
 ///
 /// # Errors
-/// They have none, or none was found in time.
+/// No valid order exists, or none was found in time.
 pub fn check_sums(history: &[Entry<SumAsk, SumTold>]) -> Result<(), String> {
     let (kept, spans) = placed(history, |entry| entry.what == SumAsk::Get);
     let verdict = search(&spans, None, |state: &Option<i64>, at| {
@@ -166,12 +166,12 @@ pub fn check_sums(history: &[Entry<SumAsk, SumTold>]) -> Result<(), String> {
     verdict_of(verdict, &kept, history)
 }
 
-/// What is known of versions: each write has one of its own.
+/// What is known about versions. Each write has a unique version.
 #[derive(Default)]
 struct Versions {
     of: BTreeMap<usize, u64>,
     owner: BTreeMap<u64, usize>,
-    /// The cache has had several lives: each has versions of its own.
+    /// The cache has had several incarnations, each with its own versions.
     again: bool,
 }
 
@@ -207,7 +207,7 @@ impl Versions {
         }
     }
 
-    /// Whether it may have another one.
+    /// Whether the value of `put` may have a different version.
     fn may_differ(&self, put: usize, version: u64) -> bool {
         self.of.get(&put) != Some(&version)
     }
@@ -217,8 +217,7 @@ fn floor_ms(at: Tick) -> u64 {
     at.as_micros() / 1_000
 }
 
-/// The latest and the earliest that the state of a key may be when an operation is carried out: its value may still be there,
-/// or may be over already.
+/// The states that a key may be in when an operation runs: its value may still be present, or may have expired.
 fn states(
     history: &[Entry<KeyAsk, KeyTold>],
     held: Option<usize>,
@@ -243,7 +242,8 @@ fn states(
     states
 }
 
-/// What an operation makes of a key that has the value of put `held`. None when it was not answered so there.
+/// The result of applying an operation to a key that holds the value of put `held`. None if its response is impossible
+/// in that state.
 fn step(
     versions: &Versions,
     (number, entry): (usize, &Entry<KeyAsk, KeyTold>),
@@ -278,10 +278,10 @@ fn step(
     }
 }
 
-/// Looks for an order of the operations on a key.
+/// Checks that the operations on a key are linearizable.
 ///
 /// # Errors
-/// They have none, or none was found in time, or versions are not what they must be.
+/// No valid order exists, none was found in time, or the versions are inconsistent.
 pub fn check_key(history: &[Entry<KeyAsk, KeyTold>]) -> Result<(), String> {
     let versions = Versions::gather(history)?;
     let (kept, spans) = placed(history, |entry| {

@@ -1,17 +1,16 @@
-//! What watches of caches were told (reliability I19). Scope: one per simulation. Owns: every watch, from where it began until
-//! another one could not go on from where it ended, and all changes that anybody was told of.
-//! Checked with each event: changes come in rising order, of the keys that are watched, from where the watch began; current
-//! values come before them, each key once; nobody is told something else of an offset. Checked at the end: between where a
-//! watch began and where it ended, or now while it lives, it was told every change that is known; its current values are
-//! those of the offset where its changes begin.
-//! Not here: asking for watches (`watcher`), the answers about keys (`register`).
+//! The history of the events that cache watches received. Scope: one per simulation. Owns: every watch, from its start
+//! until it could not be resumed, and all changes that any client has seen. Checked on each event: changes arrive in
+//! rising order, only for watched keys, and from the watch's start on; current values precede them, once per key; all
+//! clients see the same change at an offset. Checked at the end: a watch received every known change between its start
+//! and its end (or now, if it is live); its current values are those at the offset where its changes begin.
+//! Not here: requesting watches (`watcher`), the responses to key requests (`register`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A cache, its life, and one of its shards.
+/// A cache, its incarnation, and one of its shards.
 pub type CacheShardOf = (usize, u64, u32);
 
-/// What was written to a key: a put by its number, or none, which is a delete.
+/// A write to a key: the number of a put, or `None` for a delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
     pub key: u32,
@@ -22,21 +21,21 @@ pub struct Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Values {
     None,
-    /// So many current values, as was told.
+    /// The announced number of current values.
     Counted(u64),
-    /// The current values, because the changes asked for are gone.
+    /// The current values, because the requested changes are gone.
     Instead,
 }
 
-/// One watch, over all that went on where it was told to.
+/// One watch, including its exact resumptions.
 #[derive(Debug)]
 struct Run {
-    /// None when it is not known which life of the cache it is of.
+    /// `None` if the cache's incarnation is not known.
     of: Option<CacheShardOf>,
     /// None: all keys of the shard.
     key: Option<u32>,
     from: u64,
-    /// The first offset of which it is not known that it was told if it is a change.
+    /// The offset to resume from. The watch should have received every change below it.
     next: u64,
     expects: Values,
     values: BTreeMap<u32, u64>,
@@ -53,43 +52,44 @@ impl Run {
         match self.expects {
             Values::None => true,
             Values::Counted(count) => self.values.len() as u64 == count,
-            // What comes first behind them ends them.
+            // The first change marks the end of the values.
             Values::Instead => !self.told.is_empty(),
         }
     }
 }
 
-/// See the module.
+/// All watches of a simulation, and every change that a client has seen.
 #[derive(Debug, Default)]
 pub struct WatchHistory {
     runs: Vec<Run>,
     changes: BTreeMap<CacheShardOf, BTreeMap<u64, Change>>,
-    /// Watches that went on where another had ended, and that began anew because changes were gone.
+    /// The numbers of watches that resumed where they had ended, and that lagged or restarted because changes were
+    /// gone.
     pub went_on: u64,
     pub lagged: u64,
 }
 
 impl WatchHistory {
-    /// A watch has begun whose changes begin at `from`. Gives its number.
+    /// Registers a watch whose changes start at `from`, and returns its number.
     pub fn begin(&mut self, of: Option<CacheShardOf>, key: Option<u32>, from: u64, expects: Values) -> usize {
         let (values, told) = (BTreeMap::new(), BTreeSet::new());
         self.runs.push(Run { of, key, from, next: from, expects, values, told, live: true });
         self.runs.len() - 1
     }
 
-    /// Somebody was told that `change` is at `offset`.
+    /// Notes that a client saw `change` at `offset`.
     ///
     /// # Errors
-    /// Somebody else was told something else.
+    /// A different change was seen at that offset.
     pub fn learn(&mut self, of: CacheShardOf, offset: u64, change: Change) -> Result<(), String> {
         let known = *self.changes.entry(of).or_default().entry(offset).or_insert(change);
         if known == change { Ok(()) } else { Err(format!("{of:?} has {known:?} and {change:?} at {offset}")) }
     }
 
-    /// A watch was told of a change, or of a current value.
+    /// Records a change or a current value that a watch received.
     ///
     /// # Errors
-    /// It cannot be told that now.
+    /// The event is not valid at this point of the watch.
     pub fn event(&mut self, run: usize, offset: u64, change: Change) -> Result<(), String> {
         let Some(watch) = self.runs.get_mut(run) else { return Err("an event of no watch".to_owned()) };
         let is_value = offset < watch.from;
@@ -115,11 +115,11 @@ impl WatchHistory {
         of.map_or(Ok(()), |of| self.learn(of, offset, change))
     }
 
-    /// Its stream has ended, and another one is to begin at `next`, the first offset that was not told. False when that is to
-    /// begin anew, because current values were not told yet.
+    /// Notes that a watch's stream has ended, with `next` as the first offset that it has not received. Returns false
+    /// if the watch must start over because it has not received its current values.
     ///
     /// # Errors
-    /// It was told.
+    /// The watch has already passed `next`, or its current values are incomplete.
     pub fn ended_at(&mut self, run: usize, next: u64) -> Result<bool, String> {
         let Some(watch) = self.runs.get_mut(run) else { return Ok(false) };
         watch.live = false;
@@ -134,15 +134,15 @@ impl WatchHistory {
         Ok(true)
     }
 
-    /// Nobody knows what came behind what it was told. Gives where another one can go on; none when it has not got all of
-    /// the current values.
+    /// Notes that a watch's stream was lost. Returns the offset to resume from, or `None` if its current values are
+    /// incomplete.
     pub fn lost(&mut self, run: usize) -> Option<u64> {
         let watch = self.runs.get_mut(run)?;
         watch.live = false;
         watch.has_all_values().then_some(watch.next)
     }
 
-    /// It goes on.
+    /// Notes that a watch has resumed.
     pub fn goes_on(&mut self, run: usize) {
         if let Some(watch) = self.runs.get_mut(run) {
             watch.live = true;
@@ -155,17 +155,17 @@ impl WatchHistory {
         self.runs.get(run).is_some_and(Run::has_all_values)
     }
 
-    /// Watches, and what they were told.
+    /// The numbers of watches, of changes received and of current values received.
     pub fn counts(&self) -> (u64, u64, u64) {
         let told = self.runs.iter().map(|run| run.told.len()).sum::<usize>();
         let values = self.runs.iter().map(|run| run.values.len()).sum::<usize>();
         (self.runs.len() as u64, told as u64, values as u64)
     }
 
-    /// Looks at all watches when nothing is on its way any more. `ends`: whether the value of that put of a key had a life.
+    /// Checks all watches once nothing is in flight. `ends` returns whether a given put of a key had a TTL.
     ///
     /// # Errors
-    /// The first change that a watch was not told of.
+    /// The first change that a watch missed.
     pub fn check(&self, ends: impl Fn((usize, u32), usize) -> bool) -> Result<(), String> {
         for run in &self.runs {
             let Some(of) = run.of else { continue };
@@ -186,9 +186,9 @@ impl WatchHistory {
             for (offset, change) in changes.range(..run.from).filter(|(_, change)| run.follows(change.key)) {
                 last.insert(change.key, (*offset, change.put));
             }
-            // One that is changed while values are gathered is told as a change only.
+            // A key that changes while the values are collected is reported only as a change.
             let changed = |key| changes.range(run.from..).any(|(_, change)| change.key == key);
-            // Nobody was told what happened at an offset in between: it may have been a deletion.
+            // No client saw the change at some offset in between, so it may have been a delete.
             let unknown = |offset: u64| {
                 let between = offset + 1..run.from;
                 changes.range(between.clone()).count() as u64 != between.end - between.start.min(between.end)

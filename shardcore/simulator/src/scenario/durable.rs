@@ -1,6 +1,6 @@
 //! The durable part of a scenario: restarts, recreated streams, disk faults, and the final probes of every log.
-//! Invariants: after healing nothing is made worse; a log that has failed is served again by another process; then every
-//! shard takes writes, and every log is read from its beginning.
+//! Invariants: no new fault starts after healing; a failed log is served again after a restart; then every shard
+//! accepts writes, and every log is read from its beginning.
 //! Not here: what is drawn (`storage_plan`), what a log must hold (`log_check`).
 
 use std::collections::BTreeSet;
@@ -19,14 +19,14 @@ use crate::storage_plan::{End, ReadFaults, StorageHappening};
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
 
-/// Processes that may be needed after healing because a log had failed.
+/// The most restarts that failed logs may need after healing.
 const RESTARTS_MAX: u32 = 4;
-/// Publishes to every shard when all is over.
+/// Publishes sent to every shard at the end of the run.
 const PROBES: u32 = 2;
 /// Downtime of a restart after healing.
 pub const DOWN: Duration = Duration::from_millis(5);
 
-/// What has happened that explains refusals and losses.
+/// The faults so far that explain refusals and losses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Excuses {
     /// The streams are durable.
@@ -39,7 +39,7 @@ pub struct Excuses {
     pub refused: bool,
     /// Opening files has failed: logs may not be readable for a while.
     pub unreadable: bool,
-    /// Logs have failed, moved or ended: of some writes nobody may know the outcome.
+    /// Logs have failed, moved or ended, so some writes may have an unknown outcome.
     pub unsettled: bool,
     /// Acked records may be lost: power failed before a sync, or a leader acknowledges alone.
     pub lossy: bool,
@@ -51,7 +51,7 @@ pub struct Excuses {
 #[derive(Debug, Default)]
 pub struct Durable {
     next: usize,
-    /// Every life of every stream.
+    /// Every incarnation of every stream.
     pub lives: Vec<Vec<Life>>,
     /// When acked records may have been lost.
     pub losses: Vec<Tick>,
@@ -77,7 +77,7 @@ impl Durable {
 }
 
 impl Excuses {
-    /// What the plan explains from the beginning.
+    /// The excuses that the plan provides from the start.
     pub fn new(plan: &Plan) -> Excuses {
         let Some(storage) = &plan.storage else { return Excuses::default() };
         let retention = storage.retention.bytes.is_some() || storage.retention.age_ms.is_some();
@@ -95,13 +95,13 @@ impl Excuses {
 }
 
 impl Scenario {
-    /// When the next thing of the storage plan happens.
+    /// When the storage plan's next event is due.
     pub(super) fn next_storage(&self) -> Option<Tick> {
         let storage = self.plan.storage.as_ref()?;
         storage.happenings.get(self.durable.next).map(|(at, _)| *at)
     }
 
-    /// Lets happen what the storage plan has for now.
+    /// Applies the storage plan's events that are due.
     pub(super) fn happen_storage(&mut self) {
         while self.next_storage().is_some_and(|at| at <= self.now) {
             let Some(storage) = &self.plan.storage else { return };
@@ -197,7 +197,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// The shards of the streams that are there.
+    /// The shards of the existing streams.
     fn there(&self) -> Vec<(usize, u32)> {
         self.plan.all_shards().filter(|(stream, _)| !self.brokers[0].catalog.streams[*stream].gone).collect()
     }
@@ -258,16 +258,16 @@ impl Scenario {
         true
     }
 
-    /// Whether a run with such a plan can meet it at all.
+    /// Whether a run of this plan can exercise `what` at all.
     pub(super) fn may_meet(&self, what: &str) -> bool {
         let in_memory = ["block", "drain", "dropped for a subscriber", "expired"];
-        // What a plan of requests leaves out, and what so few publishes do not meet.
+        // What a plan of requests leaves out, or has too few publishes to reach.
         let streams = ["delete", "started too old", "stream came back", "retention", "overloaded"];
         let durable = self.plan.storage.is_none() || !in_memory.contains(&what);
         durable && (self.plan.asks.is_none() || !streams.contains(&what))
     }
 
-    /// What a run with durable streams met, by name.
+    /// Named counts of what a durable run exercised.
     pub(super) fn met_durable(&self) -> Vec<(&'static str, u64)> {
         let Some(storage) = &self.plan.storage else { return Vec::new() };
         let ends = |end| {

@@ -1,4 +1,4 @@
-//! Seeds that every run of the tests takes.
+//! The seeds that every test run includes.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ fn fail(failure: &Failure, kind: &str) -> ! {
     panic!("{failure}; replay it with felix-sim --replay {}{kind}", failure.seed);
 }
 
-/// Runs seeds, and sees that each kind of thing happens in some when there are `enough`.
+/// Runs seeds. If there are `enough` of them, also checks that each kind of event occurred in some seed.
 fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
     let started = Instant::now();
     let mut met = std::collections::BTreeMap::new();
@@ -53,7 +53,8 @@ fn run_seeds(seeds: u64, kind: Kind, enough: u64) {
     }
 }
 
-/// What plans of requests do not bring about: their streams are neither removed nor short of room, their tokens are good.
+/// Events that plans of requests never cause: their streams are neither deleted nor short of room, and their tokens are
+/// valid.
 const NOT_ASKED: [&str; 4] = ["auth refused", "offsets without records", "retention", "stream came back"];
 
 #[test]
@@ -104,7 +105,7 @@ fn seeds_that_failed_once_do_not_fail_again() {
             }
         }
     }
-    // Reads that go wrong were not drawn when the first of these were found.
+    // The earliest of these seeds failed without read faults.
     for seed in regressions(Kind::Durable) {
         if let Err(failure) = run_with_sound_reads(seed) {
             fail(&failure, " --durable --sound-reads");
@@ -112,8 +113,8 @@ fn seeds_that_failed_once_do_not_fail_again() {
     }
 }
 
-/// One of these seeds finds each planted defect. A range that begins later than 0 saves time: the first that finds a failed
-/// write that is ignored is 234.
+/// For each planted defect, a range of seeds of which one finds it. Ranges that start after 0 save time: the first seed
+/// to find an ignored write failure is 234.
 const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AckBeforeSync, Kind::Durable, 0..10),
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
@@ -274,7 +275,7 @@ fn one_stalled_shard_does_not_hold_up_the_other_streams_of_its_connection() {
 
 #[test]
 fn a_stream_whose_publishes_are_parked_is_read_on_for_other_shards() {
-    // Not acked, so that nothing is refused in time: what is parked stays within the stream's window.
+    // Unacked, so that nothing times out; the parked publishes stay within the stream's window.
     let mut mixed = publisher(None, 0, 200);
     mixed.depth = 200;
     let mut world = World::new(stalled_shard(vec![mixed]));
@@ -290,7 +291,8 @@ fn a_stream_whose_publishes_are_parked_is_read_on_for_other_shards() {
     }
 }
 
-/// Six held streams with as much unread as a stream may have would fill the connection's window one and a half times.
+/// Six held streams, each with the most unread data that a stream may have, would fill the connection's window one and
+/// a half times.
 #[test]
 fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
     let mut publishers: Vec<_> = (0..6).map(|_| publisher(Some(0), 0, 4_000)).collect();

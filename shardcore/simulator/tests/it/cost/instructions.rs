@@ -1,9 +1,9 @@
-//! Instructions that a publish costs the broker's machines, counted by callgrind in a process of its own for each case.
-//! Scope: tests. Invariants: only what happens within `collected` is counted, and of that only what follows the first part of a
-//! run: counts are zeroed where the `measured` of the test begins, so handshake, recovery and growing tables are not in them.
-//! In the count: everything that runs in a core, with QUIC and with TLS, which seals and opens each packet for real, the
-//! allocator, and the simulated network and disks, which take and bring whole pages. Not in it: clients, the judge, the kernel.
-//! The build is that of the tests, with its assertions and overflow checks: a figure is for comparing with itself.
+//! Counts the instructions that a publish costs, by running each case in its own process under callgrind.
+//! Scope: tests. Invariants: only work inside `collected` is counted, and only after the warm-up: counts are zeroed
+//! when the test's `measured` begins, which excludes the handshake, recovery and growing tables. The count includes
+//! everything that runs in a core, with QUIC and real TLS encryption of each packet, the allocator, and the simulated
+//! network and disks, which copy whole pages. It excludes clients, the checkers and the kernel. The test build has
+//! assertions and overflow checks, so a figure is comparable only with earlier values of itself.
 //! Not here: what a run is (`super`).
 
 use std::fs;
@@ -13,41 +13,42 @@ use std::time::Duration;
 
 use super::{measured, warm};
 
-/// Set in a process that is counted: which of the cases of its test it runs.
+/// Set in a measured process to the case that it runs.
 const CASE: &str = "FELIX_COST_CASE";
-/// What such a process says behind this: how much it did.
+/// The prefix of the line on which a measured process reports how much work it did.
 const SAYS: &str = "measured:";
 /// Publishes before anything is counted.
 const WARMUP_PUBLISHES: u64 = 600;
-/// What is counted, in the time of the simulation.
+/// The measured period, in simulated time.
 const TIME: Duration = Duration::from_millis(60);
-/// A count below this part of its ceiling: not everything was counted, or the ceiling has become too high to find anything.
+/// A count below this fraction of its ceiling fails: either something was not counted, or the ceiling is too high to
+/// catch regressions.
 pub(crate) const FLOOR: f64 = 0.75;
 
-/// Batch, durable, instructions at most for a publish and for a record: some 7 % above what was counted. Valgrind shows every
-/// program the same processor, so that those of OpenSSL's and the C library's functions that are chosen by processor differ little;
-/// compilers differ more.
+/// Each entry: batch size, durable, and the most instructions per publish and per record, about 7 % above the measured
+/// counts. Valgrind presents the same CPU everywhere, so the CPU-specific functions of OpenSSL and the C library vary
+/// little; compilers vary more.
 const CEILINGS: [(u32, bool, f64, f64); 4] = [
-    // 3,084.
+    // Measured: 3,084.
     (1, false, 3_400.0, 3_400.0),
-    // 92,019 and 1,446.
+    // Measured: 92,019 and 1,446.
     (128, false, 97_000.0, 1_530.0),
-    // 74,955, with what the simulated disk takes.
+    // Measured: 74,955, including the simulated disk.
     (1, true, 80_000.0, 80_000.0),
-    // 189,411 and 2,950.
+    // Measured: 189,411 and 2,950.
     (128, true, 203_000.0, 3_160.0),
 ];
 
-/// Does `work`, of which callgrind collects the instructions: it finds this function by its name.
+/// Runs `work` while callgrind collects instructions. Callgrind finds this function by name.
 #[inline(never)]
 pub(super) fn collected<T>(work: impl FnOnce() -> T) -> T {
     let done = work();
-    // Else `work` may be jumped to and never come back here.
+    // Prevents a tail call, which would never return to this function.
     std::hint::black_box(&done);
     done
 }
 
-/// What one process counted: instructions, and what it said that it did.
+/// The result of one process: its instructions, and the work that it reported.
 #[derive(Debug)]
 pub(crate) struct Counted<const FIGURES: usize> {
     pub(crate) instructions: u64,
@@ -59,10 +60,10 @@ pub(crate) fn case() -> Option<usize> {
     std::env::var_os(CASE).map(|case| case.to_str().unwrap().parse().unwrap())
 }
 
-/// Says what the case came to.
+/// Prints the case's figures for the parent process.
 pub(crate) fn say(figures: &[u64]) {
     let figures: Vec<String> = figures.iter().map(u64::to_string).collect();
-    // The test's name stands before it on its line.
+    // The test's name is already on the current line.
     println!("\n{SAYS} {}", figures.join(" "));
 }
 
@@ -90,7 +91,7 @@ pub(crate) fn count<const FIGURES: usize>(name: &str, case: usize) -> Counted<FI
     Counted { instructions: total(&out), figures: figures.try_into().unwrap() }
 }
 
-/// The total of what callgrind wrote.
+/// The total in callgrind's output file.
 fn total(out: &Path) -> u64 {
     let text = fs::read_to_string(out).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix("totals:"));

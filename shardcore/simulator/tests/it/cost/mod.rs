@@ -1,8 +1,8 @@
-//! What a record costs the broker's machines, counted without a clock: allocations of everything that runs in a core (QUIC,
-//! session, shard, log) with the simulated network and disks around it, over a run in which nothing goes wrong.
-//! Scope: tests. Owns: the counting allocator of the test program.
-//! Invariants: only what happens within `counted` is counted; clients are not; a run is counted in a process of its own, so
-//! that no other test allocates beside it; the first part of a run, with its handshake and its growing tables, is not counted.
+//! Measures the cost of a record without a clock, by counting the allocations of everything that runs in a core (QUIC,
+//! session, shard, log) and of the simulated network and disks, over a run without faults.
+//! Scope: tests. Owns: the counting allocator of the test binary.
+//! Invariants: only work inside `counted` is counted, which excludes clients; each run is counted in its own process,
+//! so that no other test allocates concurrently; the warm-up, with its handshake and growing tables, is not counted.
 //! Not here: instructions (`instructions`), time (the bench).
 
 pub(crate) mod instructions;
@@ -26,19 +26,19 @@ use felix_simulator::storage_plan::StoragePlan;
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Allocations, first and grown, and their bytes, within `counted`.
+/// The allocations and reallocations inside `counted`, and their bytes.
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 static BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Set in the process that counts.
 const ALONE: &str = "FELIX_COST_ALONE";
-/// Bytes of a record at most; they are drawn evenly, above their head.
+/// The largest record. Sizes are drawn uniformly between the header size and this.
 const PAYLOAD_MAX: usize = 460;
 const MS: Duration = Duration::from_millis(1);
 /// Handshake, recovery, the first segment, and tables that grow.
 const WARMUP_PUBLISHES: u64 = 4_000;
 
-/// Does `work` and counts what it costs.
+/// Runs `work` and counts its cost.
 pub(crate) fn counted<T>(work: impl FnOnce() -> T) -> T {
     let before = ALLOCATOR.stats();
     let done = instructions::collected(work);
@@ -112,7 +112,7 @@ fn warm(batch_max: u32, durable: bool, publishes: u64) -> (World, Tick) {
     (world, at)
 }
 
-/// Goes on to `end`. Gives the publishes and records that were written meanwhile. Callgrind finds it by its name.
+/// Runs until `end`, and returns the publishes and records written meanwhile. Callgrind finds this function by name.
 #[inline(never)]
 fn measured(world: &mut World, end: Tick) -> (u64, u64) {
     let count = |world: &World| {
@@ -125,7 +125,7 @@ fn measured(world: &mut World, end: Tick) -> (u64, u64) {
     (publishes_after - publishes, records_after - records)
 }
 
-/// Of `time` of a run, after the first part of it.
+/// The cost over `time` of a run, after its warm-up.
 fn cost(batch_max: u32, durable: bool, time: Duration) -> Cost {
     let (mut world, at) = warm(batch_max, durable, WARMUP_PUBLISHES);
     let before = so_far();
@@ -141,20 +141,22 @@ fn cost(batch_max: u32, durable: bool, time: Duration) -> Cost {
     }
 }
 
-/// Batch, durable, allocations for a publish at most, bytes allocated for a record at most (the simulated disk's pages
-/// are most of them with a log). Less than one allocation above what was counted: one more for a publish is one too many.
+/// Each entry: batch size, durable, the most allocations per publish, and the most bytes allocated per record (with a
+/// log, mostly the simulated disk's pages). The ceilings are less than one allocation above the measured counts, so one
+/// more allocation per publish fails.
 const CEILINGS: [(u32, bool, f64, f64); 4] = [
-    // 0.30 and 369.
+    // Measured: 0.30 and 369.
     (1, false, 0.5, 430.0),
-    // 5.85 and 493.
+    // Measured: 5.85 and 493.
     (128, false, 6.5, 560.0),
-    // 6.17 and 9,358.
+    // Measured: 6.17 and 9,358.
     (1, true, 6.9, 10_300.0),
-    // 17.37 and 1,429.
+    // Measured: 17.37 and 1,429.
     (128, true, 18.2, 1_600.0),
 ];
 
-/// Whether this is a process in which nothing else allocates. If not, the test with this name was run in one.
+/// Returns true in a process where nothing else allocates. Otherwise runs the test `name` in such a process and returns
+/// false.
 pub(crate) fn is_alone(name: &str) -> bool {
     if std::env::var_os(ALONE).is_some() {
         return true;
@@ -167,7 +169,7 @@ pub(crate) fn is_alone(name: &str) -> bool {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     println!("{}", text(&alone.stdout));
     assert!(alone.status.success(), "{}", text(&alone.stderr));
-    // The name is that of the test, or nothing was counted.
+    // If the name matched no test, nothing was counted.
     assert!(text(&alone.stdout).contains("1 passed"));
     false
 }
