@@ -1,4 +1,5 @@
-//! What a key of a cache costs in memory, counted by the allocator. One test, so that no other thread allocates beside it.
+//! Measures the memory of a cache key with a counting allocator. This is a single test, so that no other thread
+//! allocates concurrently.
 
 use std::alloc::System;
 

@@ -1,4 +1,5 @@
-//! What the memory of producers costs, counted by the allocator. One test, so that no other thread allocates beside it.
+//! Measures the memory of producer state with a counting allocator. This is a single test, so that no other thread
+//! allocates concurrently.
 
 use std::alloc::System;
 use std::num::NonZeroU32;
@@ -10,7 +11,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Allocations and bytes (first and grown) of `work`, freed ones included.
+/// The allocations and reallocations of `work` and their bytes, including those that were freed.
 fn cost<T>(work: impl FnOnce() -> T) -> (usize, usize, T) {
     let region = Region::new(ALLOCATOR);
     let kept = work();
@@ -56,7 +57,7 @@ fn a_check_allocates_nothing() {
 
 fn a_full_machine_stays_below_seven_mib() {
     let region = Region::new(ALLOCATOR);
-    // More than fits, two batches each.
+    // More producers than fit, with two batches each.
     let mut core = ProducerCore::new();
     for at in 0..20_000 {
         core.claimed(&sent(at / 2, at % 2), Offset(at));
@@ -84,7 +85,7 @@ fn a_snapshot_costs_less_than_eight_times_its_bytes() {
         assert_eq!(back.as_ref().map(|(core, _)| core), Ok(&core));
         assert!(spent <= 8 * saved.len() + (64 << 10), "{spent} for {} bytes", saved.len());
         println!("{producers} x {batches}: {spent} bytes for {}", saved.len());
-        // What it claims to have costs nothing: numbers are believed when the bytes are there.
+        // Inflated counts must allocate nothing: a count is trusted only if its bytes are present.
         for at in [16, 20, 44] {
             let mut lies = saved.clone();
             if let Some(field) = lies.get_mut(at..at + 4) {

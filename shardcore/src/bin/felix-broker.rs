@@ -1,6 +1,6 @@
-//! The broker: arguments -> configuration -> `Node::run`.
-//! Exit status: 0 ended in order, 1 could not start or ended by itself, 2 wrong usage or configuration. Of `inspect`: 0 sound,
-//! 1 damage found, 2 wrong usage, in use, or not readable.
+//! The broker binary: parses the arguments into a configuration and calls `Node::run`. Exit status: 0 after a graceful
+//! shutdown, 1 if it could not start or failed, 2 for wrong usage or configuration. For `inspect`: 0 if the log is
+//! sound, 1 if it is damaged, 2 for wrong usage or a log that is in use or unreadable.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -46,7 +46,7 @@ fn show(report: Result<Shown, impl std::fmt::Display>) -> ExitCode {
     match report {
         Ok(shown) => match std::io::stdout().lock().write_all(shown.text.as_bytes()) {
             Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => complain(&error, 2),
-            // A reader that went away misses nothing it wanted.
+            // A reader that closed the pipe did not want the rest.
             _ => ExitCode::from(shown.status),
         },
         Err(error) => complain(&error, 2),

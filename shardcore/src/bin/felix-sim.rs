@@ -1,5 +1,5 @@
-//! Runs seeds of the simulator: `felix-sim --seeds 0..1000`, `felix-sim --replay 17`. Prints the first failing seed with
-//! what came before and leaves with status 1.
+//! Runs seeds of the simulator: `felix-sim --seeds 0..1000`, `felix-sim --replay 17`. Prints the first failing seed
+//! with its last events and exits with status 1.
 
 use std::ops::Range;
 use std::process::ExitCode;

@@ -44,7 +44,7 @@ const APPEND_FOR: Duration = Duration::from_secs(2);
 pub trait Source: AsyncFn(Range<u64>) -> Result<Vec<Batch>> {}
 impl<T: AsyncFn(Range<u64>) -> Result<Vec<Batch>>> Source for T {}
 
-/// See the module.
+/// A handle to one shard's manifest and objects in a store.
 pub struct Archive {
     bucket: Rc<Bucket>,
     cache: Rc<Cache>,

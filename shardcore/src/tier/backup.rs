@@ -1,6 +1,7 @@
 //! The steps of the backup commands. Scope: functions, on the tier thread.
-//! Invariants: a backup only grows, and has one stream's records without a gap; its descriptor is written last and deleted
-//! first; only the cluster that made it extends it, and another deletes it only on an order that names that cluster.
+//! Invariants: a backup only grows, and has one stream's records without a gap; its descriptor is written last and
+//! deleted first; only the cluster that created it extends it, and another deletes it only on an order that names that
+//! cluster.
 //! Not here: listings (`backup::list`).
 
 mod list;
@@ -105,7 +106,7 @@ async fn delete(
     bucket.delete_all(&dir).await.map(drop)
 }
 
-/// The cluster that made a backup, if any of its manifests can be read.
+/// The cluster that created a backup, if any of its manifests can be read.
 async fn maker(tier: &Tier, bucket: &Rc<Bucket>, dir: &Path) -> Result<Option<String>> {
     for shard in bucket.directories(dir).await? {
         match Salvaged::open(bucket, &tier.cache, dir.clone().join(shard), 0).await {

@@ -40,7 +40,7 @@ const DELETES_AT_ONCE: usize = 1_000;
 /// Part of an error comes from the server.
 const ERROR_CHARS_MAX: usize = 500;
 
-/// See the module.
+/// One object store, with its concurrency limits and health.
 pub struct Bucket {
     pub info: StoreInfo,
     directory: Option<PathBuf>,

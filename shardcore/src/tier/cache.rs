@@ -43,7 +43,7 @@ impl Entry {
     }
 }
 
-/// See the module.
+/// A bounded cache of decoded objects, shared by all readers.
 pub struct Cache {
     bytes_max: u64,
     /// By the name of the object, which is random.

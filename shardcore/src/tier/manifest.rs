@@ -18,7 +18,7 @@ pub const INDEX_EXTENTS: usize = if cfg!(test) { 4 } else { 256 };
 /// Beyond this many holes, the shortest are forgotten, oldest first.
 const HOLES_MAX: usize = 1_024;
 
-/// See the module.
+/// One version of the list of a shard's objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     pub format: u32,
@@ -105,7 +105,7 @@ impl Manifest {
         ends == Some(self.end)
     }
 
-    /// Whether commits can have made this manifest from `known`.
+    /// Whether commits can have produced this manifest from `known`.
     pub fn descends_from(&self, known: &Manifest) -> bool {
         let grown = self.version > known.version && self.start >= known.start && self.end >= known.end;
         self == known || grown && self.source == known.source

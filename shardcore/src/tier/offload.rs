@@ -36,7 +36,7 @@ enum Load {
     Forked(Rc<Archive>, Offset),
 }
 
-/// See the module.
+/// The offload state of one shard that this broker leads.
 pub struct Offload {
     core: CoreId,
     session: u64,

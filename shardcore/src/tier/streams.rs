@@ -137,7 +137,7 @@ pub async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Arch
     Archive::open(bucket, &tier.cache, dir.clone()).await?.ok_or_else(|| missing_manifest(bucket, &dir))
 }
 
-/// Tells a lost history from a broker that looks in the wrong place.
+/// Distinguishes a lost history from a broker that looks in the wrong place.
 pub async fn absent_history(bucket: &Bucket, dir: &Path, tier: &Tier) -> Error {
     match tier.checked_bucket(&bucket.info.name).await {
         Ok(_) => Error::Lost(format!("the current manifest is missing from {}", bucket.describe(dir))),

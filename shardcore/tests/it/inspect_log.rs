@@ -1,5 +1,4 @@
-//! `felix-broker inspect log` as a program: what it prints and how it ends, over the log directory that the tests of the log
-//! keep for ever.
+//! Tests the output and exit status of `felix-broker inspect log` on the log's golden volume.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -9,7 +8,7 @@ use assert_cmd::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Files of a volume: a line with the path, one with the length, one per block that is not zeros, in hex.
+/// The files of a volume. Each has a line with its path, a line with its length, and a hex line per non-zero block.
 const VOLUME: &str = include_str!("../../../logstore/tests/golden/v1-volume.txt");
 
 fn volume() -> TempDir {
@@ -84,7 +83,7 @@ fn damage_is_status_1_and_named_where_it_is() {
     let (_, printed, _) = inspect(folder.path(), &["--json", "--batches", "--limit", "1000"]);
     let report = json(&printed);
     let in_segment = |batch: &&Value| {
-        // The first batch of a segment that another one follows.
+        // The first batch of a segment that is not the last.
         let file =
             format!("shards/{}/{}.seg", batch["shard"].as_str().unwrap(), batch["segment"].as_str().unwrap());
         let at = batch["byte"].as_u64().unwrap();
@@ -97,7 +96,7 @@ fn damage_is_status_1_and_named_where_it_is() {
     let byte = batch["byte"].as_u64().unwrap();
     let path = folder.path().join(format!("shards/{shard}/{segment}.seg"));
     File::options().write(true).open(&path).unwrap().write_all_at(&[0xff; 16], byte + 100).unwrap();
-    // A batch may be in a slot too, where it is taken from.
+    // A commit slot may hold a copy of the batch, which would be used instead.
     fs::remove_dir_all(folder.path().join("slots")).unwrap();
 
     let (status, text, _) = inspect(folder.path(), &[]);

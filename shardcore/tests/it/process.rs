@@ -1,4 +1,4 @@
-//! The broker as a process: its start, its listeners, its end. The control plane is a small one in the test.
+//! Tests the broker process's startup, listeners and shutdown against a small in-test control plane.
 
 use std::io::Read;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A control plane that knows one tenant and takes any node.
+/// A control plane that knows one tenant and accepts any node.
 async fn control_plane() -> SocketAddr {
     async fn register(Json(body): Json<Value>) -> Json<Value> {
         let spec = json!({"advertise_addr": body["advertise_addr"]});
@@ -95,7 +95,7 @@ impl Broker {
         self.folder.path().join("ready.json")
     }
 
-    /// Waits until it serves; the content of its ready file.
+    /// Waits until the broker serves, and returns the contents of its ready file.
     async fn ready(&mut self) -> Value {
         let path = self.ready_file();
         until("ready", async || {
@@ -115,7 +115,7 @@ impl Broker {
         until("ended", async || ended()).await
     }
 
-    /// What it wrote to standard error; it must have ended.
+    /// The broker's standard error. The broker must have exited.
     fn errors(&mut self) -> String {
         let mut text = String::new();
         self.child.stderr.take().unwrap().read_to_string(&mut text).unwrap();

@@ -1,4 +1,4 @@
-//! The records of caches, counters, groups and commits are what `docs/log-format.md` shows.
+//! Checks that cache, counter, group and commit records match the examples in `docs/log-format.md`.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
 use felix_shardcore::projection::group::record::{self, Change};
 
-/// The bytes of the examples of the page, in its order; the first is a batch.
+/// The bytes of the page's examples, in order. The first is a batch.
 fn examples() -> Vec<Bytes> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/log-format.md");
     let page = std::fs::read_to_string(page).expect("the page");

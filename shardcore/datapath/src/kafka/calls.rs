@@ -14,7 +14,7 @@ use crate::route::Place;
 use crate::shard::mail::ShardInput;
 use crate::shard::request::{Request, StreamRequest};
 
-/// Tells the listener's request tokens from those of native sessions.
+/// Distinguishes the listener's request tokens from those of native sessions.
 const KAFKA_BIT: u64 = 1 << 63;
 /// How long a request is resent to a shard that is still opening.
 const RESEND_FOR: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ impl CallToken {
 
 /// Who waits for a call.
 pub(super) enum Caller {
-    /// `part` tells the calls of one request apart.
+    /// `part` distinguishes the calls of one request.
     Request {
         connection: TcpKey,
         serial: u64,
@@ -56,7 +56,7 @@ struct Call {
     resend: Option<(Place, Tick)>,
 }
 
-/// See the module.
+/// The listener's calls in flight, and the memory that they hold.
 pub(super) struct Calls {
     open: Slab<Call>,
     returned: Vec<(CallToken, Request)>,

@@ -58,7 +58,7 @@ struct Pending {
     step: Step,
 }
 
-/// See the module.
+/// The state of one Kafka connection.
 pub(super) struct Connection {
     key: TcpKey,
     login: Login,
@@ -335,7 +335,7 @@ impl Connection {
             (self.wake_at, self.progress_at) = (env.now + POLL, env.now);
             return Ok(false);
         }
-        // Strangers get no share of the budget, so they cannot exhaust it.
+        // Unauthenticated clients get no share of the budget, so they cannot exhaust it.
         self.free_bytes = if expires_at.is_some() { FREE_INPUT_BYTES } else { len.max(FREE_INPUT_BYTES) };
         let may_start = if expires_at.is_some() { self.has_memory(len, cx) } else { self.output.is_empty() };
         if !may_start || self.input.len() < len {

@@ -1,6 +1,6 @@
-//! Fetch. Scope: one [`Fetching`] per request.
-//! It first probes every partition for its offsets, then reads those with records, starting with another one each time.
-//! While it has too little, it leaves a long poll at the others. It does not wait for a slow object store.
+//! Fetch. Scope: one [`Fetching`] per request. It first probes every partition for its offsets, then reads those with
+//! records, starting with a different partition each time. While it has too little, it leaves a long poll at the
+//! others. It does not wait for a slow object store.
 //! Invariants: only the first record, and the first after a read has stalled, may exceed the byte limits; an offset
 //! is out of range only if a confirmed leader says so.
 

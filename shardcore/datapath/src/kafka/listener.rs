@@ -33,7 +33,7 @@ const IDLE_POLL: Duration = Duration::from_millis(1);
 const SWEEP: Duration = Duration::from_millis(50);
 const WARNING_EVERY: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// The Kafka listener of one core.
 pub struct Listener {
     connections: Map<TcpKey, Box<Connection>>,
     coordinators: Coordinators,
@@ -190,7 +190,7 @@ impl Listener {
         self.closed.drain(..).for_each(|key| streams.close(key));
     }
 
-    /// Takes what `run` asks of the core.
+    /// Takes the actions that `run` produced for the core.
     pub fn swap_actions(&mut self, empty: &mut Vec<Action>) {
         std::mem::swap(&mut self.shared.actions, empty);
     }

@@ -36,7 +36,7 @@ enum Mechanism {
     OAuthBearer,
 }
 
-/// Who a connection speaks for.
+/// The identity of a connection.
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     pub principal: Arc<Principal>,
@@ -46,7 +46,7 @@ pub(super) struct Client {
     pub ip: IpAddr,
 }
 
-/// See the module.
+/// The authentication state of a connection.
 pub(super) struct Login {
     pub ip: IpAddr,
     pub certificates: Vec<CertificateDer<'static>>,
@@ -244,7 +244,7 @@ fn refuse(error: ResponseError, why: &'static str, cx: &Cx<'_>) -> Step {
     Step::Last(refusal(error, why, cx), why)
 }
 
-/// Only the log tells the reasons apart.
+/// The client gets one message for every reason. Only the log shows which applied.
 fn refuse_token(why: &'static str, cx: &Cx<'_>) -> Step {
     Step::Last(refusal(ResponseError::SaslAuthenticationFailed, BAD_TOKEN, cx), why)
 }

@@ -44,7 +44,7 @@ pub use listener::Listener;
 /// How often a request that waits for routes, keys or quota looks again.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What the listener asks of its core.
+/// Work that the listener hands to its core.
 pub enum Action {
     /// Completed with [`Outcome::Published`].
     Publish(Publish),

@@ -99,7 +99,7 @@ pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -
     Step::work(produce)
 }
 
-/// Ids are random, so brokers need not coordinate. A producer that asks for a new epoch gets a new id instead.
+/// Ids are random, so brokers need not coordinate. A producer that requests a new epoch gets a new id instead.
 pub(super) fn init_producer_id(request: &InitProducerIdRequest, cx: &mut Cx<'_>) -> Step {
     let response = InitProducerIdResponse::default();
     if request.transactional_id.as_ref().is_some_and(|id| !id.is_empty()) {

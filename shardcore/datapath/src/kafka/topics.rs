@@ -55,12 +55,12 @@ struct Topic {
     outcome: Result<TopicChanged, Failure>,
 }
 
-/// The changes of one request, made one after the other.
+/// The changes of one request, applied one at a time.
 struct Changes {
     topics: Vec<Topic>,
     /// The client's broker token.
     token: Arc<str>,
-    /// The next one to make.
+    /// The next change to apply.
     next: usize,
     /// From the request's arrival to the last reply of the control plane.
     took: Duration,

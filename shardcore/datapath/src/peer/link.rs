@@ -45,7 +45,7 @@ pub(super) struct LinkId {
     pub purpose: Purpose,
 }
 
-/// See the module. A restarted peer gets a new link.
+/// The dialling and liveness state of one link. A restarted peer gets a new link.
 #[derive(Debug)]
 pub(super) struct Link {
     pub process: u64,

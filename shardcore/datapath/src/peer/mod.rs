@@ -76,7 +76,7 @@ pub enum ForwardEvent {
     Down { conn: ConnKey },
 }
 
-/// See the module.
+/// A core's peer endpoint and all of its links.
 pub struct Peers {
     quic: Quic,
     tls: Arc<rustls::ClientConfig>,

@@ -7,7 +7,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::{PeerIdentity, PeerTls};
 
-/// See the module. Its methods panic if the machine cannot generate keys.
+/// A certificate authority for tests. Its methods panic if the machine cannot generate keys.
 pub struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 impl TestCa {

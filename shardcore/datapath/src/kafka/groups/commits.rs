@@ -32,7 +32,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// What an offset counts as, apart from its metadata.
 const OFFSET_BYTES: usize = 32;
 
-/// See the module.
+/// One group's committed offsets, by stream and partition.
 #[derive(Default)]
 pub(super) struct Commits {
     stored: KafkaOffsets,

@@ -41,7 +41,7 @@ const WAITING_MAX: usize = 4_096;
 const NO_KEY: Bytes = Bytes::from_static(b"-");
 const DOCUMENTS: [Document; 2] = [Document::Offsets, Document::Members];
 
-/// See the module.
+/// The groups that this core coordinates.
 #[derive(Default)]
 pub(in crate::kafka) struct Coordinators {
     shards: BTreeMap<ShardId, Coordinator>,
@@ -122,7 +122,7 @@ impl Coordinators {
     ) {
         let Some(coordinator) = self.shards.get_mut(&shard) else { return };
         let Some(slot) = coordinator.groups.get_mut(key) else { return };
-        // Otherwise the call was made before the group was last dropped.
+        // Otherwise the call began before the group was last dropped.
         let Some(at) = slot.calls.iter().position(|(own, _)| *own == call) else { return };
         let (_, document) = slot.calls.swap_remove(at);
         match slot.take(document, outcome, cx) {

@@ -26,7 +26,7 @@ pub(super) enum Document {
     Members,
 }
 
-/// See the module.
+/// A loaded consumer group: its membership and its committed offsets.
 #[derive(Default)]
 pub(super) struct Group {
     membership: Membership,
@@ -53,7 +53,7 @@ impl Asker<'_> {
         self.may(Right::GroupConsume, namespace, stream) || self.may(Right::GroupManage, namespace, stream)
     }
 
-    /// The streams that topics stand for. Any other name can be no topic.
+    /// The streams that these topic names refer to. Invalid topic names are skipped.
     fn streams<'t>(
         &'t self,
         topics: impl Iterator<Item = &'t str>,

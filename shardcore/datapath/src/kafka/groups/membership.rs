@@ -62,7 +62,7 @@ enum Phase {
     Completing(Tick),
 }
 
-/// See the module. The serialized fields are the stored format.
+/// A group's members and rebalance state. The serialized fields are the stored format.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Membership {
     generation: i32,

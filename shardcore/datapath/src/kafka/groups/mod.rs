@@ -153,7 +153,7 @@ pub(super) fn forward(request: Request, header: &Header, client: &Client, cx: &m
     Step::work(Single { request, outcome })
 }
 
-/// Lists the groups that this broker coordinates. Clients ask every broker.
+/// Lists the groups that this broker coordinates. Clients query every broker.
 pub(super) fn list(request: ListGroupsRequest, header: &Header, client: &Client, cx: &mut Cx<'_>) -> Step {
     let each = Request::DescribeGroups(DescribeGroupsRequest::default());
     let mut listing = Several::new(Vec::new(), each, ListGroupsResponse::default().into(), header, client);
