@@ -332,7 +332,7 @@ impl Publisher {
     /// The fate of a refused publish.
     ///
     /// # Errors
-    /// There is no reason to.
+    /// Nothing explains the refusal.
     fn excused(
         &mut self,
         due: &Unanswered,
@@ -376,7 +376,7 @@ impl Publisher {
     /// The fate of a batch whose sequence number was refused.
     ///
     /// # Errors
-    /// There is no reason to.
+    /// Nothing explains the refusal.
     fn number_refused(
         &mut self,
         due: &Unanswered,

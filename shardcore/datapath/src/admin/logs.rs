@@ -1,8 +1,8 @@
 //! Which core has which log. Scope: per process, on the admin thread.
 //! Owns: the place of every log of this node, from recovery on.
-//! Invariants: a log is given to one core at a time; one is made anew only when recovery found none of its name and
-//! incarnation; a log is deleted only when its stream was deleted by name and incarnation, or on an order for its replica;
-//! otherwise a log that recovery refused is left as it is.
+//! Invariants: a log is given to one core at a time; a log is created only if recovery found none with its name and
+//! incarnation; a log is deleted only when its stream was deleted by name and incarnation, or on an order for its
+//! replica; otherwise a log that recovery refused is left untouched.
 //! Not here: recovery and engines (`turn`), which core leads a shard (`agent::cores`).
 
 use std::borrow::Cow;
@@ -21,7 +21,7 @@ use crate::logging::log;
 use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes, StreamName, log_key, salted, unsalted};
 use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
 
-/// Carries orders about logs to the cores: for each core in the order given, and before routes that are sent later.
+/// Delivers log orders to the cores: for each core in the order given, and before routes that are sent later.
 pub trait CarriesOrders {
     /// Sends `order` to `core`.
     fn order(&mut self, core: CoreId, order: LogOrder);
@@ -29,17 +29,17 @@ pub trait CarriesOrders {
 
 /// Where a log is.
 enum Place {
-    /// Open on a core, or on its way there.
+    /// Open on a core, or being handed to it.
     At { volume: u16, core: CoreId },
-    /// On its way from one core to another.
+    /// Moving from one core to another.
     Leaving { to: CoreId },
-    /// On no core: found by recovery and not asked for yet, or given away.
+    /// On no core: found by recovery and not yet needed, or released by a core.
     Held { volume: u16, source: LogSource },
     /// Its files are being removed.
     Deleting,
 }
 
-/// See the module.
+/// Tracks where each of this node's logs is, and issues the orders that move or delete logs.
 pub struct LogBook {
     roots: Vec<PathBuf>,
     boot: [u8; 16],
@@ -52,7 +52,7 @@ pub struct LogBook {
     unopened: BTreeMap<ShardKey, u16>,
     /// An unreplicated log of a lower incarnation is not created, because it may be on a volume that is missing.
     pub missing_below: u64,
-    /// Volumes that are too full for writes, each with the cores that say so.
+    /// Volumes that are too full for writes, each with the cores that report it.
     full: BTreeMap<u16, BTreeSet<CoreId>>,
 }
 
@@ -74,17 +74,17 @@ impl LogBook {
         }
     }
 
-    /// The folders of the volumes.
+    /// The volume directories.
     pub fn roots(&self) -> &[PathBuf] {
         &self.roots
     }
 
-    /// Whether it is known what the volumes hold.
+    /// Whether recovery has reported what the volumes hold.
     pub fn is_up(&self) -> bool {
         self.up
     }
 
-    /// Why a log cannot be opened here before somebody does something about it and starts the broker again.
+    /// Why a log cannot be opened here until an operator intervenes and restarts the broker.
     pub fn obstacle(&self, key: ShardKey) -> Option<Cow<'static, str>> {
         if self.roots.is_empty() {
             return Some("it has no storage_dir and no data_dir".into());
@@ -123,7 +123,8 @@ impl LogBook {
         kept.map(|(key, _)| key).chain(self.refused.keys()).copied()
     }
 
-    /// Recovery has ended: what every core is to open its engines with, in core order. `entropy` gives random numbers.
+    /// Takes the result of recovery, and returns the volumes for each core's engines, in core order. `entropy` supplies
+    /// random numbers.
     pub fn recovered(
         &mut self,
         volumes: Vec<RecoveredVolume>,
@@ -194,7 +195,7 @@ impl LogBook {
         }
     }
 
-    /// The control plane said that this life of a durable stream, or of a cache, of so many shards is over.
+    /// Handles the control plane's deletion of this incarnation of a durable stream or cache, given its shard count.
     pub fn ended(
         &mut self,
         resource: Resource,
@@ -242,7 +243,7 @@ impl LogBook {
         }
     }
 
-    /// A core gave a log away.
+    /// Notes that a core has released a log.
     pub fn released(
         &mut self,
         key: ShardKey,
@@ -265,7 +266,7 @@ impl LogBook {
         }
     }
 
-    /// The stream of a log was deleted.
+    /// Deletes a log whose stream was deleted.
     pub fn delete(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
         let (core, volume, source) = match self.places.remove(&key) {
             Some(Place::Held { volume, source }) => (CoreId(0), volume, source),
@@ -300,8 +301,8 @@ impl LogBook {
         self.replicas.remove(&key);
     }
 
-    /// A core refuses writes to a volume for want of space, or takes them again. True when that is news: it is said once for
-    /// all cores.
+    /// Notes that a core refuses writes to a full volume, or accepts them again. Returns true if the volume's overall
+    /// state changed, so that it is logged once for all cores.
     pub fn space(&mut self, core: CoreId, volume: u16, writes: bool) -> bool {
         let cores = self.full.entry(volume).or_default();
         let before = !cores.is_empty();
@@ -322,7 +323,7 @@ impl LogBook {
         before != now
     }
 
-    /// New logs are spread over the volumes by their names; where one is made it stays.
+    /// New logs are spread over the volumes by name. A log stays on the volume where it was created.
     fn volume_for(&self, key: ShardKey) -> u16 {
         let volumes = u128::try_from(self.roots.len().max(1)).unwrap_or(1);
         u16::try_from(key.name % volumes).unwrap_or(0)

@@ -1,4 +1,5 @@
-//! What an idle connection takes of memory, and what a request about a cache in memory costs the broker's machines, counted as `cost` counts publishes.
+//! Measures the memory of an idle connection, and the cost of a request to an in-memory cache, in the way that
+//! `cost` measures publishes.
 //! In the count: everything that runs in a core, with QUIC and TLS. Not in it: the client and the network.
 
 use felix_wire::client::{CacheGet, CachePut, Form};
