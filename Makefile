@@ -1,4 +1,4 @@
-# `make test` installs what the tests need and runs them; `.ci/run` adds the lints. See docs/testing.md.
+# `make test` installs what the tests need and runs them; `.ci/run` adds the lints. See docs/internals/testing.md.
 
 CARGO ?= cargo
 # Where `make demo` and `make deb` find the binaries. Only the default directory is built first.

@@ -1,5 +1,5 @@
 //! A batch: the unit of atomic writes. Scope: values.
-//! Owns: the layout of a batch and of the records in it (`docs/log-format.md`).
+//! Owns: the layout of a batch and of the records in it (`docs/reference/log-format.md`).
 //! Invariants: anything that [`decode`] accepts was written, byte for byte, as one batch in this epoch of this segment;
 //! a batch's length is a multiple of [`BATCH_ALIGN`]; data from disk never causes a panic.
 //! Not here: a batch's position or visibility.

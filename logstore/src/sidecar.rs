@@ -1,5 +1,5 @@
 //! Sidecar files: the sparse index and the snapshots stored next to a segment. Scope: values and functions.
-//! Owns: their names and their common header (`docs/log-format.md`).
+//! Owns: their names and their common header (`docs/reference/log-format.md`).
 //! Invariants: a sidecar is a hint, and the log is complete without it. Its header names a segment's epoch and an offset.
 //! A segment is never rewritten under the same epoch, so the two identify the exact history that the file describes.
 //! Not here: index entries (`segment::index`), the contents of snapshots, when files are written (`engine::sidecars`).

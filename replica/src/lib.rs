@@ -1,7 +1,7 @@
 //! Quorum replication of one shard, as a sans-io state machine.
 //!
 //! A [`Replica`] takes assignments, peer messages and disk completions, and emits [`Output`]s for its host to carry out.
-//! `docs/replication.md` in the repository explains the protocol.
+//! `docs/internals/replication.md` in the repository explains the protocol.
 
 mod assignment;
 mod codec;

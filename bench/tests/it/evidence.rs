@@ -1,4 +1,4 @@
-//! Checks that every test named in `docs/evidence.md` exists.
+//! Checks that every test named in `docs/internals/evidence.md` exists.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -41,10 +41,10 @@ fn every_test_named_as_evidence_exists() {
     let root = root();
     let mut known = BTreeSet::new();
     functions(&root, &mut known);
-    let named = claims(&std::fs::read_to_string(root.join("docs/evidence.md")).expect("the page"));
+    let named = claims(&std::fs::read_to_string(root.join("docs/internals/evidence.md")).expect("the page"));
     assert!(named.len() > 40, "the evidence table was not parsed");
     let missing: Vec<_> = named.iter().filter(|name| !known.contains(*name)).collect();
-    assert!(missing.is_empty(), "docs/evidence.md names tests that do not exist: {missing:?}");
+    assert!(missing.is_empty(), "docs/internals/evidence.md names tests that do not exist: {missing:?}");
 }
 
 #[test]
@@ -58,6 +58,6 @@ fn every_way_to_delete_data_has_evidence() {
             .filter_map(|line| Some(line.strip_prefix("| ")?.split(" | ").next()?.to_owned()))
             .collect()
     };
-    assert!(rows("guarantees.md").len() > 20, "the table was not parsed");
-    assert_eq!(rows("guarantees.md"), rows("evidence.md"));
+    assert!(rows("reference/guarantees.md").len() > 20, "the table was not parsed");
+    assert_eq!(rows("reference/guarantees.md"), rows("internals/evidence.md"));
 }

@@ -1,6 +1,6 @@
 """Measures how long a move between cores pauses a shard: `measure_moves.py [MB/s of other traffic to the shard]`.
 
-It prints the figures in docs/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
+It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
 import pathlib

@@ -1,6 +1,6 @@
 """Measures one refresh of `felix top` and of the console: `measure_refresh.py [STREAMS] [SHARDS_PER_STREAM]`.
 
-It prints the figures in docs/monitoring.md. FELIX_BIN_DIR names the binaries, as for the tests.
+It prints the figures in docs/operate/monitoring.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
 import pathlib

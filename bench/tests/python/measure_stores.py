@@ -1,6 +1,6 @@
 """Measures takeover pauses and the cost of a large catalog: `measure_stores.py [takeover] [scale]`.
 
-It prints the figures in docs/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
+It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
 import contextlib

@@ -1,6 +1,6 @@
 """Measures tiered storage against a directory and SeaweedFS: `measure_tiering.py [MiB of history]`.
 
-It prints the figures in docs/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
+It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
 import contextlib

@@ -20,7 +20,7 @@ import pytest
 
 from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
-PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
+PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]}
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
 PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")

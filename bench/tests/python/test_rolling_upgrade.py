@@ -1,4 +1,4 @@
-"""A cluster under load is upgraded from the last release, one process at a time, as docs/upgrading.md describes.
+"""A cluster under load is upgraded from the last release, one process at a time, following docs/operate/upgrading.md.
 
 It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` builds them.
 """

@@ -9,7 +9,7 @@ ctrl:
   storage: 1Gi
   resources:
     requests: {cpu: 100m, memory: 256Mi}
-  # Keys from docs/configuration.md, passed as flags.
+  # Keys from docs/reference/configuration.md, passed as flags.
   settings: {}
   nodeSelector: {}
   tolerations: []
@@ -20,7 +20,7 @@ broker:
   # The broker derives its number of cores and its memory budget from the limits.
   resources:
     limits: {cpu: 2, memory: 4Gi}
-  # Keys from docs/configuration.md, passed as flags; for example, `fsync: on_commit`.
+  # Keys from docs/reference/configuration.md, passed as flags; for example, `fsync: on_commit`.
   settings: {}
   nodeSelector: {}
   tolerations: []

@@ -169,7 +169,7 @@ fn golden(name: &str) -> String {
 
 #[test]
 fn the_example_of_the_format_page_is_the_batch_it_describes() {
-    let page = std::fs::read_to_string(here("../docs/log-format.md")).expect("the page");
+    let page = std::fs::read_to_string(here("../docs/reference/log-format.md")).expect("the page");
     let example = page.split("```hex").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
     let digits: String = example.chars().filter(char::is_ascii_hexdigit).collect();
     let bytes = Bytes::from(hex::decode(digits).expect("hex"));

@@ -7,7 +7,7 @@
 
 use felix_wire::id::Offset;
 
-/// Version of all record layouts of this build (`docs/log-format.md`).
+/// Version of all record layouts of this build (`docs/reference/log-format.md`).
 pub const RECORD_VERSION: u8 = 1;
 
 /// The maximum length in bytes of a cache, counter or state key, since the length is stored in 16 bits.

@@ -1,4 +1,4 @@
-//! Where things are in a store (`docs/log-format.md`). Scope: functions.
+//! Where things are in a store (`docs/reference/log-format.md`). Scope: functions.
 //! Invariants: each name is one escaped path component, so no request reaches outside its stream's directories.
 
 use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, StreamKey};

@@ -1,4 +1,4 @@
-//! The list of a shard's objects (`docs/log-format.md`). Sans-io. Scope: values.
+//! The list of a shard's objects (`docs/reference/log-format.md`). Sans-io. Scope: values.
 //! Invariants: the extents cover `start..end` without a gap; neither offset ever decreases; an object's name begins with
 //! the end of the manifest that first listed it.
 //! Not here: storing it (`archive`).

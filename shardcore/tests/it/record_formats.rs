@@ -11,7 +11,7 @@ use felix_shardcore::projection::group::record::{self, Change};
 
 /// The bytes of the page's examples, in order. The first is a batch.
 fn examples() -> Vec<Bytes> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/log-format.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/log-format.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let blocks = page.split("```hex").skip(1).map(|rest| rest.split("```").next().unwrap_or_default());
     let byte = |text: &str| u8::from_str_radix(text, 16).expect("two hexadecimal digits");

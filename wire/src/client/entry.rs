@@ -1,5 +1,5 @@
 //! One record with its metadata, laid out the same in frames, rings and version 2 batches. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): an attribute byte, the fields that it announces, then the value.
+//! Owns: the layout (`docs/reference/log-format.md`): an attribute byte, the fields that it announces, then the value.
 //! Invariants: null differs from empty; headers keep their order and duplicates; no input panics.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 

@@ -1,4 +1,4 @@
-//! How a Kafka consumer group is stored in its tenant's groups cache (`docs/log-format.md`). Scope: values.
+//! How a Kafka consumer group is stored in its tenant's groups cache (`docs/reference/log-format.md`). Scope: values.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! The records of a group log. Scope: values.
-//! Owns: the layout (`docs/log-format.md`): version 1, kind 1, length of the group's name (1), the name, then changes of 17
+//! Owns: the layout (`docs/reference/log-format.md`): version 1, kind 1, length of the group's name (1), the name, then changes of 17
 //! bytes: code (1), offset (8), count (8).
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`durable`).

@@ -254,10 +254,10 @@ fn an_ipv4_loopback_mapped_into_ipv6_is_loopback() {
 
 #[test]
 fn the_configuration_page_names_every_setting_and_its_variable() {
-    let page = include_str!("../../../../docs/configuration.md");
+    let page = include_str!("../../../../docs/reference/configuration.md");
     for setting in SETTINGS {
         let row = format!("| `{}` | `{}` |", setting.key, setting.env);
-        assert!(page.contains(&row), "docs/configuration.md has no row {row}");
+        assert!(page.contains(&row), "docs/reference/configuration.md has no row {row}");
     }
 }
 
