@@ -5,7 +5,6 @@ The only changes are free ports instead of the documented ones, and that `felix 
 """
 
 import contextlib
-import itertools
 import json
 import os
 import re
@@ -22,7 +21,8 @@ from processes import BIN_DIR, ROOT, ReadyFile, end, program, start
 
 PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]}
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
-PRODUCTION = ["operating", "benchmarking", "troubleshooting"]
+# The sections of the manual setup that come before any broker.
+CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
 # Runs for several lifetimes of tokens and certificates, then uses the SDK's admin example.
@@ -64,8 +64,12 @@ until publish 127.0.0.1:5002; do sleep 0.1; done
 """
 
 
-def commands(page):
-    """The runnable blocks of a page, as shell scripts."""
+def commands(page, *headings):
+    """The runnable blocks of a page, or of its sections with these `##` headings, as shell scripts."""
+    text = PAGES[page].read_text()
+    if headings:
+        sections = {section.partition("\n")[0]: section for section in text.split("\n## ")}
+        text = "\n".join(sections[heading] for heading in headings)
 
     def checked(line):
         return f'printed=$({line[1]}); [ "$printed" = {shlex.quote(line[2])} ]'
@@ -74,7 +78,7 @@ def commands(page):
         re.sub(r"^(.*?) +# prints: (.*)$", checked, code, flags=re.M)
         if language == "sh"
         else shlex.join([sys.executable, "-c", code])
-        for language, code in re.findall(r"^```(sh|python)\n(.*?)\n```", PAGES[page].read_text(), re.M | re.S)
+        for language, code in re.findall(r"^```(sh|python)\n(.*?)\n```", text, re.M | re.S)
     ]
 
 
@@ -139,16 +143,17 @@ def run_with_init(blocks, terminal):
 def test_five_commands_start_a_cluster_that_outlives_its_credentials(terminal):
     terminal["env"] |= {"FELIX_CERTIFICATE_TTL_SECONDS": "10", "FELIX_EXCHANGE_TOKEN_TTL_SECONDS": "3"}
     terminal["env"]["PATH"] += f":{ROOT / 'target/ci/examples'}"
-    assert len(commands("production")[0].splitlines()) == 5
-    run_with_init([*commands("production"), RENEWAL], terminal)
+    blocks = commands("cluster", "Five commands", "Add a broker", "Connect an application")
+    assert len(blocks[0].splitlines()) == 5
+    run_with_init([*blocks, RENEWAL], terminal)
 
 
 def test_the_security_guide_runs_on_that_cluster(terminal):
-    run_with_init([commands("production")[0], *commands("security")], terminal)
+    run_with_init([*commands("cluster", "Five commands"), *commands("security")], terminal)
 
 
 def test_the_monitoring_guide_runs_on_that_cluster(terminal):
-    run_with_init([commands("production")[0], *commands("monitoring")], terminal)
+    run_with_init([*commands("cluster", "Five commands"), *commands("monitoring")], terminal)
 
 
 def test_the_high_availability_guide_runs(terminal):
@@ -160,7 +165,7 @@ def test_the_readme_and_the_guides_run_against_felix_dev(terminal):
 
 
 def test_the_cluster_guide_runs_against_felix_dev(terminal):
-    run_against_dev(commands("cluster")[:2], terminal)
+    run_against_dev(commands("cluster", "Try a failover on one machine"), terminal)
 
 
 def test_the_kafka_guide_runs_against_felix_dev(terminal):
@@ -187,14 +192,19 @@ def test_the_tuning_guide_evens_out_the_cores(terminal):
 
 
 def test_three_brokers_started_by_hand_follow_the_runbooks(terminal):
-    setup = itertools.takewhile(lambda block: "broker.toml" not in block, commands("operating"))
-    blocks = [*setup, *commands("cluster")[2:], *commands("runbooks")]
+    blocks = [*commands("manual-setup", *CONTROL_PLANE, "Start three brokers"), *commands("runbooks")]
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
 
 
 def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal):
-    (*setup, stop), benchmark, inspect = map(commands, PRODUCTION)
-    blocks = [*setup, *benchmark, stop, *inspect]
+    blocks = [
+        *commands("manual-setup", *CONTROL_PLANE, "Start one broker", "Connect"),
+        *commands("monitoring", "Check health"),
+        *commands("runbooks", "Back up and restore"),
+        *commands("benchmarking"),
+        *commands("manual-setup", "Stop"),
+        *commands("troubleshooting"),
+    ]
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
 
 
@@ -202,7 +212,8 @@ def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(te
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     if subprocess.run([*unshare, "true"], check=False).returncode:
         pytest.skip("this user may not create a network namespace")
-    setup = "\n".join(commands("operating")).partition("felix stream create")[0]
+    setup = commands("manual-setup", *CONTROL_PLANE, "Start one broker", "Connect")
+    setup = "\n".join(setup).partition("felix stream create")[0]
     guide = [
         f"load_machine {shlex.quote(block)}" if block.startswith("# On each load machine") else block
         for block in commands("campaign")
@@ -220,8 +231,7 @@ def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(te
 
 
 def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
-    setup = itertools.takewhile(lambda block: "broker.toml" not in block, commands("operating"))
-    brokers, connect = commands("cluster")[2:]
+    *setup, brokers, connect = commands("manual-setup", *CONTROL_PLANE, "Start three brokers")
     brokers = brokers.replace("do start_broker $node", "do FELIX_REGION_ID=r${node#broker-} start_broker $node")
     blocks = ["export FELIX_REGION_BRIDGES='r0>r1'", *setup, brokers, connect.partition("felix stream")[0], REGIONS]
     run(blocks, free_ports({port for _, port in ADDRESS.findall("\n".join(blocks))}), terminal)
@@ -229,9 +239,9 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide.
-    others = ["kafka", "install", "campaign", "cluster", "runbooks", "production", "security", "high-availability"]
-    others += ["monitoring", "tuning", "tiering"]
-    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *PRODUCTION, *others}
+    others = ["kafka", "install", "campaign", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
+    others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting"]
+    assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
 
 
 def test_every_rust_block_is_a_compiled_example():
