@@ -201,7 +201,7 @@ def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal
         *commands("manual-setup", *CONTROL_PLANE, "Start one broker", "Connect"),
         *commands("monitoring", "Check health"),
         *commands("runbooks", "Back up and restore"),
-        *commands("benchmarking"),
+        *commands("benchmarking", "Run a load"),
         *commands("manual-setup", "Stop"),
         *commands("troubleshooting"),
     ]
@@ -216,7 +216,7 @@ def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(te
     setup = "\n".join(setup).partition("felix stream create")[0]
     guide = [
         f"load_machine {shlex.quote(block)}" if block.startswith("# On each load machine") else block
-        for block in commands("campaign")
+        for block in commands("benchmarking", "Campaigns")
     ]
     # The agents serve until `run` kills the process group.
     run([TWO_MACHINES, setup, *guide], {}, terminal, unshare)
@@ -239,7 +239,7 @@ def test_a_region_confines_placement_and_forwarding_to_its_bridges(terminal):
 
 def test_every_page_with_commands_is_run():
     # `test_package` runs the install guide.
-    others = ["kafka", "install", "campaign", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
+    others = ["kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
 
