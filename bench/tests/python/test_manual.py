@@ -23,6 +23,8 @@ PAGES = {path.stem: path for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "clients"]
 # The sections of the manual setup that come before any broker.
 CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
+ONE_BROKER = [*CONTROL_PLANE, "Start one broker", "Connect"]
+PRODUCTION = ["Five commands", "Add a broker", "Connect an application"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
 # Runs for several lifetimes of tokens and certificates, then uses the SDK's admin example.
@@ -143,7 +145,7 @@ def run_with_init(blocks, terminal):
 def test_five_commands_start_a_cluster_that_outlives_its_credentials(terminal):
     terminal["env"] |= {"FELIX_CERTIFICATE_TTL_SECONDS": "10", "FELIX_EXCHANGE_TOKEN_TTL_SECONDS": "3"}
     terminal["env"]["PATH"] += f":{ROOT / 'target/ci/examples'}"
-    blocks = commands("cluster", "Five commands", "Add a broker", "Connect an application")
+    blocks = commands("cluster", *PRODUCTION)
     assert len(blocks[0].splitlines()) == 5
     run_with_init([*blocks, RENEWAL], terminal)
 
@@ -198,7 +200,7 @@ def test_three_brokers_started_by_hand_follow_the_runbooks(terminal):
 
 def test_the_production_setup_runs_and_can_be_benchmarked_and_inspected(terminal):
     blocks = [
-        *commands("manual-setup", *CONTROL_PLANE, "Start one broker", "Connect"),
+        *commands("manual-setup", *ONE_BROKER),
         *commands("monitoring", "Check health"),
         *commands("runbooks", "Back up and restore"),
         *commands("benchmarking", "Run a load"),
@@ -212,8 +214,7 @@ def test_the_campaign_guide_runs_with_the_agents_in_another_network_namespace(te
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     if subprocess.run([*unshare, "true"], check=False).returncode:
         pytest.skip("this user may not create a network namespace")
-    setup = commands("manual-setup", *CONTROL_PLANE, "Start one broker", "Connect")
-    setup = "\n".join(setup).partition("felix stream create")[0]
+    setup = "\n".join(commands("manual-setup", *ONE_BROKER)).partition("felix stream create")[0]
     guide = [
         f"load_machine {shlex.quote(block)}" if block.startswith("# On each load machine") else block
         for block in commands("benchmarking", "Campaigns")
@@ -242,6 +243,10 @@ def test_every_page_with_commands_is_run():
     others = ["kafka", "install", "cluster", "runbooks", "manual-setup", "security", "high-availability"]
     others += ["monitoring", "tuning", "tiering", "benchmarking", "troubleshooting"]
     assert {page for page in PAGES if commands(page)} == {*DEVELOPMENT, *others}
+    # No test runs these pages whole, so a block in any other section would never run.
+    assert commands("cluster") == commands("cluster", *PRODUCTION, "Try a failover on one machine")
+    assert commands("manual-setup") == commands("manual-setup", *ONE_BROKER, "Start three brokers", "Stop")
+    assert commands("benchmarking") == commands("benchmarking", "Run a load", "Campaigns")
 
 
 def test_every_rust_block_is_a_compiled_example():
